@@ -1,4 +1,7 @@
-"""Build hook that compiles `fedcore/aggregation/tensors/kernels.c`. Without a C compiler, the package uses numpy instead."""
+"""Build hook that compiles `fedcore/aggregation/tensors/kernels.c`.
+
+Without a C compiler, the package uses numpy instead.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,8 @@ class KernelsHook(BuildHookInterface):
     """Runs before a wheel is built or an editable installation is made."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Compile the library, add it to the wheel, and mark the wheel as specific to this platform.
+        """Compile the library, add it to the wheel, and mark the wheel as specific to this
+        platform.
 
         For an editable installation, the library is written into the source tree.
         """
@@ -49,7 +53,9 @@ class KernelsHook(BuildHookInterface):
             build_data["force_include"][str(built)] = LIBRARY
         build_data["pure_python"] = False
         # The library does not use Python's C API, so it works with every version of Python.
-        build_data["tag"] = f"py3-none-{sysconfig.get_platform().replace('-', '_').replace('.', '_')}"
+        build_data["tag"] = (
+            f"py3-none-{sysconfig.get_platform().replace('-', '_').replace('.', '_')}"
+        )
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         """Remove temporary files."""
@@ -63,7 +69,13 @@ class KernelsHook(BuildHookInterface):
             return "no C compiler found"
         if struct.calcsize("P") != 8:
             return "Python is not a 64-bit version"
-        command = [*wanted, *FLAGS, "-o", str(library), str(Path(self.root) / "fedcore/aggregation/tensors/kernels.c")]
+        command = [
+            *wanted,
+            *FLAGS,
+            "-o",
+            str(library),
+            str(Path(self.root) / "fedcore/aggregation/tensors/kernels.c"),
+        ]
         for more in ([], PLAIN):
             done = subprocess.run([*command, *more], capture_output=True, text=True, check=False)
             if not done.returncode:

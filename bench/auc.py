@@ -1,7 +1,8 @@
-"""Measure what the pooled AUC of three sites reveals, and its error: ``python -m bench auc FOLDER``, with the data of `bench.heart`.
+"""Measure what the pooled AUC of three sites reveals, and its error:
+``python -m bench auc FOLDER``, with the data of `bench.heart`.
 
-Histograms pass through the workers' and the coordinator's secure aggregation, in one process. The controls are the fine bins of a
-``detailed`` job, and scikit-learn's exact AUC.
+Histograms pass through the workers' and the coordinator's secure aggregation, in one process. The
+controls are the fine bins of a ``detailed`` job, and scikit-learn's exact AUC.
 """
 
 from __future__ import annotations
@@ -36,32 +37,56 @@ if TYPE_CHECKING:
     from fedcore.metrics import Statistic
 
 _BASE = Base(id="", version=0, href="", bytes=0)
-_SECURE = {"rounds": 1, "task": {"entrypoint": "task:Task"}, "security": {"secureAggregation": {"mode": "required"}}}
+_SECURE = {
+    "rounds": 1,
+    "task": {"entrypoint": "task:Task"},
+    "security": {"secureAggregation": {"mode": "required"}},
+}
 
 
 def sum_at_sites(
-    sites: Sequence[tuple[int, Statistic]], rules: DatasetRules, lie: Callable[[int], dict[str, Any]] = lambda _: {}
+    sites: Sequence[tuple[int, Statistic]],
+    rules: DatasetRules,
+    lie: Callable[[int], dict[str, Any]] = lambda _: {},
 ) -> Statistic | None:
-    """Return what the coordinator unmasks from each site's (samples, statistic). ``lie`` returns changes to the order for an index."""
+    """Return what the coordinator unmasks from each site's (samples, statistic).
+
+    ``lie`` returns changes to the order for an index.
+    """
     spec = Spec.model_validate(_SECURE | {"workers": {"replicas": len(sites)}})
     welcome, order = make_welcome(spec, "run"), TaskOrder(kind=TaskKind.EVALUATE, base=_BASE)
-    options = WorkerOptions.model_validate({"coordinator": "http://127.0.0.1:1", "entrypoint": "task:Task"}).with_dataset(rules)
+    options = WorkerOptions.model_validate(
+        {"coordinator": "http://127.0.0.1:1", "entrypoint": "task:Task"}
+    ).with_dataset(rules)
     clients, offers = [], {}
     with tempfile.TemporaryDirectory() as folder:
         for index, (samples, statistic) in enumerate(sites):
             (state_dir := Path(folder, str(index))).mkdir()
-            clients.append(client := SecureAggregationClient(options, welcome.model_copy(update={"index": index}), state_dir))
+            clients.append(
+                client := SecureAggregationClient(
+                    options, welcome.model_copy(update={"index": index}), state_dir
+                )
+            )
             client.begin(order, memoryview(b""))
-            report = UpdateReport(base="", eval_samples=samples, statistics={"score": statistic.to_text()})
-            offers[index] = client.take_metrics(client.seal(order, Contribution(report)).report).sum or SumAnswer()
-        context = SumContext(run="run", round=1, base=hashlib.sha256().hexdigest(), terms=welcome.signed_terms)
+            report = UpdateReport(
+                base="", eval_samples=samples, statistics={"score": statistic.to_text()}
+            )
+            offers[index] = (
+                client.take_metrics(client.seal(order, Contribution(report)).report).sum
+                or SumAnswer()
+            )
+        context = SumContext(
+            run="run", round=1, base=hashlib.sha256().hexdigest(), terms=welcome.signed_terms
+        )
         masked = SecureSum.begin(spec.groups(1), context, offers, 1)
         if any(offer.coarse for offer in offers.values()):
             masked.use_coarse_bins(offers)
         for index, client in enumerate(clients):
             step = masked.order(index)
             assert step is not None
-            answer = client.answer(TaskOrder(kind=TaskKind.SUM, base=_BASE, sum=step.model_copy(update=lie(index))))
+            answer = client.answer(
+                TaskOrder(kind=TaskKind.SUM, base=_BASE, sum=step.model_copy(update=lie(index)))
+            )
             masked.take(index, answer.report.sum or SumAnswer())
     return next((statistic for _, _, statistic in masked.unmask_statistics()), None)
 
@@ -73,33 +98,61 @@ def count_alone(histogram: Statistic) -> int:
 
 
 def measure_auc(folder: Path, splits: int) -> dict[str, Any]:
-    """Return figures over random splits of the three large hospitals, for each share of the patients that is held out."""
-    hospitals = [(x, y) for name, (x, _, y) in zip(HOSPITALS, read_hospitals(folder, 0), strict=True) if name != "switzerland"]
+    """Return figures over random splits of the three large hospitals, for each share of the
+    patients that is held out.
+    """
+    hospitals = [
+        (x, y)
+        for name, (x, _, y) in zip(HOSPITALS, read_hospitals(folder, 0), strict=True)
+        if name != "switzerland"
+    ]
     result = {}
     for share in (0.1, 0.2, 0.34, 0.5):
         runs = [_measure_split(hospitals, share, seed) for seed in range(splits)]
         figures = {name: np.array([run[name] for run in runs]) for name in runs[0]}
         result[f"{share:.0%} held out"] = {
-            **{name: {"mean": round(float(values.mean()), 4), "max": round(float(values.max()), 4)} for name, values in figures.items()},
-            "splits_above_0.01": {name: int((figures[name] > 0.01).sum()) for name in ("alone", "error")},
+            **{
+                name: {"mean": round(float(values.mean()), 4), "max": round(float(values.max()), 4)}
+                for name, values in figures.items()
+            },
+            "splits_above_0.01": {
+                name: int((figures[name] > 0.01).sum()) for name in ("alone", "error")
+            },
         }
     return result
 
 
-def _measure_split(hospitals: Sequence[tuple[NDArray[Any], NDArray[Any]]], share: float, seed: int) -> dict[str, float]:
+def _measure_split(
+    hospitals: Sequence[tuple[NDArray[Any], NDArray[Any]]], share: float, seed: int
+) -> dict[str, float]:
     from sklearn.metrics import roc_auc_score  # slow to import, and the tests do not need it
 
     generator = np.random.default_rng(seed)
-    held = np.concatenate([generator.permutation(len(y)) < round(share * len(y)) for _, y in hospitals])
+    held = np.concatenate(
+        [generator.permutation(len(y)) < round(share * len(y)) for _, y in hospitals]
+    )
     site = np.repeat(np.arange(len(hospitals)), [len(y) for _, y in hospitals])[held]
     x, y = map(np.concatenate, zip(*hospitals, strict=True))
-    x, weights, rounds, labels = np.column_stack([x, np.ones(len(x))]), np.zeros(x.shape[1] + 1), [], y[held]
+    x, weights, rounds, labels = (
+        np.column_stack([x, np.ones(len(x))]),
+        np.zeros(x.shape[1] + 1),
+        [],
+        y[held],
+    )
     for _ in range(50):  # logistic regression by gradient descent, one step per round
-        weights -= 0.5 * x[~held].T @ (1 / (1 + np.exp(-x[~held] @ weights)) - y[~held]) / np.sum(~held)
+        weights -= (
+            0.5 * x[~held].T @ (1 / (1 + np.exp(-x[~held] @ weights)) - y[~held]) / np.sum(~held)
+        )
         rounds.append(x[held] @ weights)
     own = [site == index for index in range(len(hospitals))]
-    sites = [(int(rows.sum()), metrics.roc_auc(labels[rows], rounds[-1][rows], from_logits=True)) for rows in own]
-    coarse, fine = sum_at_sites(sites, DatasetRules()), sum_at_sites(sites, DatasetRules(disclosure="detailed"))
+    sites = [
+        (int(rows.sum()), metrics.roc_auc(labels[rows], rounds[-1][rows], from_logits=True))
+        for rows in own
+    ]
+    coarse, fine = (
+        sum_at_sites(sites, DatasetRules()),
+        sum_at_sites(sites, DatasetRules(disclosure="detailed")),
+    )
     assert coarse is not None
     assert fine is not None
     pooled = ClientMetrics(1, {}, statistics={"auc": coarse.to_text()}).pool()
@@ -111,18 +164,27 @@ def _measure_split(hospitals: Sequence[tuple[NDArray[Any], NDArray[Any]]], share
         "alone_in_fine_bins": count_alone(fine) / len(labels),
         "error": abs(pooled.values["auc"] - roc_auc_score(labels, rounds[-1])),
         "resolution": pooled.resolution["auc"],
-        **{f"labels_known_from_{50 // step}_evaluations": _deduce(labels, rounds[step - 1 :: step], bins) for step in (50, 10, 1)},
+        **{
+            f"labels_known_from_{50 // step}_evaluations": _deduce(
+                labels, rounds[step - 1 :: step], bins
+            )
+            for step in (50, 10, 1)
+        },
     }
 
 
 def _deduce(labels: NDArray[Any], rounds: Sequence[NDArray[Any]], bins: int) -> float:
-    """Return a lower bound on the share of labels that the histograms of these logits prove to someone who knows all logits.
+    """Return a lower bound on the share of labels that the histograms of these logits prove to
+    someone who knows all logits.
 
-    Each bin is a linear equation in the labels. A bin that has only one class gives away all of its labels.
+    Each bin is a linear equation in the labels. A bin that has only one class gives away all of its
+    labels.
     """
     equations = []
     for logits in rounds:
-        sizes = coarsen(metrics.roc_auc(np.zeros(len(logits)), logits, from_logits=True), bins).entries
+        sizes = coarsen(
+            metrics.roc_auc(np.zeros(len(logits)), logits, from_logits=True), bins
+        ).entries
         ends = np.cumsum([size for _, size in sorted(sizes.items())])[:-1]
         for rows in np.split(np.eye(len(logits))[np.argsort(logits)], ends):
             equations += [*rows] if np.ptp(rows @ labels) == 0 else [rows.sum(0)]

@@ -1,7 +1,9 @@
-"""Compare the trees of three sites with those of XGBoost's ``hist`` method on the pooled rows: ``python -m bench boosting``.
+"""Compare the trees of three sites with those of XGBoost's ``hist`` method on the pooled rows:
+``python -m bench boosting``.
 
-The data is generated: skewed numbers of very different scales, missing values that depend on the outcome, and categories. Each site has
-other rows than the rest, and some categories occur at one site only. XGBoost makes all predictions, also from FedCore's model.json.
+The data is generated: skewed numbers of very different scales, missing values that depend on the
+outcome, and categories. Each site has other rows than the rest, and some categories occur at one
+site only. XGBoost makes all predictions, also from FedCore's model.json.
 """
 
 from __future__ import annotations
@@ -26,27 +28,61 @@ SITES, DEPTH = 3, 5
 NUMBERS = ["age", "income", "dose", "visits", "time", "noise"]
 CATEGORIES = ["ward", "sex", "code"]
 FEATURES = ["ward", *NUMBERS, "sex", "code"]
-_OBJECTIVES = {"binary": "binary:logistic", "regression": "reg:squarederror", "multiclass": "multi:softprob"}
+_OBJECTIVES = {
+    "binary": "binary:logistic",
+    "regression": "reg:squarederror",
+    "multiclass": "multi:softprob",
+}
 _TEST_ROWS = 50_000
 
 
 def generate(rows: int, objective: str, *, bins: int = 0) -> Any:
-    """Return a data frame with `FEATURES`, the target ``y`` and the ``site``. With ``bins``, numbers are replaced by their quantile."""
+    """Return a data frame with `FEATURES`, the target ``y`` and the ``site``.
+
+    With ``bins``, numbers are replaced by their quantile.
+    """
     random = np.random.default_rng(0)
     site = random.choice(SITES, rows, p=[0.6, 0.3, 0.1])
     x = random.standard_normal((len(NUMBERS), rows)) + (site - 1) / 2
-    ward, sex, code = random.integers(0, 5, rows) + site, random.integers(0, 2, rows), random.integers(0, 12, rows)
-    signal = np.sin(2 * x[0]) + x[1] * (sex - 0.5) * 2 + np.abs(x[2]) + 0.5 * x[3] * (x[4] > 0) + np.cos(3 * ward) + (code % 3 == 0) - 1
+    ward, sex, code = (
+        random.integers(0, 5, rows) + site,
+        random.integers(0, 2, rows),
+        random.integers(0, 12, rows),
+    )
+    signal = (
+        np.sin(2 * x[0])
+        + x[1] * (sex - 0.5) * 2
+        + np.abs(x[2])
+        + 0.5 * x[3] * (x[4] > 0)
+        + np.cos(3 * ward)
+        + (code % 3 == 0)
+        - 1
+    )
     y = signal + random.logistic(size=rows)
-    numbers = [50 + 15 * x[0], np.exp(10 + 2 * x[1]), 1e-7 * x[2], np.floor(np.exp(x[3])), 1.7e9 + 1e6 * x[4], x[5]]
+    numbers = [
+        50 + 15 * x[0],
+        np.exp(10 + 2 * x[1]),
+        1e-7 * x[2],
+        np.floor(np.exp(x[3])),
+        1.7e9 + 1e6 * x[4],
+        x[5],
+    ]
     table = pd.DataFrame(dict(zip(NUMBERS, numbers, strict=True)))
     if bins:
         table = np.floor(table.rank(method="min", pct=True) * bins)
     table["income"] = table["income"].mask(random.random(rows) < np.where(y > 0, 0.2, 0.1))
     table["dose"] = table["dose"].mask(site == 2)
-    table["ward"] = pd.Series([f"ward {number}" for number in ward]).mask(random.random(rows) < 0.05).astype("category")
+    table["ward"] = (
+        pd.Series([f"ward {number}" for number in ward])
+        .mask(random.random(rows) < 0.05)
+        .astype("category")
+    )
     table["sex"], table["code"] = pd.Categorical(np.array(["f", "m"])[sex]), pd.Categorical(code)
-    table["y"] = {"regression": y, "binary": (y > 0).astype(int), "multiclass": np.digitize(y, [-1, 1.5])}[objective]
+    table["y"] = {
+        "regression": y,
+        "binary": (y > 0).astype(int),
+        "multiclass": np.digitize(y, [-1, 1.5]),
+    }[objective]
     return table.assign(site=site)
 
 
@@ -60,11 +96,22 @@ def write_sites(table: Any, folder: Path) -> None:
         table[table["site"] == index].to_csv(folder / f"site-{index}.csv", index=False)
 
 
-def train_pooled(table: Any, objective: str, trees: int, depth: int = DEPTH, **options: float) -> Any:
+def train_pooled(
+    table: Any, objective: str, trees: int, depth: int = DEPTH, **options: float
+) -> Any:
     """Return XGBoost's model of all rows."""
-    parameters = {"objective": _OBJECTIVES[objective], "tree_method": "hist", "max_depth": depth, "nthread": 1}
+    parameters = {
+        "objective": _OBJECTIVES[objective],
+        "tree_method": "hist",
+        "max_depth": depth,
+        "nthread": 1,
+    }
     parameters |= {"num_class": table["y"].nunique()} if objective == "multiclass" else {}
-    return xgboost.train(parameters | options, xgboost.DMatrix(table[FEATURES], table["y"], enable_categorical=True), trees)
+    return xgboost.train(
+        parameters | options,
+        xgboost.DMatrix(table[FEATURES], table["y"], enable_categorical=True),
+        trees,
+    )
 
 
 def predict(model: Any, table: Any) -> Any:
@@ -73,18 +120,26 @@ def predict(model: Any, table: Any) -> Any:
         return model.predict(xgboost.DMatrix(table[FEATURES], enable_categorical=True))
     booster, rows = xgboost.Booster(model_file=bytearray(model)), table[FEATURES].copy()
     for name, categories in json.loads(booster.attr("categories") or "").items():
-        rows[name] = rows[name].astype(str).map({category: code for code, category in enumerate(categories)})
+        rows[name] = (
+            rows[name].astype(str).map({category: code for code, category in enumerate(categories)})
+        )
     return booster.inplace_predict(rows.to_numpy(np.float32))
 
 
 def score(model: Any, table: Any, objective: str) -> float:
     """Return the AUC, or R² for a regression."""
     predicted = predict(model, table)
-    return float(r2_score(table["y"], predicted) if objective == "regression" else roc_auc_score(table["y"], predicted, multi_class="ovr"))
+    return float(
+        r2_score(table["y"], predicted)
+        if objective == "regression"
+        else roc_auc_score(table["y"], predicted, multi_class="ovr")
+    )
 
 
 def measure_boosting(objective: str, rows: int, trees: int) -> dict[str, Any]:
-    """Run three jobs: on binned data without and with secure aggregation, and on raw data with it."""
+    """Run three jobs: on binned data without and with secure aggregation, and on raw data
+    with it.
+    """
     binned, raw = (generate(rows + _TEST_ROWS, objective, bins=bins) for bins in (100, 0))
     plain, plain_seconds = _run(binned[:rows], objective, trees, secure=False)
     secure, secure_seconds = _run(binned[:rows], objective, trees, secure=True)
@@ -101,7 +156,9 @@ def measure_boosting(objective: str, rows: int, trees: int) -> dict[str, Any]:
         "xgboost": xgboost.__version__,
         "binned_largest_difference": float(np.abs(predict(secure, binned[rows:]) - control).max()),
         "same_bytes_with_secure_aggregation": plain == secure,
-        "raw_test_score": {name: round(score(model, raw[rows:], objective), 4) for name, model in models.items()},
+        "raw_test_score": {
+            name: round(score(model, raw[rows:], objective), 4) for name, model in models.items()
+        },
         "seconds": {"plain": round(plain_seconds, 1), "secure": round(secure_seconds, 1)},
     }
 
@@ -116,15 +173,28 @@ def _run(table: Any, objective: str, trees: int, *, secure: bool) -> tuple[bytes
             "methods": ["summarize", "count_categories", "count_values", "histograms"],
             "parameters": {"trees": str(trees)},
         },
-        "task": {"entrypoint": "fedcore.analyses.boosting:BoostingTask", "parameters": task_parameters(objective)},
+        "task": {
+            "entrypoint": "fedcore.analyses.boosting:BoostingTask",
+            "parameters": task_parameters(objective),
+        },
         "workers": {"replicas": SITES, **(sites if secure else {})},
     }
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as temporary:
         folder, began = Path(temporary), time.monotonic()
         write_sites(table, folder)
-        job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "bench"}, "spec": spec}
+        job = {
+            "apiVersion": "fedcore.dev/v1alpha1",
+            "kind": "FederatedJob",
+            "metadata": {"name": "bench"},
+            "spec": spec,
+        }
         (folder / "job.yaml").write_text(json.dumps(job))
-        subprocess.run([*FEDCORE, "run", "job.yaml", "--run-dir=run", "--no-report", "--json"], check=True, capture_output=True, cwd=folder)
+        subprocess.run(
+            [*FEDCORE, "run", "job.yaml", "--run-dir=run", "--no-report", "--json"],
+            check=True,
+            capture_output=True,
+            cwd=folder,
+        )
         assert (folder / "run/masked-sum").exists() == secure
         tell(f"boosting: a job {'with' if secure else 'without'} secure aggregation has ended")
         return (folder / "run/results/model.json").read_bytes(), time.monotonic() - began

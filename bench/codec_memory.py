@@ -1,7 +1,9 @@
-"""Measure the memory of a worker that masks or compresses: ``python -m bench worker-memory --secure`` or ``--int8``.
+"""Measure the memory of a worker that masks or compresses:
+``python -m bench worker-memory --secure`` or ``--int8``.
 
-The task trains in place with numpy, so everything beyond one model is FedCore's. The figure is the peak above the imports, in sizes of
-the model, of the workers that have not created the initial weights.
+The task trains in place with numpy, so everything beyond one model is FedCore's. The figure is the
+peak above the imports, in sizes of the model, of the workers that have not created the initial
+weights.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "plain": {},
     "secure": {"security": {"secureAggregation": {"mode": "required"}}},
     "int8": {"transport": {"upload": "int8"}},
-    "int8-downloads": {"transport": {"upload": "int8", "download": "int8"}, "aggregation": {"clipNorm": 0.5}},
+    "int8-downloads": {
+        "transport": {"upload": "int8", "download": "int8"},
+        "aggregation": {"clipNorm": 0.5},
+    },
 }
 """The fields of each kind of job."""
 
@@ -53,20 +58,51 @@ class MeasuredTask(EchoTask):
 
 
 def measure_codec_memory(kind: str, megabytes: float) -> dict[str, Any]:
-    """Return a worker's peak memory in a job of three rounds, as ``models``, and relative to that without masks or compression."""
+    """Return a worker's peak memory in a job of three rounds, as ``models``, and relative to that
+    without masks or compression.
+    """
     models, plain = (_peak_bytes(one, megabytes) / (megabytes * 1e6) for one in (kind, "plain"))
-    tell(f"worker memory, in models of {megabytes:g} MB: {models:.2f} with {kind}, and {plain:.2f} without")
-    figures = {"models": round(models, 2), "plain_models": round(plain, 2), "ratio": round(models / plain, 2)}
+    tell(
+        f"worker memory, in models of {megabytes:g} MB: {models:.2f} with {kind}, and {plain:.2f} "
+        "without"
+    )
+    figures = {
+        "models": round(models, 2),
+        "plain_models": round(plain, 2),
+        "ratio": round(models / plain, 2),
+    }
     return {"bench": "worker-memory", "kind": kind, "mb": megabytes, **figures, **machine()}
 
 
 def _peak_bytes(kind: str, megabytes: float) -> int:
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as name:
-        task = {"entrypoint": "bench.codec_memory:MeasuredTask", "parameters": {"megabytes": str(megabytes), "folder": name}}
-        spec = {"rounds": 3, "task": task, "workers": {"replicas": 3}, "quorum": {"percent": 100, "roundTimeoutSeconds": 3600}}
+        task = {
+            "entrypoint": "bench.codec_memory:MeasuredTask",
+            "parameters": {"megabytes": str(megabytes), "folder": name},
+        }
+        spec = {
+            "rounds": 3,
+            "task": task,
+            "workers": {"replicas": 3},
+            "quorum": {"percent": 100, "roundTimeoutSeconds": 3600},
+        }
         spec |= {"workload": {"policy": "fixed", "epochs": 1}, **OPTIONS[kind]}
-        job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "worker-memory"}, "spec": spec}
+        job = {
+            "apiVersion": "fedcore.dev/v1alpha1",
+            "kind": "FederatedJob",
+            "metadata": {"name": "worker-memory"},
+            "spec": spec,
+        }
         (folder := Path(name)).joinpath("job.yaml").write_text(json.dumps(job), "utf-8")
-        command = [sys.executable, "-m", "fedcore.cli.main", "run", folder / "job.yaml", "--run-dir", folder / "run", "--no-report"]
+        command = [
+            sys.executable,
+            "-m",
+            "fedcore.cli.main",
+            "run",
+            folder / "job.yaml",
+            "--run-dir",
+            folder / "run",
+            "--no-report",
+        ]
         subprocess.run([*map(str, command), "--quiet"], check=True, cwd=ROOT, stdout=sys.stderr)
         return max(int(file.read_text("ascii")) for file in folder.glob("memory-*"))

@@ -11,7 +11,10 @@ from fedcore._util.files.lock import lock_file
 
 
 def install_from_conda_forge(name: str, packages: list[str]) -> Path | None:
-    """Return an environment in the user's cache, which micromamba creates the first time. None if there is neither."""
+    """Return an environment in the user's cache, which micromamba creates the first time.
+
+    None if there is neither.
+    """
     cache = Path(os.environ.get("FEDCORE_CACHE") or Path.home() / ".cache" / "fedcore").absolute()
     folder, micromamba = cache / name, shutil.which("micromamba")
     cache.mkdir(parents=True, exist_ok=True)
@@ -21,7 +24,15 @@ def install_from_conda_forge(name: str, packages: list[str]) -> Path | None:
             if micromamba is None:
                 return None
             shutil.rmtree(folder, ignore_errors=True)
-            options = ["--yes", "--quiet", "--prefix", str(folder), "--override-channels", "--channel", "conda-forge"]
+            options = [
+                "--yes",
+                "--quiet",
+                "--prefix",
+                str(folder),
+                "--override-channels",
+                "--channel",
+                "conda-forge",
+            ]
             subprocess.run([micromamba, "create", *options, *packages], check=True, timeout=600)
             (folder / "installed").touch()
     finally:

@@ -1,7 +1,9 @@
-"""The control: a round without FedCore, over plain HTTP from the standard library or raw TLS, with sums in float32.
+"""The control: a round without FedCore, over plain HTTP from the standard library or raw TLS, with
+sums in float32.
 
-As in a real round, N worker processes download the model, add a small number and upload it in pieces of 256 KiB, and the server computes
-the mean. There are no retries, checks, exact sums or files. All memory is allocated once.
+As in a real round, N worker processes download the model, add a small number and upload it in
+pieces of 256 KiB, and the server computes the mean. There are no retries, checks, exact sums or
+files. All memory is allocated once.
 """
 
 from __future__ import annotations
@@ -49,7 +51,10 @@ class ControlRounds:
             self._changed.wait_for(lambda: len(self.ends) >= round_number, TIMEOUT_SECONDS)
 
     def take(self, receive: Callable[[memoryview], int]) -> None:
-        """Receive an update and add it to the sum. The last one of a round completes the new model."""
+        """Receive an update and add it to the sum.
+
+        The last one of a round completes the new model.
+        """
         piece = memoryview(bytearray(PIECE))
         scratch = np.empty(PIECE // 4, np.float32)
         size, received = len(self.bytes), 0
@@ -104,7 +109,9 @@ def serve_http(rounds: ControlRounds, ready: Connection) -> Any:
     return server
 
 
-def serve_tls(rounds: ControlRounds, ready: Connection, count: int, certificate: RunCredentials) -> Any:
+def serve_tls(
+    rounds: ControlRounds, ready: Connection, count: int, certificate: RunCredentials
+) -> Any:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate.certificate, certificate.key)
     listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
@@ -127,9 +134,15 @@ def serve_tls(rounds: ControlRounds, ready: Connection, count: int, certificate:
     return listener
 
 
-def serve(pipe: Connection, workers: int, values: int, count: int, certificate: RunCredentials | None) -> None:
+def serve(
+    pipe: Connection, workers: int, values: int, count: int, certificate: RunCredentials | None
+) -> None:
     rounds = ControlRounds(workers, values)
-    server = serve_http(rounds, pipe) if certificate is None else serve_tls(rounds, pipe, count, certificate)
+    server = (
+        serve_http(rounds, pipe)
+        if certificate is None
+        else serve_tls(rounds, pipe, count, certificate)
+    )
     rounds.wait_for(1)
     pipe.send("warm")
     rounds.wait_for(count)
@@ -139,7 +152,9 @@ def serve(pipe: Connection, workers: int, values: int, count: int, certificate: 
 
 
 def work_http(port: int, index: int, values: int, count: int) -> None:
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS, blocksize=PIECE)
+    connection = http.client.HTTPConnection(
+        "127.0.0.1", port, timeout=TIMEOUT_SECONDS, blocksize=PIECE
+    )
     connection.connect()
     model = np.empty(values, np.float32)
     body = model.view(np.uint8).data
@@ -174,8 +189,12 @@ def work_tls(port: int, index: int, values: int, count: int, certificate: RunCre
                 sock.sendall(body[start : start + PIECE])
 
 
-def control_round(workers: int, megabytes: float, count: int, certificate: RunCredentials | None = None) -> dict[str, float]:
-    """Run ``count`` rounds after a warm-up, and return their mean duration and CPU time in seconds."""
+def control_round(
+    workers: int, megabytes: float, count: int, certificate: RunCredentials | None = None
+) -> dict[str, float]:
+    """Run ``count`` rounds after a warm-up, and return their mean duration and CPU time
+    in seconds.
+    """
     values = int(megabytes * 1e6 / 4)
     ours, theirs = SPAWN.Pipe()
     server = SPAWN.Process(target=serve, args=(theirs, workers, values, count + 1, certificate))
@@ -185,7 +204,9 @@ def control_round(workers: int, megabytes: float, count: int, certificate: RunCr
         port = ours.recv()
         target, more = (work_http, ()) if certificate is None else (work_tls, (certificate,))
         for index in range(workers):
-            processes.append(SPAWN.Process(target=target, args=(port, index, values, count + 1, *more)))
+            processes.append(
+                SPAWN.Process(target=target, args=(port, index, values, count + 1, *more))
+            )
             processes[-1].start()
         pids = [process.pid or 0 for process in processes]
         ours.recv()

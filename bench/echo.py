@@ -19,7 +19,11 @@ def random_model(megabytes: float, seed: int) -> Weights:
     """Return a model of this size (1 MB = 10**6 bytes) in float32 tensors of at most 4 MB."""
     random, values = np.random.default_rng(seed), int(megabytes * 1e6 / 4)
     sizes = [TENSOR_VALUES] * (values // TENSOR_VALUES) + [values % TENSOR_VALUES]
-    return {f"layer{place:04d}.weight": random.standard_normal(size, np.float32) for place, size in enumerate(sizes) if size}
+    return {
+        f"layer{place:04d}.weight": random.standard_normal(size, np.float32)
+        for place, size in enumerate(sizes)
+        if size
+    }
 
 
 class EchoTask:

@@ -44,10 +44,19 @@ def spread(name: str, values: Sequence[float], digits: int = 4) -> dict[str, flo
 
 
 def family_mb(parent: int) -> float:
-    """Return the memory of a process and its children. A page that several processes share counts in parts for each (PSS)."""
+    """Return the memory of a process and its children.
+
+    A page that several processes share counts in parts for each (PSS).
+    """
     try:
         root = psutil.Process(parent)
-        return sum(int(process.memory_full_info().pss) for process in [root, *root.children(recursive=True)]) / 1e6
+        return (
+            sum(
+                int(process.memory_full_info().pss)
+                for process in [root, *root.children(recursive=True)]
+            )
+            / 1e6
+        )
     except psutil.Error:
         return 0.0  # one has just ended
 

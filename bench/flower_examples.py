@@ -1,7 +1,9 @@
-"""Try the examples in a checkout of Flower, unchanged: ``python -m bench.flower_examples FLOWER/examples [NAME ...]``.
+"""Try the examples in a checkout of Flower, unchanged: ``python -m bench.flower_examples
+FLOWER/examples [NAME ...]``.
 
-Their datasets are on the Hugging Face Hub. So that this needs no network, it writes small stand-ins with the same columns to the working
-directory, where ``datasets`` looks first. They show that an example runs, not how well it learns. It prints one line for each example.
+Their datasets are on the Hugging Face Hub. So that this needs no network, it writes small stand-ins
+with the same columns to the working directory, where ``datasets`` looks first. They show that an
+example runs, not how well it learns. It prints one line for each example.
 """
 
 from __future__ import annotations
@@ -20,12 +22,21 @@ from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.integrations.flower.project import FlowerProject
 
 _ROWS = 600
-_OPTIONS = {"embedded-devices": "dataset-path=fashion", "supernode-authentication": "dataset-path=cifar"}
+_OPTIONS = {
+    "embedded-devices": "dataset-path=fashion",
+    "supernode-authentication": "dataset-path=cifar",
+}
 
 
 def write_stand_ins(folder: Path) -> None:
-    """Write scikit-learn's digits in place of each image dataset, and its iris and breast cancer data in place of the tables."""
-    datasets, samples, image = import_module("datasets"), import_module("sklearn.datasets"), import_module("PIL.Image")
+    """Write scikit-learn's digits in place of each image dataset, and its iris and breast cancer
+    data in place of the tables.
+    """
+    datasets, samples, image = (
+        import_module("datasets"),
+        import_module("sklearn.datasets"),
+        import_module("PIL.Image"),
+    )
     datasets.disable_progress_bars()
     digits, iris, cancer = samples.load_digits(), samples.load_iris(), samples.load_breast_cancer()
 
@@ -35,49 +46,94 @@ def write_stand_ins(folder: Path) -> None:
         table = datasets.Dataset.from_dict({column: images, "label": digits.target[:_ROWS]})
         return table.cast_column("label", datasets.ClassLabel(10))
 
-    measurements = dict(zip(("sepal_length", "sepal_width", "petal_length", "petal_width"), iris.data.T, strict=True))
+    measurements = dict(
+        zip(
+            ("sepal_length", "sepal_width", "petal_length", "petal_width"), iris.data.T, strict=True
+        )
+    )
     tables = {
         "uoft-cs/cifar10": pictures("img", 32, "RGB"),
         "ylecun/mnist": pictures("image", 28, "L"),
         "zalando-datasets/fashion_mnist": pictures("image", 28, "L"),
         "hitorilabs/iris": datasets.Dataset.from_dict(measurements | {"species": iris.target}),
-        "jxie/higgs": datasets.Dataset.from_dict({"inputs": cancer.data[:, :28], "label": cancer.target.astype(float)}),
-        "scikit-learn/adult-census-income": datasets.Dataset.from_dict(
-            {f"x{column}": cancer.data[:, column] for column in range(14)} | {"income": np.array(["<=50K", ">50K"])[cancer.target]}
+        "jxie/higgs": datasets.Dataset.from_dict(
+            {"inputs": cancer.data[:, :28], "label": cancer.target.astype(float)}
         ),
-        "stanfordnlp/imdb": datasets.Dataset.from_dict({"text": ["a dull film", "a great film"] * 20, "label": [0, 1] * 20}),
+        "scikit-learn/adult-census-income": datasets.Dataset.from_dict(
+            {f"x{column}": cancer.data[:, column] for column in range(14)}
+            | {"income": np.array(["<=50K", ">50K"])[cancer.target]}
+        ),
+        "stanfordnlp/imdb": datasets.Dataset.from_dict(
+            {"text": ["a dull film", "a great film"] * 20, "label": [0, 1] * 20}
+        ),
     }
     for name, table in tables.items():
         (folder / name).mkdir(parents=True)
         for split in ("train", "test"):
             table.to_parquet(folder / name / f"{split}.parquet")
-    for name, source in (("fashion", "zalando-datasets/fashion_mnist"), ("cifar", "uoft-cs/cifar10")):
+    for name, source in (
+        ("fashion", "zalando-datasets/fashion_mnist"),
+        ("cifar", "uoft-cs/cifar10"),
+    ):
         tables[source].train_test_split(0.2).save_to_disk(folder / name)
 
 
 def try_example(app: Path, folder: Path) -> str:
     """Run two rounds with two nodes, or as many as the app needs, and return the outcome."""
     project = FlowerProject.read(app)
-    overrides = {"num-server-rounds": "2"} | ({"model-name": "distilbert/distilbert-base-uncased"} if "huggingface" in app.name else {})
-    parameters = [f"{name}={value}" for name, value in overrides.items() if name in project.defaults]
+    overrides = {"num-server-rounds": "2"} | (
+        {"model-name": "distilbert/distilbert-base-uncased"} if "huggingface" in app.name else {}
+    )
+    parameters = [
+        f"{name}={value}" for name, value in overrides.items() if name in project.defaults
+    ]
     parameters += [f"node-config.{_OPTIONS[app.name]}"] if app.name in _OPTIONS else []
     options = [word for one in parameters for word in ("--set", f"spec.task.parameters.{one}")]
     options += ["--workers", "2"] if project.federation else []
     options += ["--set", "spec.workers.maxRestartsPerWorker=0", "--no-report", "--quiet"]
     command = [sys.executable, "-P", "-m", "fedcore.cli.main", "run", str(app), *options]
-    done = subprocess.run(command, cwd=folder, env=os.environ | {"WANDB_MODE": "disabled"}, capture_output=True, text=True, check=False)
-    lines = [line for line in (done.stdout + done.stderr).splitlines() if not line.startswith("note:") or "each update" in line]
-    return " | ".join(lines[: 4 if done.returncode == 1 else 1] + [line for line in lines[1:] if line.startswith("note:")])
+    done = subprocess.run(
+        command,
+        cwd=folder,
+        env=os.environ | {"WANDB_MODE": "disabled"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    lines = [
+        line
+        for line in (done.stdout + done.stderr).splitlines()
+        if not line.startswith("note:") or "each update" in line
+    ]
+    return " | ".join(
+        lines[: 4 if done.returncode == 1 else 1]
+        + [line for line in lines[1:] if line.startswith("note:")]
+    )
 
 
 def main() -> None:
     examples, *names = sys.argv[1:]
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
         write_stand_ins(Path(folder))
-        for example in [Path(examples, name).resolve() for name in names] or sorted(Path(examples).resolve().iterdir()):
+        for example in [Path(examples, name).resolve() for name in names] or sorted(
+            Path(examples).resolve().iterdir()
+        ):
             if example.is_dir():
-                app = next((file.parent for file in sorted(example.rglob(PYPROJECT)) if is_flower_app(file)), None)
-                print(f"{example.name}: {'no Flower app' if app is None else try_example(app, Path(folder))}", flush=True)
+                app = next(
+                    (
+                        file.parent
+                        for file in sorted(example.rglob(PYPROJECT))
+                        if is_flower_app(file)
+                    ),
+                    None,
+                )
+                print(
+                    (
+                        f"{example.name}: "
+                        f"{'no Flower app' if app is None else try_example(app, Path(folder))}"
+                    ),
+                    flush=True,
+                )
 
 
 if __name__ == "__main__":

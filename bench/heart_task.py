@@ -1,4 +1,6 @@
-"""The task of ``python -m bench heart``: logistic regression on one hospital's patients, with one output for each of five folds."""
+"""The task of ``python -m bench heart``: logistic regression on one hospital's patients, with one
+output for each of five folds.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ def task(context: Context) -> TorchTask:
     )
 
 
-def _out_of_fold(module: torch.nn.Module, batch: list[torch.Tensor]) -> tuple[torch.Tensor, torch.Tensor]:
+def _out_of_fold(
+    module: torch.nn.Module, batch: list[torch.Tensor]
+) -> tuple[torch.Tensor, torch.Tensor]:
     """Train each output on the other folds, and evaluate it on its own."""
     features, folds, outcomes = batch
     logits, own = module(features), functional.one_hot(folds, FOLDS).bool()

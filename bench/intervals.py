@@ -1,7 +1,8 @@
 """Measure how often 95% confidence intervals cover the truth: ``python -m bench intervals``.
 
-Each study draws new patients, about 30% of whom are ill, and splits them over three unequal sites. The truth is scikit-learn's value, or
-that of statsmodels, on two million patients. A missing interval counts as a miss.
+Each study draws new patients, about 30% of whom are ill, and splits them over three unequal sites.
+The truth is scikit-learn's value, or that of statsmodels, on two million patients. A missing
+interval counts as a miss.
 """
 
 from __future__ import annotations
@@ -32,16 +33,29 @@ _OF_SCORES = (*_BINNED, "accuracy", "precision", "recall", "f1", "average_precis
 
 
 def _draw(generator: np.random.Generator, patients: int) -> tuple[NDArray[Any], ...]:
-    """Return labels, the logits of a federated and of a weaker model, and the true logits, which also serve as a regression's targets."""
+    """Return labels, the logits of a federated and of a weaker model, and the true logits, which
+    also serve as a regression's targets.
+    """
     signal, noise, more_noise = generator.normal(size=(3, patients))
     true = 1.8 * signal - 1.3
-    return generator.binomial(1, expit(true)), true + 0.2 + 0.6 * noise, true + 0.5 * noise + more_noise, true
+    return (
+        generator.binomial(1, expit(true)),
+        true + 0.2 + 0.6 * noise,
+        true + 0.5 * noise + more_noise,
+        true,
+    )
 
 
 def _truth() -> dict[str, float]:
     y, logits, alone, targets = _draw(np.random.default_rng(0), 2_000_000)
-    found = {name: getattr(reference, f"{name}_score")(y, logits > 0) for name in ("accuracy", "precision", "recall", "f1")}
-    found |= {name: getattr(reference, f"{name}_score")(y, logits) for name in ("roc_auc", "average_precision")}
+    found = {
+        name: getattr(reference, f"{name}_score")(y, logits > 0)
+        for name in ("accuracy", "precision", "recall", "f1")
+    }
+    found |= {
+        name: getattr(reference, f"{name}_score")(y, logits)
+        for name in ("roc_auc", "average_precision")
+    }
     return found | {
         "brier_score": reference.brier_score_loss(y, expit(logits)),
         "loss": reference.log_loss(y, expit(logits)),
@@ -59,7 +73,9 @@ def _study(generator: np.random.Generator, patients: int) -> Iterator[tuple[str,
     sites = np.split(np.arange(patients), [patients // 5, patients // 2])
     bins = choose_bins((str(index), len(rows)) for index, rows in enumerate(sites))
     for name in _OF_SCORES:
-        pooled = add_statistics(getattr(metrics, name)(y[rows], logits[rows], from_logits=True) for rows in sites)
+        pooled = add_statistics(
+            getattr(metrics, name)(y[rows], logits[rows], from_logits=True) for rows in sites
+        )
         yield name, pooled.interval()
         if name in _BINNED:
             yield f"{name}_coarse", coarsen(pooled, bins).interval()
@@ -77,13 +93,21 @@ def measure_intervals(sizes: Sequence[int], studies: int) -> dict[str, Any]:
     truth = _truth()
     results: dict[str, Any] = {"bench": "intervals", "studies": studies}
     for patients in sizes:
-        generator, covered, missing = np.random.default_rng(patients), Counter[str](), Counter[str]()
+        generator, covered, missing = (
+            np.random.default_rng(patients),
+            Counter[str](),
+            Counter[str](),
+        )
         for _ in range(studies):
             for name, interval in _study(generator, patients):
                 if isinstance(interval, ConfidenceInterval):
-                    covered[name] += bool(interval.low <= truth[name.removesuffix("_coarse")] <= interval.high)
+                    covered[name] += bool(
+                        interval.low <= truth[name.removesuffix("_coarse")] <= interval.high
+                    )
                 else:
                     missing[name] += 1
-        results[f"coverage_{patients}"] = {name: round(100 * count / studies, 1) for name, count in covered.items()}
+        results[f"coverage_{patients}"] = {
+            name: round(100 * count / studies, 1) for name, count in covered.items()
+        }
         results[f"missing_{patients}"] = dict(missing)
     return results

@@ -21,7 +21,14 @@ import psutil
 
 from bench.figures import cpu_seconds
 from fedcore.jobs.local.credentials import RunCredentials
-from fedcore.protocol.events import CheckpointWritten, Event, Listening, RoundOpened, RunFinished, parse_event
+from fedcore.protocol.events import (
+    CheckpointWritten,
+    Event,
+    Listening,
+    RoundOpened,
+    RunFinished,
+    parse_event,
+)
 from fedcore.protocol.reasons import Phase
 
 if TYPE_CHECKING:
@@ -86,7 +93,9 @@ class CoordinatorProcess:
                 event = parse_event(self._unread.pop(0))
                 assert event is not None
                 self.events.append(event)
-                if isinstance(event, kind) and all(getattr(event, key) == value for key, value in values.items()):
+                if isinstance(event, kind) and all(
+                    getattr(event, key) == value for key, value in values.items()
+                ):
                     return event
             self._read(kind.__name__, deadline)
 
@@ -99,11 +108,16 @@ class CoordinatorProcess:
     def seconds(self, first_round: int, last_version: int) -> float:
         """Return the time from the start of a round until a version was written."""
         began = next(event for event in self.events_of(RoundOpened) if event.round == first_round)
-        ended = next(event for event in self.events_of(CheckpointWritten) if event.version == last_version)
+        ended = next(
+            event for event in self.events_of(CheckpointWritten) if event.version == last_version
+        )
         return (ended.time - began.time).total_seconds()
 
     def drain(self, seconds: float) -> None:
-        """Discard the events of the next seconds, except for the number of the last round. For long runs."""
+        """Discard the events of the next seconds, except for the number of the last round.
+
+        For long runs.
+        """
         deadline = time.monotonic() + seconds
         while select.select([self.events_fd], [], [], max(0.0, deadline - time.monotonic()))[0]:
             self._read("the end of the measurement", deadline)
@@ -114,7 +128,9 @@ class CoordinatorProcess:
 
     def _read(self, awaited: str, deadline: float) -> None:
         if not select.select([self.events_fd], [], [], max(0.0, deadline - time.monotonic()))[0]:
-            raise SystemExit(f"timeout while waiting for {awaited}; log of the coordinator: {self.log()[-2000:]}")
+            raise SystemExit(
+                f"timeout while waiting for {awaited}; log of the coordinator: {self.log()[-2000:]}"
+            )
         self.look()
         chunk = os.read(self.events_fd, 2**20)
         if not chunk:
@@ -125,7 +141,11 @@ class CoordinatorProcess:
     def cpu_seconds(self) -> float:
         """Return the CPU time of coordinator and workers."""
         watchdogs = {worker.pid for worker in self.workers}
-        watched = [process.pid for process in psutil.process_iter(["ppid"]) if process.info["ppid"] in watchdogs]
+        watched = [
+            process.pid
+            for process in psutil.process_iter(["ppid"])
+            if process.info["ppid"] in watchdogs
+        ]
         return cpu_seconds([self.process.pid, *watchdogs, *watched])
 
     def look(self) -> None:
@@ -144,7 +164,9 @@ class CoordinatorProcess:
 
     def _status(self, name: str) -> int:
         with contextlib.suppress(OSError):
-            if found := re.search(rf"{name}:\s+(\d+)", Path(f"/proc/{self.process.pid}/status").read_text("ascii")):
+            if found := re.search(
+                rf"{name}:\s+(\d+)", Path(f"/proc/{self.process.pid}/status").read_text("ascii")
+            ):
                 return int(found[1])
         return 0  # it has just ended
 
@@ -157,10 +179,14 @@ class CoordinatorProcess:
 
 
 @contextlib.contextmanager
-def start_coordinator(job: str, certificate: RunCredentials | None = None, folder: Path | None = None) -> Iterator[CoordinatorProcess]:
+def start_coordinator(
+    job: str, certificate: RunCredentials | None = None, folder: Path | None = None
+) -> Iterator[CoordinatorProcess]:
     """Run a coordinator on a free port inside a ``with`` block."""
     with contextlib.ExitStack() as stack:
-        run_dir = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fedcore-bench-", dir=folder)))
+        run_dir = Path(
+            stack.enter_context(tempfile.TemporaryDirectory(prefix="fedcore-bench-", dir=folder))
+        )
         (run_dir / "bench.yaml").write_text(job, encoding="utf-8")
         credentials = RunCredentials(run_dir)
         credentials.make_key()
@@ -168,7 +194,18 @@ def start_coordinator(job: str, certificate: RunCredentials | None = None, folde
         with contextlib.suppress(OSError):  # may need privileges, and a small pipe works too
             fcntl.fcntl(reading, fcntl.F_SETPIPE_SZ, 2**20)
         stack.callback(os.close, reading)
-        options = ["--job", run_dir / "bench.yaml", "--run-dir", run_dir, "--host", "127.0.0.1", "--port", "0", "--metrics-port", "0"]
+        options = [
+            "--job",
+            run_dir / "bench.yaml",
+            "--run-dir",
+            run_dir,
+            "--host",
+            "127.0.0.1",
+            "--port",
+            "0",
+            "--metrics-port",
+            "0",
+        ]
         options += ["--token-key", credentials.token_key]
         if certificate is not None:
             options += ["--tls-cert", certificate.certificate, "--tls-key", certificate.key]
@@ -183,25 +220,50 @@ def start_coordinator(job: str, certificate: RunCredentials | None = None, folde
             )
         os.close(writing)
         stack.callback(_end, process)
-        coordinator = CoordinatorProcess(process, reading, run_dir, credentials, certificate, launched_at)
+        coordinator = CoordinatorProcess(
+            process, reading, run_dir, credentials, certificate, launched_at
+        )
         coordinator.url = coordinator.wait_for(Listening, 60).url
         yield coordinator
 
 
 @contextlib.contextmanager
 def start_workers(
-    coordinator: CoordinatorProcess, count: int, url: str = "", entrypoint: str = ECHO, policy: str = ""
+    coordinator: CoordinatorProcess,
+    count: int,
+    url: str = "",
+    entrypoint: str = ECHO,
+    policy: str = "",
 ) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """Run real workers inside a ``with`` block. With the text of a ``policy``, each has that, a state directory and an audit log."""
+    """Run real workers inside a ``with`` block.
+
+    With the text of a ``policy``, each has that, a state directory and an audit log.
+    """
     processes = coordinator.workers
     try:
         for index in range(count):
-            options = ["--coordinator", url or coordinator.url, "--index", index, "--entrypoint", entrypoint]
+            options = [
+                "--coordinator",
+                url or coordinator.url,
+                "--index",
+                index,
+                "--entrypoint",
+                entrypoint,
+            ]
             options += ["--token-file", coordinator.credentials.make_token(index, 1)]
             if policy:
                 (site := coordinator.run_dir / f"site-{index}").mkdir()
                 (site / "site.yaml").write_text(policy, "utf-8")
-                options += ["--policy", site / "site.yaml", "--job", "bench", "--state-dir", site, "--site-dir", site]
+                options += [
+                    "--policy",
+                    site / "site.yaml",
+                    "--job",
+                    "bench",
+                    "--state-dir",
+                    site,
+                    "--site-dir",
+                    site,
+                ]
                 options += ["--job-dir", site / "code"]
                 (site / "code/bench").mkdir(parents=True)  # a policy hashes the whole project
                 shutil.copy(ROOT / "bench/echo.py", site / "code/bench")

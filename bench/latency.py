@@ -1,7 +1,9 @@
-"""Compare a small round over slow links with that of another checkout: ``python -m bench latency ../before [--plain]``.
+"""Compare a small round over slow links with that of another checkout:
+``python -m bench latency ../before [--plain]``.
 
-A proxy on the loopback interface delays each direction by half a round trip. The job uses secure aggregation unless it is ``--plain``.
-Coordinator and workers of both checkouts run in turn, with the packages of this environment.
+A proxy on the loopback interface delays each direction by half a round trip. The job uses secure
+aggregation unless it is ``--plain``. Coordinator and workers of both checkouts run in turn, with
+the packages of this environment.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ _SECURE = "  security: {secureAggregation: {mode: required}}\n"
 _POLICY = f"""\
 jobs: [{{name: bench, entrypoint: "{ECHO}", parameters: {{megabytes: any}}, limits: {{epochs: 1, rounds: 100000}}}}]
 audit: audit.jsonl
-"""
+"""  # noqa: E501
 
 
 class DelayingLink(Relay):
@@ -59,9 +61,19 @@ def _deliver(in_flight: queue.SimpleQueue[tuple[float, bytes]], target: socket.s
 
 
 def measure_latency(
-    other: Path, workers: int, megabytes: float, *, round_trip_ms: float, secure: bool, policy: bool, rounds: int, pairs: int
+    other: Path,
+    workers: int,
+    megabytes: float,
+    *,
+    round_trip_ms: float,
+    secure: bool,
+    policy: bool,
+    rounds: int,
+    pairs: int,
 ) -> dict[str, Any]:
-    """Alternate between the checkouts, and return the duration of a round in this one relative to the other."""
+    """Alternate between the checkouts, and return the duration of a round in this one relative to
+    the other.
+    """
     if not (other / "fedcore").is_dir():
         raise SystemExit(f"{other} is not a checkout of FedCore")
     job = echo_job(workers, megabytes, WARM_UP + rounds) + (_SECURE if secure else "")
@@ -69,8 +81,20 @@ def measure_latency(
     theirs: list[float] = []
     for pair in range(pairs):
         for tree, results in ((ROOT, ours), (other, theirs))[:: 1 if pair % 2 else -1]:
-            results.append(_round_seconds(tree.resolve(), job, workers, rounds, round_trip_ms / 1000, _POLICY if policy else ""))
-        tell(f"latency {pair + 1}/{pairs}: {ours[-1]:.3f} s for a round, the other {theirs[-1]:.3f} s")
+            results.append(
+                _round_seconds(
+                    tree.resolve(),
+                    job,
+                    workers,
+                    rounds,
+                    round_trip_ms / 1000,
+                    _POLICY if policy else "",
+                )
+            )
+        tell(
+            f"latency {pair + 1}/{pairs}: {ours[-1]:.3f} s for a round, the other "
+            f"{theirs[-1]:.3f} s"
+        )
     return {
         "bench": "latency",
         "workers": workers,
@@ -87,7 +111,9 @@ def measure_latency(
     }
 
 
-def _round_seconds(tree: Path, job: str, workers: int, rounds: int, round_trip_s: float, policy: str) -> float:
+def _round_seconds(
+    tree: Path, job: str, workers: int, rounds: int, round_trip_s: float, policy: str
+) -> float:
     with (
         patch.dict(os.environ, PYTHONPATH=str(tree)),
         start_coordinator(job) as coordinator,

@@ -1,7 +1,8 @@
 """Count the ordinary regressions that sites decline: ``python -m bench leverage [--heart FOLDER]``.
 
-Each fit runs in one process, first without a policy and then with a dataset's default rules. Only those that succeed without a policy
-count. The generated ones have three sites of 40 to 400 people, 2 to 5 skewed predictors, a binary one, and a factor with a rare level.
+Each fit runs in one process, first without a policy and then with a dataset's default rules. Only
+those that succeed without a policy count. The generated ones have three sites of 40 to 400 people,
+2 to 5 skewed predictors, a binary one, and a factor with a rare level.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ _MODELS = ("linear", "logistic", "poisson", "cox")
 
 
 def measure_leverage(fits: int, heart: Path | None = None, first_seed: int = 0) -> dict[str, Any]:
-    """Return the reason for each declined fit, and the largest change of a coefficient or standard error in the others."""
+    """Return the reason for each declined fit, and the largest change of a coefficient or standard
+    error in the others.
+    """
     results: dict[str, float | str] = {}
     seeds = itertools.count(first_seed)
     while len(results) < fits:
@@ -49,7 +52,11 @@ def _compare_heart(source: Path) -> dict[str, float | str]:
 
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
         names = copy_heart(source, Path(folder))
-        tables = [read_table(f"{folder}/site-{index}.csv") for index, name in enumerate(names) if name != "switzerland"]
+        tables = [
+            read_table(f"{folder}/site-{index}.csv")
+            for index, name in enumerate(names)
+            if name != "switzerland"
+        ]
     return {
         model: _compare(tables, {"model": model, "formula": f"{outcome} ~ {terms}"})
         for name, (model, outcome, terms) in FITS.items()
@@ -62,8 +69,20 @@ def _compare(tables: list[pl.DataFrame], parameters: dict[str, str]) -> float | 
         with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
             tasks = []
             for index, table in enumerate(tables):
-                rules = DatasetRules(releases=Path(folder, "releases", str(index))) if has_policy else None
-                context = Context(index, len(tables), 0, parameters, state_dir=Path(folder), dataset=rules, log=lambda _line: None)
+                rules = (
+                    DatasetRules(releases=Path(folder, "releases", str(index)))
+                    if has_policy
+                    else None
+                )
+                context = Context(
+                    index,
+                    len(tables),
+                    0,
+                    parameters,
+                    state_dir=Path(folder),
+                    dataset=rules,
+                    log=lambda _line: None,
+                )
                 tasks.append(RegressionTask(table, context))
             weights = run_in_process(strategy, tasks, rounds=50, task_parameters=parameters).weights
         return np.append(weights["coefficients"], np.sqrt(np.diag(weights["covariance"])))
@@ -87,11 +106,23 @@ def _generate(seed: int) -> tuple[list[pl.DataFrame], dict[str, str]]:
         random.negative_binomial(1, 0.3, rows),
         random.exponential(1, rows) * (random.random(rows) < 0.4),
     ]
-    columns: dict[str, Any] = {f"x{index}": skewed[index] for index in random.permutation(len(skewed))[: random.integers(2, 6)]}
-    terms = [f"log1p({name})" if random.random() < 0.25 else name for name in columns] + ["sex", "ward"]
+    columns: dict[str, Any] = {
+        f"x{index}": skewed[index]
+        for index in random.permutation(len(skewed))[: random.integers(2, 6)]
+    }
+    terms = [f"log1p({name})" if random.random() < 0.25 else name for name in columns] + [
+        "sex",
+        "ward",
+    ]
     terms += [f"sex:{terms[0]}"] if random.random() < 0.2 else []
-    score = sum(random.normal(0, 0.3) * (values - values.mean()) / values.std() for values in columns.values())
-    columns |= {"sex": random.integers(0, 2, rows), "ward": random.choice(list("abc"), rows, p=[0.6, 0.3, 0.1])}
+    score = sum(
+        random.normal(0, 0.3) * (values - values.mean()) / values.std()
+        for values in columns.values()
+    )
+    columns |= {
+        "sex": random.integers(0, 2, rows),
+        "ward": random.choice(list("abc"), rows, p=[0.6, 0.3, 0.1]),
+    }
     score = np.clip(score + 0.4 * columns["sex"] - 0.3 * (columns["ward"] == "b"), -3, 3)
     if model == "linear":
         columns["y"] = score + random.standard_t(5, rows)
@@ -105,4 +136,7 @@ def _generate(seed: int) -> tuple[list[pl.DataFrame], dict[str, str]]:
         event, censoring = random.exponential(300 / np.exp(score)), random.exponential(500, rows)
         columns |= {"days": np.ceil(np.minimum(event, censoring)), "y": event < censoring}
     tables = pl.DataFrame(columns | {"site": np.repeat(range(3), sizes)}).partition_by("site")
-    return tables, {"model": model, "formula": f"{'Surv(days, y)' if model == 'cox' else 'y'} ~ {' + '.join(terms)}"}
+    return tables, {
+        "model": model,
+        "formula": f"{'Surv(days, y)' if model == 'cox' else 'y'} ~ {' + '.join(terms)}",
+    }

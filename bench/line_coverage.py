@@ -1,9 +1,11 @@
-"""Measure the duration and the statement coverage of a command in a checkout: ``python -m bench coverage CHECKOUT -- .ci/run``.
+"""Measure the duration and the statement coverage of a command in a checkout:
+``python -m bench coverage CHECKOUT -- .ci/run``.
 
-The tests start thousands of processes, kill many of them, and give some an empty environment. coverage.py loses the data of a killed
-process, and its tracing slows the others until deadlines pass. So this module compiles the product to bytecode in which each statement
-sets one byte of a shared file. Python loads that bytecode from ``__pycache__`` like any other. Code that runs in a container image is not
-counted.
+The tests start thousands of processes, kill many of them, and give some an empty environment.
+coverage.py loses the data of a killed process, and its tracing slows the others until deadlines
+pass. So this module compiles the product to bytecode in which each statement sets one byte of a
+shared file. Python loads that bytecode from ``__pycache__`` like any other. Code that runs in a
+container image is not counted.
 """
 
 from __future__ import annotations
@@ -26,9 +28,11 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 PRODUCT = ("fedcore", "operator")
-_NOT_PROBED = ("fedcore/__init__.py", "fedcore/version.py", "fedcore/cli/templates/")  # a test checks what the first two import
+# A test checks what the first two import.
+_NOT_PROBED = ("fedcore/__init__.py", "fedcore/version.py", "fedcore/cli/templates/")
 CAPACITY = 1 << 17  # statements
-# Runs first in each module. Unlike Python's mmap, that of libc keeps no file descriptor open, which tests for leaks would find.
+# Runs first in each module. Unlike Python's mmap, that of libc keeps no file descriptor open, which
+# tests for leaks would find.
 _MAP_THE_FILE = """
 import builtins, ctypes, os
 if not hasattr(builtins, "__covered__"):
@@ -41,7 +45,7 @@ if not hasattr(builtins, "__covered__"):
         mmap.restype, mmap.argtypes = ctypes.c_void_p, [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
         builtins.__covered__ = memoryview((ctypes.c_char * {size}).from_address(mmap(None, {size}, 3, 1, file, 0))).cast("B")
         os.close(file)
-"""
+"""  # noqa: E501
 
 
 def _is_declaration(statement: ast.stmt) -> bool:
@@ -52,7 +56,10 @@ def _is_declaration(statement: ast.stmt) -> bool:
 
 
 def _add_probes(node: ast.AST, first: int, lines: list[int]) -> None:
-    """Put a probe before each statement below ``node``, and append its line to ``lines``. The probes are numbered from ``first``."""
+    """Put a probe before each statement below ``node``, and append its line to ``lines``.
+
+    The probes are numbered from ``first``.
+    """
     if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
         return
     for child in ast.iter_child_nodes(node):
@@ -69,7 +76,9 @@ def _add_probes(node: ast.AST, first: int, lines: list[int]) -> None:
 
 
 def _beside(statement: ast.stmt, text: str) -> ast.stmt:
-    """Parse ``text`` and give it the position of ``statement``, so that tracebacks stay the same."""
+    """Parse ``text`` and give it the position of ``statement``, so that tracebacks stay
+    the same.
+    """
     parsed = ast.parse(text).body[0]
     for node in ast.walk(parsed):
         ast.copy_location(node, statement)
@@ -82,11 +91,21 @@ def _instrument(source: Path, shared: Path, first: int) -> list[int]:
     lines: list[int] = []
     _add_probes(module, first, lines)
     if lines:
-        start = next(index for index, statement in enumerate(module.body) if not _is_declaration(statement))
+        start = next(
+            index for index, statement in enumerate(module.body) if not _is_declaration(statement)
+        )
         setup = _MAP_THE_FILE.format(path=str(shared), size=CAPACITY)
-        module.body.insert(start, _beside(module.body[start], f"hasattr(__import__('builtins'), '__covered__') or exec({setup!r}, {{}})"))
+        module.body.insert(
+            start,
+            _beside(
+                module.body[start],
+                f"hasattr(__import__('builtins'), '__covered__') or exec({setup!r}, {{}})",
+            ),
+        )
     status = source.stat()
-    header = importlib.util.MAGIC_NUMBER + struct.pack("<3L", 0, int(status.st_mtime), status.st_size)
+    header = importlib.util.MAGIC_NUMBER + struct.pack(
+        "<3L", 0, int(status.st_mtime), status.st_size
+    )
     cached = Path(importlib.util.cache_from_source(str(source)))
     cached.parent.mkdir(exist_ok=True)
     cached.write_bytes(header + marshal.dumps(compile(module, source, "exec", dont_inherit=True)))
@@ -94,10 +113,16 @@ def _instrument(source: Path, shared: Path, first: int) -> list[int]:
 
 
 def measure_coverage(checkout: Path, command: Sequence[str]) -> dict[str, Any]:
-    """Run ``command`` in ``checkout``, and return its duration, its exit code and the lines of the product that it never reached."""
+    """Run ``command`` in ``checkout``, and return its duration, its exit code and the lines of the
+    product that it never reached.
+    """
     checkout = checkout.resolve()
     sources = sorted(source for top in PRODUCT for source in (checkout / top).rglob("*.py"))
-    sources = [source for source in sources if not str(source.relative_to(checkout)).startswith(_NOT_PROBED)]
+    sources = [
+        source
+        for source in sources
+        if not str(source.relative_to(checkout)).startswith(_NOT_PROBED)
+    ]
     statements: list[tuple[str, int]] = []
     with tempfile.NamedTemporaryFile(prefix="fedcore-coverage-") as shared:
         shared.truncate(CAPACITY)
@@ -105,7 +130,8 @@ def measure_coverage(checkout: Path, command: Sequence[str]) -> dict[str, Any]:
         try:
             for source in sources:
                 statements += [
-                    (str(source.relative_to(checkout)), line) for line in _instrument(source, Path(shared.name), len(statements))
+                    (str(source.relative_to(checkout)), line)
+                    for line in _instrument(source, Path(shared.name), len(statements))
                 ]
             started = time.monotonic()
             code = subprocess.run(command, cwd=checkout, stdout=sys.stderr, check=False).returncode

@@ -1,6 +1,9 @@
-"""Measure the transferred bytes of a transformer with LoRA: ``python -m bench lora``. Needs transformers and peft.
+"""Measure the transferred bytes of a transformer with LoRA: ``python -m bench lora``.
 
-The model has the size of BERT-base, with random weights. The result is relative to the size of the weights that are trained.
+Needs transformers and peft.
+
+The model has the size of BERT-base, with random weights. The result is relative to the size of the
+weights that are trained.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ def model() -> torch.nn.Module:
     from peft import LoraConfig, TaskType, get_peft_model
     from transformers import BertConfig, BertForSequenceClassification
 
-    adapted: torch.nn.Module = get_peft_model(BertForSequenceClassification(BertConfig()), LoraConfig(task_type=TaskType.SEQ_CLS, r=8))
+    adapted: torch.nn.Module = get_peft_model(
+        BertForSequenceClassification(BertConfig()), LoraConfig(task_type=TaskType.SEQ_CLS, r=8)
+    )
     return adapted
 
 
@@ -35,7 +40,10 @@ def task(context: Context) -> TorchTask:
         optimizer=lambda parameters: torch.optim.AdamW(parameters, lr=1e-3),
         loss=None,
         share="trainable",
-        train_data={"input_ids": torch.randint(1000, (8, 16), generator=random), "labels": torch.randint(2, (8,), generator=random)},
+        train_data={
+            "input_ids": torch.randint(1000, (8, 16), generator=random),
+            "labels": torch.randint(2, (8,), generator=random),
+        },
     )
 
 
@@ -44,4 +52,8 @@ def measure_lora(workers: int) -> dict[str, Any]:
     parameters = list(model().parameters())
     trained = sum(parameter.nbytes for parameter in parameters if parameter.requires_grad)
     found = measure_wire(workers, trained / 1e6, tls=False, entrypoint=ENTRYPOINT)
-    return {**found, "bench": "lora", "model_mb": sum(parameter.nbytes for parameter in parameters) / 1e6}
+    return {
+        **found,
+        "bench": "lora",
+        "model_mb": sum(parameter.nbytes for parameter in parameters) / 1e6,
+    }

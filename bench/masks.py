@@ -1,4 +1,7 @@
-"""Measure what masks cost a worker: ``python -m bench masks``. The control is the work on the same update without them."""
+"""Measure what masks cost a worker: ``python -m bench masks``.
+
+The control is the work on the same update without them.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,19 @@ from fedcore.privacy.secure_aggregation.masks import Masks
 from fedcore.protocol.messages import FixedPointEncoding
 
 
-def measure_masks(workers: int, megabytes: float, repeats: int, flower: Path | None = None) -> dict[str, Any]:
+def measure_masks(
+    workers: int, megabytes: float, repeats: int, flower: Path | None = None
+) -> dict[str, Any]:
     """Return the processor seconds to check, encode and mask one update.
 
-    ``flower`` is a Python that has Flower. Its SecAgg+ then quantizes and masks the same values, in turn with this.
+    ``flower`` is a Python that has Flower. Its SecAgg+ then quantizes and masks the same values, in
+    turn with this.
     """
     layout = Layout((), 0, 0).replaced([Tensor("w", "F32", (int(megabytes * 250_000),), 0, 0)])
-    base, trained = (np.random.default_rng(seed).random(layout.file_bytes // 4, np.float32).view(np.uint8).data for seed in (0, 1))
+    base, trained = (
+        np.random.default_rng(seed).random(layout.file_bytes // 4, np.float32).view(np.uint8).data
+        for seed in (0, 1)
+    )
     update = Update(ModelBytes(layout, trained), ModelBytes(layout, base), 1000)
     found: dict[str, Any] = {}
     for width in (32, 40):
@@ -35,8 +44,16 @@ def measure_masks(workers: int, megabytes: float, repeats: int, flower: Path | N
             size_bytes = _mask(codec, update, workers).nbytes
             ours.append(time.process_time() - began)
             if flower is not None:
-                command = [flower, "-I", Path(__file__).with_name("flower_masks.py"), workers, layout.data_bytes // 4]
-                theirs.append(json.loads(subprocess.check_output(list(map(str, command)), timeout=900)))
+                command = [
+                    flower,
+                    "-I",
+                    Path(__file__).with_name("flower_masks.py"),
+                    workers,
+                    layout.data_bytes // 4,
+                ]
+                theirs.append(
+                    json.loads(subprocess.check_output(list(map(str, command)), timeout=900))
+                )
         found[f"fixed{width}"] = {**spread("masks_s", ours), "bytes_ratio": size_bytes / len(base)}
         if theirs:
             control = [one["seconds"] for one in theirs]
@@ -46,12 +63,26 @@ def measure_masks(workers: int, megabytes: float, repeats: int, flower: Path | N
                 "flower_bytes_ratio": theirs[0]["bytes_ratio"],
             }
     found["bytes_ratio_with_small_tensors"] = _worst_bytes_ratio(layout)
-    return {"bench": "masks", "workers": workers, "mb": megabytes, "repeats": repeats, **found, **machine()}
+    return {
+        "bench": "masks",
+        "workers": workers,
+        "mb": megabytes,
+        "repeats": repeats,
+        **found,
+        **machine(),
+    }
 
 
 def _worst_bytes_ratio(layout: Layout) -> float:
-    """Return the size of an upload with the default encoding, for a model of the same size whose tensors use up the exact bytes."""
-    split = layout.replaced([Tensor(f"w{index}", "F32", (10_000,), 0, 0) for index in range(layout.data_bytes // 40_000)])
+    """Return the size of an upload with the default encoding, for a model of the same size whose
+    tensors use up the exact bytes.
+    """
+    split = layout.replaced(
+        [
+            Tensor(f"w{index}", "F32", (10_000,), 0, 0)
+            for index in range(layout.data_bytes // 40_000)
+        ]
+    )
     return SecureCodec(FixedPointEncoding()).size(split) / split.file_bytes
 
 

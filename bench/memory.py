@@ -1,7 +1,9 @@
-"""Measure the coordinator's memory: ``python -m bench memory`` and ``python -m bench memory --minutes 30``.
+"""Measure the coordinator's memory: ``python -m bench memory`` and
+``python -m bench memory --minutes 30``.
 
-The first compares the peak memory for 4, 16 and 64 workers with that of the same job with a model of 1 kB; the difference is the cost of
-the model. More than 16 workers are simulated. The second runs rounds for some time, and measures whether memory and descriptors grow.
+The first compares the peak memory for 4, 16 and 64 workers with that of the same job with a model
+of 1 kB; the difference is the cost of the model. More than 16 workers are simulated. The second
+runs rounds for some time, and measures whether memory and descriptors grow.
 """
 
 from __future__ import annotations
@@ -57,11 +59,16 @@ def measure_memory(counts: list[int], megabytes: float) -> dict[str, Any]:
 def measure_soak(workers: int, megabytes: float, minutes: float) -> dict[str, Any]:
     """Compare memory, descriptors and threads in the first and last third of a run."""
     samples: list[tuple[float, float, int, int]] = []
-    with start_coordinator(echo_job(workers, megabytes, 100_000)) as coordinator, start_workers(coordinator, workers) as processes:
+    with (
+        start_coordinator(echo_job(workers, megabytes, 100_000)) as coordinator,
+        start_workers(coordinator, workers) as processes,
+    ):
         coordinator.wait_for(RoundOpened, 300, round=3)
         began = time.monotonic()
         while (now := time.monotonic() - began) < minutes * 60:
-            samples.append((now, coordinator.rss_mb(), coordinator.descriptors(), coordinator.threads()))
+            samples.append(
+                (now, coordinator.rss_mb(), coordinator.descriptors(), coordinator.threads())
+            )
             tell(f"soak {now:5.0f} s: {samples[-1][1]:.1f} MB, {samples[-1][2]} descriptors")
             coordinator.drain(SAMPLE_SECONDS)
         rounds = coordinator.last_round
@@ -73,5 +80,17 @@ def measure_soak(workers: int, megabytes: float, minutes: float) -> dict[str, An
     for place, name in ((1, "rss_mb"), (2, "descriptors"), (3, "threads")):
         first = statistics.median(sample[place] for sample in samples[:third])
         last = statistics.median(sample[place] for sample in samples[-third:])
-        figures |= {f"{name}_first_third": round(first, 2), f"{name}_last_third": round(last, 2), f"{name}_growth": round(last - first, 2)}
-    return {"bench": "soak", "workers": workers, "mb": megabytes, "minutes": minutes, "rounds": rounds, **figures, **machine()}
+        figures |= {
+            f"{name}_first_third": round(first, 2),
+            f"{name}_last_third": round(last, 2),
+            f"{name}_growth": round(last - first, 2),
+        }
+    return {
+        "bench": "soak",
+        "workers": workers,
+        "mb": megabytes,
+        "minutes": minutes,
+        "rounds": rounds,
+        **figures,
+        **machine(),
+    }

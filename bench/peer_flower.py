@@ -1,7 +1,8 @@
-"""Run `bench.small_clients` in Flower 1.42's simulation: ``python -m bench.peer_flower CLIENTS PER_ROUND ROUNDS``.
+"""Run `bench.small_clients` in Flower 1.42's simulation: ``python -m bench.peer_flower CLIENTS
+PER_ROUND ROUNDS``.
 
-It is a control of `bench.peers`, and prints the seconds for a round. Each core trains one client at a time, nothing is evaluated, and a
-small round before the measurement starts Ray's actors.
+It is a control of `bench.peers`, and prints the seconds for a round. Each core trains one client at
+a time, nothing is evaluated, and a small round before the measurement starts Ray's actors.
 """
 
 from __future__ import annotations
@@ -23,13 +24,19 @@ def _train(message: Any, context: Any) -> Any:
     model, (inputs, labels) = network(), images(int(context.node_config["partition-id"]))
     model.load_state_dict(message.content["arrays"].to_torch_state_dict())
     train_epoch(model, inputs, labels)
-    reply = {"arrays": app.ArrayRecord(model.state_dict()), "metrics": app.MetricRecord({"num-examples": len(labels)})}
+    reply = {
+        "arrays": app.ArrayRecord(model.state_dict()),
+        "metrics": app.MetricRecord({"num-examples": len(labels)}),
+    }
     return app.Message(app.RecordDict(reply), reply_to=message)
 
 
 def round_seconds(clients: int, per_round: int, rounds: int) -> float:
     os.environ |= {"FLWR_TELEMETRY_ENABLED": "0", "RAY_USAGE_STATS_ENABLED": "0"}
-    client, server = import_module("flwr.clientapp").ClientApp(), import_module("flwr.serverapp").ServerApp()
+    client, server = (
+        import_module("flwr.clientapp").ClientApp(),
+        import_module("flwr.serverapp").ServerApp(),
+    )
     client.train()(_train)
     seconds: list[float] = []
 
@@ -38,7 +45,10 @@ def round_seconds(clients: int, per_round: int, rounds: int) -> float:
 
     def serve(grid: Any, _context: Any) -> None:
         arrays = import_module("flwr.app").ArrayRecord(network().state_dict())
-        for sampled, count in ((min(4 * len(os.sched_getaffinity(0)), clients), 1), (per_round, rounds)):
+        for sampled, count in (
+            (min(4 * len(os.sched_getaffinity(0)), clients), 1),
+            (per_round, rounds),
+        ):
             strategy = import_module("flwr.serverapp.strategy").FedAvg(
                 fraction_train=1 / clients,
                 min_train_nodes=sampled,
@@ -48,11 +58,16 @@ def round_seconds(clients: int, per_round: int, rounds: int) -> float:
             )
             began = time.monotonic()
             result = strategy.start(grid, arrays, num_rounds=count)
-            if [metrics["replies"] for metrics in result.train_metrics_clientapp.values()] == [sampled] * count:
+            if [metrics["replies"] for metrics in result.train_metrics_clientapp.values()] == [
+                sampled
+            ] * count:
                 seconds.append((time.monotonic() - began) / count)
 
     server.main()(serve)
-    backend = {"client_resources": {"num_cpus": 1, "num_gpus": 0}, "init_args": {"include_dashboard": False}}
+    backend = {
+        "client_resources": {"num_cpus": 1, "num_gpus": 0},
+        "init_args": {"include_dashboard": False},
+    }
     import_module("flwr.simulation").run_simulation(server, client, clients, backend_config=backend)
     if len(seconds) < 2:
         sys.exit("some of Flower's clients have failed")

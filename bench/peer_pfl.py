@@ -1,6 +1,8 @@
-"""Run `bench.small_clients` in pfl-research 0.6: ``python -m bench.peer_pfl CLIENTS PER_ROUND ROUNDS``, alone or under ``torchrun``.
+"""Run `bench.small_clients` in pfl-research 0.6: ``python -m bench.peer_pfl CLIENTS PER_ROUND
+ROUNDS``, alone or under ``torchrun``.
 
-It is a control of `bench.peers`, and prints the seconds for a round after the warm-up. Nothing is evaluated in the measured rounds.
+It is a control of `bench.peers`, and prints the seconds for a round after the warm-up. Nothing is
+evaluated in the measured rounds.
 """
 
 from __future__ import annotations
@@ -18,8 +20,20 @@ from torch import nn
 from bench.small_clients import BATCH, RATE, WARM_UP, images, network
 
 _MODULES = [
-    *("pfl.aggregate.simulate", "pfl.aggregate.weighting", "pfl.algorithm.federated_averaging", "pfl.algorithm.base", "pfl.callback.base"),
-    *("pfl.data.federated_dataset", "pfl.data.dataset", "pfl.hyperparam.base", "pfl.metrics", "pfl.model.pytorch"),
+    *(
+        "pfl.aggregate.simulate",
+        "pfl.aggregate.weighting",
+        "pfl.algorithm.federated_averaging",
+        "pfl.algorithm.base",
+        "pfl.callback.base",
+    ),
+    *(
+        "pfl.data.federated_dataset",
+        "pfl.data.dataset",
+        "pfl.hyperparam.base",
+        "pfl.metrics",
+        "pfl.model.pytorch",
+    ),
 ]
 
 
@@ -33,11 +47,17 @@ class _Classifier(nn.Module):
 
     @torch.no_grad()
     def metrics(self, inputs: torch.Tensor, labels: torch.Tensor) -> dict[str, Any]:
-        return {"loss": import_module("pfl.metrics").Weighted(self.loss(inputs, labels).item() * len(labels), len(labels))}
+        return {
+            "loss": import_module("pfl.metrics").Weighted(
+                self.loss(inputs, labels).item() * len(labels), len(labels)
+            )
+        }
 
 
 def round_seconds(clients: int, per_round: int, rounds: int) -> float:
-    simulate, weighting, fedavg, algorithm, callback, data, dataset, hyperparam, metrics, models = map(import_module, _MODULES)
+    simulate, weighting, fedavg, algorithm, callback, data, dataset, hyperparam, metrics, models = (
+        map(import_module, _MODULES)
+    )
     ended: list[float] = []
 
     class Clock(callback.TrainingProcessCallback):  # type: ignore[name-defined, misc]  # imported above
@@ -48,15 +68,27 @@ def round_seconds(clients: int, per_round: int, rounds: int) -> float:
     torch.manual_seed(0)
     module = _Classifier()
     sampler = import_module("pfl.data.sampling").get_user_sampler("random", list(range(clients)))
-    users = data.FederatedDataset(lru_cache(1000)(lambda client: dataset.Dataset(images(int(client)), user_id=str(client))), sampler)
+    users = data.FederatedDataset(
+        lru_cache(1000)(lambda client: dataset.Dataset(images(int(client)), user_id=str(client))),
+        sampler,
+    )
     total = WARM_UP + rounds
     fedavg.FederatedAveraging().run(
         algorithm_params=algorithm.NNAlgorithmParams(
-            central_num_iterations=total, evaluation_frequency=total + 1, train_cohort_size=per_round, val_cohort_size=0
+            central_num_iterations=total,
+            evaluation_frequency=total + 1,
+            train_cohort_size=per_round,
+            val_cohort_size=0,
         ),
-        backend=simulate.SimulatedBackend(training_data=users, val_data=None, postprocessors=[weighting.WeightByDatapoints()]),
-        model=models.PyTorchModel(module, torch.optim.SGD, torch.optim.SGD(module.parameters(), lr=1.0)),
-        model_train_params=hyperparam.NNTrainHyperParams(local_num_epochs=1, local_learning_rate=RATE, local_batch_size=BATCH),
+        backend=simulate.SimulatedBackend(
+            training_data=users, val_data=None, postprocessors=[weighting.WeightByDatapoints()]
+        ),
+        model=models.PyTorchModel(
+            module, torch.optim.SGD, torch.optim.SGD(module.parameters(), lr=1.0)
+        ),
+        model_train_params=hyperparam.NNTrainHyperParams(
+            local_num_epochs=1, local_learning_rate=RATE, local_batch_size=BATCH
+        ),
         model_eval_params=hyperparam.NNEvalHyperParams(local_batch_size=None),
         callbacks=[Clock()],
         send_metrics_to_platform=False,

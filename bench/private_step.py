@@ -25,11 +25,15 @@ _MODES = ("ghost", "hooks")
 
 
 def _mlp() -> nn.Module:
-    return nn.Sequential(nn.Linear(784, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 10))
+    return nn.Sequential(
+        nn.Linear(784, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 10)
+    )
 
 
 class _Block(nn.Module):
-    """A block of torchvision's ResNet without in-place operations, which the hooks of Opacus do not allow."""
+    """A block of torchvision's ResNet without in-place operations, which the hooks of Opacus do not
+    allow.
+    """
 
     def __init__(self, block: Any) -> None:
         super().__init__()
@@ -44,8 +48,14 @@ def _resnet18() -> nn.Module:
     from torchvision.models import resnet18
 
     net = resnet18(num_classes=10, norm_layer=partial(nn.GroupNorm, 32))
-    blocks = [_Block(block) for layer in (net.layer1, net.layer2, net.layer3, net.layer4) for block in layer]
-    return nn.Sequential(net.conv1, net.bn1, nn.ReLU(), net.maxpool, *blocks, net.avgpool, nn.Flatten(), net.fc)
+    blocks = [
+        _Block(block)
+        for layer in (net.layer1, net.layer2, net.layer3, net.layer4)
+        for block in layer
+    ]
+    return nn.Sequential(
+        net.conv1, net.bn1, nn.ReLU(), net.maxpool, *blocks, net.avgpool, nn.Flatten(), net.fc
+    )
 
 
 _MODELS: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...], int, int]] = {
@@ -55,11 +65,15 @@ _MODELS: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...], int, int]] = 
 """The module, the shape of a record, the expected batch size, and the number of steps in a run."""
 
 
-def measure_private_step(model: str, repeats: int, steps: int | None = None, threads: int = 1) -> dict[str, Any]:
-    """Time DP-SGD in FedCore and in the faster mode of Opacus, in turn, on Poisson batches of the same sizes.
+def measure_private_step(
+    model: str, repeats: int, steps: int | None = None, threads: int = 1
+) -> dict[str, Any]:
+    """Time DP-SGD in FedCore and in the faster mode of Opacus, in turn, on Poisson batches of the
+    same sizes.
 
-    FedCore's time is that of a whole ``PrivateTorchTask.train``, with its setup and checks. Both sides sample and load their batches in the
-    same way, which is faster than the data loader of Opacus.
+    FedCore's time is that of a whole ``PrivateTorchTask.train``, with its setup and checks. Both
+    sides sample and load their batches in the same way, which is faster than the data loader of
+    Opacus.
     """
     torch.set_num_threads(threads)
     warnings.filterwarnings("ignore", "Secure RNG turned off|Full backward hook")
@@ -68,11 +82,26 @@ def measure_private_step(model: str, repeats: int, steps: int | None = None, thr
     torch.manual_seed(0)
     data = torch.randn(20 * batch_size, *shape), torch.randint(10, (20 * batch_size,))
     optimizer = partial(torch.optim.SGD, lr=_LEARNING_RATE)
-    task = PrivateTorchTask(module=module, optimizer=optimizer, loss=nn.CrossEntropyLoss(), train_data=data, device="cpu")
+    task = PrivateTorchTask(
+        module=module,
+        optimizer=optimizer,
+        loss=nn.CrossEntropyLoss(),
+        train_data=data,
+        device="cpu",
+    )
     weights = task.initial_weights(0)
 
     def plan(noise: float, count: int, seed: int) -> PrivateSteps:
-        return PrivateSteps(task.samples(), batch_size, 1 / 20, count, _CLIP, noise, add_noise, source=np.random.default_rng(seed).bytes)
+        return PrivateSteps(
+            task.samples(),
+            batch_size,
+            1 / 20,
+            count,
+            _CLIP,
+            noise,
+            add_noise,
+            source=np.random.default_rng(seed).bytes,
+        )
 
     def ours(noise: float, count: int, seed: int) -> tuple[float, float]:
         private = plan(noise, count, seed)
@@ -82,7 +111,10 @@ def measure_private_step(model: str, repeats: int, steps: int | None = None, thr
         return seconds
 
     def theirs(mode: str, noise: float, count: int, seed: int) -> tuple[float, float]:
-        batches = ((data[0][indices], data[1][indices]) for indices in map(torch.from_numpy, plan(noise, count, seed)))
+        batches = (
+            (data[0][indices], data[1][indices])
+            for indices in map(torch.from_numpy, plan(noise, count, seed))
+        )
         return _timed(partial(controls[mode], noise, batches), count)
 
     controls = {mode: _opacus(module(), data, batch_size, mode) for mode in _MODES}
@@ -95,17 +127,33 @@ def measure_private_step(model: str, repeats: int, steps: int | None = None, thr
         pairs = []
         for seed in range(repeats):
             pairs.append((ours(noise, steps, seed), theirs(mode, noise, steps, seed)))
-            tell(f"noise {noise:g}: {1000 * pairs[-1][0][0]:.1f} ms a step, Opacus ({mode}) {1000 * pairs[-1][1][0]:.1f} ms")
+            tell(
+                f"noise {noise:g}: {1000 * pairs[-1][0][0]:.1f} ms a step, Opacus ({mode}) "
+                f"{1000 * pairs[-1][1][0]:.1f} ms"
+            )
         result |= spread(f"{prefix}ratio", [own[0] / other[0] for own, other in pairs], 3)
         result |= spread(f"{prefix}cpu_ratio", [own[1] / other[1] for own, other in pairs], 3)
         result[f"{prefix}step_ms"] = round(1000 * statistics.median(own[0] for own, _ in pairs), 1)
-        result[f"{prefix}opacus_step_ms"] = round(1000 * statistics.median(other[0] for _, other in pairs), 1)
-    setup = {"parameters": sum(array.size for array in weights.values()), "batch_size": batch_size, "steps": steps, "threads": threads}
-    control = {"opacus": opacus.__version__, "opacus_mode": mode, "opacus_modes_cpu_ms": {key: round(1000 * modes[key]) for key in modes}}
+        result[f"{prefix}opacus_step_ms"] = round(
+            1000 * statistics.median(other[0] for _, other in pairs), 1
+        )
+    setup = {
+        "parameters": sum(array.size for array in weights.values()),
+        "batch_size": batch_size,
+        "steps": steps,
+        "threads": threads,
+    }
+    control = {
+        "opacus": opacus.__version__,
+        "opacus_mode": mode,
+        "opacus_modes_cpu_ms": {key: round(1000 * modes[key]) for key in modes},
+    }
     return {"bench": "private-step", "model": model, **result, **setup, **control, **machine()}
 
 
-def _opacus(module: nn.Module, data: tuple[Tensor, Tensor], batch_size: int, mode: str) -> Callable[[float, Iterable[Any]], None]:
+def _opacus(
+    module: nn.Module, data: tuple[Tensor, Tensor], batch_size: int, mode: str
+) -> Callable[[float, Iterable[Any]], None]:
     """Return a function that trains with Opacus, given a noise multiplier and batches."""
     loss = nn.CrossEntropyLoss()
     module, optimizer, *others = opacus.PrivacyEngine().make_private(

@@ -1,7 +1,9 @@
-"""Measure the bytes of an upload over a link that keeps breaking, or through nginx with its defaults: ``python -m bench resume``.
+"""Measure the bytes of an upload over a link that keeps breaking, or through nginx with its
+defaults: ``python -m bench resume``.
 
-A real worker uploads the initial weights and one update to a real coordinator. The figures are relative to the size of these two bodies.
-The control is the same job over a link that does not break.
+A real worker uploads the initial weights and one update to a real coordinator. The figures are
+relative to the size of these two bodies. The control is the same job over a link that does not
+break.
 """
 
 from __future__ import annotations
@@ -75,7 +77,9 @@ class BreakingLink(Relay):
                     self.requests.append(method.decode())
                 target.sendall(data[:passed])
                 if broken:
-                    self.up += struct.unpack("i", fcntl.ioctl(source, termios.FIONREAD, bytes(4)))[0]
+                    self.up += struct.unpack("i", fcntl.ioctl(source, termios.FIONREAD, bytes(4)))[
+                        0
+                    ]
                     source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                     break
         with contextlib.suppress(OSError):
@@ -88,8 +92,18 @@ def _nginx(target: int) -> Iterator[int]:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
-        Path(folder, "nginx.conf").write_text(_NGINX.format(port=port, target=target), encoding="utf-8")
-        command = [shutil.which("nginx") or "/usr/sbin/nginx", "-e", "stderr", "-p", folder, "-c", "nginx.conf"]
+        Path(folder, "nginx.conf").write_text(
+            _NGINX.format(port=port, target=target), encoding="utf-8"
+        )
+        command = [
+            shutil.which("nginx") or "/usr/sbin/nginx",
+            "-e",
+            "stderr",
+            "-p",
+            folder,
+            "-c",
+            "nginx.conf",
+        ]
         with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
             try:
                 yield port  # the worker retries until it listens
@@ -108,7 +122,9 @@ def _run(megabytes: float, every_bytes: float, *, nginx: bool) -> dict[str, Any]
             coordinator.finish()
         needed = 2 * (coordinator.events_of(UpdateReceived)[-1].bytes or 0)
         log = (coordinator.run_dir / "worker-0.log").read_text("utf-8").split()
-        repeated = sum(int(word.partition("=")[2]) for word in log if word.startswith("repeated_bytes="))
+        repeated = sum(
+            int(word.partition("=")[2]) for word in log if word.startswith("repeated_bytes=")
+        )
         with (coordinator.run_dir / MODEL).open("rb") as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
     return {
@@ -122,10 +138,15 @@ def _run(megabytes: float, every_bytes: float, *, nginx: bool) -> dict[str, Any]
 
 
 def measure_resume(megabytes: float, break_megabytes: float, *, nginx: bool) -> dict[str, Any]:
-    """Return the bytes that entered the link and those that the worker wrote to its sockets, relative to the bodies."""
+    """Return the bytes that entered the link and those that the worker wrote to its sockets,
+    relative to the bodies.
+    """
     found = _run(megabytes, break_megabytes * 1e6 or float("inf"), nginx=nginx)
     control = _run(megabytes, float("inf"), nginx=False)
     same = found.pop("model_sha256") == control.pop("model_sha256")
-    tell(f"resume {megabytes:g} MB, {found['breaks']} breaks: {found['link_ratio']} times the bytes, control {control['link_ratio']}")
+    tell(
+        f"resume {megabytes:g} MB, {found['breaks']} breaks: {found['link_ratio']} times the "
+        f"bytes, control {control['link_ratio']}"
+    )
     setup = {"bench": "resume", "mb": megabytes, "break_mb": break_megabytes, "nginx": nginx}
     return {**setup, **found, "same_model": same, "control": control, **machine()}

@@ -1,8 +1,9 @@
 """Measure a coordinator with a thousand workers: ``python -m bench scale --workers 1000``.
 
-The workers are simulated (`bench.simulated`), with a model of 0.1 MB and a quorum of 100 %. The control is the same job with a hundred
-workers: ``cost_ratio`` is the ratio of the times per worker and round. Further results are the duration of all registrations, and the
-coordinator's threads, descriptors and memory.
+The workers are simulated (`bench.simulated`), with a model of 0.1 MB and a quorum of 100 %. The
+control is the same job with a hundred workers: ``cost_ratio`` is the ratio of the times per worker
+and round. Further results are the duration of all registrations, and the coordinator's threads,
+descriptors and memory.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ CONTROL_WORKERS = 100
 
 def run_scale(workers: int, megabytes: float, count: int) -> dict[str, float]:
     """Run a job with ``count`` rounds after a warm-up."""
-    with start_coordinator(echo_job(workers, megabytes, count + 1)) as coordinator, simulated_workers(coordinator, workers, megabytes):
+    with (
+        start_coordinator(echo_job(workers, megabytes, count + 1)) as coordinator,
+        simulated_workers(coordinator, workers, megabytes),
+    ):
         coordinator.wait_for(RoundOpened, 600, round=count + 1)
         held = {"threads": coordinator.threads(), "descriptors": coordinator.descriptors()}
         coordinator.finish()
@@ -41,8 +45,9 @@ def measure_scale(workers: int, megabytes: float, *, rounds: int, repeats: int) 
         large.append(run_scale(workers, megabytes, rounds))
         small.append(run_scale(CONTROL_WORKERS, megabytes, rounds))
         tell(
-            f"scale {workers} {repeat + 1}/{repeats}: {large[-1]['round_s']:.2f} s a round, {large[-1]['per_worker_ms']:.2f} ms a worker; "
-            f"{CONTROL_WORKERS}: {small[-1]['per_worker_ms']:.2f} ms"
+            f"scale {workers} {repeat + 1}/{repeats}: {large[-1]['round_s']:.2f} s a round, "
+            f"{large[-1]['per_worker_ms']:.2f} ms a worker; {CONTROL_WORKERS}: "
+            f"{small[-1]['per_worker_ms']:.2f} ms"
         )
     pairs = list(zip(large, small, strict=True))
     figures: dict[str, float] = {}
@@ -55,10 +60,18 @@ def measure_scale(workers: int, megabytes: float, *, rounds: int, repeats: int) 
         "mb": megabytes,
         "repeats": repeats,
         "rounds": rounds,
-        **spread("cost_ratio", [one["per_worker_ms"] / other["per_worker_ms"] for one, other in pairs], 3),
+        **spread(
+            "cost_ratio", [one["per_worker_ms"] / other["per_worker_ms"] for one, other in pairs], 3
+        ),
         **figures,
         **spread("control_per_worker_ms", [each["per_worker_ms"] for each in small]),
-        **{key: max(each[key] for each in large) for key in ("threads", "descriptors", "peak_rss_mb")},
-        **{f"control_{key}": max(each[key] for each in small) for key in ("threads", "descriptors", "peak_rss_mb")},
+        **{
+            key: max(each[key] for each in large)
+            for key in ("threads", "descriptors", "peak_rss_mb")
+        },
+        **{
+            f"control_{key}": max(each[key] for each in small)
+            for key in ("threads", "descriptors", "peak_rss_mb")
+        },
         **machine(),
     }

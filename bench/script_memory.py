@@ -1,7 +1,8 @@
 """Measure the memory of a script in a job: ``python -m bench script-memory``.
 
-It is the peak of the proportional set size (PSS) of the script and its worker together, above their imports, in sizes of the model. The
-control is the same script, run alone. This process reads the PSS every few milliseconds, so it can miss a shorter peak.
+It is the peak of the proportional set size (PSS) of the script and its worker together, above their
+imports, in sizes of the model. The control is the same script, run alone. This process reads the
+PSS every few milliseconds, so it can miss a shorter peak.
 """
 
 from __future__ import annotations
@@ -57,22 +58,34 @@ for epoch in fedcore.epochs(epochs, model, optimizer, samples=4, evaluate=lambda
     times.append(time.monotonic())
     step()
 Path("times").write_text(json.dumps(times))
-""".replace("LAYERS", str(LAYERS))
+""".replace("LAYERS", str(LAYERS))  # noqa: E501
 
 
-def measure_script_memory(sgd_megabytes: float, adamw_megabytes: float, against: Path | None) -> dict[str, Any]:
-    """Return the peaks for both optimizers, and ``extra_models``: the most that a job adds to the script alone.
+def measure_script_memory(
+    sgd_megabytes: float, adamw_megabytes: float, against: Path | None
+) -> dict[str, Any]:
+    """Return the peaks for both optimizers, and ``extra_models``: the most that a job adds to the
+    script alone.
 
-    With another checkout, ``round_ratio`` is the duration of a round of the AdamW script, relative to the same round there.
+    With another checkout, ``round_ratio`` is the duration of a round of the AdamW script, relative
+    to the same round there.
     """
     result: dict[str, Any] = {"bench": "script-memory"}
     for optimizer, megabytes in (("SGD", sgd_megabytes), ("AdamW", adamw_megabytes)):
-        peaks = {"alone": _peak(optimizer, megabytes, in_job=False), "job": _peak(optimizer, megabytes, in_job=True)}
+        peaks = {
+            "alone": _peak(optimizer, megabytes, in_job=False),
+            "job": _peak(optimizer, megabytes, in_job=True),
+        }
         tell(f"{optimizer}, in models of {megabytes:g} MB: {peaks}")
         result[optimizer.lower()] = {"mb": megabytes, **peaks}
-    result["extra_models"] = round(max(result[name]["job"] - result[name]["alone"] for name in ("sgd", "adamw")), 2)
+    result["extra_models"] = round(
+        max(result[name]["job"] - result[name]["alone"] for name in ("sgd", "adamw")), 2
+    )
     if against is not None:
-        pairs = [[_round_seconds(adamw_megabytes, checkout) for checkout in (ROOT, against.resolve())] for _ in range(TIMED_PAIRS)]
+        pairs = [
+            [_round_seconds(adamw_megabytes, checkout) for checkout in (ROOT, against.resolve())]
+            for _ in range(TIMED_PAIRS)
+        ]
         result["round_seconds"] = [[round(seconds, 3) for seconds in pair] for pair in pairs]
         result["round_ratio"] = round(statistics.median(own / other for own, other in pairs), 2)
     return result | machine()
@@ -93,14 +106,19 @@ def _peak(optimizer: str, megabytes: float, *, in_job: bool) -> float:
 
 
 def _round_seconds(megabytes: float, checkout: Path) -> float:
-    """Return the median time from one step of the script to the next, which includes an evaluation."""
+    """Return the median time from one step of the script to the next, which includes
+    an evaluation.
+    """
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as name:
         _wait(_start(Path(name), "AdamW", megabytes, TIMED_ROUNDS, checkout, in_job=True))
         times: list[float] = json.loads((Path(name) / "times").read_text("ascii"))
-    return statistics.median(end - start for start, end in pairwise(times[1:]))  # the first round starts without an optimizer's state
+    # The first round starts without an optimizer's state.
+    return statistics.median(end - start for start, end in pairwise(times[1:]))
 
 
-def _start(folder: Path, optimizer: str, megabytes: float, rounds: int, checkout: Path, *, in_job: bool) -> subprocess.Popen[bytes]:
+def _start(
+    folder: Path, optimizer: str, megabytes: float, rounds: int, checkout: Path, *, in_job: bool
+) -> subprocess.Popen[bytes]:
     arguments = [optimizer, str(_width(megabytes)), str(rounds)]
     spec = {
         "rounds": rounds,
@@ -109,11 +127,26 @@ def _start(folder: Path, optimizer: str, megabytes: float, rounds: int, checkout
         "quorum": {"percent": 100, "roundTimeoutSeconds": 3600},
         "workers": {"replicas": 1},
     }
-    job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "script-memory"}, "spec": spec}
+    job = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "script-memory"},
+        "spec": spec,
+    }
     (folder / "job.yaml").write_text(json.dumps(job), "utf-8")
     (folder / "train.py").write_text(SCRIPT, "utf-8")
-    # A forked worker would share pages with the coordinator, and its part of them would grow as either writes to them.
-    run = ["-m", "fedcore.cli.main", "run", "job.yaml", "--run-dir", "run", "--no-report", "--no-fork"]
+    # A forked worker would share pages with the coordinator, and its part of them would grow as
+    # either writes to them.
+    run = [
+        "-m",
+        "fedcore.cli.main",
+        "run",
+        "job.yaml",
+        "--run-dir",
+        "run",
+        "--no-report",
+        "--no-fork",
+    ]
     environment = {**os.environ, "PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
     command = [sys.executable, *(run if in_job else ["train.py", *arguments])]
     return subprocess.Popen(command, cwd=folder, env=environment, stdout=sys.stderr)

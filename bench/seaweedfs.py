@@ -25,25 +25,54 @@ _SERVICES = ("master", "volume", "filer", "s3")
 
 
 def find_seaweedfs() -> str | None:
-    """Return the path of ``weed``, which micromamba installs into the user's cache the first time. None if there is neither."""
+    """Return the path of ``weed``, which micromamba installs into the user's cache the first time.
+
+    None if there is neither.
+    """
     folder = install_from_conda_forge(f"seaweedfs-{_VERSION}", [f"seaweedfs={_VERSION}"])
     return str(folder / "bin" / "weed") if folder else shutil.which("weed")
 
 
 @contextlib.contextmanager
 def start_seaweedfs(program: str, host: str = "127.0.0.1") -> Iterator[dict[str, str]]:
-    """Run a server with the empty bucket `BUCKET` inside a ``with`` block, and yield the environment variables for its clients."""
+    """Run a server with the empty bucket `BUCKET` inside a ``with`` block, and yield the
+    environment variables for its clients.
+    """
     with tempfile.TemporaryDirectory(prefix="fedcore-s3-") as name:
         folder = Path(name)
-        identity = {"name": "fedcore", "credentials": [_KEYS], "actions": ["Admin", "Read", "Write", "List"]}
+        identity = {
+            "name": "fedcore",
+            "credentials": [_KEYS],
+            "actions": ["Admin", "Read", "Write", "List"],
+        }
         (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
         flags = [f"{service}.port{kind}" for service in _SERVICES for kind in ("", ".grpc")]
         ports = {flag: free_port() for flag in flags}
-        options = {"ip": host, "dir": folder, "s3.config": folder / "s3.json", "s3.localSocket": folder / "s3.sock", **ports}
-        options |= {"s3.port.iceberg": 0, "filer.localSocket": folder / "filer.sock", "master.peers": "none"}
-        options |= {"master.volumeSizeLimitMB": 256, "volume.max": 64}  # volumes grow only as they are filled
-        command = [program, "-logtostderr", "server", "-s3", *(f"-{flag}={value}" for flag, value in options.items())]
-        with (folder / "log").open("wb") as log, subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as server:
+        options = {
+            "ip": host,
+            "dir": folder,
+            "s3.config": folder / "s3.json",
+            "s3.localSocket": folder / "s3.sock",
+            **ports,
+        }
+        options |= {
+            "s3.port.iceberg": 0,
+            "filer.localSocket": folder / "filer.sock",
+            "master.peers": "none",
+        }
+        # Volumes grow only as they are filled.
+        options |= {"master.volumeSizeLimitMB": 256, "volume.max": 64}
+        command = [
+            program,
+            "-logtostderr",
+            "server",
+            "-s3",
+            *(f"-{flag}={value}" for flag, value in options.items()),
+        ]
+        with (
+            (folder / "log").open("wb") as log,
+            subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as server,
+        ):
             try:
                 deadline = time.monotonic() + 120
                 steps = [("s3", "GET", "/status"), ("filer", "POST", f"/buckets/{BUCKET}/")]
@@ -51,7 +80,9 @@ def start_seaweedfs(program: str, host: str = "127.0.0.1") -> Iterator[dict[str,
                     if _request(host, ports[f"{steps[0][0]}.port"], *steps[0][1:]):
                         del steps[0]
                     if server.poll() is not None or time.monotonic() > deadline:
-                        raise RuntimeError(f"SeaweedFS does not start: {(folder / 'log').read_text()[-2000:]}")
+                        raise RuntimeError(
+                            f"SeaweedFS does not start: {(folder / 'log').read_text()[-2000:]}"
+                        )
                     time.sleep(0.05)
                 variables = {
                     "AWS_ENDPOINT_URL": f"http://{host}:{ports['s3.port']}",
@@ -64,23 +95,33 @@ def start_seaweedfs(program: str, host: str = "127.0.0.1") -> Iterator[dict[str,
             finally:
                 server.kill()
                 for service in _SERVICES:
-                    Path(f"/tmp/seaweedfs-{service}-grpc-{ports[f'{service}.port.grpc']}.sock").unlink(missing_ok=True)
+                    Path(
+                        f"/tmp/seaweedfs-{service}-grpc-{ports[f'{service}.port.grpc']}.sock"
+                    ).unlink(missing_ok=True)
 
 
 def _wait_for_volumes(variables: Mapping[str, str]) -> None:
-    """Wait until objects can be written. After the first one, the master accepts no more until it is 15 s old."""
+    """Wait until objects can be written.
+
+    After the first one, the master accepts no more until it is 15 s old.
+    """
     import obstore
     from obstore.store import S3Store
 
     config: Any = {name.lower(): value for name, value in variables.items()}
-    store = S3Store(BUCKET, config=config, client_options={"allow_http": True}, retry_config={"max_retries": 30})
+    store = S3Store(
+        BUCKET, config=config, client_options={"allow_http": True}, retry_config={"max_retries": 30}
+    )
     for _ in range(2):
         obstore.put(store, "ready", b"ready")
     obstore.delete(store, "ready")
 
 
 def _request(host: str, port: int, method: str, path: str) -> bool:
-    with contextlib.suppress(OSError), contextlib.closing(http.client.HTTPConnection(host, port, timeout=30)) as connection:
+    with (
+        contextlib.suppress(OSError),
+        contextlib.closing(http.client.HTTPConnection(host, port, timeout=30)) as connection,
+    ):
         connection.request(method, path)
         return connection.getresponse().status < 300
     return False

@@ -1,7 +1,7 @@
 """Simulate many workers in one process, each with its own connection to a real coordinator.
 
-They use the whole protocol with complete downloads and uploads, but do not train, and always send the same update. A thousand real worker
-processes would need too much memory.
+They use the whole protocol with complete downloads and uploads, but do not train, and always send
+the same update. A thousand real worker processes would need too much memory.
 """
 
 from __future__ import annotations
@@ -46,9 +46,13 @@ class WorkerConnection:
 
     async def open(self) -> None:
         name = None if self._tls is None else self._place[0]
-        self._reader, self._writer = await asyncio.open_connection(*self._place, limit=PIECE, ssl=self._tls, server_hostname=name)
+        self._reader, self._writer = await asyncio.open_connection(
+            *self._place, limit=PIECE, ssl=self._tls, server_hostname=name
+        )
 
-    async def request(self, method: str, path: str, headers: dict[str, str], body: memoryview) -> tuple[int, int]:
+    async def request(
+        self, method: str, path: str, headers: dict[str, str], body: memoryview
+    ) -> tuple[int, int]:
         """Send a request, and return status and content length. The caller must read the body."""
         lines = [f"{method} {path} HTTP/1.1", "Host: coordinator", f"Content-Length: {len(body)}"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
@@ -57,14 +61,23 @@ class WorkerConnection:
             self._writer.write(body[start : start + PIECE])
             await self._writer.drain()
         head = (await self._reader.readuntil(b"\r\n\r\n")).decode().lower()
-        return int(head.split(" ", 2)[1]), int(head.partition("content-length:")[2].partition("\r\n")[0])
+        return int(head.split(" ", 2)[1]), int(
+            head.partition("content-length:")[2].partition("\r\n")[0]
+        )
 
     async def call(self, name: str, *params: Any) -> Any:
-        _, length = await self.request("POST", RPC_PATH, {"Content-Type": "text/xml"}, memoryview(encode_call(name, list(params))))
+        _, length = await self.request(
+            "POST",
+            RPC_PATH,
+            {"Content-Type": "text/xml"},
+            memoryview(encode_call(name, list(params))),
+        )
         return parse_response(await self._reader.readexactly(length))
 
     async def fetch(self, path: str, session: str) -> None:
-        status, length = await self.request("GET", path, {"Authorization": f"Bearer {session}"}, memoryview(b""))
+        status, length = await self.request(
+            "GET", path, {"Authorization": f"Bearer {session}"}, memoryview(b"")
+        )
         if status != 200:
             raise RuntimeError(f"GET {path}: {status}")
         while length:
@@ -82,17 +95,38 @@ class WorkerConnection:
         self._writer.close()
 
 
-async def live(index: int, url: str, key: str, body: memoryview, tls: ssl.SSLContext | None, gate: asyncio.Semaphore) -> None:
+async def live(
+    index: int,
+    url: str,
+    key: str,
+    body: memoryview,
+    tls: ssl.SSLContext | None,
+    gate: asyncio.Semaphore,
+) -> None:
     """Simulate a worker until it is told to stop."""
     place = urlsplit(url)
     connection = WorkerConnection(place.hostname or "", place.port or 0, tls)
     async with gate:
         await connection.open()
-    hello = {"protocol": "1", "name": f"worker-{index}", "index": index, "attempt": 1, "instance": f"simulated-{index}"}
-    hello |= {"samples": SAMPLES, "client": "simulated", "token": make_token(key, index), "tasks": ["train", "init"]}
+    hello = {
+        "protocol": "1",
+        "name": f"worker-{index}",
+        "index": index,
+        "attempt": 1,
+        "instance": f"simulated-{index}",
+    }
+    hello |= {
+        "samples": SAMPLES,
+        "client": "simulated",
+        "token": make_token(key, index),
+        "tasks": ["train", "init"],
+    }
     session = (await connection.call("fedcore.register", hello))["session"]
-    with contextlib.suppress(RpcFaultError, asyncio.IncompleteReadError, ConnectionError):  # the job has ended
-        while (task := await connection.call("fedcore.next_task", session, POLL_SECONDS))["kind"] != "stop":
+    # The job has ended.
+    with contextlib.suppress(RpcFaultError, asyncio.IncompleteReadError, ConnectionError):
+        while (task := await connection.call("fedcore.next_task", session, POLL_SECONDS))[
+            "kind"
+        ] != "stop":
             if task["kind"] == "wait":
                 continue
             base = task.get("base", {}).get("id", "")
@@ -119,12 +153,16 @@ def run(url: str, key: str, workers: int, megabytes: float, authority: Path | No
 
 
 @contextlib.contextmanager
-def simulated_workers(coordinator: CoordinatorProcess, workers: int, megabytes: float) -> Iterator[int]:
+def simulated_workers(
+    coordinator: CoordinatorProcess, workers: int, megabytes: float
+) -> Iterator[int]:
     """Run the simulated workers in a process inside a ``with`` block, and return its id."""
     key = read_key(coordinator.credentials.token_key)
     authority = None if coordinator.certificate is None else coordinator.certificate.authority
     context = multiprocessing.get_context("spawn")
-    process = context.Process(target=run, args=(coordinator.url, key, workers, megabytes, authority))
+    process = context.Process(
+        target=run, args=(coordinator.url, key, workers, megabytes, authority)
+    )
     process.start()
     began = time.monotonic()
     assert process.pid is not None

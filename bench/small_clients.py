@@ -1,4 +1,5 @@
-"""The job of `bench.simulate` and its peers: each client trains a small convolutional network for one epoch on about 12 images.
+"""The job of `bench.simulate` and its peers: each client trains a small convolutional network for
+one epoch on about 12 images.
 
 It needs only numpy and PyTorch, so that the environments of other frameworks can import it.
 """
@@ -23,7 +24,17 @@ WARM_UP = 3
 def network() -> nn.Module:
     """Return a network with 47,290 parameters for images of 28 x 28."""
     first, second = nn.Conv2d(1, 8, 3), nn.Conv2d(8, 16, 3)
-    layers = [first, nn.ReLU(), nn.MaxPool2d(2), second, nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(400, 112), nn.ReLU()]
+    layers = [
+        first,
+        nn.ReLU(),
+        nn.MaxPool2d(2),
+        second,
+        nn.ReLU(),
+        nn.MaxPool2d(2),
+        nn.Flatten(),
+        nn.Linear(400, 112),
+        nn.ReLU(),
+    ]
     return nn.Sequential(*layers, nn.Linear(112, 10))
 
 
@@ -33,23 +44,37 @@ def sgd(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
 
 @cache
 def sizes(clients: int, alpha: float) -> list[int]:
-    """Return each client's number of images: 12, or with ``alpha``, one plus a Dirichlet(alpha) share of all the others."""
+    """Return each client's number of images: 12, or with ``alpha``, one plus a Dirichlet(alpha)
+    share of all the others.
+    """
     if not alpha:
         return [IMAGES] * clients
     random = np.random.default_rng(0)
-    return [1 + int(count) for count in random.multinomial((IMAGES - 1) * clients, random.dirichlet(np.full(clients, alpha)))]
+    return [
+        1 + int(count)
+        for count in random.multinomial(
+            (IMAGES - 1) * clients, random.dirichlet(np.full(clients, alpha))
+        )
+    ]
 
 
 def images(client: int, count: int = IMAGES) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the images of a client, and their labels."""
     random = np.random.default_rng(client)
-    return torch.from_numpy(random.random((count, 1, 28, 28), np.float32)), torch.from_numpy(random.integers(0, 10, count))
+    return torch.from_numpy(random.random((count, 1, 28, 28), np.float32)), torch.from_numpy(
+        random.integers(0, 10, count)
+    )
 
 
 def train_epoch(model: nn.Module, inputs: torch.Tensor, labels: torch.Tensor) -> None:
-    """Train in a plain loop. As in FedCore, a single image that is left over joins the batch before it."""
+    """Train in a plain loop.
+
+    As in FedCore, a single image that is left over joins the batch before it.
+    """
     optimizer = sgd(model.parameters())
-    for batch in torch.randperm(len(labels)).tensor_split(list(range(BATCH, len(labels) - 1, BATCH))):
+    for batch in torch.randperm(len(labels)).tensor_split(
+        list(range(BATCH, len(labels) - 1, BATCH))
+    ):
         optimizer.zero_grad()
         loss: Any = nn.functional.cross_entropy(model(inputs[batch]), labels[batch])
         loss.backward()

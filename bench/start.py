@@ -1,7 +1,7 @@
 """Measure the time from ``fedcore run`` to the start of the first round: ``python -m bench start``.
 
-The job learns handwritten digits without PyTorch. The control starts as many interpreters as the run has processes, which import numpy and
-pydantic.
+The job learns handwritten digits without PyTorch. The control starts as many interpreters as the
+run has processes, which import numpy and pydantic.
 """
 
 from __future__ import annotations
@@ -37,18 +37,32 @@ def start_seconds(workers: int) -> float:
         job = Path(folder) / "job.yaml"
         job.write_text(JOB.format(workers=workers), encoding="utf-8")
         launched = time.time()
-        command = [*FEDCORE, "run", str(job), "--run-dir", str(Path(folder) / "run"), "--json", "-q"]
+        command = [
+            *FEDCORE,
+            "run",
+            str(job),
+            "--run-dir",
+            str(Path(folder) / "run"),
+            "--json",
+            "-q",
+        ]
         done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
         if done.returncode:
             raise SystemExit(f"the run did not succeed: {done.stderr[-2000:]}")
         events = read_events(Path(folder) / "run" / EVENTS)
-        return next(event for event in events if isinstance(event, RoundOpened)).time.timestamp() - launched
+        return (
+            next(event for event in events if isinstance(event, RoundOpened)).time.timestamp()
+            - launched
+        )
 
 
 def interpreter_seconds(count: int) -> float:
     """Start interpreters in parallel, and return the time until all have ended."""
     began = time.time()
-    processes = [subprocess.Popen([sys.executable, "-P", "-c", "import numpy, pydantic"]) for _ in range(count)]
+    processes = [
+        subprocess.Popen([sys.executable, "-P", "-c", "import numpy, pydantic"])
+        for _ in range(count)
+    ]
     for process in processes:
         process.wait()
     return time.time() - began
@@ -61,7 +75,10 @@ def measure_start(workers: int, *, repeats: int) -> dict[str, Any]:
     for repeat in range(repeats):
         ours.append(start_seconds(workers))
         controls.append(interpreter_seconds(workers + 2))
-        tell(f"start {workers} {repeat + 1}/{repeats}: {ours[-1]:.2f} s, interpreters {controls[-1]:.2f} s")
+        tell(
+            f"start {workers} {repeat + 1}/{repeats}: {ours[-1]:.2f} s, interpreters "
+            f"{controls[-1]:.2f} s"
+        )
     return {
         "bench": "start",
         "workers": workers,

@@ -1,6 +1,7 @@
 """A task in which each batch takes a fixed time, independent of other load on the machine.
 
-It mostly sleeps, so that benchmarks measure the workload policies and not the scheduler. ``--slow`` multiplies the time.
+It mostly sleeps, so that benchmarks measure the workload policies and not the scheduler. ``--slow``
+multiplies the time.
 """
 
 from __future__ import annotations

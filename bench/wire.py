@@ -1,7 +1,8 @@
-"""Measure the transferred bytes with a relay between workers and coordinator: ``python -m bench wire``.
+"""Measure the transferred bytes with a relay between workers and coordinator:
+``python -m bench wire``.
 
-The result includes all calls and headers of the job. It is relative to the size of the parameters: one model per worker and round in
-each direction, and the upload of the initial weights.
+The result includes all calls and headers of the job. It is relative to the size of the parameters:
+one model per worker and round in each direction, and the upload of the initial weights.
 """
 
 from __future__ import annotations
@@ -39,8 +40,12 @@ class Relay:
             while True:
                 client, _ = self._listener.accept()
                 server = socket.create_connection(("127.0.0.1", self._target))
-                threading.Thread(target=self._pass, args=(client, server, True), daemon=True).start()
-                threading.Thread(target=self._pass, args=(server, client, False), daemon=True).start()
+                threading.Thread(
+                    target=self._pass, args=(client, server, True), daemon=True
+                ).start()
+                threading.Thread(
+                    target=self._pass, args=(server, client, False), daemon=True
+                ).start()
 
     def _pass(self, source: socket.socket, target: socket.socket, up: bool) -> None:  # noqa: FBT001 - a thread's argument
         buffer = memoryview(bytearray(PIECE))
@@ -67,19 +72,26 @@ def relay(port: int) -> Iterator[Relay]:
         found.close()
 
 
-def measure_wire(workers: int, megabytes: float, *, tls: bool, entrypoint: str = ECHO) -> dict[str, Any]:
+def measure_wire(
+    workers: int, megabytes: float, *, tls: bool, entrypoint: str = ECHO
+) -> dict[str, Any]:
     """Run a job through the relay, and return the bytes in each direction."""
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="fedcore-bench-"))
         certificate = make_certificate(folder) if tls else None
-        coordinator = stack.enter_context(start_coordinator(echo_job(workers, megabytes, ROUNDS, entrypoint), certificate))
+        coordinator = stack.enter_context(
+            start_coordinator(echo_job(workers, megabytes, ROUNDS, entrypoint), certificate)
+        )
         place = urlsplit(coordinator.url)
         between = stack.enter_context(relay(place.port or 0))
         through = urlunsplit(place._replace(netloc=f"{place.hostname}:{between.port}"))
         stack.enter_context(start_workers(coordinator, workers, through, entrypoint))
         coordinator.finish()
     model = int(megabytes * 1e6 / 4) * 4
-    up, down = between.up / ((ROUNDS * workers + 1) * model), between.down / (ROUNDS * workers * model)
+    up, down = (
+        between.up / ((ROUNDS * workers + 1) * model),
+        between.down / (ROUNDS * workers * model),
+    )
     tell(f"wire {workers} x {megabytes:g} MB: up {up:.5f}, down {down:.5f} times the parameters")
     return {
         "bench": "wire",

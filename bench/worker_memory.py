@@ -1,7 +1,7 @@
 """Measure the memory of a PyTorch worker: ``python -m bench worker-memory``.
 
-It is the peak above the imports, in sizes of the model. The control is a process that loads the same model from a file, trains it in the
-same way and saves it.
+It is the peak above the imports, in sizes of the model. The control is a process that loads the
+same model from a file, trains it in the same way and saves it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ spec:
   workload: {{policy: fixed, epochs: 1}}
   quorum: {{percent: 100, roundTimeoutSeconds: 3600}}
   workers: {{replicas: 1}}
-"""
+"""  # noqa: E501
 
 
 def make_module(width: int) -> nn.Module:
@@ -70,7 +70,9 @@ class MeasuredTask(TorchTask):
 
 
 def train_alone(path: Path, width: int) -> None:
-    """Train the model in ``path`` for a round without FedCore, and print the memory before and at the peak."""
+    """Train the model in ``path`` for a round without FedCore, and print the memory before and at
+    the peak.
+    """
     data = torch.ones(64, width)
     before = resident("VmRSS")
     module = make_module(width)
@@ -85,18 +87,38 @@ def train_alone(path: Path, width: int) -> None:
 
 
 def measure_worker_memory(megabytes: float) -> dict[str, Any]:
-    """Return the peak memory of a worker and of the control, above their imports, in sizes of the model."""
+    """Return the peak memory of a worker and of the control, above their imports, in sizes of the
+    model.
+    """
     width = round((megabytes * 1e6 / 4 / LAYERS) ** 0.5)
     size = 4 * LAYERS * width**2
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
-        job, report, model = (Path(folder) / name for name in ("job.yaml", "report", "model.safetensors"))
+        job, report, model = (
+            Path(folder) / name for name in ("job.yaml", "report", "model.safetensors")
+        )
         job.write_text(JOB.format(width=width, report=report), "utf-8")
-        command = [sys.executable, "-m", "fedcore.cli.main", "run", job, "--run-dir", Path(folder) / "run"]
+        command = [
+            sys.executable,
+            "-m",
+            "fedcore.cli.main",
+            "run",
+            job,
+            "--run-dir",
+            Path(folder) / "run",
+        ]
         subprocess.run(list(map(str, command)), check=True, cwd=ROOT, env=None, stdout=sys.stderr)
         save_file(make_module(width).state_dict(), model)
-        alone = f"from pathlib import Path; from bench.worker_memory import train_alone; train_alone(Path({str(model)!r}), {width})"
-        control = subprocess.run([sys.executable, "-c", alone], check=True, cwd=ROOT, capture_output=True, text=True).stdout
-        figures = {name: _models(text, size) for name, text in (("worker", report.read_text("ascii")), ("alone", control))}
+        alone = (
+            "from pathlib import Path; from bench.worker_memory import train_alone; "
+            f"train_alone(Path({str(model)!r}), {width})"
+        )
+        control = subprocess.run(
+            [sys.executable, "-c", alone], check=True, cwd=ROOT, capture_output=True, text=True
+        ).stdout
+        figures = {
+            name: _models(text, size)
+            for name, text in (("worker", report.read_text("ascii")), ("alone", control))
+        }
     tell(f"worker memory, in models of {megabytes:g} MB: {figures}")
     return {"bench": "worker-memory", "mb": megabytes, **figures, **machine()}
 

@@ -1,7 +1,9 @@
-"""Evaluate a trained model without FedCore: ``python examples/evaluate.py RUN_DIR | model.safetensors``.
+"""Evaluate a trained model without FedCore: ``python examples/evaluate.py RUN_DIR |
+model.safetensors``.
 
-The result of a run is a plain safetensors file, which you can load into the same network anywhere. This script repeats the network of
-``fedcore.tasks.mnist:task``, so it needs only torch, safetensors, and the test images in the package.
+The result of a run is a plain safetensors file, which you can load into the same network anywhere.
+This script repeats the network of ``fedcore.tasks.mnist:task``, so it needs only torch,
+safetensors, and the test images in the package.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ from torch.nn import functional
 
 
 class DigitsNet(nn.Module):
-    """Two convolutions and two linear layers: takes images as bytes, and returns a score for each of the ten digits."""
+    """Two convolutions and two linear layers: takes images as bytes, and returns a score for each
+    of the ten digits.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,11 +55,17 @@ def main(arguments: list[str]) -> int:
         print(f"error: {path} is not a model of fedcore.tasks.mnist:task: {error}", file=sys.stderr)
         return 1
     model.eval()
-    with np.load(str(files("fedcore.tasks.mnist") / "data" / "mnist-subset.npz")) as test, torch.no_grad():
+    with (
+        np.load(str(files("fedcore.tasks.mnist") / "data" / "mnist-subset.npz")) as test,
+        torch.no_grad(),
+    ):
         scores = model(torch.from_numpy(test["test_images"]))
         labels = torch.from_numpy(test["test_labels"]).long()
     correct = int((scores.argmax(1) == labels).sum())
-    print(f"accuracy {correct / len(labels):.4f} ({correct} of {len(labels)} images), loss {functional.cross_entropy(scores, labels):.4f}")
+    print(
+        f"accuracy {correct / len(labels):.4f} ({correct} of {len(labels)} images), loss "
+        f"{functional.cross_entropy(scores, labels):.4f}"
+    )
     return 0
 
 

@@ -1,4 +1,7 @@
-"""The version of FedCore. The build imports this file by itself, so it needs only the standard library."""
+"""The version of FedCore.
+
+The build imports this file by itself, so it needs only the standard library.
+"""
 
 import os
 
@@ -12,8 +15,9 @@ _known: list[str] = []
 def build_version() -> str:
     """Return the version of this build, such as ``0.1.0+h3f9c2a71d4``.
 
-    The local part (PEP 440) is a checksum of the source files. So it is the same for a checkout, a copy without Git, and the wheel, source
-    distribution and image that are built from it, and it changes with every edit. It is computed at the first call.
+    The local part (PEP 440) is a checksum of the source files. So it is the same for a checkout, a
+    copy without Git, and the wheel, source distribution and image that are built from it, and it
+    changes with every edit. It is computed at the first call.
     """
     if not _known:
         _known.append(f"{RELEASE}+{_hash_sources()}")
@@ -26,11 +30,18 @@ def _hash_sources() -> str:
 
     root, digest = Path(_PACKAGE).parent, hashlib.sha256()
     installed = root / "fedcore_operator"
-    for package in (Path(_PACKAGE), installed if installed.is_dir() else root / "operator/fedcore_operator"):
+    for package in (
+        Path(_PACKAGE),
+        installed if installed.is_dir() else root / "operator/fedcore_operator",
+    ):
         for folder, folders, names in os.walk(package):
-            folders[:] = sorted(name for name in folders if name[0] != "." and name != "__pycache__")
+            folders[:] = sorted(
+                name for name in folders if name[0] != "." and name != "__pycache__"
+            )
             prefix = Path(folder).relative_to(package.parent).as_posix()
-            for name in sorted(name for name in names if name.endswith(_SOURCES) and name[0] != "."):
+            for name in sorted(
+                name for name in names if name.endswith(_SOURCES) and name[0] != "."
+            ):
                 content = Path(folder, name).read_bytes()
                 digest.update(f"{prefix}/{name}\0{len(content)}\0".encode() + content)
     # Installers remove the leading zeros of a local part that has only digits.
@@ -38,7 +49,10 @@ def _hash_sources() -> str:
 
 
 def distribution_version() -> str:
-    """Return the version of a wheel or source distribution. With ``FEDCORE_RELEASE=1`` it has no local part, which PyPI would refuse."""
+    """Return the version of a wheel or source distribution.
+
+    With ``FEDCORE_RELEASE=1`` it has no local part, which PyPI would refuse.
+    """
     return RELEASE if os.environ.get("FEDCORE_RELEASE") == "1" else build_version()
 
 

@@ -5,9 +5,10 @@ There are two steps, so that the slow first one is cached if only code changes:
     install.py dependencies [--extra NAME ...] [--from-base PACKAGE ...]
     install.py package
 
-/opt/fedcore contains neither pip nor the build backend. Every package that is downloaded, those that build included, must have a hash of
-requirements.lock, and no code of a package runs before. The packages in --from-base must be in the base image, in versions that FedCore
-supports. /etc/pip.conf, which the build may mount as a secret, configures the package sources.
+/opt/fedcore contains neither pip nor the build backend. Every package that is downloaded, those
+that build included, must have a hash of requirements.lock, and no code of a package runs before.
+The packages in --from-base must be in the base image, in versions that FedCore supports.
+/etc/pip.conf, which the build may mount as a secret, configures the package sources.
 """
 
 import argparse
@@ -34,10 +35,14 @@ def dependencies(extras: list[str], from_base: list[str]) -> None:
     described = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))
     project = described["project"]
     _install(TOOLS, described["dependency-groups"]["images"])
-    wanted = project["dependencies"] + [requirement for extra in extras for requirement in project["optional-dependencies"][extra]]
+    wanted = project["dependencies"] + [
+        requirement for extra in extras for requirement in project["optional-dependencies"][extra]
+    ]
     _install(TARGET, wanted, from_base)
     # Tests are a fifth of numpy.
-    for tests in [path for path in TARGET.glob("lib/python*/site-packages/numpy/**/tests") if path.is_dir()]:
+    for tests in [
+        path for path in TARGET.glob("lib/python*/site-packages/numpy/**/tests") if path.is_dir()
+    ]:
         shutil.rmtree(tests)
 
 
@@ -45,37 +50,78 @@ def package() -> None:
     """Build and install the package, and list all packages."""
     with tempfile.TemporaryDirectory() as folder:
         _pip("wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", folder, ".")
-        _pip("--python", TARGET / "bin/python", "install", "--no-deps", "--no-index", f"--find-links={folder}", "fedcore-fl")
+        _pip(
+            "--python",
+            TARGET / "bin/python",
+            "install",
+            "--no-deps",
+            "--no-index",
+            f"--find-links={folder}",
+            "fedcore-fl",
+        )
     # Fail now if the base image lacks a library that wheels need, such as libstdc++.
     _run(TARGET / "bin/python", "-c", "import fedcore, numpy")
-    _run(TOOLS / "bin/cyclonedx-py", "environment", "--output-reproducible", f"--output-file={PACKAGE_LIST}", TARGET / "bin/python")
+    _run(
+        TOOLS / "bin/cyclonedx-py",
+        "environment",
+        "--output-reproducible",
+        f"--output-file={PACKAGE_LIST}",
+        TARGET / "bin/python",
+    )
 
 
 def locked(lock: str, requirements: list[str], without: Collection[str] = ()) -> str:
-    """Return the entries of the lock for these requirements and for all that they may need, except for the packages in ``without``.
+    """Return the entries of the lock for these requirements and for all that they may need, except
+    for the packages in ``without``.
 
-    Below each entry stands what needs it. That may be an extra which is not wanted here, so there can be a few entries too many.
+    Below each entry stands what needs it. That may be an extra which is not wanted here, so there
+    can be a few entries too many.
     """
-    entries = {entry: set(re.findall(r"^    #(?: via|  ) ([\w.-]+)$", entry, re.MULTILINE)) for entry in re.split(r"\n(?=\w)", lock)}
+    entries = {
+        entry: set(re.findall(r"^    #(?: via|  ) ([\w.-]+)$", entry, re.MULTILINE))
+        for entry in re.split(r"\n(?=\w)", lock)
+    }
     needed: set[str] = set()
     more = {_name(requirement) for requirement in requirements} - {*without}
     while more:
         needed |= more
-        more = {_name(entry) for entry, parents in entries.items() if parents & needed} - needed - {*without}
+        more = (
+            {_name(entry) for entry, parents in entries.items() if parents & needed}
+            - needed
+            - {*without}
+        )
     return "\n".join(entry for entry in entries if _name(entry) in needed)
 
 
 def _install(environment: Path, requirements: list[str], from_base: Collection[str] = ()) -> None:
-    """Download wheels, which pip compares with the hashes of the lock, and install from these alone.
+    """Download wheels, which pip compares with the hashes of the lock, and install from these
+    alone.
 
-    There are no wheels for the packages in ``from_base``, so pip fails if the base image's versions do not meet the requirements.
+    There are no wheels for the packages in ``from_base``, so pip fails if the base image's versions
+    do not meet the requirements.
     """
     with tempfile.TemporaryDirectory() as folder:
         entries = Path(folder) / "requirements.txt"
-        entries.write_text(locked(Path("requirements.lock").read_text(encoding="utf-8"), requirements, from_base), encoding="utf-8")
-        _pip("download", "--require-hashes", "--no-deps", "--only-binary=:all:", f"--dest={folder}", f"--requirement={entries}")
+        entries.write_text(
+            locked(Path("requirements.lock").read_text(encoding="utf-8"), requirements, from_base),
+            encoding="utf-8",
+        )
+        _pip(
+            "download",
+            "--require-hashes",
+            "--no-deps",
+            "--only-binary=:all:",
+            f"--dest={folder}",
+            f"--requirement={entries}",
+        )
         # Without --isolated, pip's environment variables could add other folders of wheels.
-        options = ["--isolated", "--no-index", f"--find-links={folder}", "--upgrade", "--upgrade-strategy=eager"]
+        options = [
+            "--isolated",
+            "--no-index",
+            f"--find-links={folder}",
+            "--upgrade",
+            "--upgrade-strategy=eager",
+        ]
         _pip("--python", environment / "bin/python", "install", *options, *requirements)
 
 
@@ -85,7 +131,15 @@ def _name(requirement: str) -> str:
 
 
 def _pip(*arguments: str | Path) -> None:
-    _run(TOOLS / "bin/python", "-m", "pip", "--no-cache-dir", "--disable-pip-version-check", "--quiet", *arguments)
+    _run(
+        TOOLS / "bin/python",
+        "-m",
+        "pip",
+        "--no-cache-dir",
+        "--disable-pip-version-check",
+        "--quiet",
+        *arguments,
+    )
 
 
 def _run(*arguments: str | Path) -> None:

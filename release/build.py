@@ -1,4 +1,5 @@
-"""Build everything that a release consists of into dist/ (`make release`). docs/development/publishing.md tells how to publish it.
+"""Build everything that a release consists of into dist/ (`make release`).
+docs/development/publishing.md tells how to publish it.
 
     python release/build.py [--downloads URL] [--without PART ...] [-- OPTIONS OF images/build.py]
 
@@ -49,7 +50,7 @@ spec:
       uri: {downloads}/{archive}
       sha256: {sha256}
       bin: kubectl-fedjob
-"""
+"""  # noqa: E501
 
 
 def build_packages() -> None:
@@ -57,8 +58,20 @@ def build_packages() -> None:
     os.environ["FEDCORE_RELEASE"] = "1"  # PyPI refuses local versions
     _run("uv", "build", "--quiet", "--out-dir", DIST, ROOT)
     (DIST / ".gitignore").unlink(missing_ok=True)
-    for wheel in list(DIST.glob("*-linux_*.whl")):  # PyPI accepts only Linux wheels whose tag names the C library that they need
-        _run("uv", "tool", "run", "--quiet", LOCK, "--with=patchelf", "auditwheel", "repair", f"--wheel-dir={DIST}", wheel)
+    # PyPI accepts only Linux wheels whose tag names the C library that they need.
+    for wheel in list(DIST.glob("*-linux_*.whl")):
+        _run(
+            "uv",
+            "tool",
+            "run",
+            "--quiet",
+            LOCK,
+            "--with=patchelf",
+            "auditwheel",
+            "repair",
+            f"--wheel-dir={DIST}",
+            wheel,
+        )
         wheel.unlink()
 
 
@@ -75,19 +88,41 @@ def build_plugin(downloads: str) -> None:
         # An environment of its own, because PyInstaller packs all that it finds.
         python = Path(folder) / "environment/bin/python"
         _run("uv", "venv", "--quiet", f"--python={sys.executable}", python.parents[1])
-        _run("uv", "pip", "install", "--quiet", f"--python={python}", LOCK, f"{ROOT}[report,s3]", "pyinstaller")
+        _run(
+            "uv",
+            "pip",
+            "install",
+            "--quiet",
+            f"--python={python}",
+            LOCK,
+            f"{ROOT}[report,s3]",
+            "pyinstaller",
+        )
         script = Path(folder) / "kubectl-fedjob.py"
         script.write_text("from fedcore.cli.fedjob.main import main\n\nmain()\n", encoding="utf-8")
         # Subcommands are imported when they run, so PyInstaller does not see them.
-        options = ["--log-level=ERROR", "--collect-all=fedcore", "--exclude-module=tkinter", "--onedir", "--noconfirm"]
+        options = [
+            "--log-level=ERROR",
+            "--collect-all=fedcore",
+            "--exclude-module=tkinter",
+            "--onedir",
+            "--noconfirm",
+        ]
         places = [f"--{option}path={folder}/{option}" for option in ("dist", "work", "spec")]
         _run(python, "-m", "PyInstaller", *options, *places, script)
-        with tarfile.open(DIST / name, "w:gz", dereference=True) as archive:  # krew cannot unpack symbolic links
+        # Krew cannot unpack symbolic links.
+        with tarfile.open(DIST / name, "w:gz", dereference=True) as archive:
             for path in sorted(Path(folder, "dist/kubectl-fedjob").iterdir()):
                 archive.add(path, path.name)
             archive.add(ROOT / "LICENSE", "LICENSE")
     checksum = hashlib.sha256((DIST / name).read_bytes()).hexdigest()
-    manifest = KREW.format(version=version(), architecture=ARCHITECTURE, downloads=downloads, archive=name, sha256=checksum)
+    manifest = KREW.format(
+        version=version(),
+        architecture=ARCHITECTURE,
+        downloads=downloads,
+        archive=name,
+        sha256=checksum,
+    )
     (DIST / "fedjob.yaml").write_text(manifest, encoding="utf-8")
 
 
@@ -104,14 +139,31 @@ def build_images(options: list[str]) -> None:
 
 def main() -> int:
     """Build the release and return the exit code."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, usage=argparse.SUPPRESS)
-    parser.add_argument("--downloads", default="https://example.org/fedcore", help="where the archive of the plugin will be")
-    parser.add_argument("--without", nargs="+", default=[], choices=PARTS, help="leave something out")
-    parser.add_argument("images", nargs="*", metavar="OPTION", help="after --: options of images/build.py, and names of images")
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        usage=argparse.SUPPRESS,
+    )
+    parser.add_argument(
+        "--downloads",
+        default="https://example.org/fedcore",
+        help="where the archive of the plugin will be",
+    )
+    parser.add_argument(
+        "--without", nargs="+", default=[], choices=PARTS, help="leave something out"
+    )
+    parser.add_argument(
+        "images",
+        nargs="*",
+        metavar="OPTION",
+        help="after --: options of images/build.py, and names of images",
+    )
     arguments = parser.parse_args()
     parts = [part for part in PARTS if part not in arguments.without]
     needed = {"packages": "uv", "charts": "helm", "images": "buildah"}
-    if missing := [program for part, program in needed.items() if part in parts and not shutil.which(program)]:
+    if missing := [
+        program for part, program in needed.items() if part in parts and not shutil.which(program)
+    ]:
         print(f"not installed: {', '.join(missing)}", file=sys.stderr)
         return 1
     shutil.rmtree(DIST, ignore_errors=True)
@@ -131,7 +183,9 @@ def main() -> int:
     files = sorted(DIST.iterdir())
     sums = "".join(f"{_checksum(path)}  {path.name}\n" for path in files)
     (DIST / "SHA256SUMS").write_text(sums, encoding="utf-8")
-    print("".join(f"dist/{path.name}  {path.stat().st_size / 1e6:.1f} MB\n" for path in files), end="")
+    print(
+        "".join(f"dist/{path.name}  {path.stat().st_size / 1e6:.1f} MB\n" for path in files), end=""
+    )
     return 0
 
 

@@ -16,16 +16,20 @@ from fedcore._util.process.launcher import importing, limit_threads
 from support.limits import HANG_SECONDS
 from support.programs import ON_LINUX
 
-limit_threads(os.environ)  # idle threads of numerical libraries spin, on cores that other tests need
+# Idle threads of numerical libraries spin, on cores that other tests need.
+limit_threads(os.environ)
 pytest_plugins = ["tests.cluster.fixtures", "support.short_runs", "support.tiers"]
-collect_ignore = [] if ON_LINUX else ["analyses/test_boosting.py"]  # its control, xgboost-cpu, is installed only on Linux
+# Its control, xgboost-cpu, is installed only on Linux.
+collect_ignore = [] if ON_LINUX else ["analyses/test_boosting.py"]
 
 settings.register_profile("fedcore", deadline=None)  # a busy machine is no error
 settings.load_profile("fedcore")
 
 
 def pytest_configure():
-    """Reset SIGINT and SIGHUP, which a shell's background and nohup ignore: processes that tests start would inherit that."""
+    """Reset SIGINT and SIGHUP, which a shell's background and nohup ignore: processes that tests
+    start would inherit that.
+    """
     for number in (signal.SIGINT, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, lambda *_: None)
@@ -55,14 +59,25 @@ def pytest_collection_modifyitems(config, items):
         if item.get_closest_marker("linux"):
             item.add_marker(pytest.mark.skip(reason="they need Linux"))
     if hasattr(config, "workerinput"):
-        items.sort(key=lambda item: next((rank for rank, start in enumerate(SLOW_FILES) if item.nodeid.startswith(f"tests/{start}")), 99))
+        items.sort(
+            key=lambda item: next(
+                (
+                    rank
+                    for rank, start in enumerate(SLOW_FILES)
+                    if item.nodeid.startswith(f"tests/{start}")
+                ),
+                99,
+            )
+        )
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Hide the collected tests and their imports from the garbage collector, which would scan them thousands of times.
+    """Hide the collected tests and their imports from the garbage collector, which would scan them
+    thousands of times.
 
-    Also keep their bytecode in spite of PYTHONDONTWRITEBYTECODE: rewriting the assertions takes a third of the collection.
+    Also keep their bytecode in spite of PYTHONDONTWRITEBYTECODE: rewriting the assertions takes a
+    third of the collection.
     """
     with importing(), pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "dont_write_bytecode", False)
@@ -71,7 +86,9 @@ def pytest_collection():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector):
-    """Let parallel processes take turns at a file, so that the first rewrites its assertions and the others find the bytecode."""
+    """Let parallel processes take turns at a file, so that the first rewrites its assertions and
+    the others find the bytecode.
+    """
     if not isinstance(collector, pytest.Module):
         return (yield)
     with collector.path.open("rb") as file:
@@ -81,7 +98,9 @@ def pytest_make_collect_report(collector):
 
 
 def pytest_unconfigure():
-    """Look for unclosed resources among all objects once, and hide the survivors from pytest, which would scan them five more times."""
+    """Look for unclosed resources among all objects once, and hide the survivors from pytest, which
+    would scan them five more times.
+    """
     gc.unfreeze()
     gc.collect()
     gc.freeze()
@@ -90,13 +109,18 @@ def pytest_unconfigure():
 
 @pytest.fixture(autouse=True)
 def _without_opacus():
-    """Forget that some other test has imported Opacus, which would make the seeds of this one secret."""
+    """Forget that some other test has imported Opacus, which would make the seeds of this one
+    secret.
+    """
     sys.modules.pop("opacus", None)
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _without_hooks_of_scripts():
-    """Remove the global hooks of scripts that have run in this process. They would keep later simulations from training in batches."""
+    """Remove the global hooks of scripts that have run in this process.
+
+    They would keep later simulations from training in batches.
+    """
     yield
     for module, installer in (("checks", "_watchers"), ("optimizers", "_watch_steps")):
         name = f"fedcore.integrations.scripts.{module}"
@@ -112,9 +136,19 @@ def pytest_terminal_summary(terminalreporter):
     """Print at the very end which tests are close to their time limit, and what was left out."""
     yield
     for report in terminalreporter.stats.get("passed", ()):
-        if report.duration > HANG_SECONDS / 5 and not report.keywords.keys() & {"long", "examples", "e2e"}:
-            terminalreporter.write_line(f"make this test cheaper: {report.nodeid} took {report.duration:.0f} s", yellow=True)
+        if report.duration > HANG_SECONDS / 5 and not report.keywords.keys() & {
+            "long",
+            "examples",
+            "e2e",
+        }:
+            terminalreporter.write_line(
+                f"make this test cheaper: {report.nodeid} took {report.duration:.0f} s", yellow=True
+            )
     skipped = terminalreporter.stats.get("skipped", ())
-    reasons = Counter(str(report.longrepr[2]).removeprefix("Skipped: ") for report in skipped if isinstance(report.longrepr, tuple))
+    reasons = Counter(
+        str(report.longrepr[2]).removeprefix("Skipped: ")
+        for report in skipped
+        if isinstance(report.longrepr, tuple)
+    )
     for reason, count in reasons.most_common():
         terminalreporter.write_line(f"left out: {count} tests, because {reason}", yellow=True)

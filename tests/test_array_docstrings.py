@@ -8,11 +8,19 @@ from pathlib import Path
 import fedcore
 
 PACKAGE = Path(fedcore.__file__).parent
-SOURCES = {path: path.read_text() for path in sorted(PACKAGE.rglob("*.py")) if "templates" not in path.relative_to(PACKAGE).parts}
-ALIASES = re.findall(r'^(\w+)(?:: TypeAlias)? = "?(?:dict\[str, )?NDArray', "\n".join(SOURCES.values()), re.MULTILINE)
+SOURCES = {
+    path: path.read_text()
+    for path in sorted(PACKAGE.rglob("*.py"))
+    if "templates" not in path.relative_to(PACKAGE).parts
+}
+ALIASES = re.findall(
+    r'^(\w+)(?:: TypeAlias)? = "?(?:dict\[str, )?NDArray', "\n".join(SOURCES.values()), re.MULTILINE
+)
 ARRAY_TYPE = re.compile(rf"\b({'|'.join(['NDArray', 'ndarray', *ALIASES])})\b")
 SHAPE = re.compile(r"\bshapes?\b", re.IGNORECASE)
-DTYPE = re.compile(r"\b(dtypes?|u?int(8|16|32|64)|b?float(16|32|64)?|integers?|bool)\b", re.IGNORECASE)
+DTYPE = re.compile(
+    r"\b(dtypes?|u?int(8|16|32|64)|b?float(16|32|64)?|integers?|bool)\b", re.IGNORECASE
+)
 
 
 def public_functions(node: ast.Module | ast.ClassDef) -> Iterator[ast.FunctionDef]:
@@ -25,8 +33,14 @@ def public_functions(node: ast.Module | ast.ClassDef) -> Iterator[ast.FunctionDe
 
 def undocumented(source: str) -> Iterator[ast.FunctionDef]:
     for function in public_functions(ast.parse(source)):
-        annotations = [argument.annotation for argument in ast.walk(function.args) if isinstance(argument, ast.arg)] + [function.returns]
-        uses_arrays = any(ARRAY_TYPE.search(ast.unparse(annotation)) for annotation in annotations if annotation)
+        annotations = [
+            argument.annotation
+            for argument in ast.walk(function.args)
+            if isinstance(argument, ast.arg)
+        ] + [function.returns]
+        uses_arrays = any(
+            ARRAY_TYPE.search(ast.unparse(annotation)) for annotation in annotations if annotation
+        )
         docstring = ast.get_docstring(function) or ""
         if uses_arrays and not (SHAPE.search(docstring) and DTYPE.search(docstring)):
             yield function
@@ -52,4 +66,6 @@ def test_public_array_functions_document_shape_and_dtype() -> None:
         for path, source in SOURCES.items()
         for function in undocumented(source)
     ]
-    assert not missing, "give the shapes and dtypes of the arrays in these docstrings:\n" + "\n".join(missing)
+    assert not missing, (
+        "give the shapes and dtypes of the arrays in these docstrings:\n" + "\n".join(missing)
+    )

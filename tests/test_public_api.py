@@ -1,4 +1,6 @@
-"""The public API is documented in numpydoc's format, and the documentation and the examples use nothing else."""
+"""The public API is documented in numpydoc's format, and the documentation and the examples use
+nothing else.
+"""
 
 import doctest
 import inspect
@@ -30,14 +32,27 @@ def sections(docstring):
 
 
 def undocumented(documented):
-    """Return the parameters of a function or class that its docstring does not describe, and ``return`` for its result."""
+    """Return the parameters of a function or class that its docstring does not describe, and
+    ``return`` for its result.
+    """
     docstring = inspect.cleandoc(documented.__doc__ or "")
     found = sections(docstring)
-    entries = re.findall(r"^([\w*, ]+?)(?: : .+)?\n    \S", found.get("Parameters", "") + found.get("Attributes", ""), re.MULTILINE)
+    entries = re.findall(
+        r"^([\w*, ]+?)(?: : .+)?\n    \S",
+        found.get("Parameters", "") + found.get("Attributes", ""),
+        re.MULTILINE,
+    )
     described = {name.strip(" *") for entry in entries for name in entry.split(",")}
-    names = [name for name in parameters(documented) if name not in {"self", "cls"} and not name.startswith("_")]
+    names = [
+        name
+        for name in parameters(documented)
+        if name not in {"self", "cls"} and not name.startswith("_")
+    ]
     missing = [name for name in names if name not in described]
-    if not inspect.isclass(documented) and inspect.signature(documented).return_annotation not in {None, "None"}:
+    if not inspect.isclass(documented) and inspect.signature(documented).return_annotation not in {
+        None,
+        "None",
+    }:
         is_getter = not names and docstring.startswith("Return ")
         if not (is_getter or "Returns" in found or "Yields" in found):
             missing.append("return")
@@ -49,12 +64,18 @@ def parameters(documented):
         return list(inspect.signature(documented).parameters)
     if issubclass(documented, BaseModel):
         return list(documented.model_fields)
-    constructor = vars(documented).get("__init__")  # an inherited one is documented in the base class
-    return [] if constructor is None or constructor.__module__ == "typing" else parameters(constructor)
+    # An inherited one is documented in the base class.
+    constructor = vars(documented).get("__init__")
+    return (
+        [] if constructor is None or constructor.__module__ == "typing" else parameters(constructor)
+    )
 
 
 def public_callables(module):
-    """Yield the name and the object of each function, class and method. A method that overrides another shares its documentation."""
+    """Yield the name and the object of each function, class and method.
+
+    A method that overrides another shares its documentation.
+    """
     for name in module.__all__:
         member = getattr(module, name)
         if inspect.isclass(member):
@@ -92,7 +113,9 @@ def test_missing_documentation_is_detected():
 @pytest.mark.torch
 @pytest.mark.parametrize("module", PUBLIC_MODULES)
 def test_public_callables_document_their_parameters_and_results(module):
-    missing = {name: undocumented(member) for name, member in public_callables(import_module(module))}
+    missing = {
+        name: undocumented(member) for name, member in public_callables(import_module(module))
+    }
     assert missing
     assert {name: parts for name, parts in missing.items() if parts} == {}
 
@@ -111,22 +134,38 @@ def test_examples_in_docstrings(module, tmp_path, monkeypatch):
     runner = doctest.DocTestRunner(verbose=False, optionflags=doctest.NORMALIZE_WHITESPACE)
     for test in doctest.DocTestFinder().find(import_module(module)):
         if test.name.removeprefix(f"{module}.").partition(".")[0] in public:
-            test.globs = {"__name__": "__main__"}  # users paste these examples, so they must import what they need
+            # Users paste these examples, so they must import what they need.
+            test.globs = {"__name__": "__main__"}
         runner.run(test)
     assert runner.tries > 0
     assert runner.failures == 0
 
 
 def test_documentation_and_examples_import_only_public_names():
-    patterns = ["README.md", "docs/**/*.md", "examples/**/*.py", "examples/*.ipynb", "fedcore/cli/templates/**/*.py"]
+    patterns = [
+        "README.md",
+        "docs/**/*.md",
+        "examples/**/*.py",
+        "examples/*.ipynb",
+        "fedcore/cli/templates/**/*.py",
+    ]
     imported = {
         f"{module}.{name.strip()}"
         for pattern in patterns
         for path in REPOSITORY.glob(pattern)
-        for module, names in re.findall(r"from (fedcore[\w.]*) import \(?([\w, ]+)", path.read_text())
+        for module, names in re.findall(
+            r"from (fedcore[\w.]*) import \(?([\w, ]+)", path.read_text()
+        )
         for name in names.split(",")
     }
-    public = {*PUBLIC_MODULES, *(f"{module}.{name}" for module in PUBLIC_MODULES for name in import_module(module).__all__)}
+    public = {
+        *PUBLIC_MODULES,
+        *(
+            f"{module}.{name}"
+            for module in PUBLIC_MODULES
+            for name in import_module(module).__all__
+        ),
+    }
     assert "fedcore.tasks.TorchTask" in imported
     assert imported - public == set()
 

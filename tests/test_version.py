@@ -29,7 +29,11 @@ def test_the_version_is_normalized_and_starts_with_the_release(monkeypatch):
 
 def test_an_installed_copy_has_the_same_version_until_a_source_changes(tmp_path):
     for package in ("fedcore", "operator/fedcore_operator"):
-        shutil.copytree(REPOSITORY / package, tmp_path / package.rpartition("/")[2], ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+        shutil.copytree(
+            REPOSITORY / package,
+            tmp_path / package.rpartition("/")[2],
+            ignore=shutil.ignore_patterns("__pycache__", "*.so"),
+        )
     versions = [version_in(tmp_path)]
     assert versions == [version_in(REPOSITORY)]
     for name in ("fedcore/_util/text.py", "fedcore_operator/errors.py", "fedcore/new.py"):
@@ -41,7 +45,10 @@ def test_an_installed_copy_has_the_same_version_until_a_source_changes(tmp_path)
 
 @pytest.mark.slow
 def test_imports_do_not_compute_it():
-    code = "import fedcore.cli.main, fedcore.worker.worker, fedcore.coordinator.main; assert not fedcore.version._known"
+    code = (
+        "import fedcore.cli.main, fedcore.worker.worker, fedcore.coordinator.main; assert not "
+        "fedcore.version._known"
+    )
     subprocess.run([sys.executable, "-c", code], check=True)
 
 

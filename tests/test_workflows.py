@@ -1,4 +1,6 @@
-"""The GitHub Actions workflows and the pre-commit hooks are valid, and call make targets that exist."""
+"""The GitHub Actions workflows and the pre-commit hooks are valid, and call make targets that
+exist.
+"""
 
 import re
 import subprocess
@@ -18,18 +20,30 @@ def commands():
     for workflow in WORKFLOWS:
         for job in yaml.safe_load(workflow.read_text())["jobs"].values():
             targets = " ".join(job["strategy"]["matrix"]["target"]) if "strategy" in job else ""
-            yield from (step.get("run", "").replace("${{ matrix.target }}", targets) for step in job.get("steps", ()))
+            yield from (
+                step.get("run", "").replace("${{ matrix.target }}", targets)
+                for step in job.get("steps", ())
+            )
     for repository in yaml.safe_load((REPOSITORY / ".pre-commit-config.yaml").read_text())["repos"]:
         yield from (hook["entry"] for hook in repository["hooks"])
 
 
 def test_their_make_targets_exist():
-    called = {target for command in commands() for words in re.findall(r"\bmake ([a-z -]+)", command) for target in words.split()}
+    called = {
+        target
+        for command in commands()
+        for words in re.findall(r"\bmake ([a-z -]+)", command)
+        for target in words.split()
+    }
     existing = set(re.findall(r"^([\w-]+):", (REPOSITORY / "Makefile").read_text(), re.MULTILINE))
     assert {"test-all", "docs", "release", "lint"} <= called <= existing
 
 
 @pytest.mark.slow
 def test_actionlint_accepts_the_workflows():
-    folder = install_from_conda_forge("actionlint-1.7.12", ["actionlint=1.7.12"]) or leave_out("actionlint needs micromamba")
-    subprocess.run([folder / "bin/actionlint", *WORKFLOWS], cwd=REPOSITORY, check=True, timeout=HANG_SECONDS)
+    folder = install_from_conda_forge("actionlint-1.7.12", ["actionlint=1.7.12"]) or leave_out(
+        "actionlint needs micromamba"
+    )
+    subprocess.run(
+        [folder / "bin/actionlint", *WORKFLOWS], cwd=REPOSITORY, check=True, timeout=HANG_SECONDS
+    )

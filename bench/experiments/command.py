@@ -24,7 +24,9 @@ app = typer.Typer(
     help="Reproduce the paper's figures with real runs.",
 )
 
-_Seeds = Annotated[int, typer.Option(min=1, max=100, help="Number of runs per data point, with seeds 0, 1, 2...")]
+_Seeds = Annotated[
+    int, typer.Option(min=1, max=100, help="Number of runs per data point, with seeds 0, 1, 2...")
+]
 
 
 def _numbers(flag: str, text: str, minimum: int, maximum: int) -> tuple[int, ...]:
@@ -32,30 +34,51 @@ def _numbers(flag: str, text: str, minimum: int, maximum: int) -> tuple[int, ...
         numbers = tuple(int(word) for word in text.split(","))
     except ValueError:
         numbers = ()
-    if not numbers or not all(minimum <= number <= maximum for number in numbers) or len(set(numbers)) < len(numbers):
-        raise typer.BadParameter(f'"{text}": expected distinct numbers from {minimum} to {maximum}, for example 1,2,4', param_hint=flag)
+    if (
+        not numbers
+        or not all(minimum <= number <= maximum for number in numbers)
+        or len(set(numbers)) < len(numbers)
+    ):
+        raise typer.BadParameter(
+            f'"{text}": expected distinct numbers from {minimum} to {maximum}, for example 1,2,4',
+            param_hint=flag,
+        )
     return numbers
 
 
 @app.command(
     "accuracy-vs-workers",
-    epilog="Examples: [bold]python -m bench experiment accuracy-vs-workers[/bold]  ·  "
-    "[bold]FEDCORE_DATA=FOLDER python -m bench experiment accuracy-vs-workers --images 40000[/bold], as in the paper",
+    epilog=(
+        "Examples: [bold]python -m bench experiment accuracy-vs-workers[/bold]  ·  "
+        "[bold]FEDCORE_DATA=FOLDER python -m bench experiment accuracy-vs-workers --images "
+        "40000[/bold], as in the paper"
+    ),
 )
 def accuracy_vs_workers(
     *,
-    workers: Annotated[str, typer.Option(metavar="N,N...", help="Worker counts to compare.")] = "1,2,4,8",
+    workers: Annotated[
+        str, typer.Option(metavar="N,N...", help="Worker counts to compare.")
+    ] = "1,2,4,8",
     seeds: _Seeds = 3,
     images: Annotated[
         int,
-        typer.Option(min=1, max=60_000, help="Number of training images. More than 12000 requires the full MNIST dataset in FEDCORE_DATA."),
+        typer.Option(
+            min=1,
+            max=60_000,
+            help=(
+                "Number of training images. More than 12000 requires the full MNIST dataset in "
+                "FEDCORE_DATA."
+            ),
+        ),
     ] = 6_000,
     rounds: Annotated[int, typer.Option(min=1, help="Number of rounds.")] = 2,
     epochs: Annotated[float, typer.Option(min=0.1, max=1000, help="Epochs per round.")] = 4.5,
 ) -> None:
-    """Measure accuracy by number of workers, with the same images split evenly and a quorum of 100 %.
+    """Measure accuracy by number of workers, with the same images split evenly and a quorum of 100
+    %.
 
-    Exit codes: 0 all runs ended as expected, 1 some did not, 2 nothing was started, 130 interrupted (results so far are kept).
+    Exit codes: 0 all runs ended as expected, 1 some did not, 2 nothing was started, 130 interrupted
+    (results so far are kept).
     """
     from bench.experiments.accuracy import AccuracyByWorkers
 
@@ -73,13 +96,17 @@ def round_trips(
     rounds: Annotated[int, typer.Option(min=1, help="Number of rounds.")] = 10,
     slow: Annotated[
         list[str] | None,
-        typer.Option(metavar="WORKER=FACTOR", help="Slow down a worker. Repeatable. Default: worker-2=3 and worker-5=6."),
+        typer.Option(
+            metavar="WORKER=FACTOR",
+            help="Slow down a worker. Repeatable. Default: worker-2=3 and worker-5=6.",
+        ),
     ] = None,
     seeds: _Seeds = 3,
 ) -> None:
     """Measure each worker's round trips while some workers are slowed down, with a quorum of 80 %.
 
-    Exit codes: 0 all runs ended as expected, 1 some did not, 2 nothing was started, 130 interrupted (results so far are kept).
+    Exit codes: 0 all runs ended as expected, 1 some did not, 2 nothing was started, 130 interrupted
+    (results so far are kept).
     """
     from bench.experiments.round_trips import SLOWED, RoundTrips
     from fedcore.supervision.fault_injection import parse_slow
@@ -94,19 +121,25 @@ def round_trips(
 
 
 @app.command(
-    epilog="Examples: [bold]python -m bench experiment failures[/bold]  ·  "
-    "[bold]python -m bench experiment failures --workers 50 --kill 0,4,8,12,14[/bold], as in the paper"
+    epilog=(
+        "Examples: [bold]python -m bench experiment failures[/bold]  ·  [bold]python -m bench "
+        "experiment failures --workers 50 --kill 0,4,8,12,14[/bold], as in the paper"
+    )
 )
 def failures(
     *,
     workers: Annotated[int, typer.Option(min=1, max=1000, help="Number of workers.")] = 16,
     quorum: Annotated[int, typer.Option(min=1, max=100, help="Quorum in percent.")] = 75,
-    kill: Annotated[str, typer.Option(metavar="N,N...", help="Numbers of workers to kill at the start of round 2.")] = "0,2,4,5",
+    kill: Annotated[
+        str,
+        typer.Option(metavar="N,N...", help="Numbers of workers to kill at the start of round 2."),
+    ] = "0,2,4,5",
     seeds: _Seeds = 3,
 ) -> None:
     """Measure how killing workers, without restarting them, slows down rounds or fails the run.
 
-    Exit codes: 0 all runs ended as expected, 1 some did not, 2 nothing was started, 130 interrupted (results so far are kept).
+    Exit codes: 0 all runs ended as expected, 1 some did not, 2 nothing was started, 130 interrupted
+    (results so far are kept).
     """
     from bench.experiments.failures import KilledWorkers
 
@@ -134,5 +167,7 @@ def _run(experiment: Experiment) -> None:
         print(f"  ✖ {line}")
     if done.rows:
         folder = os.path.relpath(done.folder)
-        print(f"  Report  {folder}/{REPORT}      Data  {RESULTS}  {FIGURE}.png  {FIGURE}.svg  runs/")
+        print(
+            f"  Report  {folder}/{REPORT}      Data  {RESULTS}  {FIGURE}.png  {FIGURE}.svg  runs/"
+        )
     raise typer.Exit(done.exit_code)

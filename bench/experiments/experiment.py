@@ -1,4 +1,6 @@
-"""The interface of experiments: which runs to make, what to read from each, and how to draw the results."""
+"""The interface of experiments: which runs to make, what to read from each, and how to draw the
+results.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +69,11 @@ class EndedRun:
 
     def logged(self, event: str) -> list[dict[str, Any]]:
         """Return all lines of the log with this event."""
-        lines = (json.loads(line) for line in self.log.read_text("utf-8").split("\n")[:-1] if line.startswith("{"))
+        lines = (
+            json.loads(line)
+            for line in self.log.read_text("utf-8").split("\n")[:-1]
+            if line.startswith("{")
+        )
         return [line for line in lines if line.get("event") == event]
 
     @property
@@ -91,7 +97,9 @@ class Experiment(Protocol):
     """Description of the paper's result."""
 
     def runs(self) -> list[ExperimentRun]:
-        """Return the runs in their order: first all points with one seed, then those with the next."""
+        """Return the runs in their order: first all points with one seed, then those with
+        the next.
+        """
 
     def rows(self, ended: EndedRun) -> list[Row]:
         """Return the rows of results.csv for a run."""
@@ -113,11 +121,16 @@ class Experiment(Protocol):
 
 
 def wrong_end(ended: EndedRun) -> str:
-    """Describe how reason, exit code or rounds differ from the expectation, or return an empty string."""
+    """Describe how reason, exit code or rounds differ from the expectation, or return an empty
+    string.
+    """
     wanted, summary = ended.run.expected, ended.summary
     if ended.exit_code != EXIT_CODE[wanted] or summary.get("reason") != wanted:
         seen = summary.get("reason", "without a summary")
-        return f"ended with exit {ended.exit_code}, {seen}; expected exit {EXIT_CODE[wanted]}, {wanted}"
+        return (
+            f"ended with exit {ended.exit_code}, {seen}; expected exit {EXIT_CODE[wanted]}, "
+            f"{wanted}"
+        )
     done, target = summary["rounds_completed"], summary["rounds_target"]
     if wanted is EndReason.COMPLETED and done != target:
         return f"completed {done} of {target} rounds"
@@ -125,7 +138,9 @@ def wrong_end(ended: EndedRun) -> str:
 
 
 def per_point(runs: Iterable[tuple[int, int]]) -> str:
-    """Return the number of runs per point, from pairs of point and seed: "3", or "2 to 3" after an interruption."""
+    """Return the number of runs per point, from pairs of point and seed: "3", or "2 to 3" after an
+    interruption.
+    """
     sizes = Counter(point for point, _seed in set(runs)).values()
     return " to ".join(str(size) for size in sorted({min(sizes, default=0), max(sizes, default=0)}))
 
@@ -139,7 +154,9 @@ class DigitsData:
 
 
 def shipped_digits() -> DigitsData:
-    """Return the same task as ``fedcore run`` without a job file: in PyTorch if that is installed, otherwise in numpy."""
+    """Return the same task as ``fedcore run`` without a job file: in PyTorch if that is installed,
+    otherwise in numpy.
+    """
     if find_spec("torch"):
         return DigitsData("fedcore.tasks.mnist:task", "a convolutional network in PyTorch")
     return DigitsData("fedcore.tasks.mnist:numpy_task", "a perceptron in numpy")

@@ -1,4 +1,7 @@
-"""Measure rounds in which workers are killed and not restarted. With too few workers left, the run fails quickly instead of hanging."""
+"""Measure rounds in which workers are killed and not restarted.
+
+With too few workers left, the run fails quickly instead of hanging.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +38,23 @@ class KilledWorkers:
     NAME: ClassVar[str] = "failures"
     TITLE: ClassVar[str] = "Rounds with killed workers"
     COLUMNS: ClassVar[tuple[str, ...]] = (
-        *("seed", "workers", "required", "killed", "round", "duration_s", "phase", "reason", "exit_code", "run_dir"),
+        *(
+            "seed",
+            "workers",
+            "required",
+            "killed",
+            "round",
+            "duration_s",
+            "phase",
+            "reason",
+            "exit_code",
+            "run_dir",
+        ),
     )
     HEIGHT: ClassVar[float] = 4.4
     PAPER: ClassVar[str] = (
-        "About 50 workers, quorum 0.75, one run each: with 0, 4, 8 and 12 killed the rounds went on; with 14 nothing moved for 600 s, and"
-        " the run was stopped by hand."
+        "About 50 workers, quorum 0.75, one run each: with 0, 4, 8 and 12 killed the rounds went "
+        "on; with 14 nothing moved for 600 s, and the run was stopped by hand."
     )
 
     @property
@@ -49,7 +63,10 @@ class KilledWorkers:
         return required(Quorum(percent=self.quorum), self.workers)
 
     def runs(self) -> list[ExperimentRun]:
-        """Return a run for each number of killed workers and seed. The seed determines which ones are killed."""
+        """Return a run for each number of killed workers and seed.
+
+        The seed determines which ones are killed.
+        """
         return [self._run(killed, seed) for seed in range(self.seeds) for killed in self.kill]
 
     def _run(self, killed: int, seed: int) -> ExperimentRun:
@@ -59,12 +76,25 @@ class KilledWorkers:
         enough = self.workers - killed >= self.required
         expected = EndReason.COMPLETED if enough else EndReason.QUORUM_UNREACHABLE
         facts = {"workers": self.workers, "required": self.required, "killed": killed}
-        return ExperimentRun(f"{killed}-killed-seed-{seed}", f"{killed} of {self.workers} killed", seed, facts, flags, expected)
+        return ExperimentRun(
+            f"{killed}-killed-seed-{seed}",
+            f"{killed} of {self.workers} killed",
+            seed,
+            facts,
+            flags,
+            expected,
+        )
 
     def rows(self, ended: EndedRun) -> list[Row]:
         """Return the duration of each round. In a failed run, the last one lasts until the end."""
         return [
-            {"seed": ended.run.seed, **ended.run.facts, "round": int(row["round"]), "duration_s": row["duration_s"], **ended.end}
+            {
+                "seed": ended.run.seed,
+                **ended.run.facts,
+                "round": int(row["round"]),
+                "duration_s": row["duration_s"],
+                **ended.end,
+            }
             for row in ended.rounds
         ]
 
@@ -72,16 +102,27 @@ class KilledWorkers:
         """Check the result of the run, and that all workers were killed."""
         killed = len({fault["kill"] for fault in ended.logged("fault")})
         planned = int(ended.run.facts["killed"])
-        return wrong_end(ended) or ("" if killed == planned else f"only {killed} of {planned} workers were killed")
+        return wrong_end(ended) or (
+            "" if killed == planned else f"only {killed} of {planned} workers were killed"
+        )
 
     def words(self, ended: EndedRun) -> str:
         """Describe the duration of the rounds, or the failure."""
         if ended.run.expected is EndReason.COMPLETED:
-            return "rounds of " + ", ".join(f"{float(row['duration_s']):.1f}" for row in ended.rounds) + " s"
-        return f"{ended.summary['reason']}, exit {ended.exit_code}, {float(ended.rounds[-1]['duration_s']):.1f} s after round 2 opened"
+            return (
+                "rounds of "
+                + ", ".join(f"{float(row['duration_s']):.1f}" for row in ended.rounds)
+                + " s"
+            )
+        return (
+            f"{ended.summary['reason']}, exit {ended.exit_code}, "
+            f"{float(ended.rounds[-1]['duration_s']):.1f} s after round 2 opened"
+        )
 
     def draw(self, figure: Figure, rows: Sequence[Row]) -> None:
-        """Draw the durations of the round with the kills and the next one, and when runs without enough workers failed."""
+        """Draw the durations of the round with the kills and the next one, and when runs without
+        enough workers failed.
+        """
         from bench.experiments.plots import draw_spread
         from fedcore.reporting.plots import style
 
@@ -89,13 +130,38 @@ class KilledWorkers:
         kills = sorted({int(row["killed"]) for row in rows})
         places = {killed: float(place) for place, killed in enumerate(kills)}
         completed = [row for row in rows if row["reason"] == EndReason.COMPLETED]
-        for number, color, shift in ((_KILL_ROUND, style.BLUE, -0.08), (_KILL_ROUND + 1, style.ORANGE, 0.08)):
-            groups = {places[killed]: values for killed, values in _durations(completed, number).items()}
-            draw_spread(axes, groups, "round of the kills" if number == _KILL_ROUND else "next round", color, shift=shift)
-        ended = [row for row in rows if row["reason"] == EndReason.QUORUM_UNREACHABLE and int(row["round"]) == _KILL_ROUND]
+        for number, color, shift in (
+            (_KILL_ROUND, style.BLUE, -0.08),
+            (_KILL_ROUND + 1, style.ORANGE, 0.08),
+        ):
+            groups = {
+                places[killed]: values for killed, values in _durations(completed, number).items()
+            }
+            draw_spread(
+                axes,
+                groups,
+                "round of the kills" if number == _KILL_ROUND else "next round",
+                color,
+                shift=shift,
+            )
+        ended = [
+            row
+            for row in rows
+            if row["reason"] == EndReason.QUORUM_UNREACHABLE and int(row["round"]) == _KILL_ROUND
+        ]
         if ended:
-            at = [places[int(row["killed"])] for row in ended], [float(row["duration_s"]) for row in ended]
-            axes.plot(*at, color=style.VERMILION, marker="X", markersize=9, linestyle="", label="failed: QuorumUnreachable, exit 3")
+            at = (
+                [places[int(row["killed"])] for row in ended],
+                [float(row["duration_s"]) for row in ended],
+            )
+            axes.plot(
+                *at,
+                color=style.VERMILION,
+                marker="X",
+                markersize=9,
+                linestyle="",
+                label="failed: QuorumUnreachable, exit 3",
+            )
         axes.set_xticks(list(places.values()), [str(killed) for killed in places])
         axes.set_xlabel(f"killed workers, of {self.workers} ({self.required} needed)")
         axes.set_ylabel("seconds since the start of the round")
@@ -106,9 +172,10 @@ class KilledWorkers:
         """Describe the kills."""
         runs = len({row["run_dir"] for row in rows})
         return (
-            f"{self.workers} workers, quorum {self.quorum} %: a round needs {self.required} updates. Workers are killed at the start of"
-            f" round {_KILL_ROUND} and not restarted. Dots: runs; line: mean; bars: minimum and maximum; crosses: failures."
-            f" n = {_per_point(rows)} per number of killed workers, {count(runs, 'run')} in all."
+            f"{self.workers} workers, quorum {self.quorum} %: a round needs {self.required} "
+            f"updates. Workers are killed at the start of round {_KILL_ROUND} and not restarted. "
+            "Dots: runs; line: mean; bars: minimum and maximum; crosses: failures. n = "
+            f"{_per_point(rows)} per number of killed workers, {count(runs, 'run')} in all."
         )
 
     def table(self, rows: Sequence[Row]) -> tuple[Cells, list[Cells]]:
@@ -116,9 +183,19 @@ class KilledWorkers:
         lines: list[Cells] = []
         for killed in sorted({int(row["killed"]) for row in rows}):
             of_these = [row for row in rows if int(row["killed"]) == killed]
-            durations = [_durations(of_these, number).get(killed, []) for number in (_KILL_ROUND, _KILL_ROUND + 1)]
+            durations = [
+                _durations(of_these, number).get(killed, [])
+                for number in (_KILL_ROUND, _KILL_ROUND + 1)
+            ]
             ends = sorted({f"{row['reason']}, exit {row['exit_code']}" for row in of_these})
-            lines.append([str(killed), *(_spread(values) for values in durations), "; ".join(ends), _per_point(of_these)])
+            lines.append(
+                [
+                    str(killed),
+                    *(_spread(values) for values in durations),
+                    "; ".join(ends),
+                    _per_point(of_these),
+                ]
+            )
         return ("killed", "round of the kills", "next round", "result", "n"), lines
 
 

@@ -1,4 +1,6 @@
-"""The report of an experiment: its figure, a table with the paper's values, and each run with the command to repeat it."""
+"""The report of an experiment: its figure, a table with the paper's values, and each run with the
+command to repeat it.
+"""
 
 from __future__ import annotations
 
@@ -61,11 +63,23 @@ def experiment_page(
         heading=experiment.TITLE,
         phase=str(Phase.SUCCEEDED if complete else Phase.FAILED if wrong else Phase.INTERRUPTED),
         ending=f"{len(ended) - len(wrong)} of {count(planned, 'run')} ended as expected",
-        notes=[*wrong, *([] if len(ended) == planned else [f"Interrupted after {len(ended)} of {planned} runs."])],
+        notes=[
+            *wrong,
+            *(
+                []
+                if len(ended) == planned
+                else [f"Interrupted after {len(ended)} of {planned} runs."]
+            ),
+        ],
         pictures=[picture("figure", figure, experiment.caption(rows))],
         tables=[
             Table("Values", *experiment.table(rows), note=f"Paper: {experiment.PAPER}"),
-            Table("Runs", ("run", "result", "duration", "command to repeat it in this directory"), runs, words=True),
+            Table(
+                "Runs",
+                ("run", "result", "duration", "command to repeat it in this directory"),
+                runs,
+                words=True,
+            ),
         ],
         job=job,
     )

@@ -26,15 +26,37 @@ def draw_figure(experiment: Experiment, rows: Sequence[Row]) -> dict[str, bytes]
         return picture(figure)
 
 
-def draw_spread(axes: Axes, groups: Mapping[float, Sequence[float]], label: str, color: str, *, shift: float = 0.0) -> None:
+def draw_spread(
+    axes: Axes,
+    groups: Mapping[float, Sequence[float]],
+    label: str,
+    color: str,
+    *,
+    shift: float = 0.0,
+) -> None:
     """Draw all values, and a line through the means with bars from minimum to maximum.
 
-    ``groups`` has the values by x position. ``shift`` moves all positions, so that two lines do not hide each other.
+    ``groups`` has the values by x position. ``shift`` moves all positions, so that two lines do not
+    hide each other.
     """
     positions = sorted(groups)
     for x in positions:
-        axes.plot([x + shift] * len(groups[x]), groups[x], color=color, marker="o", alpha=0.5, linestyle="")
+        axes.plot(
+            [x + shift] * len(groups[x]),
+            groups[x],
+            color=color,
+            marker="o",
+            alpha=0.5,
+            linestyle="",
+        )
     means = [mean(groups[x]) for x in positions]
     below = [middle - min(groups[x]) for x, middle in zip(positions, means, strict=True)]
     above = [max(groups[x]) - middle for x, middle in zip(positions, means, strict=True)]
-    axes.errorbar([x + shift for x in positions], means, yerr=[below, above], color=color, capsize=4, label=label)
+    axes.errorbar(
+        [x + shift for x in positions],
+        means,
+        yerr=[below, above],
+        color=color,
+        capsize=4,
+        label=label,
+    )

@@ -6,7 +6,14 @@ from dataclasses import dataclass
 from statistics import median
 from typing import TYPE_CHECKING, ClassVar
 
-from bench.experiments.experiment import Cells, EndedRun, ExperimentRun, Row, shipped_digits, wrong_end
+from bench.experiments.experiment import (
+    Cells,
+    EndedRun,
+    ExperimentRun,
+    Row,
+    shipped_digits,
+    wrong_end,
+)
 from fedcore._util.text import count
 from fedcore.protocol.reasons import Result
 from fedcore.protocol.run_files import worker_name
@@ -35,9 +42,20 @@ class RoundTrips:
 
     NAME: ClassVar[str] = "round-trips"
     TITLE: ClassVar[str] = "Round trips by worker and round"
-    COLUMNS: ClassVar[tuple[str, ...]] = ("seed", "round", "worker", "result", "round_trip_s", "train_s", "epochs")
+    COLUMNS: ClassVar[tuple[str, ...]] = (
+        "seed",
+        "round",
+        "worker",
+        "result",
+        "round_trip_s",
+        "train_s",
+        "epochs",
+    )
     HEIGHT: ClassVar[float] = 6.4
-    PAPER: ClassVar[str] = "About 50 workers, quorum 0.8, 10 rounds, trips of 8 to 157 s, one run: one line for each worker."
+    PAPER: ClassVar[str] = (
+        "About 50 workers, quorum 0.8, 10 rounds, trips of 8 to 157 s, one run: one line for each "
+        "worker."
+    )
 
     def runs(self) -> list[ExperimentRun]:
         """Return a run for each seed."""
@@ -51,13 +69,20 @@ class RoundTrips:
         ]
         for slow in self.slow:
             flags += ["--slow", f"{worker_name(slow.index)}={slow.factor:g}"]
-        return [ExperimentRun(f"seed-{seed}", count(self.workers, "worker"), seed, {}, flags) for seed in range(self.seeds)]
+        return [
+            ExperimentRun(f"seed-{seed}", count(self.workers, "worker"), seed, {}, flags)
+            for seed in range(self.seeds)
+        ]
 
     def rows(self, ended: EndedRun) -> list[Row]:
         """Return all accepted and late updates."""
         wanted = {Result.ACCEPTED, Result.STALE}
         copied = ("round", "worker", "result", "round_trip_s", "train_s", "epochs")
-        return [{"seed": ended.run.seed, **{key: row[key] for key in copied}} for row in ended.updates if row["result"] in wanted]
+        return [
+            {"seed": ended.run.seed, **{key: row[key] for key in copied}}
+            for row in ended.updates
+            if row["result"] in wanted
+        ]
 
     def wrong(self, ended: EndedRun) -> str:
         """Check that the run completed."""
@@ -66,7 +91,10 @@ class RoundTrips:
     def words(self, ended: EndedRun) -> str:
         """Describe the round trips."""
         trips = sorted(_seconds(self.rows(ended)))
-        return f"{len(trips)} round trips of {trips[0]:.1f} to {trips[-1]:.1f} s, median {median(trips):.1f} s"
+        return (
+            f"{len(trips)} round trips of {trips[0]:.1f} to {trips[-1]:.1f} s, median "
+            f"{median(trips):.1f} s"
+        )
 
     def draw(self, figure: Figure, rows: Sequence[Row]) -> None:
         """Draw a heatmap for each run, and all round trips with median and range below."""
@@ -76,7 +104,9 @@ class RoundTrips:
         axes = strips.subplots(1, len(seeds), sharey=True, squeeze=False)[0]
         trips = _seconds(rows)
         for seed, each in zip(seeds, axes, strict=True):
-            image = self._draw_strip(each, [row for row in rows if int(row["seed"]) == seed], (min(trips), max(trips)))
+            image = self._draw_strip(
+                each, [row for row in rows if int(row["seed"]) == seed], (min(trips), max(trips))
+            )
             each.set_title(f"seed {seed}", fontsize=10)
         strips.colorbar(image, ax=list(axes), label="round trip, s")
         self._draw_spread(spread.subplots(), rows)
@@ -97,8 +127,16 @@ class RoundTrips:
             if row["result"] == Result.STALE:
                 late.append(place)
         extent = (0.5, self.rounds + 0.5, self.workers - 0.5, -0.5)
-        image = axes.imshow(cells, cmap="cividis", norm=LogNorm(*span), aspect="auto", extent=extent)
-        axes.plot([number + 1 for _, number in late], [index for index, _ in late], color=style.VERMILION, marker="x", linestyle="")
+        image = axes.imshow(
+            cells, cmap="cividis", norm=LogNorm(*span), aspect="auto", extent=extent
+        )
+        axes.plot(
+            [number + 1 for _, number in late],
+            [index for index, _ in late],
+            color=style.VERMILION,
+            marker="x",
+            linestyle="",
+        )
         axes.grid(visible=False)
         axes.xaxis.set_major_locator(MaxNLocator(nbins=10, integer=True))
         axes.set_xlabel("round")
@@ -111,18 +149,36 @@ class RoundTrips:
     def _draw_spread(self, axes: Axes, rows: Sequence[Row]) -> None:
         from fedcore.reporting.plots import style
 
-        accepted = [row for row in rows if row["result"] == Result.ACCEPTED and row["round_trip_s"] != ""]
+        accepted = [
+            row for row in rows if row["result"] == Result.ACCEPTED and row["round_trip_s"] != ""
+        ]
         late = [row for row in rows if row["result"] == Result.STALE and row["round_trip_s"] != ""]
         by_round: dict[int, list[float]] = {}
         for row in [*accepted, *late]:
             by_round.setdefault(int(row["round"]), []).append(float(row["round_trip_s"]))
         numbers = sorted(by_round)
-        low, middle, high = ([quantile(sorted(by_round[number]), share) or 0.0 for number in numbers] for share in (0.1, 0.5, 0.9))
-        axes.fill_between(numbers, low, high, color=style.BLUE, alpha=0.2, linewidth=0, label="p10 to p90")
+        low, middle, high = (
+            [quantile(sorted(by_round[number]), share) or 0.0 for number in numbers]
+            for share in (0.1, 0.5, 0.9)
+        )
+        axes.fill_between(
+            numbers, low, high, color=style.BLUE, alpha=0.2, linewidth=0, label="p10 to p90"
+        )
         axes.plot(numbers, middle, color=style.BLUE, label="median")
-        for which, color, marker, label in ((accepted, style.BLUE, "o", "accepted"), (late, style.VERMILION, "x", "late")):
+        for which, color, marker, label in (
+            (accepted, style.BLUE, "o", "accepted"),
+            (late, style.VERMILION, "x", "late"),
+        ):
             if which:
-                axes.plot(*_trips(which), color=color, marker=marker, label=label, linestyle="", markersize=4, alpha=0.6)
+                axes.plot(
+                    *_trips(which),
+                    color=color,
+                    marker=marker,
+                    label=label,
+                    linestyle="",
+                    markersize=4,
+                    alpha=0.6,
+                )
         style.limit_rounds(axes, numbers)
         axes.set_yscale("log")
         axes.set_ylabel("round trip, s")
@@ -130,13 +186,17 @@ class RoundTrips:
 
     def caption(self, rows: Sequence[Row]) -> str:
         """Describe the slowed workers and the marks."""
-        slowed = ", ".join(f"{worker_name(slow.index)} {slow.factor:g} times" for slow in self.slow) or "none"
+        slowed = (
+            ", ".join(f"{worker_name(slow.index)} {slow.factor:g} times" for slow in self.slow)
+            or "none"
+        )
         runs = len({row["seed"] for row in rows})
         return (
-            f"{count(self.workers, 'worker')} with unequal shares of the data, quorum 80 %, workload aimd,"
-            f" {shipped_digits().words}; slowed: {slowed}."
-            " Above: one heatmap per run; a cross is a late update, an empty cell a missing one. Below: all round trips, their median and"
-            f" the range from p10 to p90. Both scales are logarithmic. n = {count(runs, 'run')}, {count(len(rows), 'round trip')}."
+            f"{count(self.workers, 'worker')} with unequal shares of the data, quorum 80 %, "
+            f"workload aimd, {shipped_digits().words}; slowed: {slowed}. Above: one heatmap per "
+            "run; a cross is a late update, an empty cell a missing one. Below: all round trips, "
+            "their median and the range from p10 to p90. Both scales are logarithmic. n = "
+            f"{count(runs, 'run')}, {count(len(rows), 'round trip')}."
         )
 
     def table(self, rows: Sequence[Row]) -> tuple[Cells, list[Cells]]:
@@ -149,7 +209,9 @@ class RoundTrips:
             ("all rounds", list(rows)),
         ):
             trips = sorted(_seconds(of_these))
-            shares = [f"{quantile(trips, share) or 0.0:.2f} s" for share in (0.0, 0.1, 0.5, 0.9, 1.0)]
+            shares = [
+                f"{quantile(trips, share) or 0.0:.2f} s" for share in (0.0, 0.1, 0.5, 0.9, 1.0)
+            ]
             late = sum(row["result"] == Result.STALE for row in of_these)
             lines.append([name, *shares, str(late), str(len(of_these))])
         return ("", "shortest", "p10", "median", "p90", "longest", "late", "updates"), lines

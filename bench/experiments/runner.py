@@ -1,6 +1,8 @@
-"""Execute the runs of an experiment, one after the other, and write results.csv, the figure and the report.
+"""Execute the runs of an experiment, one after the other, and write results.csv, the figure and the
+report.
 
-Each run is a ``fedcore run`` in its own process. After Ctrl-C, figure and report contain the results so far.
+Each run is a ``fedcore run`` in its own process. After Ctrl-C, figure and report contain the
+results so far.
 """
 
 from __future__ import annotations
@@ -73,10 +75,16 @@ def run_experiment(experiment: Experiment, base: Path) -> ExperimentResult:
     runs = experiment.runs()
     done = ExperimentResult(new_run_dir(base, experiment.NAME, datetime.now(UTC)), len(runs))
     job = done.folder / JOB
-    job.write_text((files("bench.experiments") / "jobs" / f"{experiment.NAME}.yaml").read_text("utf-8"), encoding="utf-8")
+    job.write_text(
+        (files("bench.experiments") / "jobs" / f"{experiment.NAME}.yaml").read_text("utf-8"),
+        encoding="utf-8",
+    )
     for kind in ("runs", "logs"):
         (done.folder / kind).mkdir()
-    _print_progress(f"{experiment.TITLE}: {count(len(runs), 'run')}, results in {os.path.relpath(done.folder)}/\n")
+    _print_progress(
+        f"{experiment.TITLE}: {count(len(runs), 'run')}, results in "
+        f"{os.path.relpath(done.folder)}/\n"
+    )
     try:
         with interruptible():
             for number, run in enumerate(runs, 1):
@@ -106,7 +114,9 @@ def _write_report(experiment: Experiment, done: ExperimentResult) -> None:
     for kind, content in figure.items():
         write_atomically(done.folder / f"{FIGURE}.{kind}", content)
     job = (done.folder / JOB).read_text("utf-8")
-    page = experiment_page(experiment, done.ended, done.rows, figure, done.wrong, planned=done.total, job=job)
+    page = experiment_page(
+        experiment, done.ended, done.rows, figure, done.wrong, planned=done.total, job=job
+    )
     write_atomically(done.folder / REPORT, render(page))
 
 
@@ -120,12 +130,21 @@ def _take(experiment: Experiment, ended: EndedRun, done: ExperimentResult, secon
         done.wrong.append(f"{ended.run.title}, seed {ended.run.seed}: {wrong}")
     left = seconds / len(done.ended) * (done.total - len(done.ended))
     later = f" · about {left:.0f} s left" if left else ""
-    _print_progress(f"{wrong or experiment.words(ended)} · {float(ended.summary.get('duration_s', 0)):.1f} s{later}\n")
+    _print_progress(
+        f"{wrong or experiment.words(ended)} · {float(ended.summary.get('duration_s', 0)):.1f} "
+        f"s{later}\n"
+    )
 
 
 def _make(run: ExperimentRun, job: Path, folder: Path) -> EndedRun:
     run_dir, log = folder / "runs" / run.name, folder / "logs" / f"{run.name}.jsonl"
-    command = [*arguments(run, str(job), str(run_dir)), "--json", "--log-format", "json", "--no-report"]
+    command = [
+        *arguments(run, str(job), str(run_dir)),
+        "--json",
+        "--log-format",
+        "json",
+        "--no-report",
+    ]
     with log.open("wb") as errors:
         child = None
         try:
@@ -136,7 +155,8 @@ def _make(run: ExperimentRun, job: Path, folder: Path) -> EndedRun:
                     stdout=subprocess.PIPE,
                     stderr=errors,
                     env=child_environment(os.environ, {}),
-                    process_group=0,  # Ctrl-C is forwarded once, because a second one would kill its workers
+                    # Ctrl-C is forwarded once, because a second one would kill its workers.
+                    process_group=0,
                 )
             out = _output(child)
             exit_code = child.returncode

@@ -1,8 +1,10 @@
-"""Kill a hub and its sites at random while they work through a queue of jobs, and check that nothing is lost or repeated.
+"""Kill a hub and its sites at random while they work through a queue of jobs, and check that
+nothing is lost or repeated.
 
-All jobs use TLS and secure aggregation, and bring their code. Each site approves each job exactly once, so a lost approval would leave a
-job waiting. Every fourth job lacks one approval until all others have ended. Kills follow the progress rather than the clock, so
-that a slow machine gets as many as a fast one.
+All jobs use TLS and secure aggregation, and bring their code. Each site approves each job exactly
+once, so a lost approval would leave a job waiting. Every fourth job lacks one approval until all
+others have ended. Kills follow the progress rather than the clock, so that a slow machine gets as
+many as a fast one.
 """
 
 from __future__ import annotations
@@ -22,7 +24,13 @@ from safetensors.numpy import load_file
 
 from bench.federation.processes import HUB, LocalFederation, write_project
 from fedcore.federation.hub.snapshot import add_job
-from fedcore.protocol.events import CheckpointWritten, ModelDelivered, RoundOpened, RunFinished, RunStarted
+from fedcore.protocol.events import (
+    CheckpointWritten,
+    ModelDelivered,
+    RoundOpened,
+    RunFinished,
+    RunStarted,
+)
 from fedcore.protocol.run_files import EVENTS, MODEL, REPORT, RESULTS, SUMMARY
 from fedcore.runs.directory import read_events
 
@@ -61,11 +69,19 @@ class task:
 
 def measure_federation(count: int, seed: int, keep: Path | None) -> dict[str, Any]:
     """Return the figures of one trial. Raise RuntimeError if a check fails."""
-    with TemporaryDirectory() as temporary, closing(LocalFederation((keep or Path(temporary)).absolute(), _SITES)) as federation:
+    with (
+        TemporaryDirectory() as temporary,
+        closing(LocalFederation((keep or Path(temporary)).absolute(), _SITES)) as federation,
+    ):
         started, jobs = time.monotonic(), []
         for number in range(count):
             files = {"task.py": _TASK.format(number=number, size=_SIZE)}
-            jobs.append(add_job(federation.hub, write_project(federation.folder / f"job-{number}", {"rounds": _ROUNDS}, files)))
+            jobs.append(
+                add_job(
+                    federation.hub,
+                    write_project(federation.folder / f"job-{number}", {"rounds": _ROUNDS}, files),
+                )
+            )
         kills, ends = _work_through(federation, jobs, random.Random(seed))
         errors = [_check(federation, job, number, ends[job.id]) for number, job in enumerate(jobs)]
         return {
@@ -73,54 +89,90 @@ def measure_federation(count: int, seed: int, keep: Path | None) -> dict[str, An
             "held_for_approval": len(jobs[::4]),
             "kills": dict(sorted(kills.items())),
             "coordinator_restarts": sum(end.resume for end in ends.values()),
-            "late_deliveries": sum(len(list(read_events(job.path / EVENTS, ModelDelivered))) for job in jobs),
+            "late_deliveries": sum(
+                len(list(read_events(job.path / EVENTS, ModelDelivered))) for job in jobs
+            ),
             "largest_error": max(errors),
             "seconds": round(time.monotonic() - started),
         }
 
 
-def _work_through(federation: LocalFederation, jobs: list[HubJob], draw: random.Random) -> tuple[Counter[str], dict[str, RunFinished]]:
+def _work_through(
+    federation: LocalFederation, jobs: list[HubJob], draw: random.Random
+) -> tuple[Counter[str], dict[str, RunFinished]]:
     """Return the number of kills by process, and each job's end as it was first seen."""
     held = {job.id: draw.choice(_SITES) for job in jobs[::4]}
     approvals = [(site, job) for job in jobs for site in _SITES]
     kills, ends, down = Counter[str](), dict[str, RunFinished](), dict.fromkeys((HUB, *_SITES), 0.0)
     progressed, next_kill, kill_step = time.monotonic(), math.inf, 1.0
-    while not all(job.id in ends and federation.delivered(site, job) for job in jobs for site in _SITES):
+    while not all(
+        job.id in ends and federation.delivered(site, job) for job in jobs for site in _SITES
+    ):
         time.sleep(0.5)
         now = time.monotonic()
         _require(now < progressed + _STALL_SECONDS, f"no job has ended for {_STALL_SECONDS} s")
-        _require(all(process.poll() is None for process in federation.processes.values()), "a process has exited by itself")
+        _require(
+            all(process.poll() is None for process in federation.processes.values()),
+            "a process has exited by itself",
+        )
         for name in [name for name, until in down.items() if now >= until]:
             federation.start(name)
             del down[name]
         approved = len(jobs) * len(_SITES) - len(approvals)
-        steps = approved + len(ends) + sum(1 for job in jobs for _ in read_events(job.path / EVENTS, CheckpointWritten))
+        steps = (
+            approved
+            + len(ends)
+            + sum(1 for job in jobs for _ in read_events(job.path / EVENTS, CheckpointWritten))
+        )
         if steps >= kill_step and next_kill == math.inf:
-            next_kill, kill_step = now + draw.uniform(0, 3), kill_step + draw.expovariate(1 / _STEPS_PER_KILL)
+            next_kill, kill_step = (
+                now + draw.uniform(0, 3),
+                kill_step + draw.expovariate(1 / _STEPS_PER_KILL),
+            )
         if now >= next_kill and federation.processes:
-            name = draw.choice([name for name in (HUB, HUB, *_SITES) if name in federation.processes])
+            name = draw.choice(
+                [name for name in (HUB, HUB, *_SITES) if name in federation.processes]
+            )
             federation.kill(name, children=draw.random() < 0.5)
             kills[name] += 1
             down[name], next_kill = now + draw.uniform(0, 3), math.inf
         is_late = len(ends) >= len(jobs) - len(held)
-        due = next(((site, job) for site, job in approvals if is_late or held.get(job.id) != site), None)
+        due = next(
+            ((site, job) for site, job in approvals if is_late or held.get(job.id) != site), None
+        )
         ahead = len(jobs) - len({job.id for _, job in approvals}) - len(ends)
         if due is not None and ahead < _APPROVED_AHEAD and federation.approve(*due):
             approvals.remove(due)
         for job in [job for job in jobs if job.id not in ends]:
-            _require(is_late or job.id not in held or not (job.path / EVENTS).stat().st_size, f"{job.id} has started without approval")
+            _require(
+                is_late or job.id not in held or not (job.path / EVENTS).stat().st_size,
+                f"{job.id} has started without approval",
+            )
             for end in read_events(job.path / EVENTS, RunFinished):
                 ends[job.id], progressed = end, now
-                print(f"{job.id}: {end.phase} ({len(ends)} of {len(jobs)}, {kills.total()} kills)", file=sys.stderr)
+                print(
+                    f"{job.id}: {end.phase} ({len(ends)} of {len(jobs)}, {kills.total()} kills)",
+                    file=sys.stderr,
+                )
     return kills, ends
 
 
 def _check(federation: LocalFederation, job: HubJob, number: int, end: RunFinished) -> float:
-    """Check the files of a job at the hub and the sites, and return the distance of its model from a plain loop's."""
+    """Check the files of a job at the hub and the sites, and return the distance of its model from
+    a plain loop's.
+    """
     events = list(read_events(job.path / EVENTS, RunStarted, RoundOpened, RunFinished))
-    _require(end.exit_code == 0 and (job.path / REPORT).exists(), f"{job.id} has failed, or has no report: {end.message}")
-    _require(events[-1] == end and all(isinstance(event, RoundOpened) for event in events[1:-1]), f"{job.id} has run again")
-    targets = np.array([np.random.default_rng([number, index]).random(_SIZE, "f4") for index in range(len(_SITES))])
+    _require(
+        end.exit_code == 0 and (job.path / REPORT).exists(),
+        f"{job.id} has failed, or has no report: {end.message}",
+    )
+    _require(
+        events[-1] == end and all(isinstance(event, RoundOpened) for event in events[1:-1]),
+        f"{job.id} has run again",
+    )
+    targets = np.array(
+        [np.random.default_rng([number, index]).random(_SIZE, "f4") for index in range(len(_SITES))]
+    )
     model, expected = load_file(job.path / MODEL)["w"], np.zeros(_SIZE)
     for _ in range(_ROUNDS):
         expected = np.average((expected + targets) / 2, axis=0, weights=[100, 200, 300])
@@ -130,9 +182,15 @@ def _check(federation: LocalFederation, job: HubJob, number: int, end: RunFinish
         folder = federation.delivered(site, job)
         assert folder is not None
         _require(
-            all(file.exists() for file in (folder / MODEL, folder / RESULTS / REPORT, folder / RESULTS / SUMMARY)), f"{folder} lacks files"
+            all(
+                file.exists()
+                for file in (folder / MODEL, folder / RESULTS / REPORT, folder / RESULTS / SUMMARY)
+            ),
+            f"{folder} lacks files",
         )
-        _require(np.array_equal(load_file(folder / MODEL)["w"], model), f"{folder} has another model")
+        _require(
+            np.array_equal(load_file(folder / MODEL)["w"], model), f"{folder} has another model"
+        )
     return error
 
 

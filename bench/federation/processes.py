@@ -31,8 +31,17 @@ HUB, STEWARD = "hub", "Data Steward"
 
 def write_project(folder: Path, spec: Mapping[str, Any], files: Mapping[str, str]) -> Path:
     """Write a project whose job is named after its folder, and return the job file."""
-    defaults = {"study": {"purpose": "Try the hub.", "contact": "Study office"}, "rounds": 1, "task": {"entrypoint": "task:task"}}
-    job = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": folder.name}, "spec": {**defaults, **spec}}
+    defaults = {
+        "study": {"purpose": "Try the hub.", "contact": "Study office"},
+        "rounds": 1,
+        "task": {"entrypoint": "task:task"},
+    }
+    job = {
+        "apiVersion": API_VERSION,
+        "kind": KIND,
+        "metadata": {"name": folder.name},
+        "spec": {**defaults, **spec},
+    }
     for name, text in {"job.yaml": json.dumps(job), **files}.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
@@ -44,12 +53,17 @@ class LocalFederation:
 
     def __init__(self, folder: Path, sites: Sequence[str]) -> None:
         self.folder, self.sites, self.hub = folder, sites, HubDirectory(folder / HUB)
-        self.invitation = self.hub.create(f"https://127.0.0.1:{free_port()}", sites, folder / "federation.invitation")
+        self.invitation = self.hub.create(
+            f"https://127.0.0.1:{free_port()}", sites, folder / "federation.invitation"
+        )
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         for site in sites:
             (home := folder / site).mkdir()
             draw = random.Random(site)
-            rows = [f"{age},{int(draw.random() < age / 110)}\n" for age in draw.choices(range(30, 80), k=120)]
+            rows = [
+                f"{age},{int(draw.random() < age / 110)}\n"
+                for age in draw.choices(range(30, 80), k=120)
+            ]
             (home / "table.csv").write_text("".join(["age,ill\n", *rows]))
             join_federation(self.invitation, site, home / "site.yaml", [STEWARD])
             add_dataset(home / "site.yaml", "default", home / "table.csv", {}, {})
@@ -57,7 +71,11 @@ class LocalFederation:
 
     def start(self, name: str) -> None:
         """Start the hub or a site. Its output is appended to NAME.log."""
-        words, home = (("hub", "serve", "--page-port=0"), "") if name == HUB else (("site", "run", "--console-port=0"), name)
+        words, home = (
+            (("hub", "serve", "--page-port=0"), "")
+            if name == HUB
+            else (("site", "run", "--console-port=0"), name)
+        )
         with (self.folder / f"{name}.log").open("ab") as log:
             self.processes[name] = subprocess.Popen(
                 [*COMMAND, *words],
@@ -89,7 +107,9 @@ class LocalFederation:
     def record(self, site: str, job: HubJob) -> JobRecord | None:
         """Return what a site knows about a job."""
         known = SiteStore(self.steward(site).state_dir).read_site()
-        return next((one for one in (known.jobs if known else ()) if one.offer.path.endswith(job.id)), None)
+        return next(
+            (one for one in (known.jobs if known else ()) if one.offer.path.endswith(job.id)), None
+        )
 
     def approve(self, site: str, job: HubJob, *, metrics: bool = True) -> bool:
         """Review and approve a job at a site. Return False if the site is not asking for that."""
@@ -107,4 +127,8 @@ class LocalFederation:
     def delivered(self, site: str, job: HubJob) -> Path | None:
         """Return a site's folder of a job, once the hub knows that it is done."""
         answer, record = job.current_status().answers.get(site), self.record(site, job)
-        return self.steward(site).state_dir / record.id if record and answer and answer.state == "done" else None
+        return (
+            self.steward(site).state_dir / record.id
+            if record and answer and answer.state == "done"
+            else None
+        )

@@ -1,4 +1,5 @@
-"""Run the study as administrators would: a coordinator and ``fedcore site run`` at each site, restarted like services of systemd.
+"""Run the study as administrators would: a coordinator and ``fedcore site run`` at each site,
+restarted like services of systemd.
 
 Each has a small disk of its own, and each site reaches the coordinator over a link that can break.
 """
@@ -31,9 +32,19 @@ from fedcore.federation.site.gate.audit import read_audit
 
 _FEDCORE = [sys.executable, "-m", "fedcore.cli.main"]
 _ENTRYPOINT = "task:SoakTask"
-_FAULTS = ("site disk", "coordinator disk", "hang", "link", "straggler", "worker dies", "site dies", "coordinator dies")
+_FAULTS = (
+    "site disk",
+    "coordinator disk",
+    "hang",
+    "link",
+    "straggler",
+    "worker dies",
+    "site dies",
+    "coordinator dies",
+)
 _QUIET_SHARE = 0.3
-"""The last part of the study has no faults, so that a leak would show in processes that live long."""
+"""The last part of the study has no faults, so that a leak would show in processes that live
+long."""
 _STUCK_SECONDS = 600.0
 _CLONE_NEWNS = 0x20000
 
@@ -56,7 +67,9 @@ class Link:
 
     def _accept(self) -> None:
         while True:
-            threading.Thread(target=self._serve, args=(self._listener.accept()[0],), daemon=True).start()
+            threading.Thread(
+                target=self._serve, args=(self._listener.accept()[0],), daemon=True
+            ).start()
 
     def _serve(self, near: socket.socket) -> None:
         with suppress(OSError), near, socket.create_connection(("127.0.0.1", self._target)) as far:
@@ -81,8 +94,15 @@ def _copy(source: socket.socket, target: socket.socket) -> None:
 class Service:
     """A process that is started again two seconds after it has failed."""
 
-    def __init__(self, arguments: list[str], folder: Path, log: Path, environment: dict[str, str]) -> None:
-        self._arguments, self.folder, self._log, self._environment = arguments, folder, log, environment
+    def __init__(
+        self, arguments: list[str], folder: Path, log: Path, environment: dict[str, str]
+    ) -> None:
+        self._arguments, self.folder, self._log, self._environment = (
+            arguments,
+            folder,
+            log,
+            environment,
+        )
         self._restart_at: float | None = None
         self.starts = 0
         self.process = self._start()
@@ -90,7 +110,13 @@ class Service:
     def _start(self) -> psutil.Popen:
         self.starts += 1
         with self._log.open("ab") as log:
-            return psutil.Popen([*_FEDCORE, *self._arguments], cwd=self.folder, env=self._environment, stdout=log, stderr=log)
+            return psutil.Popen(
+                [*_FEDCORE, *self._arguments],
+                cwd=self.folder,
+                env=self._environment,
+                stdout=log,
+                stderr=log,
+            )
 
     def watch(self) -> None:
         if self._restart_at is not None and time.monotonic() > self._restart_at:
@@ -117,10 +143,25 @@ class Study:
         self.folder, self.names = folder, names
         (folder / "code").mkdir()
         shutil.copy(task.__file__, folder / "code")
-        self._environment = os.environ | {"PYTHONPATH": str(folder / "code"), "SOAK_FOLDER": str(folder), "OMP_NUM_THREADS": "1"}
+        self._environment = os.environ | {
+            "PYTHONPATH": str(folder / "code"),
+            "SOAK_FOLDER": str(folder),
+            "OMP_NUM_THREADS": "1",
+        }
         for name in ("hub", *names):
             (folder / name).mkdir()
-            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={16_000 + 100 * rounds}k", "tmpfs", folder / name], check=True)
+            subprocess.run(
+                [
+                    "mount",
+                    "-t",
+                    "tmpfs",
+                    "-o",
+                    f"size={16_000 + 100 * rounds}k",
+                    "tmpfs",
+                    folder / name,
+                ],
+                check=True,
+            )
             stack.callback(subprocess.check_call, ["umount", "--lazy", str(folder / name)])
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
@@ -134,8 +175,12 @@ class Study:
             "limits": {"epochs": 1, "rounds": rounds},
         }
         for index, name in enumerate(names):
-            sites.append(yaml.safe_load(self._ask(name, "site", "init", name))[0] | {"indexes": str(index)})
-            (folder / name / "site.yaml").write_text(json.dumps({"hubs": [{"url": self.links[index].url, "key": key}], "jobs": [rule]}))
+            sites.append(
+                yaml.safe_load(self._ask(name, "site", "init", name))[0] | {"indexes": str(index)}
+            )
+            (folder / name / "site.yaml").write_text(
+                json.dumps({"hubs": [{"url": self.links[index].url, "key": key}], "jobs": [rule]})
+            )
         spec = {
             "rounds": rounds,
             "task": {"entrypoint": _ENTRYPOINT, "stallSeconds": 3},
@@ -144,18 +189,34 @@ class Study:
             "security": {"secureAggregation": {"mode": "required"}},
             "workers": {"replicas": len(names), "sites": sites},
         }
-        job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "soak"}, "spec": spec}
+        job = {
+            "apiVersion": "fedcore.dev/v1alpha1",
+            "kind": "FederatedJob",
+            "metadata": {"name": "soak"},
+            "spec": spec,
+        }
         (folder / "hub/job.yaml").write_text(json.dumps(job))
-        options = f"--job job.yaml --run-dir run --token-key token.key --host 127.0.0.1 --port {port} --metrics-port 0"
+        options = (
+            f"--job job.yaml --run-dir run --token-key token.key --host 127.0.0.1 --port {port} "
+            "--metrics-port 0"
+        )
         self.hub = self._start("hub", f"coordinator {options}", stack)
         self.sites = [self._start(name, "site run", stack) for name in names]
         self._ballast: dict[Path, float] = {}
 
     def _ask(self, name: str, *arguments: str) -> str:
-        return subprocess.run([*_FEDCORE, *arguments], cwd=self.folder / name, capture_output=True, text=True, check=True).stdout
+        return subprocess.run(
+            [*_FEDCORE, *arguments],
+            cwd=self.folder / name,
+            capture_output=True,
+            text=True,
+            check=True,
+        ).stdout
 
     def _start(self, name: str, command: str, stack: ExitStack) -> Service:
-        service = Service(command.split(), self.folder / name, self.folder / f"{name}.log", self._environment)
+        service = Service(
+            command.split(), self.folder / name, self.folder / f"{name}.log", self._environment
+        )
         stack.callback(service.stop)
         return service
 
@@ -164,14 +225,19 @@ class Study:
         deadline = time.monotonic() + _STUCK_SECONDS
         for name in self.names:
             file = self.folder / name / "site/private/jobs.json"
-            while not (file.exists() and json.loads(file.read_bytes())["jobs"]) and time.monotonic() < deadline:
+            while (
+                not (file.exists() and json.loads(file.read_bytes())["jobs"])
+                and time.monotonic() < deadline
+            ):
                 time.sleep(0.1)
             self._ask(name, "site", "approve", "soak", "--yes")
 
     @property
     def version(self) -> int:
         """Number of the latest global model."""
-        return max((int(path.stem) for path in self.folder.glob("hub/run/versions/[0-9]*.json")), default=0)
+        return max(
+            (int(path.stem) for path in self.folder.glob("hub/run/versions/[0-9]*.json")), default=0
+        )
 
     def watch(self) -> None:
         for service in (self.hub, *self.sites):
@@ -188,13 +254,19 @@ class Study:
         index, seconds = generator.randrange(len(self.sites)), generator.uniform(0.2, 8)
         site = self.sites[index]
         if fault.endswith("disk"):
-            self._ballast[(site if fault == "site disk" else self.hub).folder / "ballast"] = time.monotonic() + seconds
+            self._ballast[(site if fault == "site disk" else self.hub).folder / "ballast"] = (
+                time.monotonic() + seconds
+            )
         elif fault in {"hang", "straggler"}:
             (self.folder / f"{fault}-{index}").touch()
         elif fault == "link":
             self.links[index].break_for(seconds)
         else:
-            for process in site.descendants() if fault == "worker dies" else [(site if fault == "site dies" else self.hub).process]:
+            for process in (
+                site.descendants()
+                if fault == "worker dies"
+                else [(site if fault == "site dies" else self.hub).process]
+            ):
                 with suppress(psutil.Error):
                     process.kill()
 
@@ -206,51 +278,90 @@ class Study:
             "worker": [process for site in self.sites for process in site.descendants()],
         }
         with suppress(psutil.Error, ValueError):
-            return {kind: max(process.memory_info().rss for process in processes) / 1e6 for kind, processes in kinds.items()}
+            return {
+                kind: max(process.memory_info().rss for process in processes) / 1e6
+                for kind, processes in kinds.items()
+            }
         return {}
 
 
-def measure_study(sites: int, rounds: int, faults: int, seed: int, keep: Path | None) -> dict[str, Any]:
-    """Return whether each model equals that of a plain loop, and the memory in the last tenth of the rounds relative to the first."""
+def measure_study(
+    sites: int, rounds: int, faults: int, seed: int, keep: Path | None
+) -> dict[str, Any]:
+    """Return whether each model equals that of a plain loop, and the memory in the last tenth of
+    the rounds relative to the first.
+    """
     if sys.platform != "linux" or ctypes.CDLL(None).unshare(_CLONE_NEWNS):
-        raise SystemExit("the soak mounts small disks in a namespace of its own, which only root on Linux can")
+        raise SystemExit(
+            "the soak mounts small disks in a namespace of its own, which only root on Linux can"
+        )
     subprocess.run(["mount", "--make-rprivate", "/"], check=True)
     generator, began = random.Random(seed), time.monotonic()
-    plan = sorted((generator.randint(1, int(rounds * (1 - _QUIET_SHARE))), _FAULTS[n % len(_FAULTS)]) for n in range(faults))
+    plan = sorted(
+        (generator.randint(1, int(rounds * (1 - _QUIET_SHARE))), _FAULTS[n % len(_FAULTS)])
+        for n in range(faults)
+    )
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         study = Study(folder, "abcd"[:sites], rounds, stack)
         if keep is not None:
-            stack.callback(shutil.copytree, folder, keep, dirs_exist_ok=True, ignore=shutil.ignore_patterns("ballast", "*.key"))
+            stack.callback(
+                shutil.copytree,
+                folder,
+                keep,
+                dirs_exist_ok=True,
+                ignore=shutil.ignore_patterns("ballast", "*.key"),
+            )
         study.approve()
         memory = _run(study, list(plan), generator, rounds)
         audit = [line for path in folder.glob("?/site/audit.jsonl") for line in read_audit(path)]
         members = {line["round"]: line["members"] for line in audit if "members" in line}
         expected = task.reference([members[number] for number in sorted(members)])
-        seen = [line.split() for path in folder.glob("seen-*") for line in path.read_text().splitlines()]
-        finals = [*folder.glob("hub/run/model.safetensors"), *folder.glob("?/site/*/model.safetensors")]
+        seen = [
+            line.split() for path in folder.glob("seen-*") for line in path.read_text().splitlines()
+        ]
+        finals = [
+            *folder.glob("hub/run/model.safetensors"),
+            *folder.glob("?/site/*/model.safetensors"),
+        ]
         seen += [[str(rounds), task.digest(load_file(path)["model"])] for path in finals]
-        first, last = ({kind: median(values) for kind, values in memory[tenth].items()} for tenth in (min(memory), max(memory)))
+        first, last = (
+            {kind: median(values) for kind, values in memory[tenth].items()}
+            for tenth in (min(memory), max(memory))
+        )
         return {
             "rounds": study.version,
             "completed": study.hub.process.poll() == 0,
             "seconds": round(time.monotonic() - began),
             "faults": dict(Counter(fault for _, fault in plan)),
             "coordinator_starts": study.hub.starts,
-            "further_approvals_needed": sum(line["event"] == "waiting" and "trial" not in line["problem"] for line in audit) - sites,
+            "further_approvals_needed": sum(
+                line["event"] == "waiting" and "trial" not in line["problem"] for line in audit
+            )
+            - sites,
             "requests_repeated": sum("repeated" in line for line in audit),
-            "stragglers_canceled": sum(log.read_bytes().count(b" superseded ") for log in folder.glob("?/site/*/worker-*.log")),
+            "stragglers_canceled": sum(
+                log.read_bytes().count(b" superseded ")
+                for log in folder.glob("?/site/*/worker-*.log")
+            ),
             "rounds_without_a_site": sum(len(indexes) < sites for indexes in members.values()),
             "models_checked": len({version for version, _ in seen}),
-            "models_wrong": len({version for version, found in seen if found != expected[int(version)]}),
+            "models_wrong": len(
+                {version for version, found in seen if found != expected[int(version)]}
+            ),
             "sites_with_final_model": len(list(folder.glob("?/site/*/model.safetensors"))),
             "memory_mb": {kind: [round(first[kind]), round(last[kind])] for kind in first},
             "ratio": round(max(last[kind] / first[kind] for kind in first), 3),
         }
 
 
-def _run(study: Study, plan: list[tuple[int, str]], generator: random.Random, rounds: int) -> dict[int, dict[str, list[float]]]:
-    """Inject each fault when its round has come, until the coordinator has succeeded. Return samples of memory by tenth of the rounds."""
+def _run(
+    study: Study, plan: list[tuple[int, str]], generator: random.Random, rounds: int
+) -> dict[int, dict[str, list[float]]]:
+    """Inject each fault when its round has come, until the coordinator has succeeded.
+
+    Return samples of memory by tenth of the rounds.
+    """
     memory: dict[int, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     version, moved_at = 0, time.monotonic()
     while study.hub.process.poll() != 0 and time.monotonic() < moved_at + _STUCK_SECONDS:

@@ -1,4 +1,8 @@
-"""The task of the soak. Each model depends on all earlier ones and on each site's state, and all sums are exact in floating point."""
+"""The task of the soak.
+
+Each model depends on all earlier ones and on each site's state, and all sums are exact in floating
+point.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,9 @@ VALUES = 2000
 
 def step(model: np.ndarray, state: np.ndarray, index: int, round_number: int) -> np.ndarray:
     """Return a site's model after a round, and update its state in place."""
-    state[...] = (3 * state + np.floor(np.roll(model, index + 1)) + round_number + np.arange(VALUES)) % 1021
+    state[...] = (
+        3 * state + np.floor(np.roll(model, index + 1)) + round_number + np.arange(VALUES)
+    ) % 1021
     return np.asarray(np.floor(model / 2) + state, np.float32)
 
 
@@ -32,7 +38,9 @@ def reference(members: list[list[int]]) -> list[str]:
     digests = [digest(model)]
     for number, indexes in enumerate(members, 1):
         trained = [step(model, states[index], index, number) for index in indexes]
-        model = np.average(trained, axis=0, weights=np.array(SAMPLES, float)[indexes]).astype(np.float32)
+        model = np.average(trained, axis=0, weights=np.array(SAMPLES, float)[indexes]).astype(
+            np.float32
+        )
         digests.append(digest(model))
     return digests
 

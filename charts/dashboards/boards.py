@@ -1,4 +1,6 @@
-"""Generate the Grafana dashboards of the chart from boards.yaml: ``python -m charts.dashboards.boards``."""
+"""Generate the Grafana dashboards of the chart from boards.yaml:
+``python -m charts.dashboards.boards``.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +39,25 @@ def render(board: Json) -> str:
 def explained(page: str, board: Json) -> str:
     """Return docs/reference/dashboards.md with a dashboard's panel table regenerated."""
     return fill(
-        page, f"panels of {board['uid']}", ("panel", "shows"), ((panel["title"], panel["description"]) for panel in board["panels"])
+        page,
+        f"panels of {board['uid']}",
+        ("panel", "shows"),
+        ((panel["title"], panel["description"]) for panel in board["panels"]),
     )
 
 
 def _board(uid: str, given: Json) -> Json:
     source, window = _GIVEN["menus"]
     marks = [
-        {"name": name, "datasource": _SOURCE, "enable": True, "useValueForTime": True, "titleFormat": name, "step": "10s", **mark}
+        {
+            "name": name,
+            "datasource": _SOURCE,
+            "enable": True,
+            "useValueForTime": True,
+            "titleFormat": name,
+            "step": "10s",
+            **mark,
+        }
         | {"expr": _whole(mark["expr"])}
         for name, mark in given.get("annotations", {}).items()
     ]
@@ -53,31 +66,61 @@ def _board(uid: str, given: Json) -> Json:
         "uid": uid,
         "title": given["title"],
         "description": given["description"],
-        "templating": {"list": [source, *(_variable(name, one) for name, one in given["variables"].items()), window]},
+        "templating": {
+            "list": [
+                source,
+                *(_variable(name, one) for name, one in given["variables"].items()),
+                window,
+            ]
+        },
         "annotations": {"list": marks},
-        "panels": [panel | {"id": number} for number, panel in enumerate(_panels(given["rows"]), 1)],
+        "panels": [
+            panel | {"id": number} for number, panel in enumerate(_panels(given["rows"]), 1)
+        ],
     }
 
 
 def _variable(name: str, given: Json) -> Json:
-    """Return a drop-down of a label's values that allows one or several selections and defaults to all."""
+    """Return a drop-down of a label's values that allows one or several selections and defaults to
+    all.
+    """
     query = {"qryType": 1, "query": _whole(given["query"]), "refId": f"menu-{name}"}
     several = given.get("several", False)
-    menu = {"type": "query", "name": name, "label": given["label"], "datasource": _SOURCE, "query": query, "refresh": 2, "sort": 7}
-    everything = {"allValue": ".+", "current": {"text": "All", "value": "$__all", "selected": True}} if several else {}
+    menu = {
+        "type": "query",
+        "name": name,
+        "label": given["label"],
+        "datasource": _SOURCE,
+        "query": query,
+        "refresh": 2,
+        "sort": 7,
+    }
+    everything = (
+        {"allValue": ".+", "current": {"text": "All", "value": "$__all", "selected": True}}
+        if several
+        else {}
+    )
     return menu | {"multi": several, "includeAll": several} | everything
 
 
 def _panels(rows: list[Json]) -> Iterator[Json]:
-    """Place the panels of each row side by side. A list of panels is a column; those without a width share the page equally."""
+    """Place the panels of each row side by side.
+
+    A list of panels is a column; those without a width share the page equally.
+    """
     y = 0
     for row in rows:
         x = 0
         for cell in row["panels"]:
             column = cell if isinstance(cell, list) else [cell]
-            width, height = column[0].get("width", _WIDTH // len(row["panels"])), row["height"] // len(column)
+            width, height = (
+                column[0].get("width", _WIDTH // len(row["panels"])),
+                row["height"] // len(column),
+            )
             for place, panel in enumerate(column):
-                yield _panel(panel) | {"gridPos": {"h": height, "w": width, "x": x, "y": y + place * height}}
+                yield _panel(panel) | {
+                    "gridPos": {"h": height, "w": width, "x": x, "y": y + place * height}
+                }
             x += width
         assert x == _WIDTH, f"the row at {y} is {x} wide"
         y += row["height"]
@@ -86,12 +129,24 @@ def _panels(rows: list[Json]) -> Iterator[Json]:
 def _panel(given: Json) -> Json:
     style = _GIVEN["styles"][given["style"]]
     table, lines = style["type"] == "table", style["type"] == "timeseries"
-    target = {"datasource": _SOURCE, "instant": not lines, "range": lines, "format": "table" if table else "time_series"}
+    target = {
+        "datasource": _SOURCE,
+        "instant": not lines,
+        "range": lines,
+        "format": "table" if table else "time_series",
+    }
     targets = [
-        {**target, "refId": chr(ord("A") + place), "expr": _whole(query), "legendFormat": "__auto" if table else legend or "__auto"}
+        {
+            **target,
+            "refId": chr(ord("A") + place),
+            "expr": _whole(query),
+            "legendFormat": "__auto" if table else legend or "__auto",
+        }
         for place, (legend, query) in enumerate(given["queries"].items())
     ]
-    overrides = {name: {"color": color} for name, color in given.get("colors", {}).items()} | given.get("overrides", {})
+    overrides = {
+        name: {"color": color} for name, color in given.get("colors", {}).items()
+    } | given.get("overrides", {})
     panel = {
         "type": style["type"],
         "title": given["title"],
@@ -102,7 +157,10 @@ def _panel(given: Json) -> Json:
         "fieldConfig": {
             "defaults": _merged(style["defaults"], given.get("defaults", {})),
             "overrides": [
-                {"matcher": {"id": "byName", "options": name}, "properties": [_property(*one) for one in properties.items()]}
+                {
+                    "matcher": {"id": "byName", "options": name},
+                    "properties": [_property(*one) for one in properties.items()],
+                }
                 for name, properties in overrides.items()
             ],
         },
@@ -111,8 +169,13 @@ def _panel(given: Json) -> Json:
 
 
 def _transformations(given: Json) -> list[Json]:
-    """Join the queries of a table, with the labels as first columns, and name the columns. Unnamed columns are dropped."""
-    names = given["labels"] | {f"Value #{chr(ord('A') + place)}": heading for place, heading in enumerate(given["queries"])}
+    """Join the queries of a table, with the labels as first columns, and name the columns.
+
+    Unnamed columns are dropped.
+    """
+    names = given["labels"] | {
+        f"Value #{chr(ord('A') + place)}": heading for place, heading in enumerate(given["queries"])
+    }
     shown = {name: heading for name, heading in names.items() if heading}
     organize = {
         "excludeByName": {"Time": True} | {name: True for name in names if name not in shown},
@@ -123,11 +186,20 @@ def _transformations(given: Json) -> list[Json]:
 
 
 def _property(name: str, value: Any) -> Json:
-    return {"id": name, "value": {"mode": "fixed", "fixedColor": value} if name == "color" else value}
+    return {
+        "id": name,
+        "value": {"mode": "fixed", "fixedColor": value} if name == "color" else value,
+    }
 
 
 def _merged(common: Mapping[str, Any], own: Mapping[str, Any]) -> Json:
-    return {**common, **{key: _merged(common[key], value) if isinstance(common.get(key), dict) else value for key, value in own.items()}}
+    return {
+        **common,
+        **{
+            key: _merged(common[key], value) if isinstance(common.get(key), dict) else value
+            for key, value in own.items()
+        },
+    }
 
 
 def _whole(query: str) -> str:

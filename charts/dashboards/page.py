@@ -1,4 +1,6 @@
-"""Write generated tables into pages of docs/, each between the lines ``<!-- NAME -->`` and ``<!-- end -->``."""
+"""Write generated tables into pages of docs/, each between the lines ``<!-- NAME -->`` and
+``<!-- end -->``.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +20,8 @@ def fill(page: str, name: str, head: Sequence[str], rows: Iterable[Iterable[str]
     lines.insert(1, "|---" * len(head) + "|")
     table = "\n".join(lines)
     between = f"(<!-- {name} -->\n).*?(<!-- end -->)"
-    made, found = re.subn(between, lambda match: f"{match[1]}\n{table}\n\n{match[2]}", page, flags=re.DOTALL)
+    made, found = re.subn(
+        between, lambda match: f"{match[1]}\n{table}\n\n{match[2]}", page, flags=re.DOTALL
+    )
     assert found == 1, f"{name}: expected one placeholder for the table, found {found}"
     return made

@@ -1,4 +1,6 @@
-"""Write the tables of docs/reference/metrics.md from the metrics catalogs: ``python -m charts.dashboards.reference``."""
+"""Write the tables of docs/reference/metrics.md from the metrics catalogs:
+``python -m charts.dashboards.reference``.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +22,23 @@ _BUCKETS = {ROUNDS: "ROUNDS", OPERATIONS: "OPERATIONS", EPOCHS: "EPOCHS"}
 
 def reference(page: str) -> str:
     """Return the page with its tables regenerated."""
-    for name, catalogue in (("coordinator", COORDINATOR), ("worker", WORKER), ("operator", OPERATOR)):
-        page = fill(page, f"metrics of the {name}", ("metric", "type", "labels", "help"), map(_row, catalogue))
-    return fill(page, "buckets", ("name", "upper bounds"), ((name, _bounds(bounds)) for bounds, name in _BUCKETS.items()))
+    for name, catalogue in (
+        ("coordinator", COORDINATOR),
+        ("worker", WORKER),
+        ("operator", OPERATOR),
+    ):
+        page = fill(
+            page,
+            f"metrics of the {name}",
+            ("metric", "type", "labels", "help"),
+            map(_row, catalogue),
+        )
+    return fill(
+        page,
+        "buckets",
+        ("name", "upper bounds"),
+        ((name, _bounds(bounds)) for bounds, name in _BUCKETS.items()),
+    )
 
 
 def _row(metric: MetricDefinition) -> tuple[str, ...]:

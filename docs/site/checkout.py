@@ -1,7 +1,9 @@
-"""Add the files outside of docs/ that pages link to, because in the repository links may lead to any file of the checkout.
+"""Add the files outside of docs/ that pages link to, because in the repository links may lead to
+any file of the checkout.
 
-A Markdown file becomes a page, any other file a page that shows its text, and a folder its README.md or a list of its files. The links in
-the pages are changed accordingly. mkdocs finds the functions by their names: https://www.mkdocs.org/user-guide/configuration/#hooks.
+A Markdown file becomes a page, any other file a page that shows its text, and a folder its
+README.md or a list of its files. The links in the pages are changed accordingly. mkdocs finds the
+functions by their names: https://www.mkdocs.org/user-guide/configuration/#hooks.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ if TYPE_CHECKING:
 FOLDER = "checkout"
 """Folder of these pages on the site."""
 # It also matches inline and fenced code, so that links in code are ignored.
-_LINK = re.compile(r'(?<!`)(`+)(?!`).+?(?<!`)\1(?!`)|\]\((?P<target>[^)\s#]+)(?P<anchor>#[^)\s]*)?(?P<title>\s+"[^"]*")?\)', re.DOTALL)
+_LINK = re.compile(
+    r'(?<!`)(`+)(?!`).+?(?<!`)\1(?!`)|\]\((?P<target>[^)\s#]+)(?P<anchor>#[^)\s]*)?(?P<title>\s+"[^"]*")?\)',
+    re.DOTALL,
+)
 _LANGUAGES = {
     ".py": "python",
     ".yaml": "yaml",
@@ -40,14 +45,20 @@ _LANGUAGES = {
 def on_files(files: Files, *, config: MkDocsConfig) -> Files:
     """Add a page for each path outside of docs/ that a page links to, including the added pages."""
     root = Path(config.config_file_path).parent
-    waiting = [("docs/" + file.src_uri, file.content_string) for file in files.documentation_pages()]
+    waiting = [
+        ("docs/" + file.src_uri, file.content_string) for file in files.documentation_pages()
+    ]
     while waiting:
         origin, text = waiting.pop()
         for path in _outside(origin, text, root):
             uri = _uri(path, root)
             if files.get_file_from_path(uri) is None:
                 content = _content(root / path, path)
-                files.append(File.generated(config, uri, content=content, inclusion=InclusionLevel.NOT_IN_NAV))
+                files.append(
+                    File.generated(
+                        config, uri, content=content, inclusion=InclusionLevel.NOT_IN_NAV
+                    )
+                )
                 waiting.append((path, content))
     return files
 
@@ -97,10 +108,17 @@ def _uri(path: str, root: Path) -> str:
 
 def _content(file: Path, path: str) -> str:
     if file.is_dir():
-        lines = "\n".join(f"- [{one.name}]({file.name}/{one.name})" for one in sorted(file.iterdir()) if one.is_file())
+        lines = "\n".join(
+            f"- [{one.name}]({file.name}/{one.name})"
+            for one in sorted(file.iterdir())
+            if one.is_file()
+        )
         return f"# {path}\n\n{lines}\n"
     text = file.read_text(encoding="utf-8")
     if file.suffix == ".md":
         return text
     fence = "`" * (max((len(run) for run in re.findall(r"`+", text)), default=0) + 3)
-    return f"---\nsearch: {{exclude: true}}\n---\n# {path}\n\n{fence}{_LANGUAGES.get(file.suffix, 'text')}\n{text}{fence}\n"
+    return (
+        f"---\nsearch: {{exclude: true}}\n---\n# {path}\n\n"
+        f"{fence}{_LANGUAGES.get(file.suffix, 'text')}\n{text}{fence}\n"
+    )

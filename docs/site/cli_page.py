@@ -20,11 +20,13 @@ HEADER = """\
 [`fedcore`](#fedcore) runs jobs on one machine or across organizations. [`kubectl fedjob`](#kubectl-fedjob) manages jobs on Kubernetes.
 Every command also accepts `--help`.
 
-"""
+"""  # noqa: E501
 
 
 def programs() -> dict[str, TyperGroup]:
-    """Return both programs by name, including the commands that ``fedcore`` builds only when they run."""
+    """Return both programs by name, including the commands that ``fedcore`` builds only when they
+    run.
+    """
     fedcore = get_command(fedcore_app)
     for name, app in {"coordinator": coordinator_app(), "worker": worker_app()}.items():
         fedcore.commands[name] = get_command(app)
@@ -39,18 +41,24 @@ def page() -> str:
         context = typer.Context(program, obj={MARKUP_MODE_KEY: "rich"})
         _prepare(program, context)
         text += get_docs_for_click(obj=program, ctx=context, indent=1, name=name)
-    text = re.sub(r" <[^`\n]+>`:", "`:", text).replace("&#x27;", "'").replace("&quot;", '"')  # Python types, and needless escapes
+    # Python types, and needless escapes.
+    text = re.sub(r" <[^`\n]+>`:", "`:", text).replace("&#x27;", "'").replace("&quot;", '"')
     return text.replace("```console\n$ ", "```text\n").rstrip() + "\n"
 
 
 def _prepare(command: TyperCommand | TyperGroup, context: typer.Context) -> None:
-    """Make the page match ``--help``. The generator would list hidden commands, truncate summaries and leave markup in epilogs."""
+    """Make the page match ``--help``.
+
+    The generator would list hidden commands, truncate summaries and leave markup in epilogs.
+    """
     command.add_help_option = False
     command.short_help = " ".join(command.help.partition("\n\n")[0].split())
     command.epilog = re.sub(r"\[/?bold\]", "`", command.epilog or "")
     set_placeholders(command, context)
     if isinstance(command, TyperGroup):
-        command.commands = {name: child for name, child in command.commands.items() if not child.hidden}
+        command.commands = {
+            name: child for name, child in command.commands.items() if not child.hidden
+        }
         for child in command.commands.values():
             _prepare(child, context)
 

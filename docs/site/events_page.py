@@ -21,8 +21,15 @@ Generated from `fedcore/protocol/events.py` by `make events`.
 `events.jsonl` in the [run directory](run-directory.md) holds everything that happened in a run, one JSON object per line. New keys and new
 events may be added: ignore those you do not know. `worker` is a worker's name, `attempt` counts its starts from 1, `required` is the number
 of updates that close a round. All events begin with these keys:
-"""
-_TYPES: dict[Any, str] = {datetime: "RFC 3339 time", str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
+"""  # noqa: E501
+_TYPES: dict[Any, str] = {
+    datetime: "RFC 3339 time",
+    str: "string",
+    int: "integer",
+    float: "number",
+    bool: "boolean",
+    type(None): "null",
+}
 _TYPES |= {list[str]: "array of strings"}
 
 
@@ -31,24 +38,39 @@ def page() -> str:
     lines = [_HEAD, *_table(Event, ("time", "seq", "resume", "event"))]
     for kind in get_args(LogEvent):
         keys = [key for key in kind.model_fields if key not in Event.model_fields]
-        lines += ["", f"## {kind.model_fields['event'].default}", "", _one_line(kind.__doc__), "", *_table(kind, keys)]
+        lines += [
+            "",
+            f"## {kind.model_fields['event'].default}",
+            "",
+            _one_line(kind.__doc__),
+            "",
+            *_table(kind, keys),
+        ]
     return "\n".join(lines) + "\n"
 
 
 def _table(kind: type[Event], keys: Iterable[str]) -> list[str]:
     fields = [(key, kind.model_fields[key]) for key in keys]
     meanings = _field_docstrings(kind)
-    rows = [f"| `{key}` | {_type_name(field.annotation)} | {_one_line(meanings.get(key))} |" for key, field in fields]
+    rows = [
+        f"| `{key}` | {_type_name(field.annotation)} | {_one_line(meanings.get(key))} |"
+        for key, field in fields
+    ]
     return ["| key | type | meaning |", "|---|---|---|", *rows]
 
 
 def _field_docstrings(kind: type[Event]) -> dict[str, str]:
-    """Read them from the source. Pydantic could do that, but in every process that imports the events."""
+    """Read them from the source.
+
+    Pydantic could do that, but in every process that imports the events.
+    """
     (definition,) = ast.parse(inspect.getsource(kind)).body
     found = {}
     for field, following in pairwise(definition.body):
         match field, following:
-            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(
+                value=ast.Constant(value=str(text))
+            ):
                 found[name] = text
     return found
 

@@ -1,4 +1,6 @@
-"""Write made-up tables for four hospitals, with the columns of the UCI heart disease data that the study uses."""
+"""Write made-up tables for four hospitals, with the columns of the UCI heart disease data that the
+study uses.
+"""
 
 import argparse
 from pathlib import Path
@@ -10,7 +12,9 @@ parser.add_argument("folder", type=Path)
 folder = parser.parse_args().folder
 folder.mkdir(parents=True, exist_ok=True)
 
-for seed, (site, rows) in enumerate({"hospital-a": 300, "hospital-b": 260, "hospital-c": 140, "hospital-d": 120}.items()):
+for seed, (site, rows) in enumerate(
+    {"hospital-a": 300, "hospital-b": 260, "hospital-c": 140, "hospital-d": 120}.items()
+):
     random = np.random.default_rng(seed)
     ill = random.binomial(1, 0.4 + 0.1 * seed, rows)
     columns = {
@@ -25,4 +29,11 @@ for seed, (site, rows) in enumerate({"hospital-a": 300, "hospital-b": 260, "hosp
         "oldpeak": random.gamma(1 + ill, 0.6).round(1),
         "num": ill,
     }
-    np.savetxt(folder / f"{site}.csv", np.column_stack(list(columns.values())), "%g", ",", header=",".join(columns), comments="")
+    np.savetxt(
+        folder / f"{site}.csv",
+        np.column_stack(list(columns.values())),
+        "%g",
+        ",",
+        header=",".join(columns),
+        comments="",
+    )

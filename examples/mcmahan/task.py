@@ -1,10 +1,22 @@
-"""The MNIST 2NN of McMahan et al. 2017 in numpy: two hidden layers of 200 ReLU units, 199,210 parameters, trained by plain SGD."""
+"""The MNIST 2NN of McMahan et al. 2017 in numpy: two hidden layers of 200 ReLU units, 199,210
+parameters, trained by plain SGD.
+"""
 
 from itertools import pairwise
 
 import numpy as np
 
-from fedcore.tasks import Batches, Context, Evaluated, Parameters, Trained, Weights, Work, checked_by, parse_partition
+from fedcore.tasks import (
+    Batches,
+    Context,
+    Evaluated,
+    Parameters,
+    Trained,
+    Weights,
+    Work,
+    checked_by,
+    parse_partition,
+)
 from fedcore.tasks.mnist import load_mnist
 
 SIZES = (784, 200, 200, 10)
@@ -27,7 +39,13 @@ class TwoNN:
         else:
             labels = mnist.train.labels
             digits = mnist.train.take(
-                partition.share(labels, samples=len(labels), index=context.index, replicas=context.replicas, seed=context.seed)
+                partition.share(
+                    labels,
+                    samples=len(labels),
+                    index=context.index,
+                    replicas=context.replicas,
+                    seed=context.seed,
+                )
             )
         self.images, self.labels = digits.images.reshape(len(digits), -1), digits.labels
 
@@ -41,7 +59,9 @@ class TwoNN:
         """He initialization; the paper does not say which it used."""
         random, weights = np.random.RandomState(seed), {}
         for layer, (inputs, outputs) in enumerate(pairwise(SIZES)):
-            weights[f"{layer}.weight"] = random.normal(0, np.sqrt(2 / inputs), (inputs, outputs)).astype(np.float32)
+            weights[f"{layer}.weight"] = random.normal(
+                0, np.sqrt(2 / inputs), (inputs, outputs)
+            ).astype(np.float32)
             weights[f"{layer}.bias"] = np.zeros(outputs, np.float32)
         return weights
 

@@ -7,7 +7,9 @@ x = torch.randn(200, 8)
 y = (x[:, 0] * x[:, 1] > 0).long()
 loader = DataLoader(TensorDataset(x, y), batch_size=20, shuffle=True)
 
-model = nn.Sequential(nn.Linear(8, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Dropout(0.1), nn.Linear(32, 2))
+model = nn.Sequential(
+    nn.Linear(8, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Dropout(0.1), nn.Linear(32, 2)
+)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 4)
 

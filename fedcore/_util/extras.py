@@ -13,5 +13,8 @@ EXTRAS = {
 
 
 def install_hint(extra: str) -> str:
-    """Return how to install an extra. It names the packages, which works whether FedCore came from a checkout or from a wheel."""
+    """Return how to install an extra.
+
+    It names the packages, which works whether FedCore came from a checkout or from a wheel.
+    """
     return f"run `pip install {EXTRAS[extra]}`"

@@ -1,7 +1,10 @@
-"""The interface of aggregation algorithms, and their registry. The coordinator knows nothing else about an algorithm.
+"""The interface of aggregation algorithms, and their registry.
 
-A new algorithm is a subclass of `WeightedMean` in this package, and an entry in `ALGORITHMS`. A robust rule (median, Krum) collects the
-`UpdateFile` objects and reads them when the round finishes, ordered by index; it sets ``keeps_updates``.
+The coordinator knows nothing else about an algorithm.
+
+A new algorithm is a subclass of `WeightedMean` in this package, and an entry in `ALGORITHMS`. A
+robust rule (median, Krum) collects the `UpdateFile` objects and reads them when the round finishes,
+ordered by index; it sets ``keeps_updates``.
 """
 
 from __future__ import annotations
@@ -22,7 +25,9 @@ if TYPE_CHECKING:
 
 
 class Algorithm(Protocol):
-    """An algorithm that ``spec.aggregation.algorithm`` can name, or one that is followed by a server optimizer."""
+    """An algorithm that ``spec.aggregation.algorithm`` can name, or one that is followed by a
+    server optimizer.
+    """
 
     @property
     def name(self) -> str:
@@ -34,14 +39,18 @@ class Algorithm(Protocol):
 
     @property
     def keeps_updates(self) -> bool:
-        """Whether the files of added updates must be kept until `RoundAggregation.finish` has returned."""
+        """Whether the files of added updates must be kept until `RoundAggregation.finish` has
+        returned.
+        """
 
     @property
     def keeps_state(self) -> bool:
         """Whether each checkpoint includes a state file."""
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:
-        """Return the problems with ``spec.aggregation.parameters``, each starting with the name of the parameter."""
+        """Return the problems with ``spec.aggregation.parameters``, each starting with the name of
+        the parameter.
+        """
 
     def min_updates(self, parameters: Mapping[str, str]) -> int:
         """Return the minimum number of updates per round. The job's quorum must not be lower."""
@@ -59,7 +68,8 @@ class Algorithm(Protocol):
         Parameters
         ----------
         base : BaseVersion
-            The version from which the workers train. It must stay readable until `RoundAggregation.finish` has returned.
+            The version from which the workers train. It must stay readable until
+            `RoundAggregation.finish` has returned.
         parameters : mapping
             ``spec.aggregation.parameters``. They have passed `check_parameters`.
         state : StoredFile, optional
@@ -90,17 +100,22 @@ class RoundAggregation(Protocol):
             An update does not match the global model; none of them was added.
         """
 
-    def finish(self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()) -> Checked:
-        """Write the new global model as a complete safetensors file, and return what `check_file` would return for it.
+    def finish(
+        self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()
+    ) -> Checked:
+        """Write the new global model as a complete safetensors file, and return what `check_file`
+        would return for it.
 
         Parameters
         ----------
         write : callable
             Writes the next bytes of the model.
         write_state : callable, optional
-            Writes the next bytes of the state, which `Algorithm.begin` gets in the next round. Set if the algorithm ``keeps_state``.
+            Writes the next bytes of the state, which `Algorithm.begin` gets in the next round. Set
+            if the algorithm ``keeps_state``.
         last : sequence of UpdateFile
-            Updates to add first. This costs less than `add`, since one pass over the model adds them and writes the result.
+            Updates to add first. This costs less than `add`, since one pass over the model adds
+            them and writes the result.
 
         Raises
         ------
@@ -113,5 +128,8 @@ class RoundAggregation(Protocol):
 
 ALGORITHMS = {algorithm.name: algorithm for algorithm in (WeightedMean(), TrimmedMean())}
 """The values of ``aggregation.algorithm``, by name."""
-SERVER_OPTIMIZERS = {optimizer.name: optimizer for optimizer in (FEDAVGM, FEDADAGRAD, FEDADAM, FEDYOGI)}
-"""The values of ``aggregation.serverOptimizer``, by name. Each can follow any of the `ALGORITHMS`."""
+SERVER_OPTIMIZERS = {
+    optimizer.name: optimizer for optimizer in (FEDAVGM, FEDADAGRAD, FEDADAM, FEDYOGI)
+}
+"""The values of ``aggregation.serverOptimizer``, by name. Each can follow any of the
+`ALGORITHMS`."""

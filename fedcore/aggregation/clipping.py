@@ -2,7 +2,8 @@
 
 References
 ----------
-Sun, Kairouz, Suresh and McMahan, Can You Really Backdoor Federated Learning?, 2019, arXiv:1911.07963: norm clipping.
+Sun, Kairouz, Suresh and McMahan, Can You Really Backdoor Federated Learning?, 2019,
+arXiv:1911.07963: norm clipping.
 """
 
 from __future__ import annotations
@@ -22,29 +23,40 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.update import ModelBytes
 
 _MARGINS = (2**-20, 2**-14, 2**-8, 2**-4, 2**-2, 0.51)
-"""Margins below the limit that are tried in turn, until the norm is within it after rounding. Rounding at most doubles a delta."""
+"""Margins below the limit that are tried in turn, until the norm is within it after rounding.
+Rounding at most doubles a delta."""
 
 
 def clip_update(weights: ModelBytes, base: ModelBytes, limit: float) -> float:
-    """Scale ``weights - base`` down in place if its L2 norm exceeds ``limit``, and return the norm before clipping.
+    """Scale ``weights - base`` down in place if its L2 norm exceeds ``limit``, and return the norm
+    before clipping.
 
-    The norm covers all trained tensors, and the limit holds for the values as they are stored, after rounding. An update whose norm is not
-    finite is left unchanged, so that validation can name the tensor.
+    The norm covers all trained tensors, and the limit holds for the values as they are stored,
+    after rounding. An update whose norm is not finite is left unchanged, so that validation can
+    name the tensor.
     """
 
     def chunks() -> Iterator[tuple[Dtype, Raw, Raw]]:
-        return ((dtype_of(chunk[0]), weights.view(*chunk), base.view(*chunk)) for chunk in trained_chunks(base.layout))
+        return (
+            (dtype_of(chunk[0]), weights.view(*chunk), base.view(*chunk))
+            for chunk in trained_chunks(base.layout)
+        )
 
     def norm_after(factor: float) -> float:
-        deltas = (dtype.subtract(_scale(dtype, new, old, factor), old) for dtype, new, old in chunks())
+        deltas = (
+            dtype.subtract(_scale(dtype, new, old, factor), old) for dtype, new, old in chunks()
+        )
         return math.sqrt(sum(float(np.square(delta).sum()) for delta in deltas))
 
     with np.errstate(all="ignore"):
         norm = norm_after(1.0)
         if limit < norm < math.inf:
             factors = (limit / norm * (1 - margin) for margin in _MARGINS)
-            # Stay just below the limit, because the check of maxNorm adds the squares in another order.
-            factor = next((factor for factor in factors if norm_after(factor) <= limit * (1 - 2**-30)), 0.0)
+            # Stay just below the limit, because the check of maxNorm adds the squares in another
+            # order.
+            factor = next(
+                (factor for factor in factors if norm_after(factor) <= limit * (1 - 2**-30)), 0.0
+            )
             for dtype, new, old in chunks():
                 new[:] = _scale(dtype, new, old, factor)
     return norm

@@ -1,16 +1,18 @@
 """Exact sums of ``samples * value`` for consecutive values of a tensor, and their means.
 
-Nothing is rounded before the division, so neither the order of the updates nor their grouping changes a bit of the mean, and any finite
-value can be added.
+Nothing is rounded before the division, so neither the order of the updates nor their grouping
+changes a bit of the mean, and any finite value can be added.
 
-Each block of values has one 64-bit integer accumulator per value, in units of the largest power of two that divides all values so far.
-That is almost always enough for trained weights. Overflow goes to *planes*: plane p holds integers in units of 2**(32 p), only for the
-blocks that need it. float64 values have 53 significant bits, so their sums use planes only. A value's sum is the total of its
+Each block of values has one 64-bit integer accumulator per value, in units of the largest power of
+two that divides all values so far. That is almost always enough for trained weights. Overflow goes
+to *planes*: plane p holds integers in units of 2**(32 p), only for the blocks that need it. float64
+values have 53 significant bits, so their sums use planes only. A value's sum is the total of its
 accumulator and all planes.
 
 References
 ----------
-Kulisch, Computer Arithmetic and Validity, 2nd edition 2013, chapter 8: exact sums in long fixed-point accumulators.
+Kulisch, Computer Arithmetic and Validity, 2nd edition 2013, chapter 8: exact sums in long
+fixed-point accumulators.
 Demmel and Nguyen, Parallel Reproducible Summation, IEEE Transactions on Computers 64(7), 2015.
 """
 
@@ -33,7 +35,8 @@ Integers: TypeAlias = "NDArray[np.int64]"
 Doubles: TypeAlias = "NDArray[np.float64]"
 
 _FULL = 2.0**62
-"""Accumulators stay below this bound. One bit is left unused to allow for rounding in `ExactSum._loads`."""
+"""Accumulators stay below this bound. One bit is left unused to allow for rounding in
+`ExactSum._loads`."""
 PLANE_BITS = 32
 _DIGIT = 2**PLANE_BITS - 1
 _BLOCKS_AT_ONCE = 512
@@ -43,8 +46,8 @@ _BLOCKS_AT_ONCE = 512
 class SumState(NamedTuple):
     """The serializable state of the sums of some blocks. All arrays have the dtype int64.
 
-    The sum of value i of block b is ``integers[b, i] * 2**units[b]``, plus ``digits[r, i] * 2**(32 * planes[r])`` for each row r with
-    ``blocks[r] == b``.
+    The sum of value i of block b is ``integers[b, i] * 2**units[b]``, plus
+    ``digits[r, i] * 2**(32 * planes[r])`` for each row r with ``blocks[r] == b``.
     """
 
     integers: Integers
@@ -63,7 +66,14 @@ class SumState(NamedTuple):
         constants = self.constants - blocks.start * BLOCK_VALUES
         inside = (constants >= 0) & (constants < (blocks.stop - blocks.start) * BLOCK_VALUES)
         moved = self.blocks[rows] - blocks.start
-        return SumState(self.integers[blocks], self.units[blocks], self.planes[rows], moved, self.digits[rows], constants[inside])
+        return SumState(
+            self.integers[blocks],
+            self.units[blocks],
+            self.planes[rows],
+            moved,
+            self.digits[rows],
+            constants[inside],
+        )
 
 
 class ExactSum:
@@ -76,7 +86,8 @@ class ExactSum:
     size : int
         Number of values.
     sums : ndarray of int64
-        Memory for the integers, of shape (blocks, 64), or (0, 64) for float64. It need not be initialized.
+        Memory for the integers, of shape (blocks, 64), or (0, 64) for float64. It need not be
+        initialized.
 
     Attributes
     ----------
@@ -94,7 +105,8 @@ class ExactSum:
         if self.has_integers:
             sums.reshape(-1)[size:] = 0
         self._units = np.full(blocks, NO_EXPONENT, np.int16)
-        """Base-2 logarithms of the units; `NO_EXPONENT` while a sum is 0 and its memory has not been used."""
+        """Base-2 logarithms of the units; `NO_EXPONENT` while a sum is 0 and its memory has not
+        been used."""
         self._loads = np.zeros(blocks)
         """For each block, an upper bound on the magnitude of its sums."""
         self._planes: dict[int, _Plane] = {}
@@ -102,7 +114,8 @@ class ExactSum:
     def add(self, raw: Raw, exponents: Exponents, samples: int) -> None:
         """Add ``samples`` times the values.
 
-        ``raw`` holds their bits as unsigned integers of shape (size,). ``exponents`` is int16, of shape (2, blocks).
+        ``raw`` holds their bits as unsigned integers of shape (size,). ``exponents`` is int16, of
+        shape (2, blocks).
         """
         if not self.has_integers:
             left = np.arange(self._units.size)
@@ -119,14 +132,22 @@ class ExactSum:
                 self._add_to_planes(left, part, samples)
 
     def mean(self, out: Raw, samples: int) -> None:
-        """Write the sums divided by ``samples`` to ``out``, as the bits of values rounded to the dtype. ``out`` has shape (size,)."""
+        """Write the sums divided by ``samples`` to ``out``, as the bits of values rounded to the
+        dtype.
+
+        ``out`` has shape (size,).
+        """
         if self.dtype.code == "F32" and kernels is not None:
             kernels.mean(self._sums, self._units, out, samples)
         elif self.has_integers:
             self.dtype.store(self._quotients(samples).ravel()[: self._size], out)
         else:
             out.fill(0)
-        wide = np.flatnonzero(np.any([plane.slots >= 0 for plane in self._planes.values()], axis=0)) if self._planes else np.empty(0, int)
+        wide = (
+            np.flatnonzero(np.any([plane.slots >= 0 for plane in self._planes.values()], axis=0))
+            if self._planes
+            else np.empty(0, int)
+        )
         rest = out.size % BLOCK_VALUES
         rows = out[: out.size - rest].reshape(-1, BLOCK_VALUES)
         for start in range(0, wide.size, _BLOCKS_AT_ONCE):
@@ -147,20 +168,35 @@ class ExactSum:
     def state(self, first: int) -> SumState:
         """Return the state of the sums, with the blocks numbered from ``first``."""
         units = np.where(self._units == NO_EXPONENT, 0, self._units).astype(np.int64)
-        rows = [(number, np.flatnonzero(plane.slots >= 0), plane) for number, plane in sorted(self._planes.items())]
+        rows = [
+            (number, np.flatnonzero(plane.slots >= 0), plane)
+            for number, plane in sorted(self._planes.items())
+        ]
         return SumState(
             self._sums,
             units,
-            np.concatenate([np.empty(0, np.int64), *(np.full(blocks.size, number) for number, blocks, _ in rows)]),
+            np.concatenate(
+                [
+                    np.empty(0, np.int64),
+                    *(np.full(blocks.size, number) for number, blocks, _ in rows),
+                ]
+            ),
             np.concatenate([np.empty(0, np.int64), *(blocks + first for _, blocks, _ in rows)]),
-            np.concatenate([np.empty((0, BLOCK_VALUES), np.int64), *(plane.digits[plane.slots[blocks]] for _, blocks, plane in rows)]),
+            np.concatenate(
+                [
+                    np.empty((0, BLOCK_VALUES), np.int64),
+                    *(plane.digits[plane.slots[blocks]] for _, blocks, plane in rows),
+                ]
+            ),
             np.flatnonzero([] if self.constants is None else self.constants) + first * BLOCK_VALUES,
         )
 
     def merge(self, state: SumState) -> None:
         """Add sums that were accumulated elsewhere for the same positions of the tensor."""
         if self.has_integers:
-            load = np.abs(state.integers.astype(np.float64)).max(axis=1) * np.ldexp(1.0, state.units)
+            load = np.abs(state.integers.astype(np.float64)).max(axis=1) * np.ldexp(
+                1.0, state.units
+            )
             low = np.where(load == 0, NO_EXPONENT, state.units).astype(np.int16)
             left = self._make_room(low, load)
             integers = state.integers.copy()
@@ -190,7 +226,10 @@ class ExactSum:
         return left
 
     def _make_room(self, low: NDArray[np.int16], load: Doubles) -> NDArray[Any]:
-        """Rescale the accumulators for terms in units of ``2**low``. Return the indices of the blocks that would overflow 64 bits."""
+        """Rescale the accumulators for terms in units of ``2**low``.
+
+        Return the indices of the blocks that would overflow 64 bits.
+        """
         units, loads = np.minimum(self._units, low), self._loads + load
         left = loads * np.ldexp(1.0, -units) >= _FULL
         units[left], loads[left] = self._units[left], self._loads[left]
@@ -209,16 +248,21 @@ class ExactSum:
             self._sums[blocks] = 0
             self._units[used], self._loads[used] = NO_EXPONENT, 0.0
 
-    def _add_integers_to_planes(self, blocks: NDArray[Any], integers: Integers, units: NDArray[np.int16]) -> None:
+    def _add_integers_to_planes(
+        self, blocks: NDArray[Any], integers: Integers, units: NDArray[np.int16]
+    ) -> None:
         scale = np.ldexp(1.0, units)[:, None]
-        self._add_to_planes(blocks, (integers >> PLANE_BITS).astype(np.float64) * scale * 2.0**PLANE_BITS, 1)
+        self._add_to_planes(
+            blocks, (integers >> PLANE_BITS).astype(np.float64) * scale * 2.0**PLANE_BITS, 1
+        )
         self._add_to_planes(blocks, (integers & _DIGIT).astype(np.float64) * scale, 1)
 
     def _add_to_planes(self, blocks: NDArray[Any], values: Doubles, samples: int) -> None:
         """Add ``samples * values``; ``values`` has the shape (blocks, 64)."""
         while largest := np.abs(values).max(initial=0.0):
             number = (int(np.frexp(largest)[1]) - 1) // PLANE_BITS
-            half = 2.0 ** (number * PLANE_BITS // 2)  # the unit itself may not be representable as a float64
+            # The unit itself may not be representable as a float64.
+            half = 2.0 ** (number * PLANE_BITS // 2)
             integers = np.trunc(values / half / half)
             values = values - integers * half * half
             self._add_to_plane(number, blocks, integers.astype(np.int64) * samples)
@@ -246,7 +290,13 @@ class ExactSum:
         """Return the means of all integers."""
         match self.dtype.kind:
             case DtypeKind.FLOAT:
-                return self._sums / (samples * np.ldexp(1.0, np.where(self._units == NO_EXPONENT, 0, -self._units)))[:, None]
+                return (
+                    self._sums
+                    / (
+                        samples
+                        * np.ldexp(1.0, np.where(self._units == NO_EXPONENT, 0, -self._units))
+                    )[:, None]
+                )
             case DtypeKind.INTEGER:
                 return self._sums if samples == 1 else _rounded_quotients(self._sums, samples)
             case DtypeKind.BOOL:
@@ -264,13 +314,18 @@ class ExactSum:
         digits[3:] *= signs
         _carry(digits[3:])
         if self.dtype.kind is not DtypeKind.FLOAT:
-            sums = sum(digit.astype(object) << PLANE_BITS * number for number, digit in enumerate(digits, lowest) if number >= 0)
+            sums = sum(
+                digit.astype(object) << PLANE_BITS * number
+                for number, digit in enumerate(digits, lowest)
+                if number >= 0
+            )
             return _rounded_quotients(sums * signs, samples)
         heads, exponents = _leading_bits(digits)
         divide = _precise_quotients if self.dtype.code == "F64" else np.divide
         exponents += PLANE_BITS * lowest
         means = np.ldexp(divide(heads, float(samples)), exponents)
-        for place in map(tuple, np.argwhere((means <= np.finfo(np.float64).tiny) & (heads > 0))):  # ldexp has rounded these again
+        # Ldexp has rounded these again.
+        for place in map(tuple, np.argwhere((means <= np.finfo(np.float64).tiny) & (heads > 0))):
             means[place] = int(heads[place]) / (int(samples) << -int(exponents[place]))
         return means * signs
 
@@ -290,16 +345,21 @@ class _Plane:
         new = blocks[self.slots[blocks] < 0]
         if new.size:
             self.slots[new] = np.arange(len(self.digits), len(self.digits) + new.size)
-            self.digits = np.concatenate([self.digits, np.zeros((new.size, BLOCK_VALUES), np.int64)])
+            self.digits = np.concatenate(
+                [self.digits, np.zeros((new.size, BLOCK_VALUES), np.int64)]
+            )
         slots = self.slots[blocks]
-        if np.array_equal(slots, np.arange(slots[0], slots[0] + slots.size)):  # all blocks of a part: faster as a slice
+        # All blocks of a part: faster as a slice.
+        if np.array_equal(slots, np.arange(slots[0], slots[0] + slots.size)):
             self.digits[slots[0] : slots[0] + slots.size] += digits
         else:
             self.digits[slots] += digits
 
 
 def _blocks_of(raw: Raw, blocks: NDArray[Any]) -> Raw:
-    """Return the values of these blocks in an array of shape (blocks, 64); the last block may be padded with zeros."""
+    """Return the values of these blocks in an array of shape (blocks, 64); the last block may be
+    padded with zeros.
+    """
     rest = raw.size % BLOCK_VALUES
     rows = raw[: raw.size - rest].reshape(-1, BLOCK_VALUES)
     if not blocks.size or blocks[-1] < len(rows):
@@ -310,16 +370,21 @@ def _blocks_of(raw: Raw, blocks: NDArray[Any]) -> Raw:
 
 
 def _carry(digits: Integers) -> None:
-    """Propagate carries along the first axis, so that all digits except the last are in [0, 2**32 - 1]."""
+    """Propagate carries along the first axis, so that all digits except the last are in [0, 2**32 -
+    1].
+    """
     for plane_number in range(len(digits) - 1):
         digits[plane_number + 1] += digits[plane_number] >> PLANE_BITS
         digits[plane_number] &= _DIGIT
 
 
 def _leading_bits(digits: Integers) -> tuple[NDArray[np.uint64], NDArray[np.int64]]:
-    """Return the first 64 bits of each number, and the exponent of the last of them. The lowest three digits must be 0.
+    """Return the first 64 bits of each number, and the exponent of the last of them.
 
-    The last bit is sticky: it is set if any later bit is. Converting to float64 therefore rounds as the full number would.
+    The lowest three digits must be 0.
+
+    The last bit is sticky: it is set if any later bit is. Converting to float64 therefore rounds as
+    the full number would.
     """
     words = digits.view(np.uint64)
     heads, exponents = np.zeros(words.shape[1:], np.uint64), np.zeros(words.shape[1:], np.int64)
@@ -333,12 +398,16 @@ def _leading_bits(digits: Integers) -> tuple[NDArray[np.uint64], NDArray[np.int6
             for lower in words[3 : plane_number - 2]:
                 rest |= lower
             np.copyto(heads, head | (rest != 0), where=leading)
-            np.copyto(exponents, PLANE_BITS * (plane_number - 1) - shift.astype(np.int64), where=leading)
+            np.copyto(
+                exponents, PLANE_BITS * (plane_number - 1) - shift.astype(np.int64), where=leading
+            )
     return heads, exponents
 
 
 def _precise_quotients(heads: NDArray[np.uint64], samples: float) -> Doubles:
-    """Divide with an error of barely more than half a unit in the last place; a quotient that is a float64 is exact."""
+    """Divide with an error of barely more than half a unit in the last place; a quotient that is a
+    float64 is exact.
+    """
     tail = heads & np.uint64(2**11 - 1)
     high = (heads - tail).astype(np.float64)
     quotients = high / samples
@@ -350,11 +419,14 @@ def _remainders(dividends: Doubles, quotients: Doubles, divisor: float) -> Doubl
 
     References
     ----------
-    Dekker, A floating-point technique for extending the available precision, Numerische Mathematik 18, 1971.
+    Dekker, A floating-point technique for extending the available precision, Numerische Mathematik
+    18, 1971.
     """
     products = quotients * divisor
     (high, low), (divisor_high, divisor_low) = _halves(quotients), _halves(divisor)
-    errors = high * divisor_high - products + high * divisor_low + low * divisor_high + low * divisor_low
+    errors = (
+        high * divisor_high - products + high * divisor_low + low * divisor_high + low * divisor_low
+    )
     remainders: Doubles = dividends - products - errors
     return remainders
 

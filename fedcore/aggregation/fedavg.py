@@ -2,8 +2,8 @@
 
 References
 ----------
-McMahan, Moore, Ramage, Hampson and Aguera y Arcas, Communication-Efficient Learning of Deep Networks from Decentralized Data, AISTATS 2017,
-arXiv:1602.05629: the server's part of Algorithm 1.
+McMahan, Moore, Ramage, Hampson and Aguera y Arcas, Communication-Efficient Learning of Deep
+Networks from Decentralized Data, AISTATS 2017, arXiv:1602.05629: the server's part of Algorithm 1.
 """
 
 from __future__ import annotations
@@ -11,7 +11,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.aggregation.exact_mean import Workspace
-from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile, VersionWriter, Write
+from fedcore.aggregation.tensors.model_file import (
+    BaseVersion,
+    StoredFile,
+    UpdateFile,
+    VersionWriter,
+    Write,
+)
 from fedcore.protocol.capabilities import Option
 
 if TYPE_CHECKING:
@@ -56,8 +62,13 @@ class WeightedMean:
         del state
         return _MeanRound(base, self.begin_mean(base, parameters, workspace or Workspace(), seed))
 
-    def begin_mean(self, base: BaseVersion, parameters: Mapping[str, str], workspace: Workspace, seed: str) -> Mean:
-        """Return the accumulator that combines the updates. A server optimizer starts from its result."""
+    def begin_mean(
+        self, base: BaseVersion, parameters: Mapping[str, str], workspace: Workspace, seed: str
+    ) -> Mean:
+        """Return the accumulator that combines the updates.
+
+        A server optimizer starts from its result.
+        """
         del parameters, seed
         return workspace.begin_mean(base)
 
@@ -70,7 +81,9 @@ class _MeanRound:
     def add(self, *updates: UpdateFile) -> None:
         self._mean.add(*updates)
 
-    def finish(self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()) -> Checked:
+    def finish(
+        self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()
+    ) -> Checked:
         del write_state
         pieces = self._mean.pieces(*last)
         writer = VersionWriter(self._base.layout, write)

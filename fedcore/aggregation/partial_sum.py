@@ -1,6 +1,7 @@
 """Exact sums as a safetensors file, so that groups of updates can be summed on different machines.
 
-The mean of merged partial sums is bit-identical to the mean of all their updates. docs/reference/protocol.md describes the format.
+The mean of merged partial sums is bit-identical to the mean of all their updates.
+docs/reference/protocol.md describes the format.
 """
 
 from __future__ import annotations
@@ -30,24 +31,35 @@ _LARGEST_UNIT = 1100
 _LARGEST_PLANE = 40
 
 
-def write_partial_sum(mean: ExactMean, write: Write, blocks: Mapping[str, slice] | None = None) -> None:
+def write_partial_sum(
+    mean: ExactMean, write: Write, blocks: Mapping[str, slice] | None = None
+) -> None:
     """Write the sums of the updates that were added so far.
 
     If several tensors were added as one, ``blocks`` says which blocks of it belong to each.
     """
-    arrays: dict[str, Sequence[Integers]] = {_UPDATES: [np.array(mean.updates, np.int64).reshape(-1, 2)]}
+    arrays: dict[str, Sequence[Integers]] = {
+        _UPDATES: [np.array(mean.updates, np.int64).reshape(-1, 2)]
+    }
     for name, parts in mean.parts.items() if mean.updates else ():
         states = [part.sum.state(part.blocks.start) for part in parts]
         if not blocks:
-            arrays |= {f"{kind}:{name}": pieces for kind, pieces in zip(SumState._fields, zip(*states, strict=True), strict=True)}
+            arrays |= {
+                f"{kind}:{name}": pieces
+                for kind, pieces in zip(SumState._fields, zip(*states, strict=True), strict=True)
+            }
             continue
         whole = SumState(*map(np.concatenate, zip(*states, strict=True)))
         for tensor, own in blocks.items():
-            arrays |= {f"{kind}:{tensor}": [piece] for kind, piece in whole.within(own)._asdict().items()}
+            arrays |= {
+                f"{kind}:{tensor}": [piece] for kind, piece in whole.within(own)._asdict().items()
+            }
     tensors, end = [], 0
     for name, pieces in arrays.items():
         size = sum(piece.nbytes for piece in pieces)
-        tensors.append(Tensor(name, "I64", (sum(map(len, pieces)), *pieces[0].shape[1:]), end, size))
+        tensors.append(
+            Tensor(name, "I64", (sum(map(len, pieces)), *pieces[0].shape[1:]), end, size)
+        )
         end += size
     write(memoryview(Layout(tuple(tensors), 0, end, names=tuple(arrays)).encode()))
     for pieces in arrays.values():
@@ -68,7 +80,9 @@ def merge_partial_sum(mean: ExactMean, file: StoredFile) -> None:
         return
     samples = sum(samples for _, samples in updates)
     if min(samples for _, samples in updates) < 1 or samples >= _MAX_SAMPLES - mean.samples:
-        raise UpdateRefusedError(f"a partial sum cannot have {samples} samples of {len(updates)} updates")
+        raise UpdateRefusedError(
+            f"a partial sum cannot have {samples} samples of {len(updates)} updates"
+        )
     for state in _states(mean, file):  # all are checked before the first one is added
         del state
     for parts, state in zip(mean.parts.values(), _states(mean, file), strict=True):
@@ -85,8 +99,20 @@ def _states(mean: ExactMean, file: StoredFile) -> Iterator[SumState]:
 def _state(file: StoredFile, name: str, blocks: int, dtype: Dtype) -> SumState:
     """Read and check the sums of one tensor."""
     rows = len(_read(file, f"planes:{name}", (-1,)))
-    shapes = ((0 if dtype.code == "F64" else blocks, BLOCK_VALUES), (blocks,), (rows,), (rows,), (rows, BLOCK_VALUES), (-1,))
-    state = SumState(*(_read(file, f"{kind}:{name}", shape) for kind, shape in zip(SumState._fields, shapes, strict=True)))
+    shapes = (
+        (0 if dtype.code == "F64" else blocks, BLOCK_VALUES),
+        (blocks,),
+        (rows,),
+        (rows,),
+        (rows, BLOCK_VALUES),
+        (-1,),
+    )
+    state = SumState(
+        *(
+            _read(file, f"{kind}:{name}", shape)
+            for kind, shape in zip(SumState._fields, shapes, strict=True)
+        )
+    )
     unit, plane = (_LARGEST_UNIT, _LARGEST_PLANE) if dtype.kind is DtypeKind.FLOAT else (0, 0)
     limits = [
         (state.units, -unit, unit),
@@ -94,10 +120,14 @@ def _state(file: StoredFile, name: str, blocks: int, dtype: Dtype) -> SumState:
         (state.blocks, 0, blocks - 1),
         (state.constants, 0, blocks * BLOCK_VALUES - 1),
     ]
-    if any(array.size and not low <= array.min() <= array.max() <= high for array, low, high in limits):
+    if any(
+        array.size and not low <= array.min() <= array.max() <= high for array, low, high in limits
+    ):
         raise UpdateRefusedError(f"the partial sum of tensor {name!r} has a number out of range")
     if len(np.unique(state.planes * blocks + state.blocks)) < rows:
-        raise UpdateRefusedError(f"the partial sum of tensor {name!r} has a block twice in the same plane")
+        raise UpdateRefusedError(
+            f"the partial sum of tensor {name!r} has a block twice in the same plane"
+        )
     return state
 
 
@@ -106,8 +136,14 @@ def _read(file: StoredFile, name: str, shape: tuple[int, ...]) -> Integers:
     layout = file.checked.layout
     tensor = layout.tensors[layout.indices[name]] if name in layout.indices else None
     fits = tensor is not None and tensor.dtype == "I64" and len(tensor.shape) == len(shape)
-    if tensor is None or not fits or any(size not in {-1, own} for size, own in zip(shape, tensor.shape, strict=True)):
-        raise UpdateRefusedError(f"in a partial sum of this model, {name!r} is I64 {list(shape)}, not {tensor}")
+    if (
+        tensor is None
+        or not fits
+        or any(size not in {-1, own} for size, own in zip(shape, tensor.shape, strict=True))
+    ):
+        raise UpdateRefusedError(
+            f"in a partial sum of this model, {name!r} is I64 {list(shape)}, not {tensor}"
+        )
     values = np.empty(tensor.shape, "<i8")
     file.read(layout.indices[name], 0, values.reshape(-1).view(np.uint8).data)
     return values

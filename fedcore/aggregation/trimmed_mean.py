@@ -1,14 +1,16 @@
-"""Coordinate-wise trimmed mean: the largest and smallest values are dropped, so a few bad updates have limited influence.
+"""Coordinate-wise trimmed mean: the largest and smallest values are dropped, so a few bad updates
+have limited influence.
 
-Updates are first averaged in small groups that change every round. Otherwise the values of an honest worker whose data differ
-from those of all others would always be left out. Each update counts once, because a worker could claim any number of samples.
+Updates are first averaged in small groups that change every round. Otherwise the values of an
+honest worker whose data differ from those of all others would always be left out. Each update
+counts once, because a worker could claim any number of samples.
 
 References
 ----------
-Yin, Chen, Ramchandran and Bartlett, Byzantine-Robust Distributed Learning: Towards Optimal Statistical Rates, ICML 2018,
-arXiv:1803.01498: the trimmed mean.
-Karimireddy, He and Jaggi, Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing, ICLR 2022, arXiv:2006.09365, Algorithm 1: the
-groups.
+Yin, Chen, Ramchandran and Bartlett, Byzantine-Robust Distributed Learning: Towards Optimal
+Statistical Rates, ICML 2018, arXiv:1803.01498: the trimmed mean.
+Karimireddy, He and Jaggi, Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing, ICLR
+2022, arXiv:2006.09365, Algorithm 1: the groups.
 """
 
 from __future__ import annotations
@@ -42,7 +44,8 @@ _PIECE_VALUES = 2**16
 class TrimmedMean(WeightedMean):
     """The algorithm ``trimmedmean``.
 
-    Its parameter ``trim`` is the fraction of groups to drop at each end, and ``group`` the number of updates in a group.
+    Its parameter ``trim`` is the fraction of groups to drop at each end, and ``group`` the number
+    of updates in a group.
     """
 
     name = "trimmedmean"
@@ -56,21 +59,34 @@ class TrimmedMean(WeightedMean):
             Capability.SAMPLE_WEIGHTS: "the trimmed mean counts each update once",
             Capability.SUM: "the trimmed mean drops values depending on the other updates",
         }
-        return Option("aggregation.algorithm", (self.name,), needs={Capability.EACH_UPDATE, Capability.OWN_WORKER}, removes=removes)
+        return Option(
+            "aggregation.algorithm",
+            (self.name,),
+            needs={Capability.EACH_UPDATE, Capability.OWN_WORKER},
+            removes=removes,
+        )
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:
         """Return the problems with the parameters."""
-        problems = [f"{name}: {self.name} has {', '.join(_DEFAULTS)}" for name in parameters if name not in _DEFAULTS]
+        problems = [
+            f"{name}: {self.name} has {', '.join(_DEFAULTS)}"
+            for name in parameters
+            if name not in _DEFAULTS
+        ]
         values = {**_DEFAULTS, **parameters}
         try:
             right = 0 < float(values[_TRIM]) < 0.5
         except ValueError:
             right = False
         if not right:
-            problems.append(f'{_TRIM}: invalid value "{values[_TRIM]}"; allowed: a number above 0 and below 0.5')
+            problems.append(
+                f'{_TRIM}: invalid value "{values[_TRIM]}"; allowed: a number above 0 and below 0.5'
+            )
         group = values[_GROUP]
         if not (group.isascii() and group.isdigit() and 1 <= int(group) <= 100):
-            problems.append(f'{_GROUP}: invalid value "{group}"; allowed: a whole number from 1 to 100')
+            problems.append(
+                f'{_GROUP}: invalid value "{group}"; allowed: a whole number from 1 to 100'
+            )
         return problems
 
     def min_updates(self, parameters: Mapping[str, str]) -> int:
@@ -78,7 +94,9 @@ class TrimmedMean(WeightedMean):
         trim, group = _read(parameters)
         return (math.ceil(1 / trim) - 1) * group + 1
 
-    def begin_mean(self, base: BaseVersion, parameters: Mapping[str, str], workspace: Workspace, seed: str) -> _TrimmedMean:
+    def begin_mean(
+        self, base: BaseVersion, parameters: Mapping[str, str], workspace: Workspace, seed: str
+    ) -> _TrimmedMean:
         """Return the accumulator that combines the updates."""
         del workspace
         return _TrimmedMean(base, *_read(parameters), seed)
@@ -120,9 +138,15 @@ class _TrimmedMean:
                 yield MeanPiece(index, start, raw)
 
     def _keep_unanimous(self, name: str, offset: int, result: Raw) -> None:
-        """Restore the values on which all updates agree. A mean of equal float64 or large int64 values can differ from them."""
+        """Restore the values on which all updates agree.
+
+        A mean of equal float64 or large int64 values can differ from them.
+        """
         buffer = np.empty_like(result)
-        pieces = (update.values(update.checked.layout.indices[name], offset, buffer) for update in self._updates)
+        pieces = (
+            update.values(update.checked.layout.indices[name], offset, buffer)
+            for update in self._updates
+        )
         first, unanimous = next(pieces).copy(), np.ones(len(result), bool)
         for piece in pieces:
             unanimous &= piece == first
@@ -131,9 +155,19 @@ class _TrimmedMean:
         result[unanimous] = first[unanimous]
 
     def _buckets(self) -> list[list[UpdateFile]]:
-        """Shuffle the updates into buckets. The order depends only on the job's seed and the round, so a restart changes nothing."""
-        updates = sorted(self._updates, key=lambda update: hashlib.sha256(f"bucket:{self._seed}:{update.index}".encode()).digest())
-        return [updates[start : start + self._group] for start in range(0, len(updates), self._group)]
+        """Shuffle the updates into buckets.
+
+        The order depends only on the job's seed and the round, so a restart changes nothing.
+        """
+        updates = sorted(
+            self._updates,
+            key=lambda update: hashlib.sha256(
+                f"bucket:{self._seed}:{update.index}".encode()
+            ).digest(),
+        )
+        return [
+            updates[start : start + self._group] for start in range(0, len(updates), self._group)
+        ]
 
     @staticmethod
     def _mean(group: Sequence[UpdateFile], name: str, start: int, buffer: Raw) -> NDArray[Any]:
@@ -147,7 +181,8 @@ class _TrimmedMean:
 
 
 def trimmed_mean(values: NDArray[Any], share: float) -> NDArray[Any]:
-    """Return the mean over the first axis without the smallest and largest values: the fraction ``share`` of each, rounded down.
+    """Return the mean over the first axis without the smallest and largest values: the fraction
+    ``share`` of each, rounded down.
 
     ``values`` is float64, of shape (updates, n). The result is float64, of shape (n,).
     """

@@ -1,7 +1,9 @@
-"""Learn the categories of all sites from a sum, so that secure aggregation hides which site has which.
+"""Learn the categories of all sites from a sum, so that secure aggregation hides which site has
+which.
 
-Each site adds its categories, times their numbers of rows, to four cells each of a table. A cell of the summed table that holds a single
-category reveals it. Removing that category from its other cells leaves further ones alone in theirs, and so on.
+Each site adds its categories, times their numbers of rows, to four cells each of a table. A cell of
+the summed table that holds a single category reveals it. Removing that category from its other
+cells leaves further ones alone in theirs, and so on.
 
 References
 ----------
@@ -38,8 +40,12 @@ def table_shape(categories: int, words: int) -> tuple[int, int, int]:
     return _COPIES, categories // 2 + 64, _HEADER + words
 
 
-def encode_categories(counts: Mapping[tuple[int, str], int], shape: tuple[int, int, int], salt: int) -> NDArray[np.int64]:
-    """Return the int64 table of this shape, given the number of rows for each column and category."""
+def encode_categories(
+    counts: Mapping[tuple[int, str], int], shape: tuple[int, int, int], salt: int
+) -> NDArray[np.int64]:
+    """Return the int64 table of this shape, given the number of rows for each column
+    and category.
+    """
     table = np.zeros(shape, np.int64)
     for (column, name), count in counts.items():
         cells, entry = _place(column, name.encode(), shape, salt)
@@ -48,7 +54,10 @@ def encode_categories(counts: Mapping[tuple[int, str], int], shape: tuple[int, i
 
 
 def decode_categories(table: NDArray[np.int64], salt: int) -> dict[tuple[int, str], int] | None:
-    """Invert `encode_categories` for a sum of int64 tables of one shape. Return None if categories collide; then try another salt."""
+    """Invert `encode_categories` for a sum of int64 tables of one shape.
+
+    Return None if categories collide; then try another salt.
+    """
     table, found = table.copy(), {}
     pending = np.argwhere(table[..., 0] > 0).tolist()
     while pending:
@@ -58,15 +67,22 @@ def decode_categories(table: NDArray[np.int64], salt: int) -> dict[tuple[int, st
         given = cell // count
         column, text = int(given[2]), given[_HEADER:].astype("<u4").tobytes()[: given[3]]
         cells, entry = _place(column, text, table.shape, salt)
-        if np.array_equal(entry, given) and (key := (column, text.decode(errors="replace"))) not in found:
+        if (
+            np.array_equal(entry, given)
+            and (key := (column, text.decode(errors="replace"))) not in found
+        ):
             found[key] = count
             table[range(_COPIES), cells] -= count * entry
             pending += [[copy, position] for copy, position in enumerate(cells.tolist())]
     return None if table.any() else found
 
 
-def _place(column: int, text: bytes, shape: tuple[int, ...], salt: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+def _place(
+    column: int, text: bytes, shape: tuple[int, ...], salt: int
+) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Return a category's cell in each copy, and what one row adds to them."""
-    hashes = np.frombuffer(hashlib.sha256(f"{salt} {column} ".encode() + text).digest(), "<u4").astype(np.int64)
+    hashes = np.frombuffer(
+        hashlib.sha256(f"{salt} {column} ".encode() + text).digest(), "<u4"
+    ).astype(np.int64)
     words = np.frombuffer(text.ljust(4 * (shape[2] - _HEADER), b"\0"), "<u4")
     return hashes[:_COPIES] % shape[1], np.concatenate([[1, hashes[-1], column, len(text)], words])

@@ -1,10 +1,14 @@
 """The ``fedcore`` command-line interface.
 
-`main` declares the commands. Most of them are implemented in a module of the same name, which is imported only when the command runs.
-``templates/`` has the projects of ``fedcore init``, and `fedjob` is the kubectl plugin.
+`main` declares the commands. Most of them are implemented in a module of the same name, which is
+imported only when the command runs. ``templates/`` has the projects of ``fedcore init``, and
+`fedjob` is the kubectl plugin.
 """
 
 import sys
 
-if sys.platform == "win32":  # here, because every command imports this package before any module that Windows lacks
-    sys.exit("FedCore does not run on Windows itself; install and run it in WSL (https://learn.microsoft.com/windows/wsl/install).")
+# Here, because every command imports this package before any module that Windows lacks.
+if sys.platform == "win32":
+    sys.exit(
+        "FedCore does not run on Windows itself; install and run it in WSL (https://learn.microsoft.com/windows/wsl/install)."
+    )

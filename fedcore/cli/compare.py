@@ -19,11 +19,20 @@ _USAGE = 2
 
 
 def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> int:
-    """Print the comparison and return the exit code: 0, 1 if the page could not be written, 2 if a run was not found."""
+    """Print the comparison and return the exit code: 0, 1 if the page could not be written, 2 if a
+    run was not found.
+    """
     if html is not None and not can_draw():
         print(f"error: --html needs matplotlib; {INSTALL_HINT}", file=sys.stderr)
         return 1
-    from fedcore.reporting.compare import as_json, compare_page, compare_tables, find_warnings, read_settings, titles
+    from fedcore.reporting.compare import (
+        as_json,
+        compare_page,
+        compare_tables,
+        find_warnings,
+        read_settings,
+        titles,
+    )
 
     try:
         settings = read_settings([find_run(text, download=True) for text in texts])
@@ -45,7 +54,10 @@ def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> 
         from fedcore.reporting.html_page import render
         from fedcore.reporting.plots import draw_compared
 
-        histories = {title: [run.history for run in setting.shown] for title, setting in zip(titles(settings), settings, strict=True)}
+        histories = {
+            title: [run.history for run in setting.shown]
+            for title, setting in zip(titles(settings), settings, strict=True)
+        }
         try:
             write_atomically(html, render(compare_page(settings, draw_compared(histories))))
         except OSError as error:

@@ -1,4 +1,6 @@
-"""The layout of ``--help``: commands in sections, and options with a placeholder for their value."""
+"""The layout of ``--help``: commands in sections, and options with a placeholder for
+their value.
+"""
 
 from __future__ import annotations
 
@@ -10,25 +12,40 @@ from typer.core import TyperCommand, TyperGroup
 def placeholder(annotation: object) -> str:
     """Return the word that stands for the value of an option of this type."""
     names = str(annotation)
-    return next((word for kind, word in (("Path", "PATH"), ("int", "NUMBER"), ("float", "NUMBER")) if kind in names), "TEXT")
+    return next(
+        (
+            word
+            for kind, word in (("Path", "PATH"), ("int", "NUMBER"), ("float", "NUMBER"))
+            if kind in names
+        ),
+        "TEXT",
+    )
 
 
 def set_placeholders(command: TyperCommand | TyperGroup, context: Any) -> None:
-    """Replace the Python types that typer shows by default, such as ``<bool>`` for a flag and ``<list[int]>``."""
+    """Replace the Python types that typer shows by default, such as ``<bool>`` for a flag and
+    ``<list[int]>``.
+    """
     for option in command.get_params(context):
         if option.param_type_name == "option" and option.metavar is None:
             is_flag = getattr(option, "is_flag", False)
-            option.metavar = "" if is_flag else placeholder(get_type_hints(command.callback)[option.name or ""])
+            option.metavar = (
+                "" if is_flag else placeholder(get_type_hints(command.callback)[option.name or ""])
+            )
 
 
 class CliCommand(TyperCommand):
-    """A command whose help is wrapped to the terminal, and shows no Python types for its options."""
+    """A command whose help is wrapped to the terminal, and shows no Python types for
+    its options.
+    """
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Print the help."""
         set_placeholders(self, ctx)
         # typer keeps the line breaks of a docstring in all paragraphs but the first.
-        self.help = "\n\n".join(" ".join(paragraph.split()) for paragraph in (self.help or "").split("\n\n"))
+        self.help = "\n\n".join(
+            " ".join(paragraph.split()) for paragraph in (self.help or "").split("\n\n")
+        )
         super().format_help(ctx, formatter)
 
 

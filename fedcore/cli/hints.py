@@ -1,4 +1,6 @@
-"""Usage hints for commands and options that other tools use, and for missing or unexpected arguments."""
+"""Usage hints for commands and options that other tools use, and for missing or unexpected
+arguments.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +27,24 @@ _OPTIONS = {
     **dict.fromkeys(("--epochs", "--local-epochs"), "--set spec.workload.epochs=2"),
     **dict.fromkeys(("--clients", "--num-clients", "--replicas", "-n"), "--workers 8"),
     **dict.fromkeys(("--num-rounds", "-r"), "--rounds 10"),
-    **dict.fromkeys(("--lr", "--learning-rate", "--batch-size"), "--set spec.task.parameters.NAME=VALUE for a parameter of your task"),
+    **dict.fromkeys(
+        ("--lr", "--learning-rate", "--batch-size"),
+        "--set spec.task.parameters.NAME=VALUE for a parameter of your task",
+    ),
     **dict.fromkeys(("--output", "-o", "--out"), "--run-dir DIRECTORY"),
-    **dict.fromkeys(("--config", "-f", "--file", "--job"), "fedcore run JOB.yaml, without an option"),
+    **dict.fromkeys(
+        ("--config", "-f", "--file", "--job"), "fedcore run JOB.yaml, without an option"
+    ),
     "--quorum": "--set spec.quorum.percent=75",
-    **dict.fromkeys(("--gpu", "--gpus", "--device"), "CUDA_VISIBLE_DEVICES=0 before the command; workers use a GPU if there is one"),
+    **dict.fromkeys(
+        ("--gpu", "--gpus", "--device"),
+        "CUDA_VISIBLE_DEVICES=0 before the command; workers use a GPU if there is one",
+    ),
 }
-_NOT_A_NUMBER = {"unable to parse string as an integer": "a whole number", "unable to parse string as a number": "a number"}
+_NOT_A_NUMBER = {
+    "unable to parse string as an integer": "a whole number",
+    "unable to parse string as a number": "a number",
+}
 
 
 class HintingGroup(CliGroup):
@@ -48,7 +61,9 @@ class HintingGroup(CliGroup):
 
 
 class HintingCommand(CliCommand):
-    """Suggests the right option for one such as ``--epochs``, and shows the command's example if an argument is missing or unexpected."""
+    """Suggests the right option for one such as ``--epochs``, and shows the command's example if an
+    argument is missing or unexpected.
+    """
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
         """Parse the arguments, or raise a usage error that says what to type instead."""
@@ -66,7 +81,9 @@ class HintingCommand(CliCommand):
         if name in _OPTIONS:
             error.possibilities = None
             error.message = f"No such option: {name}. Use {_OPTIONS[name]}."
-        elif example and (type(error).__name__ == "MissingParameter" or "extra argument" in error.message):
+        elif example and (
+            type(error).__name__ == "MissingParameter" or "extra argument" in error.message
+        ):
             prefix = f"{error.message}. " if error.message else ""
             error.message = f"{prefix}For example: {example[1]}"
         for unclear, meant in _NOT_A_NUMBER.items():

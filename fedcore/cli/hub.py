@@ -21,19 +21,37 @@ if TYPE_CHECKING:
 
 _USAGE = 2
 _HUB, _INVITATION = Path("hub"), Path("federation.invitation")
-_HubDir = Annotated[Path, typer.Option(envvar="FEDCORE_HUB_DIR", help="Directory with the hub's keys, sites and jobs.")]
-_Detach = Annotated[bool, typer.Option("--detach", "-d", help="Print the job's directory and return, instead of following the job.")]
+_HubDir = Annotated[
+    Path,
+    typer.Option(envvar="FEDCORE_HUB_DIR", help="Directory with the hub's keys, sites and jobs."),
+]
+_Detach = Annotated[
+    bool,
+    typer.Option(
+        "--detach", "-d", help="Print the job's directory and return, instead of following the job."
+    ),
+]
 
 
 class _HubGroup(CliGroup):
-    sections: ClassVar = {"Set up a hub": ("init", "serve"), "Sites": ("sites", "invite", "admit", "remove"), "Jobs": ("resume",)}
+    sections: ClassVar = {
+        "Set up a hub": ("init", "serve"),
+        "Sites": ("sites", "invite", "admit", "remove"),
+        "Jobs": ("resume",),
+    }
 
 
 app = typer.Typer(
     cls=_HubGroup,
     no_args_is_help=True,
-    help="Organize a federation without Kubernetes.\n\nA hub offers jobs to its sites, and runs those that they approve.",
-    epilog="Start with [bold]init[/bold] and [bold]serve[/bold], then add jobs with [bold]fedcore submit[/bold]",
+    help=(
+        "Organize a federation without Kubernetes.\n\n"
+        "A hub offers jobs to its sites, and runs those that they approve."
+    ),
+    epilog=(
+        "Start with [bold]init[/bold] and [bold]serve[/bold], then add jobs with [bold]fedcore "
+        "submit[/bold]"
+    ),
 )
 
 
@@ -63,8 +81,14 @@ def _split(names: str) -> list[str]:
 
 def _show_invitation(invitation: Invitation, names: list[str], command: str) -> None:
     print(f"created {_INVITATION}, with the fingerprint\n\n  {invitation.fingerprint}\n")
-    print(f"Send it to the sites, and compare the fingerprint by phone. Each site runs\n\n  fedcore site join {_INVITATION} NAME\n")
-    print(f"When you have their replies, run\n\n  fedcore hub {command} {' '.join(f'{name}.reply' for name in names)}")
+    print(
+        "Send it to the sites, and compare the fingerprint by phone. Each site runs\n\n"
+        f"  fedcore site join {_INVITATION} NAME\n"
+    )
+    print(
+        "When you have their replies, run\n\n"
+        f"  fedcore hub {command} {' '.join(f'{name}.reply' for name in names)}"
+    )
 
 
 def _show_sites(hub: HubDirectory) -> None:
@@ -73,16 +97,32 @@ def _show_sites(hub: HubDirectory) -> None:
 
     rows, server = [("SITE", "STATE", "FINGERPRINT")], hub.read_server()
     for name, site in hub.read().sites.items():
-        joined = "joined" if server is None else "connected" if name in server.connected else "not connected"
+        joined = (
+            "joined"
+            if server is None
+            else "connected"
+            if name in server.connected
+            else "not connected"
+        )
         state = {"invited": "no reply yet", "joined": joined, "removed": "removed"}[site.state]
         rows.append((name, state, show_fingerprint(site.key) if site.key else ""))
     print(align(rows), flush=True)
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore hub init --address https://fl.example.org:8470 --sites a,b,c[/bold]")
+@app.command(
+    cls=HintingCommand,
+    epilog=(
+        "Example: [bold]fedcore hub init --address https://fl.example.org:8470 --sites a,b,c[/bold]"
+    ),
+)
 def init(
     *,
-    address: Annotated[str, typer.Option(metavar="URL", help="Address at which sites reach this machine, as https://HOST:PORT.")],
+    address: Annotated[
+        str,
+        typer.Option(
+            metavar="URL", help="Address at which sites reach this machine, as https://HOST:PORT."
+        ),
+    ],
     sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="Names of the sites.")],
     hub_dir: _HubDir = _HUB,
 ) -> None:
@@ -94,16 +134,35 @@ def init(
         _show_invitation(hub.create(address, _split(sites), _INVITATION), _split(sites), "serve")
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore hub serve a.reply b.reply c.reply[/bold]")
+@app.command(
+    cls=HintingCommand, epilog="Example: [bold]fedcore hub serve a.reply b.reply c.reply[/bold]"
+)
 def serve(
-    replies: Annotated[list[Path] | None, typer.Argument(metavar="REPLY", help="Replies to admit first. Needed only once.")] = None,
+    replies: Annotated[
+        list[Path] | None,
+        typer.Argument(metavar="REPLY", help="Replies to admit first. Needed only once."),
+    ] = None,
     *,
     host: Annotated[
-        str | None, typer.Option(envvar="FEDCORE_HOST", help="Address to listen on. Default: all interfaces, or loopback for localhost.")
+        str | None,
+        typer.Option(
+            envvar="FEDCORE_HOST",
+            help="Address to listen on. Default: all interfaces, or loopback for localhost.",
+        ),
     ] = None,
-    port: Annotated[int | None, typer.Option(min=1, max=65535, help="Port to listen on. Default: the port in the hub's address.")] = None,
+    port: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=65535, help="Port to listen on. Default: the port in the hub's address."
+        ),
+    ] = None,
     page_port: Annotated[
-        int | None, typer.Option(min=0, max=65535, help="Port of the live page, on loopback. Default: 9464, or another free port.")
+        int | None,
+        typer.Option(
+            min=0,
+            max=65535,
+            help="Port of the live page, on loopback. Default: 9464, or another free port.",
+        ),
     ] = None,
     hub_dir: _HubDir = _HUB,
 ) -> None:
@@ -117,7 +176,10 @@ def serve(
     with _opening(hub_dir) as hub:
         revoked = [path for path in replies or () if hub.read().has_revoked(Reply.read(path))]
         for path in revoked:  # a service repeats its first command line
-            print(f"warning: ignoring {path}, because its site was removed or has a new key", file=sys.stderr)
+            print(
+                f"warning: ignoring {path}, because its site was removed or has a new key",
+                file=sys.stderr,
+            )
         hub.admit([path for path in replies or () if path not in revoked])
         _show_sites(hub)
         serve_now(hub_dir, host, port, page_port)
@@ -131,7 +193,11 @@ def list_sites(*, hub_dir: _HubDir = _HUB) -> None:
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore hub invite hospital-d[/bold]")
-def invite(sites: Annotated[str, typer.Argument(metavar="NAME,NAME", help="Names of the sites.")], *, hub_dir: _HubDir = _HUB) -> None:
+def invite(
+    sites: Annotated[str, typer.Argument(metavar="NAME,NAME", help="Names of the sites.")],
+    *,
+    hub_dir: _HubDir = _HUB,
+) -> None:
     """Invite more sites.
 
     Writes a new invitation. The sites that have joined do not need it.
@@ -142,9 +208,14 @@ def invite(sites: Annotated[str, typer.Argument(metavar="NAME,NAME", help="Names
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore hub admit hospital-d.reply[/bold]")
 def admit(
-    replies: Annotated[list[Path], typer.Argument(metavar="REPLY", help="Reply files written by fedcore site join.")],
+    replies: Annotated[
+        list[Path],
+        typer.Argument(metavar="REPLY", help="Reply files written by fedcore site join."),
+    ],
     *,
-    replace: Annotated[bool, typer.Option("--replace", help="Accept a site's new key, and lock out its old one.")] = False,
+    replace: Annotated[
+        bool, typer.Option("--replace", help="Accept a site's new key, and lock out its old one.")
+    ] = False,
     hub_dir: _HubDir = _HUB,
 ) -> None:
     """Admit sites by accepting their replies.
@@ -157,21 +228,29 @@ def admit(
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore hub remove hospital-d[/bold]")
-def remove(name: Annotated[str, typer.Argument(help="Name of the site.")], *, hub_dir: _HubDir = _HUB) -> None:
+def remove(
+    name: Annotated[str, typer.Argument(help="Name of the site.")], *, hub_dir: _HubDir = _HUB
+) -> None:
     """Lock a site out of the hub and its jobs.
 
-    Jobs that can do without the site continue, and the others wait. To undo this, invite and admit the site again.
+    Jobs that can do without the site continue, and the others wait. To undo this, invite and admit
+    the site again.
     """
     with _opening(hub_dir) as hub:
         hub.remove(name)
         _show_sites(hub)
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore hub resume my-project --rounds 50[/bold]")
+@app.command(
+    cls=HintingCommand, epilog="Example: [bold]fedcore hub resume my-project --rounds 50[/bold]"
+)
 def resume(
     job: Annotated[str, typer.Argument(help="Name, ID or directory of the job.")],
     *,
-    rounds: Annotated[int | None, typer.Option(min=1, help="New total number of rounds. The sites have to approve it.")] = None,
+    rounds: Annotated[
+        int | None,
+        typer.Option(min=1, help="New total number of rounds. The sites have to approve it."),
+    ] = None,
     detach: _Detach = False,
 ) -> None:
     """Continue a job from its latest checkpoint.
@@ -185,24 +264,45 @@ def resume(
 
 
 def submit(
-    project: Annotated[Path, typer.Argument(metavar="FOLDER", help="Folder containing job.yaml, or a job file in the project's folder.")],
+    project: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FOLDER",
+            help="Folder containing job.yaml, or a job file in the project's folder.",
+        ),
+    ],
     *,
-    sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="Sites that train. Default: all except the validation sites.")] = "",
-    validation_sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="Sites that only evaluate the model.")] = "",
+    sites: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME,NAME", help="Sites that train. Default: all except the validation sites."
+        ),
+    ] = "",
+    validation_sites: Annotated[
+        str, typer.Option(metavar="NAME,NAME", help="Sites that only evaluate the model.")
+    ] = "",
     assignments: Annotated[
-        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="PATH=VALUE",
+            help="Set any field of the job, as with fedcore run. Repeatable.",
+        ),
     ] = None,
     detach: _Detach = False,
     hub_dir: _HubDir = _HUB,
 ) -> None:
     """Offer a job to the sites of your hub.
 
-    Checks the job, takes a snapshot of the project, and follows the job until it ends. Ctrl-C stops following without affecting the job.
+    Checks the job, takes a snapshot of the project, and follows the job until it ends. Ctrl-C stops
+    following without affecting the job.
 
     Exit codes: the same as for fedcore run.
     """
     from fedcore.jobs import hub as hub_jobs
 
     with _opening(hub_dir) as hub:
-        job = hub_jobs.submit(hub, project, parse_assignments(assignments), _split(sites), _split(validation_sites))
+        job = hub_jobs.submit(
+            hub, project, parse_assignments(assignments), _split(sites), _split(validation_sites)
+        )
         raise typer.Exit(hub_jobs.attach(job, detach=detach))

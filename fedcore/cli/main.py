@@ -1,4 +1,7 @@
-"""The command ``fedcore``. Subcommands import what they need when they run, so that ``fedcore --help`` is fast."""
+"""The command ``fedcore``.
+
+Subcommands import what they need when they run, so that ``fedcore --help`` is fast.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +71,9 @@ app = typer.Typer(
 app.add_typer(hub_app, name="hub")
 app.add_typer(site_app, name="site")
 _command = partial(app.command, cls=HintingCommand)
-_command(epilog="Example: [bold]fedcore submit my-project --validation-sites hospital-d[/bold]")(submit)
+_command(epilog="Example: [bold]fedcore submit my-project --validation-sites hospital-d[/bold]")(
+    submit
+)
 
 
 def main() -> None:
@@ -82,9 +87,13 @@ def main() -> None:
 
 
 def _with_only(name: str) -> typer.Typer:
-    """Return the application with one command. Building all the others would take each process of a run a tenth of a second."""
+    """Return the application with one command. Building all the others would take each process of a
+    run a tenth of a second.
+    """
     reduced = copy.copy(app)
-    reduced.registered_commands = [one for one in app.registered_commands if getattr(one.callback, "__name__", "") == name]
+    reduced.registered_commands = [
+        one for one in app.registered_commands if getattr(one.callback, "__name__", "") == name
+    ]
     reduced.registered_groups = []
     return reduced
 
@@ -98,7 +107,12 @@ def _show_version(wanted: bool) -> None:  # noqa: FBT001 - typer's form of a cal
 @app.callback()
 def fedcore(
     *,
-    version: Annotated[bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")] = False,
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version", callback=_show_version, is_eager=True, help="Show the version and exit."
+        ),
+    ] = False,
 ) -> None:
     """Federated learning on this computer or on Kubernetes, from the same job file."""
 
@@ -108,8 +122,11 @@ _OUTPUT = "Output"
 
 
 @_command(
-    epilog="Examples: [bold]fedcore run job.yaml --workers 8 --set spec.quorum.percent=100[/bold]  ·  "
-    "[bold]fedcore run job.yaml --kill worker-2@3 --kill coordinator@4 --slow worker-1=4[/bold]",
+    epilog=(
+        "Examples: [bold]fedcore run job.yaml --workers 8 --set spec.quorum.percent=100[/bold]  "
+        "·  [bold]fedcore run job.yaml --kill worker-2@3 --kill coordinator@4 --slow "
+        "worker-1=4[/bold]"
+    ),
 )
 def run(
     context: typer.Context,
@@ -118,39 +135,62 @@ def run(
         Path | None,
         typer.Argument(
             metavar="JOB.yaml",
-            help="Job file, or a folder containing job.yaml or a Flower app. Default: job.yaml, or a built-in MNIST example.",
+            help=(
+                "Job file, or a folder containing job.yaml or a Flower app. Default: job.yaml, or "
+                "a built-in MNIST example."
+            ),
         ),
     ] = None,
-    workers: Annotated[int | None, typer.Option(help="Number of workers (spec.workers.replicas).")] = None,
+    workers: Annotated[
+        int | None, typer.Option(help="Number of workers (spec.workers.replicas).")
+    ] = None,
     rounds: Annotated[int | None, typer.Option(help="Number of rounds (spec.rounds).")] = None,
     seed: Annotated[int | None, typer.Option(help="Random seed (spec.seed).")] = None,
     assignments: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, for example spec.quorum.percent=100. Repeatable."),
+        typer.Option(
+            "--set",
+            metavar="PATH=VALUE",
+            help="Set any field of the job, for example spec.quorum.percent=100. Repeatable.",
+        ),
     ] = None,
     simulate: Annotated[
         bool,
-        typer.Option("--simulate", help="Simulate up to 100,000 workers, with one process per core instead of one per worker."),
+        typer.Option(
+            "--simulate",
+            help=(
+                "Simulate up to 100,000 workers, with one process per core instead of one per "
+                "worker."
+            ),
+        ),
     ] = False,
     fork: Annotated[
         bool,
         typer.Option(
             envvar="FEDCORE_FORK",
-            help="Start faster by importing FedCore and PyTorch once for all processes. Has no effect on macOS.",
+            help=(
+                "Start faster by importing FedCore and PyTorch once for all processes. Has no "
+                "effect on macOS."
+            ),
         ),
     ] = True,
     run_dir: Annotated[
         Path | None,
         typer.Option(
             envvar="FEDCORE_RUN_DIR",
-            help="Output directory. A run in it continues if it was interrupted, has failed, or gets more rounds. "
-            "Default: runs/<UTC>-<job>.",
+            help=(
+                "Output directory. A run in it continues if it was interrupted, has failed, or "
+                "gets more rounds. Default: runs/<UTC>-<job>."
+            ),
         ),
     ] = None,
     port: Annotated[
         int | None,
         typer.Option(
-            envvar="FEDCORE_PORT", min=1, max=65535, help="Port that the workers connect to. Default: 8470, or another free port."
+            envvar="FEDCORE_PORT",
+            min=1,
+            max=65535,
+            help="Port that the workers connect to. Default: 8470, or another free port.",
         ),
     ] = None,
     metrics_port: Annotated[
@@ -184,35 +224,59 @@ def run(
             envvar="FEDCORE_TRACKERS",
             metavar="NAME",
             rich_help_panel=_OUTPUT,
-            help="Send metrics to tensorboard, mlflow or your own MODULE:CLASS. Repeatable, or comma-separated.",
+            help=(
+                "Send metrics to tensorboard, mlflow or your own MODULE:CLASS. Repeatable, or "
+                "comma-separated."
+            ),
         ),
     ] = None,
-    json: Annotated[bool, typer.Option("--json", rich_help_panel=_OUTPUT, help="Print a JSON summary at the end.")] = False,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", rich_help_panel=_OUTPUT, help="Do not show progress.")] = False,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", rich_help_panel=_OUTPUT, help="Print every event.")] = False,
+    json: Annotated[
+        bool,
+        typer.Option("--json", rich_help_panel=_OUTPUT, help="Print a JSON summary at the end."),
+    ] = False,
+    quiet: Annotated[
+        bool, typer.Option("--quiet", "-q", rich_help_panel=_OUTPUT, help="Do not show progress.")
+    ] = False,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", "-v", rich_help_panel=_OUTPUT, help="Print every event.")
+    ] = False,
     log_format: Annotated[
-        str, typer.Option(envvar="FEDCORE_LOG_FORMAT", metavar="text|json", rich_help_panel=_OUTPUT, help="Output format.")
+        str,
+        typer.Option(
+            envvar="FEDCORE_LOG_FORMAT",
+            metavar="text|json",
+            rich_help_panel=_OUTPUT,
+            help="Output format.",
+        ),
     ] = "text",
     report: Annotated[
         bool,
-        typer.Option("--report/--no-report", rich_help_panel=_OUTPUT, help="Write plots and report.html at the end."),
+        typer.Option(
+            "--report/--no-report",
+            rich_help_panel=_OUTPUT,
+            help="Write plots and report.html at the end.",
+        ),
     ] = True,
 ) -> None:
     """Train a model on this computer.
 
-    Starts a coordinator and the workers of a job, and restarts processes that fail. Everything that the run produces goes to its run
-    directory.
+    Starts a coordinator and the workers of a job, and restarts processes that fail. Everything that
+    the run produces goes to its run directory.
 
-    Exit codes: 0 succeeded, 1 failed, 2 not started, 3 too few workers, 130 interrupted (resume with the same --run-dir).
+    Exit codes: 0 succeeded, 1 failed, 2 not started, 3 too few workers, 130 interrupted (resume
+    with the same --run-dir).
     """
     if quiet and verbose:
         raise typer.BadParameter("choose one of them", param_hint="--quiet / --verbose")
     if log_format not in {"text", "json"}:
-        raise typer.BadParameter(f'invalid log format "{log_format}"; choose text or json', param_hint="--log-format")
+        raise typer.BadParameter(
+            f'invalid log format "{log_format}"; choose text or json', param_hint="--log-format"
+        )
     from fedcore._util.process.launcher import Launcher, importing, limit_threads
 
     limit_threads(os.environ)
-    launcher = Launcher(_PRELOAD if fork else ())  # first, so that the fork server's imports run beside ours
+    # First, so that the fork server's imports run beside ours.
+    launcher = Launcher(_PRELOAD if fork else ())
     with importing():
         from fedcore.cli.run import RunOptions
         from fedcore.cli.run import run as run_now
@@ -222,7 +286,11 @@ def run(
 
     kills, slows = parse_each("--kill", parse_kill, kill), parse_each("--slow", parse_slow, slow)
     overrides = parse_assignments(assignments)
-    for path, value in (("spec.workers.replicas", workers), ("spec.rounds", rounds), ("spec.seed", seed)):
+    for path, value in (
+        ("spec.workers.replicas", workers),
+        ("spec.rounds", rounds),
+        ("spec.seed", seed),
+    ):
         if value is not None:
             overrides.append((path, str(value)))
 
@@ -256,24 +324,50 @@ def run(
 )
 def evaluate(
     context: typer.Context,
-    finished: Annotated[str, typer.Argument(metavar="RUN", help="Run directory, name of a hub's job, or latest.")],
+    finished: Annotated[
+        str, typer.Argument(metavar="RUN", help="Run directory, name of a hub's job, or latest.")
+    ],
     *,
-    data: Annotated[Path | None, typer.Option(exists=True, help="Evaluate locally on this table or folder.")] = None,
-    sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="Evaluate at these sites of your hub.")] = "",
-    best: Annotated[bool, typer.Option("--best", help="Use the model with the best main metric instead of the last one.")] = False,
+    data: Annotated[
+        Path | None, typer.Option(exists=True, help="Evaluate locally on this table or folder.")
+    ] = None,
+    sites: Annotated[
+        str, typer.Option(metavar="NAME,NAME", help="Evaluate at these sites of your hub.")
+    ] = "",
+    best: Annotated[
+        bool,
+        typer.Option(
+            "--best", help="Use the model with the best main metric instead of the last one."
+        ),
+    ] = False,
     project: Annotated[
-        Path | None, typer.Option(metavar="FOLDER", help="Folder with the task's code. Default: the folder that the run used.")
+        Path | None,
+        typer.Option(
+            metavar="FOLDER",
+            help="Folder with the task's code. Default: the folder that the run used.",
+        ),
     ] = None,
     assignments: Annotated[
-        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="PATH=VALUE",
+            help="Set any field of the job, as with fedcore run. Repeatable.",
+        ),
     ] = None,
-    run_dir: Annotated[Path | None, typer.Option(help="With --data: output directory. Default: runs/<UTC>-<job>-validation.")] = None,
-    detach: Annotated[bool, typer.Option("--detach", "-d", help="With --sites: return instead of following the job.")] = False,
+    run_dir: Annotated[
+        Path | None,
+        typer.Option(help="With --data: output directory. Default: runs/<UTC>-<job>-validation."),
+    ] = None,
+    detach: Annotated[
+        bool,
+        typer.Option("--detach", "-d", help="With --sites: return instead of following the job."),
+    ] = False,
 ) -> None:
     """Evaluate a finished model on other data.
 
-    Runs a job that trains nothing. With --sites, it waits until each site has approved or declined. Your own task or script must
-    choose to evaluate all rows; see docs/guides/validation.md.
+    Runs a job that trains nothing. With --sites, it waits until each site has approved or declined.
+    Your own task or script must choose to evaluate all rows; see docs/guides/validation.md.
 
     Exit codes: the same as for fedcore run.
     """
@@ -289,41 +383,83 @@ def evaluate(
     from fedcore.jobs.evaluation_project import evaluation_project
     from fedcore.jobs.local.runs import find_hub
 
-    with reporting_errors(), evaluation_project(finished, project, best=best, ships=data is None, sites=sites) as made:
+    with (
+        reporting_errors(),
+        evaluation_project(finished, project, best=best, ships=data is None, sites=sites) as made,
+    ):
         if data is None:
-            submit(made.file, sites=sites, assignments=assignments, detach=detach, hub_dir=find_hub())
+            submit(
+                made.file, sites=sites, assignments=assignments, detach=detach, hub_dir=find_hub()
+            )
             return
         os.environ["FEDCORE_DATA"] = str(data.absolute())
-        options = RunOptions(context.meta[ARGUMENTS], "evaluate", made.file, made.code, parse_assignments(assignments), run_dir)
+        options = RunOptions(
+            context.meta[ARGUMENTS],
+            "evaluate",
+            made.file,
+            made.code,
+            parse_assignments(assignments),
+            run_dir,
+        )
         raise typer.Exit(run_now(options, Launcher(_PRELOAD)))
 
 
 @_command(
-    epilog="Example: [bold]fedcore sweep job.yaml --grid spec.workload.epochs=1,5 --grid spec.task.parameters.learningRate=0.01,0.1[/bold]"
+    epilog=(
+        "Example: [bold]fedcore sweep job.yaml --grid spec.workload.epochs=1,5 --grid "
+        "spec.task.parameters.learningRate=0.01,0.1[/bold]"
+    )
 )
 def sweep(
     context: typer.Context,
     *,
-    job: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="Job file, or a folder containing job.yaml.")],
+    job: Annotated[
+        Path, typer.Argument(metavar="JOB.yaml", help="Job file, or a folder containing job.yaml.")
+    ],
     grid: Annotated[
         list[str] | None,
-        typer.Option(metavar="PATH=VALUE,VALUE", help="Values to try for a field of the job. Repeatable; all combinations are run."),
+        typer.Option(
+            metavar="PATH=VALUE,VALUE",
+            help="Values to try for a field of the job. Repeatable; all combinations are run.",
+        ),
     ] = None,
-    seeds: Annotated[int, typer.Option(min=1, max=1000, help="Number of seeds for each combination, counting up from spec.seed.")] = 3,
+    seeds: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            max=1000,
+            help="Number of seeds for each combination, counting up from spec.seed.",
+        ),
+    ] = 3,
     assignments: Annotated[
-        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set a field of the job in all runs. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--set", metavar="PATH=VALUE", help="Set a field of the job in all runs. Repeatable."
+        ),
     ] = None,
-    simulate: Annotated[bool, typer.Option("--simulate", help="Simulate the workers, as in fedcore run.")] = False,
-    fork: Annotated[bool, typer.Option(envvar="FEDCORE_FORK", help="Fork the processes, as in fedcore run.")] = True,
+    simulate: Annotated[
+        bool, typer.Option("--simulate", help="Simulate the workers, as in fedcore run.")
+    ] = False,
+    fork: Annotated[
+        bool, typer.Option(envvar="FEDCORE_FORK", help="Fork the processes, as in fedcore run.")
+    ] = True,
     sweep_dir: Annotated[
-        Path | None, typer.Option(help="Output directory. Its finished runs are kept, and others are resumed. Default: sweeps/<job>.")
+        Path | None,
+        typer.Option(
+            help=(
+                "Output directory. Its finished runs are kept, and others are resumed. Default: "
+                "sweeps/<job>."
+            )
+        ),
     ] = None,
 ) -> None:
     """Run a job with several settings and seeds.
 
-    Afterwards, fedcore compare shows the mean and standard deviation of the results for each setting.
+    Afterwards, fedcore compare shows the mean and standard deviation of the results for each
+    setting.
 
-    Exit codes: 0 all runs succeeded, 1 some did not, 2 not started, 130 interrupted (repeat the command to resume).
+    Exit codes: 0 all runs succeeded, 1 some did not, 2 not started, 130 interrupted (repeat the
+    command to resume).
     """
     from fedcore._util.process.launcher import Launcher, importing, limit_threads
 
@@ -335,11 +471,25 @@ def sweep(
         from fedcore.jobs.sweep.grid import parse_axis
 
     axes, overrides = parse_each("--grid", parse_axis, grid), tuple(parse_assignments(assignments))
-    raise typer.Exit(sweep_now(SweepOptions(context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir), launcher))
+    raise typer.Exit(
+        sweep_now(
+            SweepOptions(context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir),
+            launcher,
+        )
+    )
 
 
-_Latest = Annotated[str, typer.Argument(metavar="RUN", help="Run directory, or a job on your hub. Default: the newest.")]
-_Stored = Annotated[str, typer.Argument(metavar="RUN", help="Run directory, s3:// location, or a job on your hub. Default: the newest.")]
+_Latest = Annotated[
+    str,
+    typer.Argument(metavar="RUN", help="Run directory, or a job on your hub. Default: the newest."),
+]
+_Stored = Annotated[
+    str,
+    typer.Argument(
+        metavar="RUN",
+        help="Run directory, s3:// location, or a job on your hub. Default: the newest.",
+    ),
+]
 
 
 @contextmanager
@@ -359,7 +509,12 @@ def _finding_run() -> Iterator[None]:
 
 @_command("list", epilog="Example: [bold]fedcore list[/bold]")
 def list_(
-    folder: Annotated[Path | None, typer.Argument(help="Folder of run directories, or a hub directory. Default: runs/ and hub/.")] = None,
+    folder: Annotated[
+        Path | None,
+        typer.Argument(
+            help="Folder of run directories, or a hub directory. Default: runs/ and hub/."
+        ),
+    ] = None,
 ) -> None:
     """List the runs and hub jobs on this computer."""
     from fedcore.cli.runs import list_runs
@@ -376,7 +531,8 @@ def watch(
 ) -> None:
     """Show the live progress of a run.
 
-    Follows a run that was started elsewhere until it ends. Ctrl-C stops watching without affecting the run.
+    Follows a run that was started elsewhere until it ends. Ctrl-C stops watching without affecting
+    the run.
 
     Exit codes: the same as for fedcore run.
     """
@@ -386,7 +542,11 @@ def watch(
         raise typer.Exit(watch_now(run, log_format="json" if log_format == "json" else "text"))
 
 
-@_command(epilog="Examples: [bold]fedcore why[/bold]  ·  [bold]fedcore why runs/20261124-091103-mnist[/bold]")
+@_command(
+    epilog=(
+        "Examples: [bold]fedcore why[/bold]  ·  [bold]fedcore why runs/20261124-091103-mnist[/bold]"
+    )
+)
 def why(run: _Stored = "latest") -> None:
     """Explain the state of a run and what to do about it."""
     from fedcore.cli.runs import why as explain
@@ -395,21 +555,40 @@ def why(run: _Stored = "latest") -> None:
         raise typer.Exit(explain(run))
 
 
-@_command(epilog="Examples: [bold]fedcore logs[/bold]  ·  [bold]fedcore logs latest --role worker --index 3 --tail 20 -f[/bold]")
+@_command(
+    epilog=(
+        "Examples: [bold]fedcore logs[/bold]  ·  [bold]fedcore logs latest --role worker --index "
+        "3 --tail 20 -f[/bold]"
+    )
+)
 def logs(
     run: _Latest = "latest",
     *,
-    role: Annotated[str | None, typer.Option(metavar="coordinator|worker", help="Show only the coordinator or only the workers.")] = None,
-    index: Annotated[list[int] | None, typer.Option(min=0, help="Show only this worker. Repeatable.")] = None,
-    tail: Annotated[int | None, typer.Option(min=0, help="Number of recent lines to show per process. Default: all.")] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep streaming until the run ends.")] = False,
+    role: Annotated[
+        str | None,
+        typer.Option(
+            metavar="coordinator|worker", help="Show only the coordinator or only the workers."
+        ),
+    ] = None,
+    index: Annotated[
+        list[int] | None, typer.Option(min=0, help="Show only this worker. Repeatable.")
+    ] = None,
+    tail: Annotated[
+        int | None,
+        typer.Option(min=0, help="Number of recent lines to show per process. Default: all."),
+    ] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep streaming until the run ends.")
+    ] = False,
 ) -> None:
     """Print the logs of a run's coordinator and workers.
 
     Each line starts with the name of its process.
     """
     if role not in {None, "coordinator", "worker"}:
-        raise typer.BadParameter(f'invalid role "{role}"; choose coordinator or worker', param_hint="--role")
+        raise typer.BadParameter(
+            f'invalid role "{role}"; choose coordinator or worker', param_hint="--role"
+        )
     from fedcore.cli.runs import logs as print_logs
 
     with _finding_run():
@@ -428,20 +607,37 @@ def stop(run: _Latest = "latest") -> None:
         raise typer.Exit(stop_now(run))
 
 
-@_command(epilog="Examples: [bold]fedcore report[/bold]  ·  [bold]fedcore report runs/fit runs/validation --study study.html[/bold]")
+@_command(
+    epilog=(
+        "Examples: [bold]fedcore report[/bold]  ·  [bold]fedcore report runs/fit runs/validation "
+        "--study study.html[/bold]"
+    )
+)
 def report(
     runs: Annotated[
-        list[str] | None, typer.Argument(metavar="RUN", help="Run directories, s3:// locations, or jobs on your hub. Default: the newest.")
+        list[str] | None,
+        typer.Argument(
+            metavar="RUN",
+            help="Run directories, s3:// locations, or jobs on your hub. Default: the newest.",
+        ),
     ] = None,
-    study: Annotated[Path | None, typer.Option(metavar="FILE", help="Write a study report. Default for several runs: study.html.")] = None,
-    title: Annotated[str | None, typer.Option(metavar="TEXT", help="Title of the study report.")] = None,
+    study: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Write a study report. Default for several runs: study.html."
+        ),
+    ] = None,
+    title: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="Title of the study report.")
+    ] = None,
 ) -> None:
     """Write the report of a run, or of a whole study.
 
-    For one run, it writes report.html and the plots, and once the run has ended, also its tables and summary. For several, it writes one
-    document with their methods, results and protections.
+    For one run, it writes report.html and the plots, and once the run has ended, also its tables
+    and summary. For several, it writes one document with their methods, results and protections.
 
-    Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 no run found.
+    Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 no run
+    found.
     """
     from fedcore.cli.report import report as report_now
     from fedcore.cli.report import report_study
@@ -453,26 +649,56 @@ def report(
 
 
 _Model = Annotated[
-    str, typer.Argument(metavar="RUN", help="Run directory, job on your hub, a site's job folder, model.safetensors, or latest.")
+    str,
+    typer.Argument(
+        metavar="RUN",
+        help="Run directory, job on your hub, a site's job folder, model.safetensors, or latest.",
+    ),
 ]
-_Best = Annotated[bool, typer.Option("--best", help="Use the model with the best main metric instead of the last one.")]
+_Best = Annotated[
+    bool,
+    typer.Option("--best", help="Use the model with the best main metric instead of the last one."),
+]
 
 
-@_command(epilog="Example: [bold]fedcore predict latest new-patients.csv --keep patient_id -o risks.csv[/bold]")
+@_command(
+    epilog=(
+        "Example: [bold]fedcore predict latest new-patients.csv --keep patient_id -o "
+        "risks.csv[/bold]"
+    )
+)
 def predict(
     run: _Model,
-    table: Annotated[Path, typer.Argument(metavar="TABLE", help="CSV or Parquet file, or a folder of them.")],
+    table: Annotated[
+        Path, typer.Argument(metavar="TABLE", help="CSV or Parquet file, or a folder of them.")
+    ],
     *,
-    output: Annotated[Path | None, typer.Option("--output", "-o", help="CSV or Parquet file to write. Default: standard output.")] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "--output", "-o", help="CSV or Parquet file to write. Default: standard output."
+        ),
+    ] = None,
     keep: Annotated[
-        list[str] | None, typer.Option(metavar="COLUMN", help="Copy a column, such as an ID, to the output. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            metavar="COLUMN", help="Copy a column, such as an ID, to the output. Repeatable."
+        ),
     ] = None,
     best: _Best = False,
     unknown_categories: Annotated[
-        str, typer.Option(metavar="error|missing", help="Refuse unknown categories, or treat them as missing values.")
+        str,
+        typer.Option(
+            metavar="error|missing",
+            help="Refuse unknown categories, or treat them as missing values.",
+        ),
     ] = "error",
     absent_columns: Annotated[
-        str, typer.Option(metavar="error|missing", help="Refuse a table that lacks a column, or treat its values as missing.")
+        str,
+        typer.Option(
+            metavar="error|missing",
+            help="Refuse a table that lacks a column, or treat its values as missing.",
+        ),
     ] = "error",
 ) -> None:
     """Apply a finished model to a table.
@@ -483,21 +709,35 @@ def predict(
     """
     from fedcore.cli.predict import predict as predict_now
 
-    raise typer.Exit(predict_now(run, table, output, best=best, keep=keep or (), unknown=unknown_categories, absent=absent_columns))
+    raise typer.Exit(
+        predict_now(
+            run,
+            table,
+            output,
+            best=best,
+            keep=keep or (),
+            unknown=unknown_categories,
+            absent=absent_columns,
+        )
+    )
 
 
 @_command(epilog="Example: [bold]fedcore export latest -o risk-model[/bold]")
 def export(
     run: _Model,
     *,
-    output: Annotated[Path, typer.Option("--output", "-o", metavar="FOLDER", help="Output folder. It must be new or empty.")] = Path(
-        "exported-model"
-    ),
+    output: Annotated[
+        Path,
+        typer.Option(
+            "--output", "-o", metavar="FOLDER", help="Output folder. It must be new or empty."
+        ),
+    ] = Path("exported-model"),
     best: _Best = False,
 ) -> None:
     """Export a model for use without FedCore.
 
-    The folder contains a regression, boosting model or table network in a standard format, its preprocessing, predict.py and a model card.
+    The folder contains a regression, boosting model or table network in a standard format, its
+    preprocessing, predict.py and a model card.
 
     Exit codes: 0 written, 2 there is no such model, or the folder cannot be written.
     """
@@ -507,41 +747,79 @@ def export(
 
 
 @_command(
-    epilog="Examples: [bold]fedcore stats patients.csv[/bold]  ·  [bold]fedcore stats latest --schema schema.json[/bold]",
+    epilog=(
+        "Examples: [bold]fedcore stats patients.csv[/bold]  ·  [bold]fedcore stats latest "
+        "--schema schema.json[/bold]"
+    ),
 )
 def stats(
     *,
-    paths: Annotated[list[str], typer.Argument(metavar="PATH", help="Table files, or the run directory of a statistics job.")],
-    schema: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a schema file, which tasks use to encode tables.")] = None,
+    paths: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="PATH", help="Table files, or the run directory of a statistics job."
+        ),
+    ],
+    schema: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Also write a schema file, which tasks use to encode tables."
+        ),
+    ] = None,
     outcome: Annotated[
-        list[str] | None, typer.Option(metavar="COLUMN", help="Column to predict, which the schema does not encode.")
+        list[str] | None,
+        typer.Option(metavar="COLUMN", help="Column to predict, which the schema does not encode."),
     ] = None,
     person: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="Column that identifies a person. Default: each row is a person.")
+        str | None,
+        typer.Option(
+            metavar="COLUMN", help="Column that identifies a person. Default: each row is a person."
+        ),
     ] = None,
     min_count: Annotated[
-        int, typer.Option(min=1, help="Suppress statistics that cover fewer people than this; 1 suppresses nothing.")
+        int,
+        typer.Option(
+            min=1,
+            help="Suppress statistics that cover fewer people than this; 1 suppresses nothing.",
+        ),
     ] = 10,
     json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
     """Summarize the columns of tables.
 
-    Shows categories, means and quantiles of your own tables, or of all sites' tables after a statistics job.
+    Shows categories, means and quantiles of your own tables, or of all sites' tables after a
+    statistics job.
 
     Exit codes: 0 shown, 2 a path has no statistics.
     """
     from fedcore.cli.stats import stats as show_stats
 
-    raise typer.Exit(show_stats(paths, person=person, min_count=min_count, as_json=json, schema=schema, outcome=outcome or ()))
+    raise typer.Exit(
+        show_stats(
+            paths,
+            person=person,
+            min_count=min_count,
+            as_json=json,
+            schema=schema,
+            outcome=outcome or (),
+        )
+    )
 
 
 @_command(epilog="Example: [bold]fedcore privacy patients.ledger[/bold]")
 def privacy(
     *,
     ledger: Annotated[
-        Path, typer.Argument(metavar="LEDGER", help="A worker's --privacy-ledger, or state/WORKER.ledger in a run directory.")
+        Path,
+        typer.Argument(
+            metavar="LEDGER",
+            help="A worker's --privacy-ledger, or state/WORKER.ledger in a run directory.",
+        ),
     ],
-    delta: Annotated[float, typer.Option(min=MIN_DELTA, max=MAX_DELTA, help="Delta at which epsilon is computed.")] = DEFAULT_DELTA,
+    delta: Annotated[
+        float,
+        typer.Option(min=MIN_DELTA, max=MAX_DELTA, help="Delta at which epsilon is computed."),
+    ] = DEFAULT_DELTA,
     json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
     """Show the privacy budget that a dataset has spent.
@@ -556,18 +834,28 @@ def privacy(
 
 
 @_command(
-    epilog="Examples: [bold]fedcore compare runs/a runs/b[/bold]  ·  [bold]fedcore compare runs/* --html compared.html[/bold]  ·  "
-    "[bold]fedcore compare runs/a latest --json[/bold]"
+    epilog=(
+        "Examples: [bold]fedcore compare runs/a runs/b[/bold]  ·  [bold]fedcore compare runs/* "
+        "--html compared.html[/bold]  ·  [bold]fedcore compare runs/a latest --json[/bold]"
+    )
 )
 def compare(
     *,
-    runs: Annotated[list[str], typer.Argument(metavar="RUN", help="Two or more run directories; latest is the newest one in runs/.")],
+    runs: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="RUN", help="Two or more run directories; latest is the newest one in runs/."
+        ),
+    ],
     json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
-    html: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write an HTML page with plots.")] = None,
+    html: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Also write an HTML page with plots.")
+    ] = None,
 ) -> None:
     """Compare the results, times and settings of runs.
 
-    Runs whose jobs differ only in spec.seed share a column, with the mean and standard deviation of those that succeeded.
+    Runs whose jobs differ only in spec.seed share a column, with the mean and standard deviation of
+    those that succeeded.
 
     Exit codes: 0 compared, 1 the page could not be written, 2 a run was not found.
     """
@@ -577,17 +865,36 @@ def compare(
 
 
 @_command(
-    epilog="Examples: [bold]fedcore validate job.yaml[/bold]  ·  [bold]fedcore validate --resolved job.yaml[/bold]  ·  "
-    "[bold]fedcore validate examples/*.yaml[/bold]"
+    epilog=(
+        "Examples: [bold]fedcore validate job.yaml[/bold]  ·  [bold]fedcore validate --resolved "
+        "job.yaml[/bold]  ·  [bold]fedcore validate examples/*.yaml[/bold]"
+    )
 )
 def validate(
     *,
-    jobs: Annotated[list[Path], typer.Argument(metavar="JOB.yaml", help="Job files, or folders of projects or Flower apps.")],
+    jobs: Annotated[
+        list[Path],
+        typer.Argument(
+            metavar="JOB.yaml", help="Job files, or folders of projects or Flower apps."
+        ),
+    ],
     assignments: Annotated[
-        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="PATH=VALUE",
+            help="Set any field of the job, as with fedcore run. Repeatable.",
+        ),
     ] = None,
-    resolved: Annotated[bool, typer.Option(help="Print each job with all defaults and the source of each value.")] = False,
-    trial: Annotated[bool, typer.Option("--try", help="Also create the task of worker 0 and train one batch or epoch.")] = False,
+    resolved: Annotated[
+        bool, typer.Option(help="Print each job with all defaults and the source of each value.")
+    ] = False,
+    trial: Annotated[
+        bool,
+        typer.Option(
+            "--try", help="Also create the task of worker 0 and train one batch or epoch."
+        ),
+    ] = False,
 ) -> None:
     """Check job files without running them.
 
@@ -597,23 +904,36 @@ def validate(
     """
     from fedcore.cli.validate import validate as validate_now
 
-    raise typer.Exit(validate_now(jobs, parse_assignments(assignments), resolved=resolved, trial=trial))
+    raise typer.Exit(
+        validate_now(jobs, parse_assignments(assignments), resolved=resolved, trial=trial)
+    )
 
 
 @_command(
-    epilog="Example: [bold]fedcore init my-project && fedcore run my-project/job.yaml[/bold]\n\nTemplates:\n\n"
+    epilog=(
+        "Example: [bold]fedcore init my-project && fedcore run my-project/job.yaml[/bold]\n\n"
+        "Templates:\n\n"
+    )
     + "\n\n".join(f"[bold]{name}[/bold]  {text}" for name, text in templates().items())
     + f"\n\n{TRAINERS_HINT}"
 )
 def init(
     *,
-    path: Annotated[str, typer.Argument(help="New or empty folder for the project. The job is named after it.")],
-    template: Annotated[str, typer.Option("--template", "-t", help="Template to start from; see the list below.")] = DEFAULT,
-    directory: Annotated[Path | None, typer.Option("--directory", "-C", help="Parent directory. Default: the current one.")] = None,
+    path: Annotated[
+        str, typer.Argument(help="New or empty folder for the project. The job is named after it.")
+    ],
+    template: Annotated[
+        str, typer.Option("--template", "-t", help="Template to start from; see the list below.")
+    ] = DEFAULT,
+    directory: Annotated[
+        Path | None,
+        typer.Option("--directory", "-C", help="Parent directory. Default: the current one."),
+    ] = None,
 ) -> None:
     """Create a project from a template.
 
-    The project is ready to run. It contains a job.yaml, the code of its task, a Dockerfile and a README.
+    The project is ready to run. It contains a job.yaml, the code of its task, a Dockerfile and a
+    README.
     """
     from pathlib import Path as RealPath
 
@@ -624,31 +944,53 @@ def init(
 
 @_command(epilog="Example: [bold]fedcore crd | kubectl apply -f -[/bold]")
 def crd(
-    kind: Annotated[str, typer.Argument(metavar="KIND", help="federatedjobs or federatedsites. Default: both.")] = "",
+    kind: Annotated[
+        str, typer.Argument(metavar="KIND", help="federatedjobs or federatedsites. Default: both.")
+    ] = "",
     *,
-    reference: Annotated[bool, typer.Option(help="Print the field reference as Markdown instead.")] = False,
+    reference: Annotated[
+        bool, typer.Option(help="Print the field reference as Markdown instead.")
+    ] = False,
 ) -> None:
     """Print the CustomResourceDefinitions for Kubernetes."""
     from fedcore.spec.crd import JOBS, SITES, definition_yaml
     from fedcore.spec.crd import reference as field_reference
 
     if kind not in {"", JOBS, SITES}:
-        raise typer.BadParameter(f'unknown kind "{kind}"; choose {JOBS} or {SITES}', param_hint="KIND")
+        raise typer.BadParameter(
+            f'unknown kind "{kind}"; choose {JOBS} or {SITES}', param_hint="KIND"
+        )
     print(field_reference() if reference else definition_yaml(*filter(None, [kind])), end="")
 
 
 @_command(epilog="Example: [bold]fedcore token token.key 0 > worker-0.token[/bold]")
 def token(
     *,
-    key: Annotated[Path, typer.Argument(metavar="KEY", help="File with the job's key, as passed to fedcore coordinator --token-key.")],
-    index: Annotated[int, typer.Argument(metavar="INDEX", min=0, max=999, help="Zero-based index of the worker.")],
+    key: Annotated[
+        Path,
+        typer.Argument(
+            metavar="KEY",
+            help="File with the job's key, as passed to fedcore coordinator --token-key.",
+        ),
+    ],
+    index: Annotated[
+        int, typer.Argument(metavar="INDEX", min=0, max=999, help="Zero-based index of the worker.")
+    ],
     attempt: Annotated[
-        int, typer.Option(min=1, help="Attempt number of the worker. A higher attempt replaces a lower one that is still running.")
+        int,
+        typer.Option(
+            min=1,
+            help=(
+                "Attempt number of the worker. A higher attempt replaces a lower one that is "
+                "still running."
+            ),
+        ),
     ] = 1,
 ) -> None:
     """Print a token that lets one worker join a job.
 
-    Pass the token to fedcore worker --token-file. The key file is created if it does not exist. Never give the key itself to workers.
+    Pass the token to fedcore worker --token-file. The key file is created if it does not exist.
+    Never give the key itself to workers.
     """
     from fedcore.protocol.auth.tokens import create_key, make_token, read_key
 
@@ -665,18 +1007,32 @@ def token(
 def strategy(
     entrypoint: Annotated[str, typer.Argument(help="The job's strategy.entrypoint.")],
     *,
-    socket: Annotated[Path, typer.Option(help="Unix socket to listen on, as given to the coordinator.")] = Path("strategy.sock"),
-    socket_fd: Annotated[int | None, typer.Option(envvar="FEDCORE_STRATEGY_FD", hidden=True)] = None,
-    job_dir: Annotated[Path | None, typer.Option(envvar="FEDCORE_JOB_DIR", help="Folder to import the entrypoint from.")] = None,
-    data: Annotated[Path | None, typer.Option(envvar="FEDCORE_DATA", help="Folder that the strategy gets as context.data_dir.")] = None,
+    socket: Annotated[
+        Path, typer.Option(help="Unix socket to listen on, as given to the coordinator.")
+    ] = Path("strategy.sock"),
+    socket_fd: Annotated[
+        int | None, typer.Option(envvar="FEDCORE_STRATEGY_FD", hidden=True)
+    ] = None,
+    job_dir: Annotated[
+        Path | None,
+        typer.Option(envvar="FEDCORE_JOB_DIR", help="Folder to import the entrypoint from."),
+    ] = None,
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            envvar="FEDCORE_DATA", help="Folder that the strategy gets as context.data_dir."
+        ),
+    ] = None,
 ) -> None:
     """Run a job's strategy for its coordinator."""
     import signal
 
     from fedcore.strategy.server import serve
 
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))  # the first process of a container has no default action
-    signal.signal(signal.SIGINT, signal.SIG_IGN if socket_fd is not None else signal.SIG_DFL)  # Ctrl-C is for the coordinator
+    # The first process of a container has no default action.
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    # Ctrl-C is for the coordinator.
+    signal.signal(signal.SIGINT, signal.SIG_IGN if socket_fd is not None else signal.SIG_DFL)
     serve(entrypoint, socket if socket_fd is None else socket_fd, job_dir, data)
 
 
@@ -687,7 +1043,9 @@ def unpack(
     parts: Annotated[Path, typer.Option(help="Folder with the parts of the archive.")],
     sha256: Annotated[str, typer.Option(help="Digest of the archive.")],
     into: Annotated[Path, typer.Option(help="Folder for the project and its packages.")],
-    requirement: Annotated[list[str] | None, typer.Option(help="Package that the project needs. Repeatable.")] = None,
+    requirement: Annotated[
+        list[str] | None, typer.Option(help="Package that the project needs. Repeatable.")
+    ] = None,
     index: Annotated[str, typer.Option(help="URL of the package index.")] = "",
 ) -> None:
     """Prepare a job's project in a pod, then run a command."""

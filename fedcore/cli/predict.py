@@ -26,11 +26,26 @@ _USAGE = 2
 _REFUSALS = (ImportError, OSError, ValueError, NoRunError, InvalidJobError)
 
 
-def predict(run: str, table: Path, output: Path | None, *, best: bool, keep: Sequence[str], unknown: str, absent: str) -> int:
-    """Write the predictions, and return the exit code: 0, or 2 if there is no model or the table does not fit it."""
+def predict(
+    run: str,
+    table: Path,
+    output: Path | None,
+    *,
+    best: bool,
+    keep: Sequence[str],
+    unknown: str,
+    absent: str,
+) -> int:
+    """Write the predictions, and return the exit code: 0, or 2 if there is no model or the table
+    does not fit it.
+    """
     try:
         model = load_model(_locate(run, best=best))
-        apply = partial(model.predict, unknown_categories=cast("Treatment", unknown), absent_columns=cast("Treatment", absent))
+        apply = partial(
+            model.predict,
+            unknown_categories=cast("Treatment", unknown),
+            absent_columns=cast("Treatment", absent),
+        )
         write_predictions(apply, model.columns, table, output, keep, model.describe_gaps)
     except _REFUSALS as error:
         return _refuse(error)
@@ -40,27 +55,37 @@ def predict(run: str, table: Path, output: Path | None, *, best: bool, keep: Seq
 
 
 def export(run: str, folder: Path, *, best: bool) -> int:
-    """Write the folder, and return the exit code: 0, or 2 if there is no model or the folder cannot be written."""
+    """Write the folder, and return the exit code: 0, or 2 if there is no model or the folder cannot
+    be written.
+    """
     try:
         export_model(_locate(run, best=best), folder)
     except _REFUSALS as error:
         return _refuse(error)
     print(f"created {folder}: {', '.join(sorted(path.name for path in folder.iterdir()))}")
-    requirements, script = (shlex.quote(str(folder / name)) for name in ("requirements.txt", "predict.py"))
+    requirements, script = (
+        shlex.quote(str(folder / name)) for name in ("requirements.txt", "predict.py")
+    )
     print(f"next: pip install -r {requirements} && python {script} TABLE")
     return 0
 
 
 def _locate(run: str, *, best: bool) -> Path:
-    """Return the model's file, given that file, a site's job folder, or anything that `find_run` accepts."""
+    """Return the model's file, given that file, a site's job folder, or anything that `find_run`
+    accepts.
+    """
     path = Path(run)
-    is_site_folder = not (path / EVENTS).exists() and any((path / name).exists() for name in (MODEL, SITE_REPORT))
+    is_site_folder = not (path / EVENTS).exists() and any(
+        (path / name).exists() for name in (MODEL, SITE_REPORT)
+    )
     if not (path.is_file() or is_site_folder):
         return find_model(find_run(run, download=True), best=best)
     if best:
         raise ValueError(f"--best needs a run directory, which {run} is not")
     if is_site_folder and not (path / MODEL).exists():
-        raise ValueError(f"this site has not received a model; {path / SITE_REPORT} says how the job ended")
+        raise ValueError(
+            f"this site has not received a model; {path / SITE_REPORT} says how the job ended"
+        )
     return path / MODEL if is_site_folder else path
 
 

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 
 def show_ledger(path: Path, delta: float, *, as_json: bool) -> int:
-    """Print the epsilon of each run, and the total. Return the exit code: 0, or 2 if the ledger cannot be read."""
+    """Print the epsilon of each run, and the total. Return the exit code: 0, or 2 if the ledger
+    cannot be read.
+    """
     try:
         spent = _summarize(read_ledger(path), delta)
     except AccountingError as error:
@@ -31,7 +33,12 @@ def show_ledger(path: Path, delta: float, *, as_json: bool) -> int:
     if spent["runs"]:
         table = Table(*spent["runs"][0], box=None, pad_edge=False)
         for run in spent["runs"]:
-            table.add_row(*(f"{value:.3f}" if isinstance(value, float) else printable(str(value)) for value in run.values()))
+            table.add_row(
+                *(
+                    f"{value:.3f}" if isinstance(value, float) else printable(str(value))
+                    for value in run.values()
+                )
+            )
         Console(markup=False).print(table)
     print(f"Total spent: epsilon {spent['epsilon']:.3f} at delta {delta:g}")
     return 0

@@ -1,4 +1,6 @@
-"""``fedcore coordinator`` and ``fedcore worker``, whose options are generated from `ProcessOptions` models."""
+"""``fedcore coordinator`` and ``fedcore worker``, whose options are generated from `ProcessOptions`
+models.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +33,21 @@ _SECTIONS = {
         "ca_file",
         "insecure",
     },
-    "Secure aggregation": {"secure_aggregation", "roster", "minimum_cohort", "members", "colluding", "approve_rollback"},
-    "Differential privacy": {"privacy_ledger", "epsilon_ceiling", "ceiling_delta", "ceiling_unit", "privacy_slots"},
+    "Secure aggregation": {
+        "secure_aggregation",
+        "roster",
+        "minimum_cohort",
+        "members",
+        "colluding",
+        "approve_rollback",
+    },
+    "Differential privacy": {
+        "privacy_ledger",
+        "epsilon_ceiling",
+        "ceiling_delta",
+        "ceiling_unit",
+        "privacy_slots",
+    },
     "Monitoring": {"metrics_port", "metrics_host", "tracker"},
 }
 """The options that ``--help`` lists apart from the general ones."""
@@ -50,8 +65,16 @@ def coordinator_app() -> typer.Typer:
 
         return run(options, LivePage)
 
-    summary = "Start the coordinator of a job. It sends the model to the workers, averages their updates and writes the run directory."
-    return _app(CoordinatorOptions, start, summary, "fedcore coordinator --job job.yaml --run-dir runs/mine --host 127.0.0.1")
+    summary = (
+        "Start the coordinator of a job. It sends the model to the workers, averages their "
+        "updates and writes the run directory."
+    )
+    return _app(
+        CoordinatorOptions,
+        start,
+        summary,
+        "fedcore coordinator --job job.yaml --run-dir runs/mine --host 127.0.0.1",
+    )
 
 
 def worker_app() -> typer.Typer:
@@ -63,11 +86,21 @@ def worker_app() -> typer.Typer:
 
         return run(options)
 
-    summary = "Start one worker of a job. Its data files stay on this machine; weights and metrics are sent to the coordinator."
-    return _app(WorkerOptions, start, summary, "fedcore worker --coordinator http://127.0.0.1:8470 --index 0 --entrypoint task:task")
+    summary = (
+        "Start one worker of a job. Its data files stay on this machine; weights and metrics are "
+        "sent to the coordinator."
+    )
+    return _app(
+        WorkerOptions,
+        start,
+        summary,
+        "fedcore worker --coordinator http://127.0.0.1:8470 --index 0 --entrypoint task:task",
+    )
 
 
-def _app(options: type[Options], start: Callable[[Options], int], summary: str, example: str) -> typer.Typer:
+def _app(
+    options: type[Options], start: Callable[[Options], int], summary: str, example: str
+) -> typer.Typer:
     """Create a command that parses its options and passes them to ``start``."""
 
     def command(**given: Any) -> None:
@@ -79,17 +112,23 @@ def _app(options: type[Options], start: Callable[[Options], int], summary: str, 
             raise typer.Exit(_USAGE) from None
         raise typer.Exit(start(parsed))
 
-    fields = sorted(options.model_fields, key=lambda field: not options.model_fields[field].is_required())
+    fields = sorted(
+        options.model_fields, key=lambda field: not options.model_fields[field].is_required()
+    )
     command.__doc__ = summary
     command.__signature__ = Signature([_parameter(options, field) for field in fields])  # type: ignore[attr-defined]
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="rich")
     settings = {"help_option_names": ["-h", "--help"]}
-    app.command(cls=HintingCommand, epilog=f"Example: [bold]{example}[/bold]", context_settings=settings)(command)
+    app.command(
+        cls=HintingCommand, epilog=f"Example: [bold]{example}[/bold]", context_settings=settings
+    )(command)
     return app
 
 
 def _parameter(options: type[ProcessOptions], field: str) -> Parameter:
-    """Return the parameter from which typer creates the option. The options model validates its value together with the environment."""
+    """Return the parameter from which typer creates the option. The options model validates its
+    value together with the environment.
+    """
     info = options.model_fields[field]
     flag = info.annotation is bool
     option = typer.Option(
@@ -98,7 +137,9 @@ def _parameter(options: type[ProcessOptions], field: str) -> Parameter:
         help=_help(options, field),
         hidden=field in options.INTERNAL,
         metavar=None if flag else placeholder(info.annotation),
-        rich_help_panel=next((title for title, fields in _SECTIONS.items() if field in fields), None),
+        rich_help_panel=next(
+            (title for title, fields in _SECTIONS.items() if field in fields), None
+        ),
     )
     kind = bool if flag else list[str] if "tuple" in str(info.annotation) else str
     return Parameter(field, Parameter.KEYWORD_ONLY, default=option, annotation=kind | None)
@@ -107,5 +148,9 @@ def _parameter(options: type[ProcessOptions], field: str) -> Parameter:
 def _help(options: type[ProcessOptions], field: str) -> str:
     info = options.model_fields[field]
     text = " ".join((info.description or "").replace("``", "").split())
-    default = "" if info.default in {None, "", ()} or info.is_required() or info.default is False else f" Default: {info.default}."
+    default = (
+        ""
+        if info.default in {None, "", ()} or info.is_required() or info.default is False
+        else f" Default: {info.default}."
+    )
     return f"{text}{default} \\[env var: {options.variable(field)}]"

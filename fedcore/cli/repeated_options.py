@@ -1,4 +1,6 @@
-"""Repeatable options that ``fedcore`` and ``kubectl fedjob`` parse in the same way, such as ``--set``."""
+"""Repeatable options that ``fedcore`` and ``kubectl fedjob`` parse in the same way, such as
+``--set``.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +14,12 @@ if TYPE_CHECKING:
 _Parsed = TypeVar("_Parsed")
 
 
-def parse_each(flag: str, parse: Callable[[str], _Parsed], texts: Sequence[str] | None) -> list[_Parsed]:
-    """Parse the values of a repeatable option. An invalid one is a usage error that names the option."""
+def parse_each(
+    flag: str, parse: Callable[[str], _Parsed], texts: Sequence[str] | None
+) -> list[_Parsed]:
+    """Parse the values of a repeatable option. An invalid one is a usage error that names the
+    option.
+    """
     try:
         return [parse(text) for text in texts or ()]
     except ValueError as error:
@@ -28,5 +34,7 @@ def parse_assignments(texts: Sequence[str] | None) -> list[tuple[str, str]]:
 def _assignment(text: str) -> tuple[str, str]:
     path, equals, value = text.partition("=")
     if not equals or not path.strip():
-        raise ValueError(f'invalid assignment "{text}"; allowed: PATH=VALUE, for example spec.quorum.percent=100')
+        raise ValueError(
+            f'invalid assignment "{text}"; allowed: PATH=VALUE, for example spec.quorum.percent=100'
+        )
     return path.strip(), value

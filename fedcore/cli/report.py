@@ -1,4 +1,6 @@
-"""``fedcore report``: write the tables, summary, plots and report.html of a run from its events, or the report of a study."""
+"""``fedcore report``: write the tables, summary, plots and report.html of a run from its events, or
+the report of a study.
+"""
 
 from __future__ import annotations
 
@@ -37,16 +39,22 @@ _MAX_TABLE_MODEL_BYTES = 2**28
 
 
 def report(run: str) -> int:
-    """Write the report and return the exit code: 0 written, 1 without plots and report.html, 2 no readable run.
+    """Write the report and return the exit code: 0 written, 1 without plots and report.html, 2 no
+    readable run.
 
     The tables and the summary of a running job are left to its own processes.
     """
     try:
         run_dir = find_run(run, download=True)
         if (job := as_hub_job(run_dir)) is not None:  # the hub writes all other files
-            summary = read_summary(run_dir) if job.read_status().has_ended else current_summary(run_dir)
+            summary = (
+                read_summary(run_dir) if job.read_status().has_ended else current_summary(run_dir)
+            )
             if not summary["run_id"]:
-                print(f"error: {job.id} has not started; `fedcore why {run}` says why", file=sys.stderr)
+                print(
+                    f"error: {job.id} has not started; `fedcore why {run}` says why",
+                    file=sys.stderr,
+                )
                 return _USAGE
             page = write_report(run_dir, summary) if can_draw() else None
         elif find_process(run_dir) is None:
@@ -70,9 +78,17 @@ def report(run: str) -> int:
 
 
 def report_study(runs: Sequence[str], file: Path, title: str) -> int:
-    """Write one report over several runs, and return the exit code as `report` does. The runs are not changed."""
+    """Write one report over several runs, and return the exit code as `report` does. The runs are
+    not changed.
+    """
     if file.suffix.lower() != ".html":
-        print(f"error: --study needs a name that ends in .html, not {file}; for a PDF, print that page from a browser", file=sys.stderr)
+        print(
+            (
+                f"error: --study needs a name that ends in .html, not {file}; for a PDF, print "
+                "that page from a browser"
+            ),
+            file=sys.stderr,
+        )
         return _USAGE
     try:
         folders = dict.fromkeys(find_run(run, download=True).resolve() for run in runs)
@@ -90,8 +106,13 @@ def report_study(runs: Sequence[str], file: Path, title: str) -> int:
 
 def _read_study_job(run_dir: Path) -> StudyJob:
     model = None
-    with suppress(ImportError, FileNotFoundError, ValueError):  # only models on tables describe themselves
+    # Only models on tables describe themselves.
+    with suppress(ImportError, FileNotFoundError, ValueError):
         from fedcore.analyses.prediction import load_model
 
-        model = load_model(run_dir / MODEL) if (run_dir / MODEL).stat().st_size <= _MAX_TABLE_MODEL_BYTES else None
+        model = (
+            load_model(run_dir / MODEL)
+            if (run_dir / MODEL).stat().st_size <= _MAX_TABLE_MODEL_BYTES
+            else None
+        )
     return read_job(run_dir, current_summary(run_dir), model)

@@ -86,16 +86,27 @@ def run(options: RunOptions, launcher: Launcher) -> int:
     if options.json:
         print(json.dumps(summary, ensure_ascii=False))
     else:
-        print("\n".join(closing(summary, _next_commands(options, summary["phase"], summary["run_dir"]), page)))
+        print(
+            "\n".join(
+                closing(
+                    summary, _next_commands(options, summary["phase"], summary["run_dir"]), page
+                )
+            )
+        )
     spec = plan.job.spec
     if spec.client_privacy is not None and spec.simulation is not None:
-        for warning in filter(None, (describe_rejections(plan.directory.logs), describe_unbatched(plan.directory.logs))):
+        for warning in filter(
+            None,
+            (describe_rejections(plan.directory.logs), describe_unbatched(plan.directory.logs)),
+        ):
             print(f"warning: {warning}", file=sys.stderr)
     return int(summary["exit_code"])
 
 
 def _report(run_dir: Path, summary: Mapping[str, Any]) -> Path | None:
-    """Write the report, while the run directory is still locked. A failure does not change the run's exit code."""
+    """Write the report, while the run directory is still locked. A failure does not change the
+    run's exit code.
+    """
     from fedcore.reporting.write_report import INSTALL_HINT, can_draw, write_report
 
     again = f"`fedcore report {short(run_dir)}`"
@@ -108,7 +119,9 @@ def _report(run_dir: Path, summary: Mapping[str, Any]) -> Path | None:
     except KeyboardInterrupt:
         print(f"note: the report was interrupted; run {again} to write it", file=sys.stderr)
     except Exception as error:  # noqa: BLE001 - whatever goes wrong here, the run itself has ended
-        print(f"note: the report could not be written: {error}; run {again} to retry", file=sys.stderr)
+        print(
+            f"note: the report could not be written: {error}; run {again} to retry", file=sys.stderr
+        )
     return None
 
 
@@ -123,7 +136,10 @@ def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
                 if find_spec("torch")
                 else "a multilayer perceptron in numpy (PyTorch is not installed)"
             )
-            print(f"No job file given. Running the example: handwritten digits with {kind}.", file=sys.stderr)
+            print(
+                f"No job file given. Running the example: handwritten digits with {kind}.",
+                file=sys.stderr,
+            )
     path = find_job_file(path)
     job_dir = None if shipped else options.job_dir or path.resolve().parent
     if job_dir is not None:
@@ -132,14 +148,28 @@ def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
         job = load_local_job(path, job_dir, options, launcher)
     except InvalidJobError as error:
         problems_of_job = [str(problem) for problem in error.problems]
-        raise _NotStartedError("\n".join([*problems_of_job, f"error: {count_problems(error, path)}; nothing was started"])) from None
-    wrong_faults = problems(options.kills, options.slows, job.spec.workers.replicas, job.spec.rounds, job.spec.workers.evaluators)
+        raise _NotStartedError(
+            "\n".join(
+                [*problems_of_job, f"error: {count_problems(error, path)}; nothing was started"]
+            )
+        ) from None
+    wrong_faults = problems(
+        options.kills,
+        options.slows,
+        job.spec.workers.replicas,
+        job.spec.rounds,
+        job.spec.workers.evaluators,
+    )
     if wrong_faults:
-        raise _NotStartedError("\n".join(f"error: {problem}; nothing was started" for problem in wrong_faults))
+        raise _NotStartedError(
+            "\n".join(f"error: {problem}; nothing was started" for problem in wrong_faults)
+        )
     try:
         find_trackers(options.trackers)
     except TrackerError as error:
-        raise _NotStartedError(f"error: --tracker (or FEDCORE_TRACKERS): {error}; nothing was started") from None
+        raise _NotStartedError(
+            f"error: --tracker (or FEDCORE_TRACKERS): {error}; nothing was started"
+        ) from None
     try:
         rpc = reserve(options.port, RPC_PORT)
         stack.callback(rpc.release)
@@ -166,7 +196,9 @@ def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
     )
 
 
-def load_local_job(path: Path, job_dir: Path | None, options: RunOptions, launcher: Launcher) -> FederatedJob:
+def load_local_job(
+    path: Path, job_dir: Path | None, options: RunOptions, launcher: Launcher
+) -> FederatedJob:
     """Read a job, apply the options, and check it and its task for a run on this machine.
 
     Raises
@@ -178,12 +210,17 @@ def load_local_job(path: Path, job_dir: Path | None, options: RunOptions, launch
     if options.simulate:
         simulate(draft, usable_cores())
     job = check_draft_and_entrypoint(draft, job_dir, data_directory(), launcher)
-    if job.spec.task.script is not None and (problem := _find_data_problem(job.spec.task.script.args, data_directory())):
+    if job.spec.task.script is not None and (
+        problem := _find_data_problem(job.spec.task.script.args, data_directory())
+    ):
         location = draft.location(("spec", "task", "script", "args"))
-        raise InvalidJobError([Problem(location.source, location.line, "spec.task.script.args", problem)])
+        raise InvalidJobError(
+            [Problem(location.source, location.line, "spec.task.script.args", problem)]
+        )
     if not job.spec.workers.sites:
         return job
-    workers = job.spec.workers.model_copy(update={"sites": ()})  # sites are remote; in a local run, every worker slot is a local process
+    # Sites are remote; in a local run, every worker slot is a local process.
+    workers = job.spec.workers.model_copy(update={"sites": ()})
     return job.model_copy(update={"spec": job.spec.model_copy(update={"workers": workers})})
 
 
@@ -193,14 +230,20 @@ def _find_data_problem(arguments: Sequence[str], data: Path | None) -> str:
         if "{data}" in argument and data is None:
             return f'"{argument}" needs the path of your data, but FEDCORE_DATA is not set'
         if "{data}/" in argument and data is not None and data.is_file():
-            return f'"{argument}" needs a folder, but {data} is a file; to pass this file, use "{{data}}" alone'
+            return (
+                f'"{argument}" needs a folder, but {data} is a file; to pass this file, use '
+                '"{data}" alone'
+            )
     return ""
 
 
 def usable_cores() -> int:
     """Return the number of cores that this process may run on."""
     process = psutil.Process()
-    return len(process.cpu_affinity()) if hasattr(process, "cpu_affinity") else psutil.cpu_count() or 1  # macOS has no affinity
+    # macOS has no affinity
+    return (
+        len(process.cpu_affinity()) if hasattr(process, "cpu_affinity") else psutil.cpu_count() or 1
+    )
 
 
 def run_view(plan: Plan, options: RunOptions) -> AbstractContextManager[View]:
@@ -217,7 +260,10 @@ def run_view(plan: Plan, options: RunOptions) -> AbstractContextManager[View]:
         subtitle=" · ".join(describe_clients(spec.simulation)),
         verbose=options.verbose,
         log_format=options.log_format,
-        extras={"run_started": {"page": plan.page_url}, "run_finished": {"run_dir": str(plan.directory.path)}},
+        extras={
+            "run_started": {"page": plan.page_url},
+            "run_finished": {"run_dir": str(plan.directory.path)},
+        },
     )
 
 

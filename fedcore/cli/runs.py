@@ -22,7 +22,13 @@ from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, JOB, LOGS
 from fedcore.reporting.views.explanations import ASK_SITES, WORKER_LOGS, Sentences, span
-from fedcore.reporting.views.final_message import closing, describe_best, describe_metrics, explain_end, short
+from fedcore.reporting.views.final_message import (
+    closing,
+    describe_best,
+    describe_metrics,
+    explain_end,
+    short,
+)
 from fedcore.reporting.views.live_state import LiveState
 from fedcore.reporting.views.terminal import align, wrapped
 from fedcore.reporting.write_report import newest_run, read_summary
@@ -40,7 +46,9 @@ _FAILED = 1
 
 
 def list_runs(folder: Path | None) -> int:
-    """Print a line for each run in a folder or job of a hub, the newest last. By default, list both ./runs and the hub."""
+    """Print a line for each run in a folder or job of a hub, the newest last. By default, list both
+    ./runs and the hub.
+    """
     hubs = map(HubDirectory, [find_hub()] if folder is None else [folder, folder.parent])
     if hub := next((hub for hub in hubs if hub.record.exists()), None):
         print(hub_jobs.format_jobs(hub))
@@ -49,12 +57,28 @@ def list_runs(folder: Path | None) -> int:
         print()
     folder = folder or Path("runs")
     rows = [("RUN", "STATE", "ROUNDS", "METRIC", "BEST", "TIME")]
-    for run in sorted((file.parent for file in folder.glob("*/" + EVENTS)), key=lambda run: (run / EVENTS).stat().st_mtime):
+    for run in sorted(
+        (file.parent for file in folder.glob("*/" + EVENTS)),
+        key=lambda run: (run / EVENTS).stat().st_mtime,
+    ):
         summary = read_summary(run)
         state = "Running" if find_process(run) is not None else summary["phase"]
         metric = describe_metrics(summary["metrics"] or {}, summary.get("main_metric"), 1)
-        rounds = "-" if summary["rounds_target"] == 0 else f"{summary['rounds_completed']}/{summary['rounds_target'] or '?'}"
-        rows.append((short(run), state, rounds, "".join(metric), describe_best(summary), span(summary["duration_s"])))
+        rounds = (
+            "-"
+            if summary["rounds_target"] == 0
+            else f"{summary['rounds_completed']}/{summary['rounds_target'] or '?'}"
+        )
+        rows.append(
+            (
+                short(run),
+                state,
+                rounds,
+                "".join(metric),
+                describe_best(summary),
+                span(summary["duration_s"]),
+            )
+        )
     if len(rows) == 1:
         print(f"no runs in {short(folder)}/; `fedcore run` starts one", file=sys.stderr)
         return 0
@@ -85,7 +109,9 @@ def why(run: str) -> int:
     name = short(run_dir)
     hub_job = hub_jobs.as_hub_job(run_dir)
     overview = None if hub_job is None else hub_jobs.describe(hub_job)
-    running = find_process(run_dir) is not None and (overview is None or overview.status.phase == "Running")
+    running = find_process(run_dir) is not None and (
+        overview is None or overview.status.phase == "Running"
+    )
     queued = overview is not None and not overview.status.has_ended and not running
     summary, now = read_summary(run_dir), datetime.now(UTC)
     done = describe_progress(summary)
@@ -96,16 +122,32 @@ def why(run: str) -> int:
         for sentence in _problems(run_dir, job, now):
             text.add(sentence, ASK_SITES if job.spec.workers.sites else WORKER_LOGS)
     elif queued:
-        text.add(f"{name} is queued" + (f", and has completed {done}" if summary["rounds_completed"] else ""))
+        text.add(
+            f"{name} is queued"
+            + (f", and has completed {done}" if summary["rounds_completed"] else "")
+        )
     elif summary["phase"] == Phase.INTERRUPTED:
-        when = "before the evaluation finished" if summary["rounds_target"] == 0 else f"after {done}"
+        when = (
+            "before the evaluation finished" if summary["rounds_target"] == 0 else f"after {done}"
+        )
         text.add(f"{name} was interrupted {when}", "continue it with `{resume}`")
     else:
-        text = explain_end(name, summary["phase"], summary["reason"], summary["message"], done, summary["duration_s"])
+        text = explain_end(
+            name,
+            summary["phase"],
+            summary["reason"],
+            summary["message"],
+            done,
+            summary["duration_s"],
+        )
     for sentence in [] if running or queued else describe_caveats(summary):
         text.add(sentence, WORKER_LOGS if hub_job is None else "")
     resume = resume_command(run_dir) if hub_job is None else hub_jobs.resume_command(hub_job)
-    commands = {"logs": f"fedcore logs {name}", "again": f"continue it with `{resume}`", "resume": resume}
+    commands = {
+        "logs": f"fedcore logs {name}",
+        "again": f"continue it with `{resume}`",
+        "resume": resume,
+    }
     print(wrapped(text.paragraphs(job=summary["job"], n="", **commands)))
     if overview is not None:
         print("", *overview.lines, sep="\n")
@@ -113,7 +155,9 @@ def why(run: str) -> int:
 
 
 def _why_in_bucket(url: str) -> int:
-    """Explain a run in a bucket. Only the time of the last commit shows whether its coordinator is running."""
+    """Explain a run in a bucket. Only the time of the last commit shows whether its coordinator is
+    running.
+    """
     with TemporaryDirectory() as name:
         written_at = download(url, Path(name), models=False).written_at or datetime.now(UTC)
         summary, text = read_summary(Path(name)), Sentences()
@@ -121,12 +165,31 @@ def _why_in_bucket(url: str) -> int:
         if summary["phase"] == Phase.INTERRUPTED:
             ago = span(max((datetime.now(UTC) - written_at).total_seconds(), 0))
             text.add(f"{url} has completed {done}, and has not ended")
-            text.add(f"Its coordinator last wrote {ago} ago, and does so twice a minute while it runs", "if it has stopped, {again}")
+            text.add(
+                f"Its coordinator last wrote {ago} ago, and does so twice a minute while it runs",
+                "if it has stopped, {again}",
+            )
         else:
-            text = explain_end(url, summary["phase"], summary["reason"], summary["message"], done, summary["duration_s"])
+            text = explain_end(
+                url,
+                summary["phase"],
+                summary["reason"],
+                summary["message"],
+                done,
+                summary["duration_s"],
+            )
             for sentence in describe_caveats(summary):
                 text.add(sentence, WORKER_LOGS)
-    print(wrapped(text.paragraphs(job=summary["job"], n="", logs="fedcore logs RUN_DIR", again="start the job again to continue it")))
+    print(
+        wrapped(
+            text.paragraphs(
+                job=summary["job"],
+                n="",
+                logs="fedcore logs RUN_DIR",
+                again="start the job again to continue it",
+            )
+        )
+    )
     return 0
 
 
@@ -143,27 +206,38 @@ def _problems(run_dir: Path, job: FederatedJob, now: datetime) -> Iterator[str]:
     elif progress.missing:
         if state.opened is not None:
             waited = span((now - state.opened).total_seconds())
-            yield f"Round {progress.round} has {count(progress.accepted, 'update')} ({progress.required} required) after {waited}"
+            yield (
+                f"Round {progress.round} has {count(progress.accepted, 'update')} "
+                f"({progress.required} required) after {waited}"
+            )
         yield from (one.sentence for one in progress.missing)
 
 
 def _read_progress(address: str) -> Progress | None:
-    """Ask the coordinator, which runs on this machine. The events lack the steps of secure aggregation."""
+    """Ask the coordinator, which runs on this machine. The events lack the steps of secure
+    aggregation.
+    """
     try:
-        with build_opener(ProxyHandler({})).open(f"{address}/progress", timeout=_ANSWER_SECONDS) as response:
+        with build_opener(ProxyHandler({})).open(
+            f"{address}/progress", timeout=_ANSWER_SECONDS
+        ) as response:
             return Progress.model_validate_json(response.read())
     except (OSError, ValueError, HTTPException):
         return None
 
 
-def logs(run: str, *, role: str | None, indexes: Sequence[int], tail: int | None, follow: bool) -> int:
+def logs(
+    run: str, *, role: str | None, indexes: Sequence[int], tail: int | None, follow: bool
+) -> int:
     """Print the logs of a run's processes, prefixing each line with the process name."""
     folder = find_run(run) / LOGS
     printed: dict[Path, int] = {}
     for _ in while_running(folder.parent) if follow else [None]:
         for file in sorted(folder.glob("*.log"), key=lambda file: (len(file.stem), file.stem)):
             kind, _, index = file.stem.partition("-")
-            if (role is not None and kind != role) or (indexes and (not index or int(index) not in indexes)):
+            if (role is not None and kind != role) or (
+                indexes and (not index or int(index) not in indexes)
+            ):
                 continue
             with file.open("rb") as log:
                 log.seek(printed.get(file, 0))
@@ -171,7 +245,9 @@ def logs(run: str, *, role: str | None, indexes: Sequence[int], tail: int | None
             if follow:  # hold back a partial line until it is complete
                 added = added[: added.rfind(b"\n") + 1]
             lines = added.decode(errors="replace").splitlines()
-            for line in lines if tail is None or file in printed else lines[max(len(lines) - tail, 0) :]:
+            for line in (
+                lines if tail is None or file in printed else lines[max(len(lines) - tail, 0) :]
+            ):
                 print(f"[{file.stem}] {line}")
             printed[file] = printed.get(file, 0) + len(added)
         sys.stdout.flush()

@@ -32,7 +32,17 @@ _LOOK_SECONDS = 0.25
 class _SiteGroup(CliGroup):
     sections: ClassVar = {
         "Set up a site": ("join", "add-dataset", "allow-code", "run"),
-        "Decide without the console": ("jobs", "try", "review", "approve", "decline", "tell", "release", "receipt", "report"),
+        "Decide without the console": (
+            "jobs",
+            "try",
+            "review",
+            "approve",
+            "decline",
+            "tell",
+            "release",
+            "receipt",
+            "report",
+        ),
         "Advanced": ("check", "init", "coordinator", "unit"),
     }
 
@@ -40,9 +50,12 @@ class _SiteGroup(CliGroup):
 app = typer.Typer(
     cls=_SiteGroup,
     no_args_is_help=True,
-    help="Take part in a federation with other organizations.\n\n"
-    "A site is an organization that keeps its data on its own machines. Sites connect to the organizer's hub, which offers them jobs. "
-    "Each site has its own key, and a policy file that says what it allows.",
+    help=(
+        "Take part in a federation with other organizations.\n\n"
+        "A site is an organization that keeps its data on its own machines. Sites connect to the "
+        "organizer's hub, which offers them jobs. Each site has its own key, and a policy file "
+        "that says what it allows."
+    ),
     epilog="Start with [bold]join[/bold], [bold]add-dataset[/bold] and [bold]run[/bold]",
 )
 
@@ -63,8 +76,8 @@ def init(name: Annotated[str, typer.Argument(help="Name of the site in the job."
 
     Prints the lines that the organizer adds to the job.
 
-    NAME.key is the private key. It never leaves the site, and nobody can participate under the site's name without it. An existing key is
-    kept.
+    NAME.key is the private key. It never leaves the site, and nobody can participate under the
+    site's name without it. An existing key is kept.
     """
     from pydantic import ValidationError
 
@@ -80,14 +93,23 @@ def init(name: Annotated[str, typer.Argument(help="Name of the site in the job."
         made = create_site_key(file)
         public = public_text(read_site_key(file))
     print(
-        f"{'created' if made else 'found'} {file}; send these lines to the organizer of the job, who chooses the indexes:", file=sys.stderr
+        (
+            f"{'created' if made else 'found'} {file}; send these lines to the organizer of the "
+            "job, who chooses the indexes:"
+        ),
+        file=sys.stderr,
     )
     print(f'- name: {name}\n  indexes: "0"\n  publicKey: {public}')
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site coordinator token.key[/bold]")
 def coordinator(
-    key: Annotated[Path, typer.Argument(metavar="KEY", help="Key file, as passed to fedcore coordinator --token-key.")],
+    key: Annotated[
+        Path,
+        typer.Argument(
+            metavar="KEY", help="Key file, as passed to fedcore coordinator --token-key."
+        ),
+    ],
 ) -> None:
     """Print a coordinator's public key.
 
@@ -103,63 +125,113 @@ def coordinator(
 
 _Hub = Annotated[
     str | None,
-    typer.Option("--hub", envvar="FEDCORE_HUB", metavar="URL", help="URL of the organizer's hub. Default: all hubs in the policy."),
+    typer.Option(
+        "--hub",
+        envvar="FEDCORE_HUB",
+        metavar="URL",
+        help="URL of the organizer's hub. Default: all hubs in the policy.",
+    ),
 ]
 _HubKey = Annotated[
     str | None,
-    typer.Option("--hub-key", envvar="FEDCORE_HUB_KEY", metavar="ed25519:...", help="Public key of that hub, if it is not in the policy."),
+    typer.Option(
+        "--hub-key",
+        envvar="FEDCORE_HUB_KEY",
+        metavar="ed25519:...",
+        help="Public key of that hub, if it is not in the policy.",
+    ),
 ]
 _Key = Annotated[
     Path,
     typer.Option(
         "--key",
         envvar="FEDCORE_SITE_KEY",
-        help="Private key from fedcore site init, in a file named after the site, or a folder that contains only that key.",
+        help=(
+            "Private key from fedcore site init, in a file named after the site, or a folder that "
+            "contains only that key."
+        ),
     ),
 ]
 _Policy = Annotated[
     Path,
     typer.Option(
-        "--policy", envvar="FEDCORE_POLICY", help="Policy file that defines what this site allows (docs/reference/site-policy.md)."
+        "--policy",
+        envvar="FEDCORE_POLICY",
+        help="Policy file that defines what this site allows (docs/reference/site-policy.md).",
     ),
 ]
 _StateDir = Annotated[
-    Path, typer.Option("--state-dir", envvar="FEDCORE_STATE_DIR", help="Directory for approvals, the audit log, models and reports.")
+    Path,
+    typer.Option(
+        "--state-dir",
+        envvar="FEDCORE_STATE_DIR",
+        help="Directory for approvals, the audit log, models and reports.",
+    ),
 ]
 _CaFile = Annotated[
-    Path | None, typer.Option("--ca-file", envvar="FEDCORE_CA_FILE", help="CA certificates to trust for https instead of the system's.")
+    Path | None,
+    typer.Option(
+        "--ca-file",
+        envvar="FEDCORE_CA_FILE",
+        help="CA certificates to trust for https instead of the system's.",
+    ),
 ]
 _Insecure = Annotated[
     bool,
     typer.Option(
         "--insecure",
         envvar="FEDCORE_INSECURE",
-        help="Send weights to another machine without TLS. Anyone on the network path can read them.",
+        help=(
+            "Send weights to another machine without TLS. Anyone on the network path can read them."
+        ),
     ),
 ]
-_Files = Annotated[bool, typer.Option("--files", help="List the files that an approval covers, with their checksums.")]
+_Files = Annotated[
+    bool,
+    typer.Option("--files", help="List the files that an approval covers, with their checksums."),
+]
 _HERE, _POLICY, _STATE = Path(), Path("site.yaml"), Path("site")
-_Job = Annotated[str, typer.Argument(metavar="JOB", help="Name or ID of the job, as shown by fedcore site jobs.")]
+_Job = Annotated[
+    str, typer.Argument(metavar="JOB", help="Name or ID of the job, as shown by fedcore site jobs.")
+]
 _Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
-_By = Annotated[str, typer.Option("--by", metavar="NAME", help="Your name, for the record. Default: your account name.")]
-_NO_SANDBOX = "There is no sandbox: approved code can do whatever this account can, such as read other datasets and the site's key."
+_By = Annotated[
+    str,
+    typer.Option(
+        "--by", metavar="NAME", help="Your name, for the record. Default: your account name."
+    ),
+]
+_NO_SANDBOX = (
+    "There is no sandbox: approved code can do whatever this account can, such as read other "
+    "datasets and the site's key."
+)
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site join federation.invitation hospital-a[/bold]")
+@app.command(
+    cls=HintingCommand,
+    epilog="Example: [bold]fedcore site join federation.invitation hospital-a[/bold]",
+)
 def join(
     *,
     invitation: Annotated[Path, typer.Argument(metavar="FILE", help="The organizer's invitation.")],
     name: Annotated[str, typer.Argument(help="Name of this site in the invitation.")],
     code_reviewer: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="Allow code from the hub if this person approves it. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            metavar="NAME", help="Allow code from the hub if this person approves it. Repeatable."
+        ),
     ] = None,
-    replace: Annotated[bool, typer.Option("--replace", help="Accept a new key, address or certificate for a known hub.")] = False,
+    replace: Annotated[
+        bool,
+        typer.Option("--replace", help="Accept a new key, address or certificate for a known hub."),
+    ] = False,
 ) -> None:
     """Reply to an invitation.
 
     Creates a key, a policy and a reply for the organizer, all in this folder.
 
-    Nothing is sent, and each job still needs approval. The private key, NAME.key, never leaves the site.
+    Nothing is sent, and each job still needs approval. The private key, NAME.key, never leaves the
+    site.
     """
     from fedcore._util.text import printable
     from fedcore.federation.invitation import Invitation
@@ -170,29 +242,66 @@ def join(
         given = Invitation.read(invitation)
         reply = join_federation(given, name, _POLICY, code_reviewer or (), replace=replace)
     print(printable(f"{_POLICY} names the hub at {given.address}; {name}.key is your private key"))
-    print(f"fingerprint of the invitation: {given.fingerprint}\nfingerprint of your key:       {show_fingerprint(reply.public_key)}")
+    print(
+        f"fingerprint of the invitation: {given.fingerprint}\n"
+        f"fingerprint of your key:       {show_fingerprint(reply.public_key)}"
+    )
     if code_reviewer:
         print(_NO_SANDBOX)
-    print(f"next: send {name}.reply to the organizer, compare the fingerprints by phone, and run fedcore site add-dataset NAME PATH")
+    print(
+        f"next: send {name}.reply to the organizer, compare the fingerprints by phone, and run "
+        "fedcore site add-dataset NAME PATH"
+    )
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site add-dataset stays /data/stays.csv --person patient_id[/bold]")
+@app.command(
+    cls=HintingCommand,
+    epilog=(
+        "Example: [bold]fedcore site add-dataset stays /data/stays.csv --person patient_id[/bold]"
+    ),
+)
 def add_dataset(
     *,
     name: Annotated[str, typer.Argument(help="Name by which jobs ask for the dataset.")],
-    path: Annotated[Path | None, typer.Argument(help="File or folder with the data. Optional if the dataset exists.")] = None,
+    path: Annotated[
+        Path | None,
+        typer.Argument(help="File or folder with the data. Optional if the dataset exists."),
+    ] = None,
     person: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="Column that identifies a person. Default: each row is a person.")
+        str | None,
+        typer.Option(
+            metavar="COLUMN", help="Column that identifies a person. Default: each row is a person."
+        ),
     ] = None,
-    columns: Annotated[str | None, typer.Option(metavar="COLUMN,...", help="Columns that jobs may use. Default: all others.")] = None,
+    columns: Annotated[
+        str | None,
+        typer.Option(metavar="COLUMN,...", help="Columns that jobs may use. Default: all others."),
+    ] = None,
     allow: Annotated[
-        str | None, typer.Option(metavar="LEVEL", help="Highest disclosure level: noisy, aggregate (default) or detailed.")
+        str | None,
+        typer.Option(
+            metavar="LEVEL",
+            help="Highest disclosure level: noisy, aggregate (default) or detailed.",
+        ),
     ] = None,
-    min_count: Annotated[int | None, typer.Option(help="Minimum number of people in a statistic. Default: 10.")] = None,
-    min_category_count: Annotated[int | None, typer.Option(help="Minimum number of people in a regression category. Default: 3.")] = None,
-    epsilon: Annotated[float | None, typer.Option(help="Allow only jobs with differential privacy, within this total budget.")] = None,
+    min_count: Annotated[
+        int | None, typer.Option(help="Minimum number of people in a statistic. Default: 10.")
+    ] = None,
+    min_category_count: Annotated[
+        int | None,
+        typer.Option(help="Minimum number of people in a regression category. Default: 3."),
+    ] = None,
+    epsilon: Annotated[
+        float | None,
+        typer.Option(help="Allow only jobs with differential privacy, within this total budget."),
+    ] = None,
     table_format: Annotated[
-        list[str] | None, typer.Option("--format", metavar="KEY=VALUE", help="A format setting, saved beside the table. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--format",
+            metavar="KEY=VALUE",
+            help="A format setting, saved beside the table. Repeatable.",
+        ),
     ] = None,
     policy: _Policy = _POLICY,
 ) -> None:
@@ -203,43 +312,72 @@ def add_dataset(
     from fedcore._util.text import printable
     from fedcore.federation.site import joining
 
-    given = {"person": person, "allow": allow, "minCount": min_count, "minCategoryCount": min_category_count}
-    rules: dict[str, Any] = {key: None if value == "" else value for key, value in given.items() if value is not None}
-    rules |= {} if columns is None else {"columns": [column.strip() for column in columns.split(",") if column.strip()] or None}
+    given = {
+        "person": person,
+        "allow": allow,
+        "minCount": min_count,
+        "minCategoryCount": min_category_count,
+    }
+    rules: dict[str, Any] = {
+        key: None if value == "" else value for key, value in given.items() if value is not None
+    }
+    rules |= (
+        {}
+        if columns is None
+        else {
+            "columns": [column.strip() for column in columns.split(",") if column.strip()] or None
+        }
+    )
     rules |= {} if epsilon is None else {"privacy": {"epsilon": epsilon}}
     with _reporting():
-        described = joining.add_dataset(policy, name, path, rules, dict(map(_parse_format, table_format or ())))
+        described = joining.add_dataset(
+            policy, name, path, rules, dict(map(_parse_format, table_format or ()))
+        )
     print(printable(f"dataset {name}: {described}"))
     if allow == "detailed":
-        print("Jobs that you approve may now send details that can show individuals; see docs/explanation/disclosure.md")
+        print(
+            "Jobs that you approve may now send details that can show individuals; see "
+            "docs/explanation/disclosure.md"
+        )
 
 
 def _parse_format(assignment: str) -> tuple[str, Any]:
-    """Return a setting of a table's format. Lists and mappings are YAML, and all other values stay text, such as ``,`` or ``?``."""
+    """Return a setting of a table's format. Lists and mappings are YAML, and all other values stay
+    text, such as ``,`` or ``?``.
+    """
     import yaml
     from pydantic.alias_generators import to_snake
 
     key, equals, value = assignment.partition("=")
     if not equals or key in {"path", "person"}:
-        raise ValueError(f'--format: "{assignment}" is not KEY=VALUE with a setting from docs/reference/tables.md')
+        raise ValueError(
+            f'--format: "{assignment}" is not KEY=VALUE with a setting from '
+            "docs/reference/tables.md"
+        )
     try:
-        return to_snake(key), yaml.load(value, yaml.BaseLoader) if value.startswith(("[", "{")) else value  # noqa: S506 - it makes only text
+        return to_snake(key), yaml.load(value, yaml.BaseLoader) if value.startswith(  # noqa: S506 - it makes only text
+            ("[", "{")
+        ) else value
     except yaml.YAMLError:
         raise ValueError(f"--format: the value of {key} is not valid YAML") from None
 
 
-@app.command(cls=HintingCommand, epilog='Example: [bold]fedcore site allow-code "Head of Research IT"[/bold]')
+@app.command(
+    cls=HintingCommand, epilog='Example: [bold]fedcore site allow-code "Head of Research IT"[/bold]'
+)
 def allow_code(
     *,
     reviewers: Annotated[
-        list[str] | None, typer.Argument(metavar="NAME", help="Names of everyone who may approve code from the hub.")
+        list[str] | None,
+        typer.Argument(metavar="NAME", help="Names of everyone who may approve code from the hub."),
     ] = None,
     off: Annotated[bool, typer.Option("--off", help="Refuse all code from the hub again.")] = False,
     policy: _Policy = _POLICY,
 ) -> None:
     """Allow code from the hub, after a review.
 
-    The names replace those given before. Without any reviewer, the site runs only built-in analyses and code that its policy names.
+    The names replace those given before. Without any reviewer, the site runs only built-in analyses
+    and code that its policy names.
     """
     from fedcore.federation.site.joining import set_reviewers
 
@@ -248,11 +386,16 @@ def allow_code(
             raise ValueError("pass either the names of the reviewers, or --off")
         set_reviewers(policy, reviewers or ())
     print(
-        f"code from the hub needs the approval of {' or '.join(reviewers)}\n{_NO_SANDBOX}" if reviewers else "code from the hub is refused"
+        f"code from the hub needs the approval of {' or '.join(reviewers)}\n{_NO_SANDBOX}"
+        if reviewers
+        else "code from the hub is refused"
     )
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site run --key hospital-a.key --policy site.yaml[/bold]")
+@app.command(
+    cls=HintingCommand,
+    epilog="Example: [bold]fedcore site run --key hospital-a.key --policy site.yaml[/bold]",
+)
 def run(
     *,
     key: _Key = _HERE,
@@ -265,20 +408,27 @@ def run(
     console_port: Annotated[
         int | None,
         typer.Option(
-            envvar="FEDCORE_CONSOLE_PORT", min=0, max=65535, help="Local port of the console. Default: 8471, or another free port."
+            envvar="FEDCORE_CONSOLE_PORT",
+            min=0,
+            max=65535,
+            help="Local port of the console. Default: 8471, or another free port.",
         ),
     ] = None,
 ) -> None:
     """Connect to the hub, serve the console, and run approved jobs.
 
-    Runs until Ctrl-C. The site needs no open port: it connects to the hub, and only this machine can reach the console.
+    Runs until Ctrl-C. The site needs no open port: it connects to the hub, and only this machine
+    can reach the console.
     """
     from fedcore.federation.console.receipt import write_receipt
     from fedcore.federation.console.server import start_console
     from fedcore.federation.site.runner import SiteRunner
 
     with _reporting():
-        runner = SiteRunner(_settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure), write_receipt)
+        runner = SiteRunner(
+            _settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure),
+            write_receipt,
+        )
         with closing(start_console(state_dir, policy, console_port)) as console:
             print(f"console: {console.url}", flush=True)
             runner.run()
@@ -287,9 +437,16 @@ def run(
 @app.command(hidden=True)
 def trial(
     folder: Annotated[Path, typer.Argument(help="Folder with the offer and its policy.")],
-    site_dir: Annotated[Path, typer.Option(envvar="FEDCORE_SITE_DIR", help="State directory of the site.")],
-    job_dir: Annotated[Path | None, typer.Option(envvar="FEDCORE_JOB_DIR", help="Folder with the job's code.")] = None,
-    data: Annotated[Path | None, typer.Option(envvar="FEDCORE_DATA", help="Data, unless the dataset has a path.")] = None,
+    site_dir: Annotated[
+        Path, typer.Option(envvar="FEDCORE_SITE_DIR", help="State directory of the site.")
+    ],
+    job_dir: Annotated[
+        Path | None, typer.Option(envvar="FEDCORE_JOB_DIR", help="Folder with the job's code.")
+    ] = None,
+    data: Annotated[
+        Path | None,
+        typer.Option(envvar="FEDCORE_DATA", help="Data, unless the dataset has a path."),
+    ] = None,
 ) -> None:
     """Carry out a trial for fedcore site run."""
     from fedcore.federation.site.trial_process import try_offer
@@ -299,14 +456,19 @@ def trial(
 
 
 @app.command(hidden=True)
-def tether(command: Annotated[list[str], typer.Argument(help="Any program and its arguments.")]) -> None:
+def tether(
+    command: Annotated[list[str], typer.Argument(help="Any program and its arguments.")],
+) -> None:
     """Run a command that must not outlive fedcore site run."""
     from fedcore.supervision.tether import run_tethered
 
     raise typer.Exit(run_tethered(command))
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site unit --key hospital-a.key > fedcore-site.service[/bold]")
+@app.command(
+    cls=HintingCommand,
+    epilog="Example: [bold]fedcore site unit --key hospital-a.key > fedcore-site.service[/bold]",
+)
 def unit(
     *,
     key: _Key = _HERE,
@@ -321,8 +483,8 @@ def unit(
 
     The unit runs it with the given options, as the current user.
 
-    It keeps the proxy, path and certificate settings of this shell. Any with a password go into a file in the state directory that only
-    you can read.
+    It keeps the proxy, path and certificate settings of this shell. Any with a password go into a
+    file in the state directory that only you can read.
     """
     from fedcore.federation.site.unit import make_unit
     from fedcore.supervision.processes import COMMAND
@@ -340,18 +502,32 @@ def unit(
         "--state-dir",
         state_dir.absolute(),
     ]
-    arguments += [] if settings.hub is None else ["--hub", settings.hub.url, "--hub-key", settings.hub.key]
+    arguments += (
+        [] if settings.hub is None else ["--hub", settings.hub.url, "--hub-key", settings.hub.key]
+    )
     arguments += [] if ca_file is None else ["--ca-file", ca_file.absolute()]
     arguments += ["--insecure"] if insecure else []
     with _reporting():
-        text, secrets = make_unit(settings.site, [str(argument) for argument in arguments], os.environ, state_dir.absolute())
+        text, secrets = make_unit(
+            settings.site,
+            [str(argument) for argument in arguments],
+            os.environ,
+            state_dir.absolute(),
+        )
     if secrets is not None:
         print(f"wrote the settings with a password to {secrets}", file=sys.stderr)
     print(text)
 
 
 def _settings(
-    key: Path, hub: str | None, hub_key: str | None, policy: Path, state_dir: Path, ca_file: Path | None, *, insecure: bool
+    key: Path,
+    hub: str | None,
+    hub_key: str | None,
+    policy: Path,
+    state_dir: Path,
+    ca_file: Path | None,
+    *,
+    insecure: bool,
 ) -> SiteSettings:
     """Check the options of ``fedcore site run``; raise ValueError if they cannot be used."""
     from pydantic import ValidationError
@@ -364,7 +540,10 @@ def _settings(
     if key.is_dir():
         found = sorted(key.glob("*.key"))
         if len(found) != 1:
-            raise ValueError(f"--key: specify the site's key; {key.absolute()} has {len(found) or 'no'} NAME.key files")
+            raise ValueError(
+                f"--key: specify the site's key; {key.absolute()} has {len(found) or 'no'} "
+                "NAME.key files"
+            )
         (key,) = found
     read_site_key(key)
     hubs = {one.url: one for one in read_policy(policy).hubs}
@@ -437,7 +616,11 @@ def try_job(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
     with _steward(state_dir) as steward:
         chosen, began = steward.job(job), time.time()
         steward.request_trial(chosen.id)
-        while (chosen := steward.job(chosen.id)).trial is None or chosen.trial.at < began or chosen.trial.state == "running":
+        while (
+            (chosen := steward.job(chosen.id)).trial is None
+            or chosen.trial.at < began
+            or chosen.trial.state == "running"
+        ):
             if chosen.state == "ended" or chosen.trial_refused_at >= began:
                 why = f" ({chosen.why})" if chosen.why else ""
                 raise ValueError(f"{job} cannot be tried: it is {chosen.state}{why}")
@@ -449,19 +632,35 @@ def try_job(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
     raise typer.Exit(int(chosen.trial.state == "failed"))
 
 
-@app.command(cls=HintingCommand, epilog='Example: [bold]fedcore site review study --by "Head of Research IT"[/bold]')
+@app.command(
+    cls=HintingCommand,
+    epilog='Example: [bold]fedcore site review study --by "Head of Research IT"[/bold]',
+)
 def review(*, job: _Job, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes = False) -> None:
     """Read and approve the code that the hub has sent.
 
-    It runs only if the job is approved too. You must be one of the reviewers named with fedcore site allow-code.
+    It runs only if the job is approved too. You must be one of the reviewers named with fedcore
+    site allow-code.
     """
     with _steward(state_dir) as steward:
         chosen = steward.job(job)
         for file in (files := steward.code(chosen.id)):
             print(f"==> {file.name} ({file.change})")
             if file.content is not None:
-                lines = ["(not text, so it cannot be shown)"] if file.lines is None else [f"  | {line}" for line in file.lines]
-                print(*lines, *(["difference from the last approved version:", *file.diff] if file.diff else []), sep="\n")
+                lines = (
+                    ["(not text, so it cannot be shown)"]
+                    if file.lines is None
+                    else [f"  | {line}" for line in file.lines]
+                )
+                print(
+                    *lines,
+                    *(
+                        ["difference from the last approved version:", *file.diff]
+                        if file.diff
+                        else []
+                    ),
+                    sep="\n",
+                )
         if files:
             print(_describe(chosen), _NO_SANDBOX, sep="\n")
             if not yes:
@@ -475,37 +674,70 @@ def approve(
     *,
     job: _Job,
     by: _By = "",
-    no_metrics: Annotated[bool, typer.Option("--no-metrics", help="Withhold the metrics that the organizer asks for.")] = False,
+    no_metrics: Annotated[
+        bool, typer.Option("--no-metrics", help="Withhold the metrics that the organizer asks for.")
+    ] = False,
     share_comparison: Annotated[
-        bool, typer.Option("--share-comparison", help="Show the organizer how the global model compares with this site's own.")
+        bool,
+        typer.Option(
+            "--share-comparison",
+            help="Show the organizer how the global model compares with this site's own.",
+        ),
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Approve even if it differs from an earlier release by only a few people.")
+        bool,
+        typer.Option(
+            "--force",
+            help="Approve even if it differs from an earlier release by only a few people.",
+        ),
     ] = False,
     state_dir: _StateDir = _STATE,
     yes: _Yes = False,
 ) -> None:
     """Approve a job that is waiting.
 
-    The approval covers the job's terms, its code and the keys of its partners. If any of them changes, it needs approval again.
+    The approval covers the job's terms, its code and the keys of its partners. If any of them
+    changes, it needs approval again.
     """
     with _steward(state_dir) as steward:
         chosen = steward.job(job)
-        if (no_metrics and chosen.sharing.metrics) or (share_comparison and chosen.sharing.comparison is False):
-            raise ValueError("that is not a choice for this job: the policy's reveal setting decides it, or the job has no metrics")
+        if (no_metrics and chosen.sharing.metrics) or (
+            share_comparison and chosen.sharing.comparison is False
+        ):
+            raise ValueError(
+                "that is not a choice for this job: the policy's reveal setting decides it, or "
+                "the job has no metrics"
+            )
         if chosen.state in {"waiting", "declined"}:
             print(_describe(chosen))
             if chosen.risks and not force:
                 raise ValueError("read the warning above, and pass --force if you accept that risk")
             if not yes:
                 typer.confirm("Take part?", abort=True)
-        steward.approve(chosen.id, chosen.version, _name(by), metrics=not no_metrics, comparison=share_comparison, force=force)
+        steward.approve(
+            chosen.id,
+            chosen.version,
+            _name(by),
+            metrics=not no_metrics,
+            comparison=share_comparison,
+            force=force,
+        )
         review = steward.decisions(chosen.id).review
     needs_review = chosen.source == "hub" and (review is None or not review.covers(chosen))
-    print(f"approved; its code still needs fedcore site review {chosen.id}" if needs_review else "approved")
+    print(
+        f"approved; its code still needs fedcore site review {chosen.id}"
+        if needs_review
+        else "approved"
+    )
 
 
-@app.command(cls=HintingCommand, epilog='Example: [bold]fedcore site decline study --note "Not covered by our ethics approval."[/bold]')
+@app.command(
+    cls=HintingCommand,
+    epilog=(
+        'Example: [bold]fedcore site decline study --note "Not covered by our ethics '
+        'approval."[/bold]'
+    ),
+)
 def decline(
     *,
     job: _Job,
@@ -526,7 +758,9 @@ def decline(
 def tell(
     *,
     job: _Job,
-    text: Annotated[str, typer.Argument(help="What to send. Default: the job's latest error.")] = "",
+    text: Annotated[
+        str, typer.Argument(help="What to send. Default: the job's latest error.")
+    ] = "",
     by: _By = "",
     state_dir: _StateDir = _STATE,
     yes: _Yes = False,
@@ -545,7 +779,10 @@ def tell(
         if not (text or yes):
             typer.confirm("This may quote the data. Send it to the organizer?", abort=True)
         steward.tell(chosen.id, _name(by), message)
-    print("saved; the site sends only your latest message, and only while the hub still offers the job")
+    print(
+        "saved; the site sends only your latest message, and only while the hub still offers the "
+        "job"
+    )
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site receipt study[/bold]")
@@ -570,16 +807,31 @@ def report(state_dir: _StateDir = _STATE) -> None:
     from fedcore.reporting.views.terminal import align
 
     with _reporting():
-        paths = [path for path in state_dir.rglob(COMPARISON) if GuardedPath.locate(path, state_dir).exists()]
+        paths = [
+            path
+            for path in state_dir.rglob(COMPARISON)
+            if GuardedPath.locate(path, state_dir).exists()
+        ]
         paths.sort(key=lambda path: path.lstat().st_mtime)
         if not paths:
-            raise ValueError(f"{state_dir} has no comparison; it is written at the end of a job with evaluation.baselines")
+            raise ValueError(
+                f"{state_dir} has no comparison; it is written at the end of a job with "
+                "evaluation.baselines"
+            )
         for path in paths:
-            comparison = SiteComparison.model_validate_json(GuardedPath.locate(path, state_dir).read_bytes())
+            comparison = SiteComparison.model_validate_json(
+                GuardedPath.locate(path, state_dir).read_bytes()
+            )
             page = path.with_suffix(".html")
-            tables = [f"{align([table.head, *table.rows])}\n{fill(table.note, 100)}" for table in comparison.tables()]
+            tables = [
+                f"{align([table.head, *table.rows])}\n{fill(table.note, 100)}"
+                for table in comparison.tables()
+            ]
             print(
-                f"{comparison.site} after {count(comparison.rounds, 'round')} ({page if page.exists() else path})",
+                (
+                    f"{comparison.site} after {count(comparison.rounds, 'round')} "
+                    f"({page if page.exists() else path})"
+                ),
                 *comparison.notes,
                 *tables,
                 sep="\n",
@@ -589,15 +841,28 @@ def report(state_dir: _StateDir = _STATE) -> None:
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site release[/bold]")
 def release(
     *,
-    prefix: Annotated[str, typer.Argument(metavar="ID", help="ID of the release, or a prefix of it. Needed if several are waiting.")] = "",
+    prefix: Annotated[
+        str,
+        typer.Argument(
+            metavar="ID",
+            help="ID of the release, or a prefix of it. Needed if several are waiting.",
+        ),
+    ] = "",
     state_dir: _StateDir = _STATE,
     by: _By = "",
     yes: _Yes = False,
-    force: Annotated[bool, typer.Option("--force", help="Approve it even if it differs from an earlier one by only a few people.")] = False,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force",
+            help="Approve it even if it differs from an earlier one by only a few people.",
+        ),
+    ] = False,
 ) -> None:
     """Review and approve new statistics or a regression.
 
-    All but the first statistics of a dataset need approval, and so does whatever differs from an earlier release by only a few people.
+    All but the first statistics of a dataset need approval, and so does whatever differs from an
+    earlier release by only a few people.
 
     Exit codes: 0 approved, 1 not approved, 2 no release or several releases are waiting.
     """
@@ -606,23 +871,44 @@ def release(
     from fedcore.federation.site.releases import pending_releases
 
     with _reporting():
-        found = [(one, one.release) for one in pending_releases(state_dir) if one.release.id.startswith(prefix)]
+        found = [
+            (one, one.release)
+            for one in pending_releases(state_dir)
+            if one.release.id.startswith(prefix)
+        ]
         if not found:
-            raise ValueError(f"no {'such ' if prefix else ''}release is waiting in {state_dir}; pass the site's directory as --state-dir")
+            raise ValueError(
+                f"no {'such ' if prefix else ''}release is waiting in {state_dir}; pass the "
+                "site's directory as --state-dir"
+            )
         if len({one.id for _, one in found}) > 1:
-            raise ValueError("several releases are waiting; choose one of " + ", ".join(f"{one.id[:8]} ({one.data})" for _, one in found))
+            raise ValueError(
+                "several releases are waiting; choose one of "
+                + ", ".join(f"{one.id[:8]} ({one.data})" for _, one in found)
+            )
     pending, chosen = found[0]
     log, earlier, risks = pending.log, pending.earlier, pending.risks
     content = (
-        f"{count(chosen.people, 'person', 'people')}: {printable(chosen.title)}" if chosen.summary is None else describe([chosen.summary])
+        f"{count(chosen.people, 'person', 'people')}: {printable(chosen.title)}"
+        if chosen.summary is None
+        else describe([chosen.summary])
     )
-    print(f"release {chosen.id[:8]} of dataset {log.dataset} ({chosen.data})\n\n{content}\n\n{count(len(earlier), 'earlier release')}:")
+    print(
+        f"release {chosen.id[:8]} of dataset {log.dataset} ({chosen.data})\n\n{content}\n\n"
+        f"{count(len(earlier), 'earlier release')}:"
+    )
     for one in earlier:
-        print(f"  {one.at:%Y-%m-%d %H:%M} UTC  {one.data}  {count(one.people, 'person', 'people')}: {printable(one.title)}")
+        print(
+            f"  {one.at:%Y-%m-%d %H:%M} UTC  {one.data}  {count(one.people, 'person', 'people')}: "
+            f"{printable(one.title)}"
+        )
     for risk in risks:
         print(f"warning: {printable(risk)}")
     if risks and not force:
-        print("not approved: the difference between the releases could reveal their values; wait for more data, or pass --force")
+        print(
+            "not approved: the difference between the releases could reveal their values; wait "
+            "for more data, or pass --force"
+        )
         raise typer.Exit(1)
     if not yes:
         typer.confirm("Release this?", abort=True)
@@ -631,20 +917,28 @@ def release(
     print("approved")
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site check job.yaml --policy site.yaml[/bold]")
+@app.command(
+    cls=HintingCommand,
+    epilog="Example: [bold]fedcore site check job.yaml --policy site.yaml[/bold]",
+)
 def check(
     *,
     job: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The organizer's job file.")],
     policy: _Policy = _POLICY,
     site: Annotated[
-        str | None, typer.Option("--site", metavar="NAME", help="Name of the site in the job. Default: taken from NAME.key in this folder.")
+        str | None,
+        typer.Option(
+            "--site",
+            metavar="NAME",
+            help="Name of the site in the job. Default: taken from NAME.key in this folder.",
+        ),
     ] = None,
     files: _Files = False,
 ) -> None:
     """Check whether the site's policy allows a job.
 
-    This is for built-in analyses and installed code. Nothing is sent. The file is checked as written, without the sites and
-    the default of secure aggregation that a hub adds.
+    This is for built-in analyses and installed code. Nothing is sent. The file is checked as
+    written, without the sites and the default of secure aggregation that a hub adds.
 
     Exit codes: 0 allowed, 1 refused, 2 one of the files cannot be used.
     """
@@ -673,27 +967,44 @@ def check(
         decision = decide(admit(rules, record), record, Decisions())
     except ValueError as error:
         decision = SiteDecision("refused", str(error))
-    record.state, record.why, record.terms = decision.state, decision.why, tuple(describe_terms(offer, rules, decision.grant))
+    record.state, record.why, record.terms = (
+        decision.state,
+        decision.why,
+        tuple(describe_terms(offer, rules, decision.grant)),
+    )
     print(_describe(record, files=files))
     raise typer.Exit(int(decision.state == "refused"))
 
 
 def _find_site(spec: Spec, name: str | None) -> Site | None:
-    """Return the site with this name, or the one whose key is here. Return None if it is unknown, and all sites of the job train."""
+    """Return the site with this name, or the one whose key is here. Return None if it is unknown,
+    and all sites of the job train.
+    """
     sites = spec.workers.sites
-    found = [site for site in sites if (Path(f"{site.name}.key").exists() if name is None else site.name == name)]
+    found = [
+        site
+        for site in sites
+        if (Path(f"{site.name}.key").exists() if name is None else site.name == name)
+    ]
     if len(found) == 1:
         return found[0]
     names = ", ".join(site.name for site in sites) or "none"
     if name is not None:
         raise ValueError(f"--site: the job has no site {name}; its sites: {names}")
-    if any(min(site.slots) in range(spec.workers.trainers, spec.workers.replicas) for site in sites):
-        raise ValueError(f"the terms differ for sites that only evaluate (workers.evaluators); pass --site with one of: {names}")
+    if any(
+        min(site.slots) in range(spec.workers.trainers, spec.workers.replicas) for site in sites
+    ):
+        raise ValueError(
+            "the terms differ for sites that only evaluate (workers.evaluators); pass --site "
+            f"with one of: {names}"
+        )
     return None
 
 
 def _describe(job: JobRecord, *, files: bool = False) -> str:
-    """Return lines that describe a job's state and, until it has ended, the terms that the site would agree to."""
+    """Return lines that describe a job's state and, until it has ended, the terms that the site
+    would agree to.
+    """
     offer = job.offer
     lines = [("id", job.id), ("title", offer.title)]
     if job.state != "ended":
@@ -704,25 +1015,55 @@ def _describe(job: JobRecord, *, files: bool = False) -> str:
             ("entrypoint", offer.entrypoint),
         ]
         lines += [("codeSha256", job.code_sha256 or "not installed")]
-        lines += [("files", f"{len(job.files)} {f'in {job.folder}' if job.folder else 'from the hub'}")] if job.files else []
-        lines += [("packages", ", ".join(offer.project.requirements))] if job.source == "hub" and offer.project else []
+        lines += (
+            [("files", f"{len(job.files)} {f'in {job.folder}' if job.folder else 'from the hub'}")]
+            if job.files
+            else []
+        )
+        lines += (
+            [("packages", ", ".join(offer.project.requirements))]
+            if job.source == "hub" and offer.project
+            else []
+        )
         lines += [*job.terms, *_list_findings(job)]
     if job.state != "waiting":
         lines += [("last error", job.error)]
     if files:
         lines += [(digest[:12], name) for name, digest in job.files.items()]
-        lines += [("not covered", f"{name} ({reason})") for name, reason in sorted(job.left_out.items())]
+        lines += [
+            ("not covered", f"{name} ({reason})") for name, reason in sorted(job.left_out.items())
+        ]
     return _format(f"{job.qualified_name}: {job.state}{f' ({job.why})' if job.why else ''}", lines)
 
 
 def _list_findings(job: JobRecord) -> list[tuple[str, str]]:
     trial, findings = job.trial, [("warning", one) for one in job.warnings]
-    findings += [*(("error", one) for one in trial.errors), *(("warning", one) for one in trial.warnings)] if trial else []
-    outcome = "" if trial is None else trial.state + (f", with {count(trial.samples, 'record')}" if trial.samples else "")
-    return [("trial", outcome), *(line for label, one in findings for line in ((label, one.problem), ("", one.remedy)))]
+    findings += (
+        [*(("error", one) for one in trial.errors), *(("warning", one) for one in trial.warnings)]
+        if trial
+        else []
+    )
+    outcome = (
+        ""
+        if trial is None
+        else trial.state + (f", with {count(trial.samples, 'record')}" if trial.samples else "")
+    )
+    return [
+        ("trial", outcome),
+        *(line for label, one in findings for line in ((label, one.problem), ("", one.remedy))),
+    ]
 
 
 def _format(title: str, lines: list[tuple[str, str]]) -> str:
     from fedcore._util.text import printable
 
-    return "\n".join([printable(title), *(printable(f"  {label:<12} {' '.join(text.splitlines())}") for label, text in lines if text)])
+    return "\n".join(
+        [
+            printable(title),
+            *(
+                printable(f"  {label:<12} {' '.join(text.splitlines())}")
+                for label, text in lines
+                if text
+            ),
+        ]
+    )

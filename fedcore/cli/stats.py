@@ -28,7 +28,13 @@ _USAGE = 2
 
 
 def stats(
-    paths: Sequence[str], *, person: str | None, min_count: int, as_json: bool, schema: Path | None, outcome: Sequence[str] = ()
+    paths: Sequence[str],
+    *,
+    person: str | None,
+    min_count: int,
+    as_json: bool,
+    schema: Path | None,
+    outcome: Sequence[str] = (),
 ) -> int:
     """Print the statistics and return the exit code: 0, or 2 if a path has none."""
     try:
@@ -54,7 +60,10 @@ def _read(text: str, person: str | None, min_count: int) -> Summary:
     try:
         return from_sums(load_file(file))
     except (KeyError, ValueError, SafetensorError):
-        raise ValueError(f"{file} has no statistics; the job's entrypoint must be fedcore.analyses.statistics.task:task") from None
+        raise ValueError(
+            f"{file} has no statistics; the job's entrypoint must be "
+            "fedcore.analyses.statistics.task:task"
+        ) from None
 
 
 def describe(summaries: Sequence[Summary]) -> str:

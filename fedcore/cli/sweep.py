@@ -51,15 +51,27 @@ def sweep(options: SweepOptions, launcher: Launcher) -> int:
         with interruptible(), closing(_open(options, launcher)) as opened:
             stopped = _run_trials(opened, options, launcher)
             failed = _report_failures(opened)
-            print(f"To see the results: fedcore compare {shlex.quote(str(opened.path / RUNS))}/*", flush=True)
+            print(
+                f"To see the results: fedcore compare {shlex.quote(str(opened.path / RUNS))}/*",
+                flush=True,
+            )
     except SweepError as error:
         print(*error.problems, f"error: {error}; nothing was started", sep="\n", file=sys.stderr)
         return _INVALID
     except KeyboardInterrupt:
         stopped = _INTERRUPTED
     if stopped:
-        data = [f"FEDCORE_DATA={shlex.quote(folder)}"] if (folder := os.environ.get("FEDCORE_DATA")) else []
-        print("To resume the sweep:", *data, shlex.join(["fedcore", "sweep", *options.arguments]), file=sys.stderr)
+        data = (
+            [f"FEDCORE_DATA={shlex.quote(folder)}"]
+            if (folder := os.environ.get("FEDCORE_DATA"))
+            else []
+        )
+        print(
+            "To resume the sweep:",
+            *data,
+            shlex.join(["fedcore", "sweep", *options.arguments]),
+            file=sys.stderr,
+        )
         return stopped
     return failed
 
@@ -72,27 +84,56 @@ def _open(options: SweepOptions, launcher: Launcher) -> Sweep:
         options.axes,
         options.overrides,
         options.seeds,
-        lambda overrides: load_local_job(path, job_dir, RunOptions(overrides=overrides, simulate=options.simulate), launcher),
+        lambda overrides: load_local_job(
+            path, job_dir, RunOptions(overrides=overrides, simulate=options.simulate), launcher
+        ),
     )
     if any(trial.job.spec.coordinator.checkpoint.url is not None for trial in trials):
-        raise SweepError("spec.coordinator.checkpoint.url is the location of a single run; remove it for a sweep")
+        raise SweepError(
+            "spec.coordinator.checkpoint.url is the location of a single run; remove it for a sweep"
+        )
     return Sweep(options.sweep_dir or Path("sweeps", trials[0].job.metadata.name), trials, job_dir)
 
 
 def _run_trials(opened: Sweep, options: SweepOptions, launcher: Launcher) -> int:
-    """Run the unfinished trials. Return 0 if all have ended, even by failing, or else the exit code."""
+    """Run the unfinished trials. Return 0 if all have ended, even by failing, or else the exit
+    code.
+    """
     waiting, total = opened.unfinished(), len(opened.trials)
     finished = total - len(waiting)
-    print(f"{count(total, 'run')} in {short(opened.path)}" + (f", {finished} already finished" if finished else ""), file=sys.stderr)
+    print(
+        f"{count(total, 'run')} in {short(opened.path)}"
+        + (f", {finished} already finished" if finished else ""),
+        file=sys.stderr,
+    )
     view_options = RunOptions(quiet=not terminal.can_draw())
     try:
         for position, trial in enumerate(waiting, finished + 1):
             own = (*trial.setting, ("spec.seed", str(trial.seed)))
             print(f"[{position}/{total}] {one_line(describe(own))}", file=sys.stderr, flush=True)
-            assignments = [word for path, value in (*options.overrides, *own) for word in ("--set", f"{path}={value}")]
-            arguments = [str(options.job), *assignments, *(["--simulate"] if options.simulate else [])]
-            summary = opened.run(trial, launcher, lambda plan: run_view(plan, view_options), arguments)
-            print(" ", headline(summary["phase"], summary["reason"], summary["rounds_completed"], summary["duration_s"]), file=sys.stderr)
+            assignments = [
+                word
+                for path, value in (*options.overrides, *own)
+                for word in ("--set", f"{path}={value}")
+            ]
+            arguments = [
+                str(options.job),
+                *assignments,
+                *(["--simulate"] if options.simulate else []),
+            ]
+            summary = opened.run(
+                trial, launcher, lambda plan: run_view(plan, view_options), arguments
+            )
+            print(
+                " ",
+                headline(
+                    summary["phase"],
+                    summary["reason"],
+                    summary["rounds_completed"],
+                    summary["duration_s"],
+                ),
+                file=sys.stderr,
+            )
     except KeyboardInterrupt:
         return _INTERRUPTED
     except SweepError as error:
@@ -107,6 +148,12 @@ def _report_failures(opened: Sweep) -> int:
     for trial in opened.trials:
         end = read_end(opened.run_dir(trial))
         if end is not None and end.phase != Phase.SUCCEEDED:
-            print(f"error: {short(opened.run_dir(trial))} has failed ({end.reason}); delete it to try again", file=sys.stderr)
+            print(
+                (
+                    f"error: {short(opened.run_dir(trial))} has failed ({end.reason}); delete it "
+                    "to try again"
+                ),
+                file=sys.stderr,
+            )
             exit_code = _FAILED
     return exit_code

@@ -1,6 +1,7 @@
 """``fedcore validate``: check job files without a cluster.
 
-The entrypoint is imported even if other fields are invalid, so that all errors are reported at once.
+The entrypoint is imported even if other fields are invalid, so that all errors are reported at
+once.
 """
 
 from __future__ import annotations
@@ -33,11 +34,18 @@ _FUNDAMENTAL = frozenset({"apiVersion", "kind", ".".join(_ENTRYPOINT)})
 _INVALID = 2
 
 
-def validate(paths: Sequence[Path], overrides: Sequence[tuple[str, str]] = (), *, resolved: bool = False, trial: bool = False) -> int:
+def validate(
+    paths: Sequence[Path],
+    overrides: Sequence[tuple[str, str]] = (),
+    *,
+    resolved: bool = False,
+    trial: bool = False,
+) -> int:
     """Check job files and print their errors. Return the exit code: 0, or 2 if a file is invalid.
 
-    With ``trial``, also train one batch of worker 0. With ``resolved``, print each valid job with all defaults and the source of each
-    value. ``overrides`` are those of `fedcore.spec.loading.load_job`.
+    With ``trial``, also train one batch of worker 0. With ``resolved``, print each valid job with
+    all defaults and the source of each value. ``overrides`` are those of
+    `fedcore.spec.loading.load_job`.
     """
     exit_code = 0
     for path in map(find_job_file, paths):
@@ -45,14 +53,21 @@ def validate(paths: Sequence[Path], overrides: Sequence[tuple[str, str]] = (), *
             draft = read_project(path, overrides)
             job = check_draft_and_entrypoint(draft, path.resolve().parent)
         except InvalidJobError as error:
-            print(*error.problems, f"error: {count_problems(error, path)}", sep="\n", file=sys.stderr)
+            print(
+                *error.problems, f"error: {count_problems(error, path)}", sep="\n", file=sys.stderr
+            )
             exit_code = _INVALID
             continue
         if trial and not _try_task(job, path.resolve().parent):
             print(f"error: the task of {path} does not work", file=sys.stderr)
             exit_code = _INVALID
             continue
-        print(f"{path}: valid", *describe_disclosure(job.spec), sep="\n  ", file=sys.stderr if resolved else sys.stdout)
+        print(
+            f"{path}: valid",
+            *describe_disclosure(job.spec),
+            sep="\n  ",
+            file=sys.stderr if resolved else sys.stdout,
+        )
         _warn_of_max_norm(job)
         if resolved:
             start = "---\n" if len(paths) > 1 else ""
@@ -69,15 +84,20 @@ def _warn_of_max_norm(job: FederatedJob) -> None:
 
 
 def _try_task(job: FederatedJob, job_dir: Path) -> bool:
-    from fedcore.worker.trial import try_task  # `fedcore run` imports this module, too, and does not need the worker
+    # `fedcore run` imports this module, too, and does not need the worker
+    from fedcore.worker.trial import try_task
 
     return try_task(job.spec, job_dir, data_directory())
 
 
 def check_draft_and_entrypoint(
-    draft: Draft, search_dir: Path | None, data_dir: Path | None = None, launcher: Launcher | None = None
+    draft: Draft,
+    search_dir: Path | None,
+    data_dir: Path | None = None,
+    launcher: Launcher | None = None,
 ) -> FederatedJob:
-    """Validate a job, import its entrypoint and create the task. Return the job, with an absolute path of ``task.initialWeights``.
+    """Validate a job, import its entrypoint and create the task. Return the job, with an absolute
+    path of ``task.initialWeights``.
 
     Parameters
     ----------
@@ -101,26 +121,50 @@ def check_draft_and_entrypoint(
     except InvalidJobError as error:
         if entrypoint is None or any(problem.field in _FUNDAMENTAL for problem in error.problems):
             raise
-        raise InvalidJobError([*error.problems, *_task_problems(draft, entrypoint, search_dir)]) from None
+        raise InvalidJobError(
+            [*error.problems, *_task_problems(draft, entrypoint, search_dir)]
+        ) from None
     spec, problems = job.spec, []
-    if search_dir is not None and spec.task.initial_weights and not Path(spec.task.initial_weights).is_absolute():
+    if (
+        search_dir is not None
+        and spec.task.initial_weights
+        and not Path(spec.task.initial_weights).is_absolute()
+    ):
         file = search_dir / spec.task.initial_weights
         if not file.is_file():
             location = draft.location(("spec", "task", "initialWeights"))
-            problems.append(Problem(location.source, location.line, "spec.task.initialWeights", f"there is no file {file}"))
-        spec = spec.model_copy(update={"task": spec.task.model_copy(update={"initial_weights": str(file)})})
+            problems.append(
+                Problem(
+                    location.source,
+                    location.line,
+                    "spec.task.initialWeights",
+                    f"there is no file {file}",
+                )
+            )
+        spec = spec.model_copy(
+            update={"task": spec.task.model_copy(update={"initial_weights": str(file)})}
+        )
         job = job.model_copy(update={"spec": spec})
     context = Context(0, spec.clients, spec.seed, spec.task.parameters, data_dir)
     if spec.task.script is not None:
         problems += _script_problems(draft, spec.task.worker_entrypoint, search_dir)
     else:
-        problems += _task_problems(draft, spec.task.worker_entrypoint, search_dir, context, launcher)
+        problems += _task_problems(
+            draft, spec.task.worker_entrypoint, search_dir, context, launcher
+        )
     if spec.strategy is not None and not problems:
         from fedcore.strategy.check import check_strategy  # most jobs do not need it
 
         if (wrong := check_strategy(spec.step_order, search_dir, launcher)) is not None:
             location = draft.location(("spec", "strategy", "entrypoint"))
-            problems.append(Problem(location.source, location.line, "spec.strategy", wrong.removeprefix("spec.strategy.")))
+            problems.append(
+                Problem(
+                    location.source,
+                    location.line,
+                    "spec.strategy",
+                    wrong.removeprefix("spec.strategy."),
+                )
+            )
     if problems:
         raise InvalidJobError(problems)
     return job
@@ -154,7 +198,11 @@ def _script_problems(draft: Draft, path: str, search_dir: Path | None) -> list[P
 
 
 def _task_problems(
-    draft: Draft, entrypoint: str, search_dir: Path | None, context: Context | None = None, launcher: Launcher | None = None
+    draft: Draft,
+    entrypoint: str,
+    search_dir: Path | None,
+    context: Context | None = None,
+    launcher: Launcher | None = None,
 ) -> list[Problem]:
     wrong = check_entrypoint(entrypoint, search_dir, context=context, launcher=launcher)
     if wrong is None:

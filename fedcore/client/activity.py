@@ -23,7 +23,10 @@ class Activity:
 
 @dataclass(frozen=True, slots=True)
 class Abilities:
-    """The sample counts and task kinds that a worker registers with. The counts are 0 until the task has loaded its data."""
+    """The sample counts and task kinds that a worker registers with.
+
+    The counts are 0 until the task has loaded its data.
+    """
 
     samples: int = 0
     eval_samples: int = 0

@@ -17,4 +17,7 @@ class WorkerExitError(Exception):
 
 
 class EmptyClientError(WorkerExitError):
-    """The task has no training samples. This ends a worker, but only excludes a simulated client."""
+    """The task has no training samples.
+
+    This ends a worker, but only excludes a simulated client.
+    """

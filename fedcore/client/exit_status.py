@@ -1,6 +1,7 @@
 """How a worker process exits: reason, message and exit code.
 
-The reasons are a stable interface, because the operator reads them from the pod's termination message.
+The reasons are a stable interface, because the operator reads them from the pod's termination
+message.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ class ExitReason(StrEnum):
 
 
 class PublicCause(StrEnum):
-    """A fixed description of a failure. A worker that distrusts the coordinator reports only this, and logs the details locally."""
+    """A fixed description of a failure.
+
+    A worker that distrusts the coordinator reports only this, and logs the details locally.
+    """
 
     POLICY = "the policy of its site does not allow what the job asks for"
     VIOLATION = "secure aggregation refused a request of the coordinator"
@@ -81,18 +85,33 @@ class ExitStatus:
     quorum_failed: bool = False
     """Whether the job ended for lack of a quorum."""
     detail: str = ""
-    """Text of an exception from the user's code. It may contain private data, so it goes only to the worker's own log."""
+    """Text of an exception from the user's code. It may contain private data, so it goes only to
+    the worker's own log."""
     cause: PublicCause | None = None
 
     @property
     def fixed_message(self) -> str:
-        """A message that is safe to send to an untrusted coordinator. Even the line at which a task failed can reveal its data."""
-        return str(self.cause or (PublicCause.INVALID if self.reason is ExitReason.INVALID else PublicCause.FAILED))
+        """A message that is safe to send to an untrusted coordinator.
+
+        Even the line at which a task failed can reveal its data.
+        """
+        return str(
+            self.cause
+            or (PublicCause.INVALID if self.reason is ExitReason.INVALID else PublicCause.FAILED)
+        )
 
     @property
     def is_task_failure(self) -> bool:
-        """Whether the task may have failed because of the records, and not because of the machine or the protocol."""
-        of_task = {None, PublicCause.PARAMETER, PublicCause.IMPORT, PublicCause.DATA, PublicCause.STATE}
+        """Whether the task may have failed because of the records, and not because of the machine
+        or the protocol.
+        """
+        of_task = {
+            None,
+            PublicCause.PARAMETER,
+            PublicCause.IMPORT,
+            PublicCause.DATA,
+            PublicCause.STATE,
+        }
         return self.reason in {ExitReason.CRASHED, ExitReason.INVALID} and self.cause in of_task
 
     @property
@@ -105,15 +124,20 @@ def after_stop(reason: str) -> ExitStatus:
     """Return the exit status for a ``stop`` order with this reason."""
     if reason == "Retired":
         return ExitStatus(ExitReason.RETIRED, "the job continues with fewer workers")
-    return ExitStatus(ExitReason.STOPPED, f"the job has ended: {reason}", reason in {EndReason.QUORUM_LOST, EndReason.QUORUM_UNREACHABLE})
+    return ExitStatus(
+        ExitReason.STOPPED,
+        f"the job has ended: {reason}",
+        reason in {EndReason.QUORUM_LOST, EndReason.QUORUM_UNREACHABLE},
+    )
 
 
 def needs_rollback(rollbacks: int, first_round: int) -> ExitStatus:
     """Return the exit status of a worker that is asked to repeat rounds without an approval."""
     message = (
-        f"the coordinator asks to repeat the rounds from {first_round} on, after a lost checkpoint or a change of code. A second answer "
-        "may reveal more than one; if the organizer confirms the cause, start this worker with "
-        f"--approve-rollback {rollbacks}:{first_round}"
+        f"the coordinator asks to repeat the rounds from {first_round} on, after a lost "
+        "checkpoint or a change of code. A second answer may reveal more than one; if the "
+        "organizer confirms the cause, start this worker with --approve-rollback "
+        f"{rollbacks}:{first_round}"
     )
     return ExitStatus(ExitReason.INVALID, message, cause=PublicCause.ROLLBACK)
 
@@ -144,4 +168,8 @@ def write_termination(file: Path | None, status: ExitStatus) -> None:
     message = " ".join(status.message.split())[:_MAX_MESSAGE]
     cause = {} if status.cause is None else {"cause": status.cause.name}
     with contextlib.suppress(OSError):  # the exit code must suffice
-        file.write_text(json.dumps({"schema": 1, "reason": str(status.reason), "message": message, **cause}) + "\n", encoding="utf-8")
+        file.write_text(
+            json.dumps({"schema": 1, "reason": str(status.reason), "message": message, **cause})
+            + "\n",
+            encoding="utf-8",
+        )

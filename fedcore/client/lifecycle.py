@@ -1,7 +1,8 @@
-"""One client's steps in a round: restore its state, train, clip and encode the update, and save the new state.
+"""One client's steps in a round: restore its state, train, clip and encode the update, and save the
+new state.
 
-A worker runs one `Client`, and a simulation process runs many. Since both share this code, a job gives the same result however
-it is run.
+A worker runs one `Client`, and a simulation process runs many. Since both share this code, a job
+gives the same result however it is run.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Task, Weights
 
 _TASK, _UPLOAD = "task/", "upload/"
-"""Prefixes of the tensor names in a snapshot: one for ``context.state``, and one for the state of the codec."""
+"""Prefixes of the tensor names in a snapshot: one for ``context.state``, and one for the state of
+the codec."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +52,8 @@ class Contribution:
     sealed: SealedUpdate | None = None
     """Set instead of ``body`` if the update has to be masked before it leaves the worker."""
     weights: memoryview | None = None
-    """The update as a safetensors file, before it was compressed or sealed. It is for the site's own records."""
+    """The update as a safetensors file, before it was compressed or sealed. It is for the site's
+    own records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,24 +74,37 @@ class Pipeline:
     weight: Callable[[int], int] = int
 
     @classmethod
-    def of_job(cls, welcome: Welcome, own_clip_norm: float | None = None, weight: Callable[[int], int] = int) -> Self:
-        """Return the pipeline of a job. The lower of the job's and the worker's own clip norm applies."""
+    def of_job(
+        cls,
+        welcome: Welcome,
+        own_clip_norm: float | None = None,
+        weight: Callable[[int], int] = int,
+    ) -> Self:
+        """Return the pipeline of a job.
+
+        The lower of the job's and the worker's own clip norm applies.
+        """
         limits = [limit for limit in (welcome.clip_norm, own_clip_norm) if limit is not None]
         return cls(min(limits, default=None), make_codec(welcome.compression), weight)
 
     @property
     def needs_base(self) -> bool:
-        """Whether the pipeline needs the global model. The task overwrites it, so the client then keeps a copy."""
+        """Whether the pipeline needs the global model.
+
+        The task overwrites it, so the client then keeps a copy.
+        """
         return self.codec is not PLAIN or self.clip_norm is not None
 
 
 class Client:
-    """Carries out a job's orders for one client, and keeps its state consistent with the updates that were aggregated.
+    """Carries out a job's orders for one client, and keeps its state consistent with the updates
+    that were aggregated.
 
     Parameters
     ----------
     runner : TaskRunner
-        Runs the user's task. The current content of its ``context.state`` is taken as the initial state.
+        Runs the user's task. The current content of its ``context.state`` is taken as the initial
+        state.
     pipeline : Pipeline
         Clips and encodes its results.
     state_dir : Path
@@ -122,27 +138,47 @@ class Client:
         file, report = self._runner.initialize(order)
         return Contribution(report, file.body)
 
-    def train(self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None = None) -> Contribution | None:
-        """Train from the global model in ``file``, which is overwritten. Return None if the activity was superseded meanwhile.
+    def train(
+        self,
+        order: TaskOrder,
+        file: WeightsFile,
+        activity: Activity,
+        request: RequestFile | None = None,
+    ) -> Contribution | None:
+        """Train from the global model in ``file``, which is overwritten.
 
-        With a strategy's ``request``, the weights come from the request, and ``file`` is the blank reply to fill in.
+        Return None if the activity was superseded meanwhile.
+
+        With a strategy's ``request``, the weights come from the request, and ``file`` is the blank
+        reply to fill in.
         """
         carried = self._restore(order)
-        base = ModelBytes(file.layout, scratch_copy(file.body) if self._pipeline.needs_base else memoryview(b""))
+        base = ModelBytes(
+            file.layout, scratch_copy(file.body) if self._pipeline.needs_base else memoryview(b"")
+        )
         report = self._flag_lost_state(self._runner.train(order, file, activity, request))
         if report.declined:
             return Contribution(report)
         if activity.superseded.is_set():
             return None
         codec = self._pipeline.codec
-        update = Update(ModelBytes(file.layout, file.body), base, self._pipeline.weight(report.samples), state=carried)
+        update = Update(
+            ModelBytes(file.layout, file.body),
+            base,
+            self._pipeline.weight(report.samples),
+            state=carried,
+        )
         if (limit := self._pipeline.clip_norm) is not None:
             norm = clip_update(update.weights, update.base, limit)
             if limit < norm < math.inf:
                 log_event("update_clipped", norm=float(f"{norm:.4g}"), to=limit)
         body = codec.encode(update)
         if isinstance(body, Rejected):
-            return Contribution(report.model_copy(update={"rejection": body.reason, "detail": body.detail[:MAX_REASON_CHARS]}))
+            return Contribution(
+                report.model_copy(
+                    update={"rejection": body.reason, "detail": body.detail[:MAX_REASON_CHARS]}
+                )
+            )
         snapshot = _prefixed(_TASK, self._state) | _prefixed(_UPLOAD, update.state)
         if snapshot or self._has_snapshot or self._initial or self._runner.wants_accepted:
             self._store.write(order.round, snapshot)
@@ -165,9 +201,14 @@ class Client:
         return report.model_copy(update={"lost_state": True}) if self._lost_state else report
 
     def _restore(self, order: TaskOrder) -> Weights:
-        """Roll back to the state after the last aggregated update, and return the pipeline's part of that state."""
+        """Roll back to the state after the last aggregated update, and return the pipeline's part
+        of that state.
+        """
         snapshots = self._store.discard_after(last_counted(order), has_state=bool(order.has_state))
-        self._has_snapshot, self._lost_state = bool(snapshots), bool(order.has_state and not snapshots)
+        self._has_snapshot, self._lost_state = (
+            bool(snapshots),
+            bool(order.has_state and not snapshots),
+        )
         if not snapshots:
             return self._load(self._initial)
         for number, pending in snapshots:
@@ -180,12 +221,17 @@ class Client:
 
     def _load(self, snapshot: Weights) -> Weights:
         self._state.clear()
-        self._state.update({name: read_array(value) for name, value in _with_prefix(_TASK, snapshot).items()})
+        self._state.update(
+            {name: read_array(value) for name, value in _with_prefix(_TASK, snapshot).items()}
+        )
         return _with_prefix(_UPLOAD, snapshot)
 
 
 def last_counted(order: TaskOrder) -> int:
-    """Return the last round that may include an update from this worker. Snapshots of later rounds are obsolete."""
+    """Return the last round that may include an update from this worker.
+
+    Snapshots of later rounds are obsolete.
+    """
     return order.round - (order.kind is TaskKind.TRAIN) if order.counted is None else order.counted
 
 
@@ -194,4 +240,8 @@ def _prefixed(prefix: str, arrays: Weights) -> Weights:
 
 
 def _with_prefix(prefix: str, arrays: Weights) -> Weights:
-    return {name.removeprefix(prefix): value for name, value in arrays.items() if name.startswith(prefix)}
+    return {
+        name.removeprefix(prefix): value
+        for name, value in arrays.items()
+        if name.startswith(prefix)
+    }

@@ -22,48 +22,86 @@ _MAX_NAME_CHARS = 64
 
 
 def has_one_row_per_person(context: Context) -> bool:
-    """Return False if the dataset has a ``person`` column, unless its table shows that nobody has several rows."""
+    """Return False if the dataset has a ``person`` column, unless its table shows that nobody has
+    several rows.
+    """
     if context.dataset is None or context.dataset.person is None:
         return True
     try:
         from fedcore.analyses.statistics.summary import identify_people
         from fedcore.analyses.tables.reading import read_site_table  # they need polars
 
-        people = identify_people(read_site_table(context, usecols=()), context.dataset.person).tolist()
+        people = identify_people(
+            read_site_table(context, usecols=()), context.dataset.person
+        ).tolist()
         return len(set(people)) == len(people)
     except Exception:  # noqa: BLE001 - the task may read its data in a way that we cannot, which must not end the job
-        log_event("no_intervals", why="the dataset has a person column, but cannot be read as a table")
+        log_event(
+            "no_intervals", why="the dataset has a person column, but cannot be read as a table"
+        )
         return False
 
 
-def read_evaluation(evaluated: Evaluated, client: int = 0, *, independent: bool = True) -> ClientMetrics:
+def read_evaluation(
+    evaluated: Evaluated, client: int = 0, *, independent: bool = True
+) -> ClientMetrics:
     """Convert the result of a task's ``evaluate``.
 
-    A statistic is kept even if this site has too little data to compute its value, because it still contributes to the pooled value.
-    It is marked as dependent if the samples are, or if it counts several observations per sample, such as pixels.
+    A statistic is kept even if this site has too little data to compute its value, because it still
+    contributes to the pooled value. It is marked as dependent if the samples are, or if it counts
+    several observations per sample, such as pixels.
     """
     given = getattr(evaluated, "statistics", {})
-    statistics = {str(name): statistic for name, statistic in given.items() if _is_name(str(name)) and statistic.is_valid}
+    statistics = {
+        str(name): statistic
+        for name, statistic in given.items()
+        if _is_name(str(name)) and statistic.is_valid
+    }
     most = evaluated.samples if independent and getattr(evaluated, "independent", True) else 0
     for name, one in statistics.items():
         if (count := KINDS[one.kind].observations) and count(one.entries, one.classes) > most:
             statistics[name] = replace(one, dependent=True)
     keep_evaluation(client, statistics)
     others = _read_values(
-        int(evaluated.samples), {name: one for name, one in {**evaluated.metrics, **given}.items() if str(name) not in statistics}
+        int(evaluated.samples),
+        {
+            name: one
+            for name, one in {**evaluated.metrics, **given}.items()
+            if str(name) not in statistics
+        },
     )
-    values = {name: value for name, statistic in statistics.items() if (value := statistic.value(MIN_SITE_SUPPORT)) is not None}
-    return others._replace(metrics=others.metrics | values, statistics={name: one.to_text() for name, one in statistics.items()})
+    values = {
+        name: value
+        for name, statistic in statistics.items()
+        if (value := statistic.value(MIN_SITE_SUPPORT)) is not None
+    }
+    return others._replace(
+        metrics=others.metrics | values,
+        statistics={name: one.to_text() for name, one in statistics.items()},
+    )
 
 
 def read_training(trained: Trained) -> ClientMetrics:
-    """Convert the loss and the metrics that a task's ``train`` has returned. A loss that is not finite counts as unknown."""
-    own, loss = _read_values(int(trained.samples), getattr(trained, "metrics", {})), _to_number(trained.loss)
-    return own if loss is None or not math.isfinite(loss) else own._replace(metrics=own.metrics | {LOSS: loss})
+    """Convert the loss and the metrics that a task's ``train`` has returned.
+
+    A loss that is not finite counts as unknown.
+    """
+    own, loss = (
+        _read_values(int(trained.samples), getattr(trained, "metrics", {})),
+        _to_number(trained.loss),
+    )
+    return (
+        own
+        if loss is None or not math.isfinite(loss)
+        else own._replace(metrics=own.metrics | {LOSS: loss})
+    )
 
 
 def _read_values(samples: int, given: Mapping[Any, Any]) -> ClientMetrics:
-    """Sort values into finite and failed ones. Anything that is no number is left out with a warning."""
+    """Sort values into finite and failed ones.
+
+    Anything that is no number is left out with a warning.
+    """
     values, failed = {}, []
     for name, value in given.items():
         if not _is_name(str(name)):
@@ -79,7 +117,11 @@ def _read_values(samples: int, given: Mapping[Any, Any]) -> ClientMetrics:
 
 
 def _to_number(value: Any) -> float | None:
-    """Convert a number, a one-element tensor or a statistic to a float, which is NaN if the statistic has failed. Otherwise return None."""
+    """Convert a number, a one-element tensor or a statistic to a float, which is NaN if the
+    statistic has failed.
+
+    Otherwise return None.
+    """
     if isinstance(value, Statistic):
         return value.value() if value.is_valid else math.nan
     if not isinstance(value, str | bytes):

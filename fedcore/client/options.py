@@ -17,10 +17,16 @@ if TYPE_CHECKING:
 
 
 def check_url(url: str) -> str:
-    """Return a coordinator or hub URL without a trailing slash. Raise ValueError if it is invalid."""
+    """Return a coordinator or hub URL without a trailing slash.
+
+    Raise ValueError if it is invalid.
+    """
     parts = urlsplit(url)
     if parts.scheme not in {"http", "https"} or not parts.hostname:
-        raise ValueError(f'invalid address "{url}"; use http://HOST:PORT or https://HOST:PORT, such as http://localhost:8470')
+        raise ValueError(
+            f'invalid address "{url}"; use http://HOST:PORT or https://HOST:PORT, such as '
+            "http://localhost:8470"
+        )
     return url.rstrip("/")
 
 
@@ -29,8 +35,8 @@ def check_encrypted(flag: str, url: str) -> None:
     parts = urlsplit(url)
     if parts.scheme == "http" and not is_loopback(parts.hostname or ""):
         raise ValueError(
-            f"{flag} {url}: anyone on the network path could read the token and weights; use https:// (the coordinator needs --tls-cert), "
-            "or --insecure if you trust the network"
+            f"{flag} {url}: anyone on the network path could read the token and weights; use "
+            "https:// (the coordinator needs --tls-cert), or --insecure if you trust the network"
         )
 
 
@@ -70,64 +76,80 @@ class WorkerOptions(ProcessOptions):
     name: str = ""
     """Name in reports. Default: worker-INDEX, the only name that a token allows."""
     token_file: Path | None = None
-    """File with this worker's token, from fedcore token. It is read at each registration, so that it can be renewed."""
+    """File with this worker's token, from fedcore token. It is read at each registration, so that
+    it can be renewed."""
     site: str = ""
     """Name of this site in the job, if it has its own key instead of a token."""
     site_key: Path | None = None
     """File with the private key of this site, from fedcore site init."""
     coordinator_key: Annotated[str, AfterValidator(check_public)] = ""
-    """Public key of the coordinator, as printed by fedcore site coordinator. Required with --site."""
+    """Public key of the coordinator, as printed by fedcore site coordinator. Required with
+    --site."""
     policy: Path | None = None
-    """Policy file that limits what this worker does and reveals, regardless of the coordinator (docs/reference/site-policy.md). Requires
-    --job and --state-dir."""
+    """Policy file that limits what this worker does and reveals, regardless of the coordinator
+    (docs/reference/site-policy.md). Requires --job and --state-dir."""
     secure_aggregation: bool = False
-    """Require secure aggregation for every update, regardless of the coordinator (docs/explanation/secure-aggregation.md)."""
+    """Require secure aggregation for every update, regardless of the coordinator
+    (docs/explanation/secure-aggregation.md)."""
     roster: Path | None = None
-    """YAML file with the public key of each worker's organization, by indexes such as 0-3. Without it, a coordinator can invent workers."""
+    """YAML file with the public key of each worker's organization, by indexes such as 0-3. Without
+    it, a coordinator can invent workers."""
     minimum_cohort: int = Field(3, ge=3)
-    """With secure aggregation: minimum number of organizations in a sum. The job may require more."""
+    """With secure aggregation: minimum number of organizations in a sum. The job may require
+    more."""
     members: Literal["all", "quorum"] | None = None
-    """With secure aggregation: whether a sum must include all workers, or a quorum is enough. Default: all if --roster has up to four
-    sites."""
+    """With secure aggregation: whether a sum must include all workers, or a quorum is enough.
+    Default: all if --roster has up to four sites."""
     colluding: int = Field(1, ge=0)
-    """With secure aggregation: number of organizations that may collude with the coordinator. The job may assume more. The default
-    applies only to a site, or with --secure-aggregation, --roster or --policy."""
+    """With secure aggregation: number of organizations that may collude with the coordinator. The
+    job may assume more. The default applies only to a site, or with --secure-aggregation, --roster
+    or --policy."""
     approve_rollback: str = Field("", pattern=r"^(\d+:\d+)?$")
-    """Agree to repeat rounds that the coordinator has lost. The worker's error message gives the value."""
+    """Agree to repeat rounds that the coordinator has lost. The worker's error message gives the
+    value."""
     approve_failures: int = Field(0, ge=0)
-    """With --policy: agree to continue after this many failed requests. The worker's error message gives the value."""
+    """With --policy: agree to continue after this many failed requests. The worker's error message
+    gives the value."""
     clip_norm: float | None = Field(None, gt=0)
-    """Clip each delta from the global model to this L2 norm, or to the job's limit if that is smaller."""
+    """Clip each delta from the global model to this L2 norm, or to the job's limit if that is
+    smaller."""
     privacy_ledger: Path | None = None
-    """File that records the privacy budget spent on this dataset by all jobs. With it, the worker trains only with differential privacy
-    (docs/guides/differential-privacy.md). By default, a private job has its own ledger in --state-dir.
+    """File that records the privacy budget spent on this dataset by all jobs. With it, the worker
+    trains only with differential privacy (docs/guides/differential-privacy.md). By default, a
+    private job has its own ledger in --state-dir.
     """
     epsilon_ceiling: float | None = Field(None, gt=0)
     """Maximum total epsilon of all jobs in --privacy-ledger, regardless of the coordinator."""
     ceiling_delta: float = Field(DEFAULT_DELTA, ge=MIN_DELTA, le=MAX_DELTA)
     """Delta at which --epsilon-ceiling applies."""
     ceiling_unit: Literal["record", "patient"] = "record"
-    """What --epsilon-ceiling protects: each record or each patient. Jobs with a different unit are refused."""
+    """What --epsilon-ceiling protects: each record or each patient. Jobs with a different unit are
+    refused."""
     privacy_slots: int = Field(1, ge=1)
-    """Number of this job's workers that share a privacy ledger, and thus one budget. Each adds enough noise for all of them."""
+    """Number of this job's workers that share a privacy ledger, and thus one budget. Each adds
+    enough noise for all of them."""
     ca_file: Path | None = None
-    """CA certificates to trust for https instead of the system's. They are reloaded after a verification failure."""
+    """CA certificates to trust for https instead of the system's. They are reloaded after a
+    verification failure."""
     insecure: bool = False
-    """Send the token and weights to another machine without TLS. Anyone on the network path can read and modify them."""
+    """Send the token and weights to another machine without TLS. Anyone on the network path can
+    read and modify them."""
     data_dir: Path | None = None
     """Directory with the dataset, passed to the task."""
     state_dir: Path | None = None
-    """Directory that preserves the task's state across restarts, in a subfolder named after the worker. Use one per job. Without it, the
-    state is lost when the process exits.
+    """Directory that preserves the task's state across restarts, in a subfolder named after the
+    worker. Use one per job. Without it, the state is lost when the process exits.
     """
     temporary_state: bool = False
     """Whether the state directory is temporary and survives only restarts after a stall."""
     model_file: Path | None = None
     """Write the final model to this file when the job has ended."""
     finish_only: bool = False
-    """For a site that was away when its job succeeded: download the final model and pass it to the task, without joining the job."""
+    """For a site that was away when its job succeeded: download the final model and pass it to the
+    task, without joining the job."""
     site_dir: Path | None = None
-    """Directory that all jobs of a site share. It contains the privacy ledger and the release log of each dataset."""
+    """Directory that all jobs of a site share. It contains the privacy ledger and the release log
+    of each dataset."""
     job_dir: Path | None = None
     """Directory to prepend to the import path."""
     ready_file: Path | None = None
@@ -147,32 +169,50 @@ class WorkerOptions(ProcessOptions):
     slow: float = Field(1.0, ge=1.0)
     """Slow down training by this factor, to simulate a slow machine."""
     unreachable_seconds: float = Field(600.0, gt=0)
-    """How long to retry when the coordinator does not respond. The default is longer than it takes to move its pod to another node."""
+    """How long to retry when the coordinator does not respond. The default is longer than it takes
+    to move its pod to another node."""
     drain_seconds: float = Field(20.0, ge=0)
-    """Maximum time from SIGTERM to exit. The default stays below the 30 s that Kubernetes grants a pod."""
+    """Maximum time from SIGTERM to exit. The default stays below the 30 s that Kubernetes grants a
+    pod."""
     _dataset: DatasetRules | None = None
 
     @model_validator(mode="after")
     def _site_is_complete(self) -> Self:
-        given = {"--site": self.site, "--site-key": self.site_key, "--coordinator-key": self.coordinator_key}
+        given = {
+            "--site": self.site,
+            "--site-key": self.site_key,
+            "--coordinator-key": self.coordinator_key,
+        }
         missing = [flag for flag, value in given.items() if not value]
         if missing and len(missing) < len(given):
-            raise ValueError(f"{' and '.join(missing)} missing: a site with its own key needs {', '.join(given)}")
+            raise ValueError(
+                f"{' and '.join(missing)} missing: a site with its own key needs {', '.join(given)}"
+            )
         if self.site and (self.token_file is not None or self.index is None or self.attempt != 1):
-            raise ValueError("--site needs --index, and cannot be used with --token-file, which the site's key replaces, or with --attempt")
+            raise ValueError(
+                "--site needs --index, and cannot be used with --token-file, which the site's key "
+                "replaces, or with --attempt"
+            )
         if self.finish_only and not self.site:
-            raise ValueError("--finish-only needs --site, because only sites can get the final model after the end of a job")
+            raise ValueError(
+                "--finish-only needs --site, because only sites can get the final model after the "
+                "end of a job"
+            )
         if self.policy is not None and not self.job:
             raise ValueError("--policy needs --job, the name of the job in the policy")
         if self.policy is not None and self.state_dir is None:
-            raise ValueError("--policy needs --state-dir, or a restart would forget which requests the worker has answered")
+            raise ValueError(
+                "--policy needs --state-dir, or a restart would forget which requests the worker "
+                "has answered"
+            )
         return self
 
     @model_validator(mode="after")
     def _ledger_has_a_ceiling(self) -> Self:
         if (self.privacy_ledger is None) != (self.epsilon_ceiling is None):
             raise ValueError(
-                "--privacy-ledger and --epsilon-ceiling must be given together: one records what is spent, the other limits it"
+                "--privacy-ledger and --epsilon-ceiling must be given together: one records what "
+                "is spent, the other limits it"
             )
         return self
 
@@ -200,8 +240,18 @@ class WorkerOptions(ProcessOptions):
 
     @property
     def has_demands(self) -> bool:
-        """Whether the worker distrusts the coordinator. Any other worker would send its update in the clear if the job said so."""
-        given = self.secure_aggregation, self.site, self.policy, self.roster, self.members, self.privacy_ledger
+        """Whether the worker distrusts the coordinator.
+
+        Any other worker would send its update in the clear if the job said so.
+        """
+        given = (
+            self.secure_aggregation,
+            self.site,
+            self.policy,
+            self.roster,
+            self.members,
+            self.privacy_ledger,
+        )
         return any(given) or "colluding" in self.model_fields_set
 
     @property

@@ -1,4 +1,6 @@
-"""The client's side of the round protocol, which decides in what form an update leaves the worker."""
+"""The client's side of the round protocol, which decides in what form an update leaves
+the worker.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,10 @@ if TYPE_CHECKING:
 
 
 class Protection:
-    """The plain protocol: updates are sent in the clear. Secure aggregation overrides every method."""
+    """The plain protocol: updates are sent in the clear.
+
+    Secure aggregation overrides every method.
+    """
 
     kinds: frozenset[TaskKind] = frozenset()
     """The protocol's own kinds of orders, which `answer` carries out."""
@@ -25,26 +30,40 @@ class Protection:
     """If set, this codec replaces the job's."""
 
     def begin(self, order: TaskOrder, model: memoryview | None) -> TaskOrder:  # noqa: ARG002 - for subclasses
-        """Inspect an order and its global model before the task can modify the model, and return the order to carry out.
+        """Inspect an order and its global model before the task can modify the model, and return
+        the order to carry out.
 
         ``model`` is None if the order is to create the initial weights.
         """
         return order
 
     def seal(self, order: TaskOrder, contribution: Contribution) -> Contribution:  # noqa: ARG002 - for subclasses
-        """Return what to send for a result of training or evaluation. A protocol may hold the result back, and send keys instead."""
+        """Return what to send for a result of training or evaluation.
+
+        A protocol may hold the result back, and send keys instead.
+        """
         return contribution
 
     def take_metrics(self, report: UpdateReport) -> UpdateReport:
-        """Keep a report's metrics for a masked sum, and return the report with their names. The gate then removes the values."""
+        """Keep a report's metrics for a masked sum, and return the report with their names.
+
+        The gate then removes the values.
+        """
         return report
 
     def answer(self, order: TaskOrder) -> Contribution:
         """Carry out an order of one of the protocol's own `kinds`."""
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"the job has no secure aggregation, but the coordinator orders {order.kind}"))
+        raise WorkerExitError(
+            ExitStatus(
+                ExitReason.INVALID,
+                f"the job has no secure aggregation, but the coordinator orders {order.kind}",
+            )
+        )
 
     def summed_with(self, counted: Collection[int]) -> list[int]:
-        """Return the members of the current sum, given the workers that the coordinator says it has counted."""
+        """Return the members of the current sum, given the workers that the coordinator says it has
+        counted.
+        """
         return sorted(counted)
 
     def forget(self) -> None:

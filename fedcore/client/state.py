@@ -1,7 +1,9 @@
-"""Transactional client state: the changes of a round are kept only if the client's update is aggregated.
+"""Transactional client state: the changes of a round are kept only if the client's update is
+aggregated.
 
-After training, the client writes a pending snapshot, and then sends its update. Only the coordinator knows whether that update made it into
-a global model, and says so in its next order (`fedcore.protocol.messages.TaskOrder.counted`). The snapshot is then committed or deleted.
+After training, the client writes a pending snapshot, and then sends its update. Only the
+coordinator knows whether that update made it into a global model, and says so in its next order
+(`fedcore.protocol.messages.TaskOrder.counted`). The snapshot is then committed or deleted.
 """
 
 from __future__ import annotations
@@ -27,9 +29,11 @@ if TYPE_CHECKING:
 
 _PENDING, _COMMITTED = "pending", "safetensors"
 _CHECKSUM = "checksum"
-"""Name of the tensor that holds the file's XXH3 checksum. The checksum is computed with this tensor set to zero."""
+"""Name of the tensor that holds the file's XXH3 checksum. The checksum is computed with this tensor
+set to zero."""
 _KEPT = 2
-"""Number of committed snapshots to keep. A restarted coordinator may go back one step, to an older checkpoint."""
+"""Number of committed snapshots to keep. A restarted coordinator may go back one step, to an older
+checkpoint."""
 
 
 class StateStore:
@@ -45,7 +49,10 @@ class StateStore:
         self._folder = state_dir / ".fedcore" / "state"
 
     def write(self, round_number: int, arrays: Weights) -> None:
-        """Store the state after training as a pending snapshot. The arrays may have any shape, and any dtype that can be averaged."""
+        """Store the state after training as a pending snapshot.
+
+        The arrays may have any shape, and any dtype that can be averaged.
+        """
         checksum = np.zeros(8, np.uint8)
         given = {name: np.asarray(array) for name, array in arrays.items()} | {_CHECKSUM: checksum}
         layout, header = encode_header(given)
@@ -61,26 +68,33 @@ class StateStore:
         sync_directory(self._folder)
 
     def discard_after(self, counted: int, *, has_state: bool = False) -> list[tuple[int, bool]]:
-        """Delete the snapshots of rounds after ``counted``, and return (round, is_pending) for the remaining ones, oldest first.
+        """Delete the snapshots of rounds after ``counted``, and return (round, is_pending) for the
+        remaining ones, oldest first.
 
         ``has_state`` asserts that a snapshot was written in round ``counted``.
 
         Raises
         ------
         WeightsFormatError
-            The needed snapshot is missing, but others exist: they are out of date, or the run went back too far. Nothing is deleted.
+            The needed snapshot is missing, but others exist: they are out of date, or the run went
+            back too far. Nothing is deleted.
         """
         try:
             names = [name.partition(".") for name in os.listdir(self._folder)]  # noqa: PTH208 - half the time, for each simulated client
         except FileNotFoundError:
             return []
-        snapshots = sorted((int(number), kind) for number, _, kind in names if number.isdigit() and kind in {_PENDING, _COMMITTED})
+        snapshots = sorted(
+            (int(number), kind)
+            for number, _, kind in names
+            if number.isdigit() and kind in {_PENDING, _COMMITTED}
+        )
         kept = [number for number, kind in snapshots if number <= counted or kind == _COMMITTED]
         is_too_new = len(kept) >= _KEPT and 0 < counted < kept[0]
         if is_too_new or (has_state and kept and counted not in kept):
             raise WeightsFormatError(
-                f"the client state of round {counted} is needed, but the latest one here is from round {kept[-1]}; "
-                f"restore the files, or delete {self._folder} to continue from the initial client state"
+                f"the client state of round {counted} is needed, but the latest one here is from "
+                f"round {kept[-1]}; restore the files, or delete {self._folder} to continue from "
+                "the initial client state"
             )
         for number, kind in snapshots:
             if number > counted:
@@ -88,7 +102,8 @@ class StateStore:
         return [(number, kind == _PENDING) for number, kind in snapshots if number <= counted]
 
     def read(self, round_number: int, *, pending: bool = False) -> Weights:
-        """Return the arrays of a snapshot, with the shapes and dtypes that were written (bfloat16 as float32).
+        """Return the arrays of a snapshot, with the shapes and dtypes that were written (bfloat16
+        as float32).
 
         They are read-only, and may be mapped from the file. `read_array` copies one.
 
@@ -104,12 +119,16 @@ class StateStore:
                 return {name: array for name, array in file.tensors().items() if name != _CHECKSUM}
         except WeightsFormatError:
             pass
-        raise WeightsFormatError(f"the client state of round {round_number} is damaged; restore the state directory")
+        raise WeightsFormatError(
+            f"the client state of round {round_number} is damaged; restore the state directory"
+        )
 
     def commit(self, round_number: int) -> None:
         """Mark a pending snapshot as counted, and delete those that are no longer needed."""
         self._path(round_number, _PENDING).replace(self._path(round_number, _COMMITTED))
-        for number in sorted(int(path.stem) for path in self._folder.glob(f"[0-9]*.{_COMMITTED}"))[:-_KEPT]:
+        for number in sorted(int(path.stem) for path in self._folder.glob(f"[0-9]*.{_COMMITTED}"))[
+            :-_KEPT
+        ]:
             self._path(number, _COMMITTED).unlink()
 
     def _path(self, round_number: int, kind: str) -> Path:
@@ -141,4 +160,6 @@ def _is_intact(file: WeightsFile) -> bool:
     tensor, body = file.layout.tensor(_CHECKSUM), file.body
     start = file.layout.header_bytes + tensor.offset
     stop = start + tensor.nbytes
-    return body[start:stop] == _hash(chain(in_pieces(body[:start]), [memoryview(bytes(tensor.nbytes))], in_pieces(body[stop:])))
+    return body[start:stop] == _hash(
+        chain(in_pieces(body[:start]), [memoryview(bytes(tensor.nbytes))], in_pieces(body[stop:]))
+    )

@@ -1,7 +1,8 @@
 """The folder in which a task keeps its state (`fedcore.tasks.Context.state_dir`).
 
-Each worker has its own folder below ``--state-dir``, and locks it. The lock is needed because a restarted worker may come up before its
-predecessor has exited, even on the same volume of a cluster.
+Each worker has its own folder below ``--state-dir``, and locks it. The lock is needed because a
+restarted worker may come up before its predecessor has exited, even on the same volume of a
+cluster.
 """
 
 from __future__ import annotations
@@ -25,19 +26,29 @@ if TYPE_CHECKING:
 
 
 _LOCK_SECONDS = 60.0
-"""How long to wait for the predecessor's lock. That process was replaced when this one registered, and exits once its task returns."""
+"""How long to wait for the predecessor's lock. That process was replaced when this one registered,
+and exits once its task returns."""
 
 
 def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
-    """Create this worker's folder, and lock it until the process exits. Without ``--state-dir``, use a temporary folder.
+    """Create this worker's folder, and lock it until the process exits.
+
+    Without ``--state-dir``, use a temporary folder.
 
     Raises
     ------
     WorkerExitError
-        The folder cannot be used, another process does not release it, or the worker was asked to stop meanwhile.
+        The folder cannot be used, another process does not release it, or the worker was asked to
+        stop meanwhile.
     """
     if options.state_dir is None or options.temporary_state:
-        log_event("state_not_kept", message="without --state-dir, what the task keeps in state_dir is lost when this process ends")
+        log_event(
+            "state_not_kept",
+            message=(
+                "without --state-dir, what the task keeps in state_dir is lost when this process "
+                "ends"
+            ),
+        )
     if options.state_dir is None:
         return temporary_state_dir()
     path = options.state_dir.absolute() / options.display_name
@@ -47,15 +58,22 @@ def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
         if lock_file(path.with_name(f".{path.name}.lock"), _LOCK_SECONDS, stopping) is None:
             if stopping.is_set():
                 raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop"))
-            message = f"--state-dir: another process is using {path}; stop it, or choose another directory"
+            message = (
+                f"--state-dir: another process is using {path}; stop it, or choose another "
+                "directory"
+            )
             raise WorkerExitError(ExitStatus(ExitReason.CRASHED, message))
     except OSError as error:
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {path}: {error.strerror}")) from error
+        raise WorkerExitError(
+            ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {path}: {error.strerror}")
+        ) from error
     return path
 
 
 def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
-    """Return the source of this worker's secret seeds. Sites and private workers always use it, so the organizer cannot predict them.
+    """Return the source of this worker's secret seeds.
+
+    Sites and private workers always use it, so the organizer cannot predict them.
 
     Raises
     ------
@@ -67,11 +85,14 @@ def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
     def read() -> str:
         if options.state_dir is None:
             return _secret_of_process()
-        path = options.state_dir.absolute() / ".seed"  # one for all clients of a simulation, whose seeds differ by their indexes
+        # One for all clients of a simulation, whose seeds differ by their indexes.
+        path = options.state_dir.absolute() / ".seed"
         try:
             return read_or_create_key(path)
         except ValueError as error:
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {error}")) from error
+            raise WorkerExitError(
+                ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {error}")
+            ) from error
 
     always = bool(private or options.site or options.policy or options.privacy_ledger)
     if always:
@@ -81,5 +102,7 @@ def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
 
 @cache
 def _secret_of_process() -> str:
-    """Return one secret for the whole process, so that a task that is created again splits its data in the same way."""
+    """Return one secret for the whole process, so that a task that is created again splits its data
+    in the same way.
+    """
     return new_key()

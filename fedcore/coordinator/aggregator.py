@@ -1,7 +1,9 @@
-"""Aggregates the updates of a round and writes the new global model, in threads, so that the event loop stays free.
+"""Aggregates the updates of a round and writes the new global model, in threads, so that the event
+loop stays free.
 
-Accepted updates are added to the running aggregate while others are still arriving: one thread drains the queue in order. When the round
-closes, the updates still queued are added in the same pass that writes the new global model.
+Accepted updates are added to the running aggregate while others are still arriving: one thread
+drains the queue in order. When the round closes, the updates still queued are added in the same
+pass that writes the new global model.
 """
 
 from __future__ import annotations
@@ -25,7 +27,12 @@ from fedcore.aggregation.codecs.registry import make_codec
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.similarity import Comparison, compare_updates
-from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile, memory_reader
+from fedcore.aggregation.tensors.model_file import (
+    BaseVersion,
+    StoredFile,
+    UpdateFile,
+    memory_reader,
+)
 from fedcore.aggregation.tensors.request import REQUEST, RequestFile
 from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.aggregation.tensors.validation import Checked, assume_zeros, check_file
@@ -53,12 +60,14 @@ if TYPE_CHECKING:
 
 
 _MAX_LANES = 4
-"""Maximum number of threads that aggregate in parallel. More gain nothing, because memory bandwidth is the bottleneck."""
+"""Maximum number of threads that aggregate in parallel. More gain nothing, because memory bandwidth
+is the bottleneck."""
 _LISTED_TENSORS = 20
 _MAX_CONCAT_BYTES = 256 * 2**20
 """Maximum size of a reply that is concatenated, which its request does not limit."""
 _WORTH_A_THREAD_BYTES = 2**20
-"""Updates are batched until they reach this total size or the round closes, because a thread handoff costs more than a small update."""
+"""Updates are batched until they reach this total size or the round closes, because a thread
+handoff costs more than a small update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +82,8 @@ class WrittenVersion:
     sha256: str = ""
     """SHA-256 of the model file. It is computed only with secure aggregation."""
     compared: Sequence[Comparison] = ()
-    """How the round's updates compare with each other. Empty without ``aggregation.compareUpdates``."""
+    """How the round's updates compare with each other. Empty without
+    ``aggregation.compareUpdates``."""
     precision_lost: PrecisionLost | None = None
 
 
@@ -99,7 +109,8 @@ class Aggregator:
     held : HeldSums, optional
         Where to keep the masked sum, in a job with secure aggregation.
     begin_mean : callable, optional
-        Creates the accumulator of a round in place of the exact mean, see `Workspace`. Its memory must not depend on the updates.
+        Creates the accumulator of a round in place of the exact mean, see `Workspace`. Its memory
+        must not depend on the updates.
     """
 
     def __init__(
@@ -125,7 +136,9 @@ class Aggregator:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
         lanes = min(os.cpu_count() or 1, _MAX_LANES)
         self._lanes = ThreadPoolExecutor(lanes, thread_name_prefix="lane")
-        self._workspace = Workspace(lanes, self._start_all, begin_mean if spec.encoding is None else self._begin_masked)
+        self._workspace = Workspace(
+            lanes, self._start_all, begin_mean if spec.encoding is None else self._begin_masked
+        )
         self._masked: MaskedMean | None = None
         self._has_own_mean = begin_mean is not None
         self._held = held
@@ -137,38 +150,69 @@ class Aggregator:
         self._budget: MemoryBudget | None = None
         self.base: BaseVersion | None = None
         self.any_length = False
-        """Whether the open round concatenates its replies. They may then differ in length, and are kept instead of added."""
+        """Whether the open round concatenates its replies. They may then differ in length, and are
+        kept instead of added."""
 
     def begin(self, stored: StoredVersion) -> None:
         """Start the next round from this global model."""
         self._stored = stored
         request = _read_request(stored) if self._takes_requests else None
-        self.base = BaseVersion(stored.checked, _open(stored.path)) if request is None else _blank_reply(request)
+        self.base = (
+            BaseVersion(stored.checked, _open(stored.path))
+            if request is None
+            else _blank_reply(request)
+        )
         self.any_length = request is not None and request.call.any_length
-        self._keeps_updates = self._algorithm.keeps_updates or (request is not None and not request.call.is_additive)
-        unlimited = self._has_own_mean or self._codec.additive or self._algorithm.keeps_updates or self.any_length
+        self._keeps_updates = self._algorithm.keeps_updates or (
+            request is not None and not request.call.is_additive
+        )
+        unlimited = (
+            self._has_own_mean
+            or self._codec.additive
+            or self._algorithm.keeps_updates
+            or self.any_length
+        )
         self._budget = None if unlimited else MemoryBudget(self.base.checked)
-        state = None if stored.optimizer is None else StoredFile(stored.optimizer, _open(stored.optimizer_path))
-        self._aggregation = self._algorithm.begin(self.base, self._parameters, state, self._workspace, f"{self._seed}:{stored.version + 1}")
+        state = (
+            None
+            if stored.optimizer is None
+            else StoredFile(stored.optimizer, _open(stored.optimizer_path))
+        )
+        self._aggregation = self._algorithm.begin(
+            self.base,
+            self._parameters,
+            state,
+            self._workspace,
+            f"{self._seed}:{stored.version + 1}",
+        )
 
     def _begin_masked(self, base: BaseVersion, workspace: Workspace) -> MaskedMean:
         assert self._encoding is not None
         assert self._stored is not None
-        self._masked = MaskedMean(base, self._encoding, self._groups(self._stored.version + 1), workspace)
+        self._masked = MaskedMean(
+            base, self._encoding, self._groups(self._stored.version + 1), workspace
+        )
         return self._masked
 
     def refusal(self, upload: Upload) -> str | None:
-        """Return a reason to reject this update if adding it would exceed the memory budget of the exact sums, else None."""
+        """Return a reason to reject this update if adding it would exceed the memory budget of the
+        exact sums, else None.
+        """
         return None if self._budget is None else self._budget.refusal(upload.checked)
 
     def codec_of(self, compression: str) -> Codec | None:
-        """Return the codec of an upload with this compression header, or None if the job does not allow it."""
-        if not compression:  # a worker that does not implement the job's compression sends plain weights
+        """Return the codec of an upload with this compression header, or None if the job does not
+        allow it.
+        """
+        # A worker that does not implement the job's compression sends plain weights.
+        if not compression:
             return self._codec if self._codec.additive else PLAIN
         return self._codec if compression == self._codec.name and self._codec.compresses else None
 
     def size_limit(self, codec: Codec) -> tuple[int, str]:
-        """Return the maximum size in bytes of an upload in the open round, and the source of that limit for error messages."""
+        """Return the maximum size in bytes of an upload in the open round, and the source of that
+        limit for error messages.
+        """
         assert self.base is not None
         if codec is not PLAIN:
             return codec.size(self.base.layout), "the job's encoding"
@@ -177,8 +221,18 @@ class Aggregator:
         return self.base.layout.file_bytes, "the global model"
 
     def merge(self, upload: Upload, worker: str, samples: int, index: int) -> None:
-        """Queue an update to be clipped and added. If that fails, later updates are not added, and `close` raises the error."""
-        file = self._codec.stored_as(upload.checked, upload.file.readinto_at, worker, samples, index, memory=upload.file.memory)
+        """Queue an update to be clipped and added.
+
+        If that fails, later updates are not added, and `close` raises the error.
+        """
+        file = self._codec.stored_as(
+            upload.checked,
+            upload.file.readinto_at,
+            worker,
+            samples,
+            index,
+            memory=upload.file.memory,
+        )
         self._waiting.append(_Accepted(upload, file))
         if self._budget is not None:
             self._budget.add(upload.checked)
@@ -191,9 +245,13 @@ class Aggregator:
     def forget(self) -> None:
         """Forget all updates of the open round."""
         forgotten, self._waiting = self._waiting, []
-        self._merging = asyncio.get_running_loop().create_task(self._begin_again(self._merging, [one.upload for one in forgotten]))
+        self._merging = asyncio.get_running_loop().create_task(
+            self._begin_again(self._merging, [one.upload for one in forgotten])
+        )
 
-    async def _begin_again(self, merging: asyncio.Task[None] | None, forgotten: Sequence[Upload]) -> None:
+    async def _begin_again(
+        self, merging: asyncio.Task[None] | None, forgotten: Sequence[Upload]
+    ) -> None:
         if merging is not None:
             await merging
         for upload in (*forgotten, *(one.upload for one in self._kept)):
@@ -215,10 +273,14 @@ class Aggregator:
         if self._merging is not None:
             await self._merging
         assert self._masked is not None
-        await asyncio.get_running_loop().run_in_executor(self._thread, self._held.write, self._masked.dump(), state)
+        await asyncio.get_running_loop().run_in_executor(
+            self._thread, self._held.write, self._masked.dump(), state
+        )
 
     def resume_sum(self, updates: Sequence[tuple[int, str, int]]) -> None:
-        """Continue with a stored sum, given the index, the name and the samples of each worker in it."""
+        """Continue with a stored sum, given the index, the name and the samples of each worker in
+        it.
+        """
         assert self._held is not None
         assert self._masked is not None
         self._masked.load(_open(self._held.words), updates)
@@ -242,21 +304,31 @@ class Aggregator:
         return added
 
     def _clip(self, accepted: _Accepted) -> UpdateFile:
-        """Clip an update in its file if it is still above the limit, since the coordinator cannot rely on the worker."""
+        """Clip an update in its file if it is still above the limit, since the coordinator cannot
+        rely on the worker.
+        """
         file = accepted.file
-        if self._clip_norm is None or self._codec.additive:  # a masked update or a sum of updates cannot be clipped
+        # A masked update or a sum of updates cannot be clipped.
+        if self._clip_norm is None or self._codec.additive:
             return file
         assert self._stored is not None
         body = accepted.upload.file.map()
-        norm = clip_update(ModelBytes(file.checked.layout, body), _map(self._stored), self._clip_norm)
+        norm = clip_update(
+            ModelBytes(file.checked.layout, body), _map(self._stored), self._clip_norm
+        )
         if norm <= self._clip_norm:
             return file
-        checked = check_file(file.readinto_at, body.nbytes, any_values=True)  # exact sums need the exponents of the new values
+        # Exact sums need the exponents of the new values.
+        checked = check_file(file.readinto_at, body.nbytes, any_values=True)
         assert isinstance(checked, Checked)
         return replace(file, checked=checked)
 
     def close(
-        self, version: int, state: Mapping[str, Any], sync: Callable[[], None], masked: SecureSum | None = None
+        self,
+        version: int,
+        state: Mapping[str, Any],
+        sync: Callable[[], None],
+        masked: SecureSum | None = None,
     ) -> Awaitable[WrittenVersion]:
         """Write the new global model, then start the next round from it.
 
@@ -280,7 +352,8 @@ class Aggregator:
         UnmaskingError
             The masks cannot be removed.
         """
-        last, self._waiting = self._waiting, []  # take the queue before the coroutine starts, or `_merge_waiting` would drain it first
+        # Take the queue before the coroutine starts, or `_merge_waiting` would drain it first.
+        last, self._waiting = self._waiting, []
         return self._close(last, version, state, sync, masked)
 
     async def _close(
@@ -315,14 +388,20 @@ class Aggregator:
             As for `close`.
         """
         began, waited = time.monotonic(), self._versions.waited_s
-        stored, sha256 = await asyncio.get_running_loop().run_in_executor(self._thread, self._adopt, source, state)
+        stored, sha256 = await asyncio.get_running_loop().run_in_executor(
+            self._thread, self._adopt, source, state
+        )
         if source is not None:
             self._release(source)
         self.begin(stored)
-        return WrittenVersion(stored, 0.0, time.monotonic() - began, self._versions.waited_s - waited, sha256)
+        return WrittenVersion(
+            stored, 0.0, time.monotonic() - began, self._versions.waited_s - waited, sha256
+        )
 
     def _adopt(self, source: Upload | None, state: Mapping[str, Any]) -> tuple[StoredVersion, str]:
-        stored = self._store_initial(None if source is None else StoredFile(source.checked, source.file.readinto_at), state)
+        stored = self._store_initial(
+            None if source is None else StoredFile(source.checked, source.file.readinto_at), state
+        )
         return stored, self._hash(stored.path)
 
     def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any]) -> StoredVersion:
@@ -330,7 +409,10 @@ class Aggregator:
         return self._versions.adopt(file, file.checked.layout.file_bytes, state)
 
     def _hash(self, path: Path) -> str:
-        """Return the SHA-256 that workers compare in secure aggregation. The fast checksum that identifies a model could be forged."""
+        """Return the SHA-256 that workers compare in secure aggregation.
+
+        The fast checksum that identifies a model could be forged.
+        """
         return "" if self._held is None else hash_file(path)
 
     def shut(self) -> None:
@@ -343,49 +425,86 @@ class Aggregator:
             return calls[0]  # run it in the caller's thread, which is faster than a handoff
         return partial(wait_all, [self._lanes.submit(call) for call in calls])
 
-    def _write_rounded(self, version: int, layout: Layout, finish: Callable[[Write], Checked], write: Write) -> Checked:
-        """Quantize the new global model that ``finish`` writes with this layout, and store its delta."""
+    def _write_rounded(
+        self, version: int, layout: Layout, finish: Callable[[Write], Checked], write: Write
+    ) -> Checked:
+        """Quantize the new global model that ``finish`` writes with this layout, and store its
+        delta.
+        """
         assert self.base is not None
         assert self._download is not None
         with self._versions.step_path(version).open("wb") as step:
-            rounder = StepRounder(self.base, layout, self._download, write, lambda part: step.writelines([part]))
+            rounder = StepRounder(
+                self.base, layout, self._download, write, lambda part: step.writelines([part])
+            )
             finish(rounder.write)
         return rounder.finish()
 
     def _unmask(self, version: int, masked: SecureSum) -> PrecisionLost | None:
         assert self._masked is not None
         for part in masked.parts:
-            self._masked.unmask(part.group.number, masked.recover_masks(part), masked.exponents(part))
-        return PrecisionLost(round=version, tensors=sorted(self._masked.imprecise)[:_LISTED_TENSORS]) if self._masked.imprecise else None
+            self._masked.unmask(
+                part.group.number, masked.recover_masks(part), masked.exponents(part)
+            )
+        return (
+            PrecisionLost(round=version, tensors=sorted(self._masked.imprecise)[:_LISTED_TENSORS])
+            if self._masked.imprecise
+            else None
+        )
 
     def _compare(self, updates: list[UpdateFile]) -> list[Comparison]:
         assert self.base is not None
-        return compare_updates(self.base, updates) if self._masked is None else self._masked.compare()
+        return (
+            compare_updates(self.base, updates) if self._masked is None else self._masked.compare()
+        )
 
     def _write(
-        self, version: int, state: Mapping[str, Any], last: Sequence[UpdateFile], sync: Callable[[], None], masked: SecureSum | None
+        self,
+        version: int,
+        state: Mapping[str, Any],
+        last: Sequence[UpdateFile],
+        sync: Callable[[], None],
+        masked: SecureSum | None,
     ) -> WrittenVersion:
         lost = None if masked is None else self._unmask(version, masked)
-        if lost is not None:  # store the event with the checkpoint, so that it is logged even after a crash
+        # Store the event with the checkpoint, so that it is logged even after a crash.
+        if lost is not None:
             state = {**state, "closed": [[lost.event, lost.fields()], *state["closed"]]}
         began, waited = time.monotonic(), self._versions.waited_s
-        compared = self._compare([*(one.file for one in self._kept), *last]) if self._compares else []
+        compared = (
+            self._compare([*(one.file for one in self._kept), *last]) if self._compares else []
+        )
         stored, summed = self._store(version, state, last, sync)
         seconds = summed - began, time.monotonic() - summed, self._versions.waited_s - waited
         return WrittenVersion(stored, *seconds, self._hash(stored.path), compared, lost)
 
     def _store(
-        self, version: int, state: Mapping[str, Any], last: Sequence[UpdateFile], sync: Callable[[], None]
+        self,
+        version: int,
+        state: Mapping[str, Any],
+        last: Sequence[UpdateFile],
+        sync: Callable[[], None],
     ) -> tuple[StoredVersion, float]:
-        """Add the last updates and write the checkpoint. Return the checkpoint, and the monotonic time at which aggregation ended."""
+        """Add the last updates and write the checkpoint.
+
+        Return the checkpoint, and the monotonic time at which aggregation ended.
+        """
         aggregation, base, summed = self._aggregation, self.base, 0.0
         assert aggregation is not None
         assert base is not None
 
         def write_body(write: Write, write_state: Write) -> Checked:
             nonlocal summed
-            finish = partial(aggregation.finish, write_state=write_state if self._algorithm.keeps_state else None, last=last)
-            checked = finish(write) if self._download is None else self._write_rounded(version, base.layout, finish, write)
+            finish = partial(
+                aggregation.finish,
+                write_state=write_state if self._algorithm.keeps_state else None,
+                last=last,
+            )
+            checked = (
+                finish(write)
+                if self._download is None
+                else self._write_rounded(version, base.layout, finish, write)
+            )
             summed = time.monotonic()
             return checked
 
@@ -393,13 +512,21 @@ class Aggregator:
 
 
 def _read_request(stored: StoredVersion) -> RequestFile | None:
-    return RequestFile.read(WeightsFile(bytearray(stored.path.read_bytes()))) if REQUEST in stored.checked.layout.indices else None
+    return (
+        RequestFile.read(WeightsFile(bytearray(stored.path.read_bytes())))
+        if REQUEST in stored.checked.layout.indices
+        else None
+    )
 
 
 def _blank_reply(request: RequestFile) -> BaseVersion:
     body = request.blank_reply().body
     has_values = "mean" in request.call.reductions
-    checked = check_file(memory_reader(body), body.nbytes, any_values=True) if has_values else assume_zeros(request.reply_layout)
+    checked = (
+        check_file(memory_reader(body), body.nbytes, any_values=True)
+        if has_values
+        else assume_zeros(request.reply_layout)
+    )
     assert isinstance(checked, Checked)
     return BaseVersion(checked, memory_reader(body), memory=body)
 
@@ -412,13 +539,16 @@ def _codec_of_job(spec: Spec) -> Codec:
 
 def _map(stored: StoredVersion) -> ModelBytes:
     with stored.path.open("rb") as file:
-        return ModelBytes(stored.checked.layout, memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)))
+        return ModelBytes(
+            stored.checked.layout, memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        )
 
 
 def _open(path: Path) -> ReadAt:
     """Return a function that reads this file.
 
-    The file stays open until the function is garbage collected, because an upload that outlasts its round still reads this global model.
+    The file stays open until the function is garbage collected, because an upload that outlasts its
+    round still reads this global model.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 

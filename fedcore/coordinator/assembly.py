@@ -57,7 +57,8 @@ def build_engine(
     saved : EngineState, optional
         Checkpoint to resume from.
     is_request_outdated : bool
-        Whether the strategy has to make the checkpoint's request again, because its code has changed.
+        Whether the strategy has to make the checkpoint's request again, because its code has
+        changed.
     active_seconds : float
         Time that the job ran before the restart.
     lost_seconds : float
@@ -80,8 +81,11 @@ def build_engine(
         features.append(StrategyRounds(state))
     if spec.evaluation.baselines:
         features.append(BaselineComparison(state))
-    if spec.simulation is not None:  # a simulation applies the limits below to its clients, not to workers
-        features.append(SimulatedRounds(state) if curator is None else SecretlySampledRounds(state, curator))
+    # A simulation applies the limits below to its clients, not to workers.
+    if spec.simulation is not None:
+        features.append(
+            SimulatedRounds(state) if curator is None else SecretlySampledRounds(state, curator)
+        )
     else:
         features += [SampleLimits(state), ClientStates(state)]
         if weights_by_samples(spec):

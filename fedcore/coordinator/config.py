@@ -28,41 +28,59 @@ class CoordinatorOptions(ProcessOptions):
         "tracker": "FEDCORE_TRACKERS",
     }
     INTERNAL: ClassVar[frozenset[str]] = frozenset(
-        {"attempt", "termination_file", "lifeline_fd", "events_fd", "strategy_fd", "project_archive"}
+        {
+            "attempt",
+            "termination_file",
+            "lifeline_fd",
+            "events_fd",
+            "strategy_fd",
+            "project_archive",
+        }
     )
 
     host: str = ALL_INTERFACES
-    """Address to listen on. The default is all interfaces, with IPv4 and, if the machine has it, IPv6."""
+    """Address to listen on. The default is all interfaces, with IPv4 and, if the machine has it,
+    IPv6."""
     port: int = Field(8470, ge=0, le=65535)
     """Port for workers; 0 picks a free port."""
     token_key: Path | None = None
-    """File with the key for worker tokens; fedcore token creates both. Without it, anyone may join as any worker."""
+    """File with the key for worker tokens; fedcore token creates both. Without it, anyone may join
+    as any worker."""
     tls_cert: Path | None = None
-    """Serve over TLS with this certificate (PEM, followed by intermediate certificates). Renewed files are reloaded."""
+    """Serve over TLS with this certificate (PEM, followed by intermediate certificates). Renewed
+    files are reloaded."""
     tls_key: Path | None = None
     """Private key of the certificate (PEM, without a passphrase)."""
     insecure: bool = False
-    """Serve other machines without tokens or TLS. Anyone who can reach the port can join, or read tokens and weights."""
+    """Serve other machines without tokens or TLS. Anyone who can reach the port can join, or read
+    tokens and weights."""
     job: Path
     """Job file (YAML or JSON). Changes take effect while the job runs."""
     run_dir: Path
-    """Output directory. A run in it continues if it was interrupted, has failed, or is given more rounds."""
+    """Output directory. A run in it continues if it was interrupted, has failed, or is given more
+    rounds."""
     metrics_port: int = Field(9464, ge=0, le=65535)
     """Port for metrics, health, progress and the live page; 0 picks a free port."""
     metrics_host: str = "127.0.0.1"
-    """Address for that port. It has no TLS, and only the live page needs a token, so protect it with a firewall or network policy."""
+    """Address for that port. It has no TLS, and only the live page needs a token, so protect it
+    with a firewall or network policy."""
     tracker: Annotated[tuple[str, ...], BeforeValidator(_split_names)] = ()
-    """Report each round to a tracker: tensorboard, mlflow, or your own MODULE:CLASS. Separate several with commas."""
+    """Report each round to a tracker: tensorboard, mlflow, or your own MODULE:CLASS. Separate
+    several with commas."""
     delivery_seconds: float | None = Field(None, ge=0)
-    """After success, wait this long for sites that were away, and send them the model and results. Default: 30 days, or 0 in a pod."""
+    """After success, wait this long for sites that were away, and send them the model and results.
+    Default: 30 days, or 0 in a pod."""
     results_seconds: float = Field(30, ge=0)
-    """At the end, wait this long for sites to fetch the results. Those that miss them count as away. 0: the sites get them elsewhere."""
+    """At the end, wait this long for sites to fetch the results. Those that miss them count as
+    away. 0: the sites get them elsewhere."""
     project_archive: Path | None = None
     """The archive of spec.project, for the sites."""
     strategy_socket: Path | None = None
-    """Socket of a running fedcore strategy. By default, the coordinator starts one, which imports from FEDCORE_JOB_DIR too."""
+    """Socket of a running fedcore strategy. By default, the coordinator starts one, which imports
+    from FEDCORE_JOB_DIR too."""
     bucket_retry_seconds: float = Field(240, ge=0)
-    """How long to retry a request to object storage (spec.coordinator.checkpoint.url) before exiting."""
+    """How long to retry a request to object storage (spec.coordinator.checkpoint.url) before
+    exiting."""
     attempt: int = Field(1, ge=1)
     """Attempt number of this coordinator, as counted by its supervisor."""
     termination_file: Path | None = None
@@ -70,7 +88,8 @@ class CoordinatorOptions(ProcessOptions):
     lifeline_fd: int | None = Field(None, ge=0)
     """Pipe from the parent process. When it closes, this process exits too."""
     events_fd: int | None = Field(None, ge=0)
-    """Pipe that also receives each line of events.jsonl. If it is non-blocking and full, lines are skipped."""
+    """Pipe that also receives each line of events.jsonl. If it is non-blocking and full, lines are
+    skipped."""
     strategy_fd: int | None = Field(None, ge=0)
     """Connected socket of a fedcore strategy that the parent process has started."""
     namespace: str = ""
@@ -86,8 +105,21 @@ class CoordinatorOptions(ProcessOptions):
 
     @model_validator(mode="after")
     def _require_authentication(self) -> Self:
-        missing = [flags for file, flags in ((self.token_key, "--token-key"), (self.tls_cert, "--tls-cert with --tls-key")) if file is None]
+        missing = [
+            flags
+            for file, flags in (
+                (self.token_key, "--token-key"),
+                (self.tls_cert, "--tls-cert with --tls-key"),
+            )
+            if file is None
+        ]
         if missing and not self.insecure and not is_loopback(self.host):
-            ways = "--host 127.0.0.1 if all workers are on this machine, or --insecure if you trust everyone on the network"
-            raise ValueError(f"other machines can reach --host {self.host}: pass {' and '.join(missing)}; or {ways}")
+            ways = (
+                "--host 127.0.0.1 if all workers are on this machine, or --insecure if you trust "
+                "everyone on the network"
+            )
+            raise ValueError(
+                f"other machines can reach --host {self.host}: pass {' and '.join(missing)}; or "
+                f"{ways}"
+            )
         return self

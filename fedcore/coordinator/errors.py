@@ -1,7 +1,7 @@
 """Exceptions of the coordinator.
 
 Exception
-├── StartupError                the coordinator cannot start because of an option, a file or the run directory
+├── StartupError                an option, a file or the run directory prevents the start
 │   └── ServerCertificateError  certificate or key cannot be used
 ├── UnwritableError             the run directory cannot be written; a restart may succeed
 ├── StrategyFailedError         the user's strategy has failed

@@ -1,8 +1,11 @@
-"""The coordinator's job file. It is reloaded when it changes, and each change becomes an input of the engine.
+"""The coordinator's job file.
 
-The file holds either a plain FederatedJob, or a job together with instructions from a supervisor such as the operator: ``{name, namespace,
-uid, generation, spec, gone: "3,5", gone_cause: {reason, message}, end: {reason, message}, exits: [{event: worker_exited, worker, ...}],
-continuations, code, on_hub}``.
+It is reloaded when it changes, and each change becomes an input of the engine.
+
+The file holds either a plain FederatedJob, or a job together with instructions from a supervisor
+such as the operator: ``{name, namespace, uid, generation, spec, gone: "3,5", gone_cause: {reason,
+message}, end: {reason, message}, exits: [{event: worker_exited, worker, ...}], continuations, code,
+on_hub}``.
 """
 
 from __future__ import annotations
@@ -38,9 +41,11 @@ class JobInput:
     exits: tuple[WorkerExited | WorkerGaveUp, ...] = ()
     """How each worker's last process exited, for display."""
     continuations: int = 0
-    """How many times the supervisor has asked to continue the run after it ended. It is read only at startup."""
+    """How many times the supervisor has asked to continue the run after it ended. It is read only
+    at startup."""
     code: str | None = None
-    """Identifies the code of the workers and the strategy, if the supervisor knows it. It is read only at startup."""
+    """Identifies the code of the workers and the strategy, if the supervisor knows it. It is read
+    only at startup."""
     on_hub: bool = False
     """Whether the supervisor is ``fedcore hub serve``. Any other job with a UID is on a cluster."""
 
@@ -55,7 +60,10 @@ class _Instructions(BaseModel):
 
     uid: str = ""
     generation: int = 0
-    gone: Annotated[frozenset[int], BeforeValidator(lambda text: [index for index in str(text).split(",") if index.strip()])] = frozenset()
+    gone: Annotated[
+        frozenset[int],
+        BeforeValidator(lambda text: [index for index in str(text).split(",") if index.strip()]),
+    ] = frozenset()
     gone_cause: _End | None = None
     end: _End | None = None
     exits: tuple[Annotated[WorkerExited | WorkerGaveUp, Field(discriminator="event")], ...] = ()
@@ -81,19 +89,46 @@ def read_job_input(path: Path) -> JobInput:
         unknown = [site for site in job.spec.workers.sites if site.public_key is None]
         if unknown:
             message = "required, except on a cluster, where it comes from the FederatedSite"
-            raise InvalidJobError([Problem(path.name, None, f"publicKey of site {site.name}", message) for site in unknown])
+            raise InvalidJobError(
+                [
+                    Problem(path.name, None, f"publicKey of site {site.name}", message)
+                    for site in unknown
+                ]
+            )
         return JobInput(job)
     job = parse_job(
-        {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": data.get("name", "")}, "spec": data["spec"]}, source=path.name
+        {
+            "apiVersion": API_VERSION,
+            "kind": KIND,
+            "metadata": {"name": data.get("name", "")},
+            "spec": data["spec"],
+        },
+        source=path.name,
     )
     try:
         given = _Instructions.model_validate({key: value for key, value in data.items() if value})
     except ValidationError as error:
         raise InvalidJobError(
-            [Problem(path.name, None, ".".join(str(step) for step in found["loc"]), found["msg"]) for found in error.errors()]
+            [
+                Problem(path.name, None, ".".join(str(step) for step in found["loc"]), found["msg"])
+                for found in error.errors()
+            ]
         ) from None
-    cause, end = (None if one is None else (one.reason, one.message) for one in (given.gone_cause, given.end))
-    return JobInput(job, given.uid, given.generation, given.gone, cause, end, given.exits, given.continuations, given.code, given.on_hub)
+    cause, end = (
+        None if one is None else (one.reason, one.message) for one in (given.gone_cause, given.end)
+    )
+    return JobInput(
+        job,
+        given.uid,
+        given.generation,
+        given.gone,
+        cause,
+        end,
+        given.exits,
+        given.continuations,
+        given.code,
+        given.on_hub,
+    )
 
 
 def changes(before: JobInput, after: JobInput) -> list[Input]:
@@ -101,10 +136,14 @@ def changes(before: JobInput, after: JobInput) -> list[Input]:
     inputs: list[Input] = []
     if after.job.spec != before.job.spec:
         inputs.append(ChangeSpec(after.job.spec))
-    if after.end is not None and after.end != before.end:  # checked first, because the supervisor's reason is more informative
+    # Checked first, because the supervisor's reason is more informative.
+    if after.end is not None and after.end != before.end:
         inputs.append(EndJob(*after.end))
     inputs += [ReviveWorker(index) for index in sorted(before.gone - after.gone)]
     for index in sorted(after.gone - before.gone):
-        reason, message = after.gone_cause or (EndReason.QUORUM_UNREACHABLE, f"worker-{index} has no restarts left")
+        reason, message = after.gone_cause or (
+            EndReason.QUORUM_UNREACHABLE,
+            f"worker-{index} has no restarts left",
+        )
         inputs.append(GiveUpWorker(index, message, reason))
     return inputs

@@ -1,7 +1,8 @@
-"""``python -m fedcore.coordinator.preflight``: try what a job will need, from a pod like that of its coordinator.
+"""``python -m fedcore.coordinator.preflight``: try what a job will need, from a pod like that of
+its coordinator.
 
-``helm test`` has the operator start it. The termination message is a JSON object that maps each check that was made to its problem, or to
-an empty string if it has passed.
+``helm test`` has the operator start it. The termination message is a JSON object that maps each
+check that was made to its problem, or to an empty string if it has passed.
 """
 
 from __future__ import annotations
@@ -29,10 +30,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the checks and write the termination message."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--output", type=Path, required=True, help="file for the result")
-    parser.add_argument("--network-policy", action="store_true", help="first wait until the pod's network policy is enforced")
+    parser.add_argument(
+        "--network-policy",
+        action="store_true",
+        help="first wait until the pod's network policy is enforced",
+    )
     parser.add_argument("--volume", type=Path, help="folder that must be writable")
     parser.add_argument("--bucket", help="location in object storage that must be writable")
-    parser.add_argument("--seconds", type=float, default=20, help="how long to repeat a check that fails")
+    parser.add_argument(
+        "--seconds", type=float, default=20, help="how long to repeat a check that fails"
+    )
     options = parser.parse_args(arguments)
     problems = {}
     if options.network_policy:
@@ -42,7 +49,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         problems["volume"] = _check_volume(options.volume)
     if options.bucket is not None:
         problems["bucket"] = _check_bucket(options.bucket, options.seconds)
-    options.output.write_text(json.dumps({check: problem[:_PROBLEM_CHARS] for check, problem in problems.items()}), encoding="utf-8")
+    options.output.write_text(
+        json.dumps({check: problem[:_PROBLEM_CHARS] for check, problem in problems.items()}),
+        encoding="utf-8",
+    )
 
 
 def _repeat(check: Callable[[], str], seconds: float) -> str:
@@ -53,9 +63,14 @@ def _repeat(check: Callable[[], str], seconds: float) -> str:
 
 
 def _check_policy() -> str:
-    """Check that the API server is out of reach. A policy takes effect a moment after its pod starts; until then, everything passes."""
+    """Check that the API server is out of reach. A policy takes effect a moment after its pod
+    starts; until then, everything passes.
+    """
     try:
-        socket.create_connection((os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])), timeout=2).close()
+        socket.create_connection(
+            (os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])),
+            timeout=2,
+        ).close()
     except OSError:
         return ""
     return "the pod can reach the API server"

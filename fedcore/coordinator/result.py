@@ -1,4 +1,6 @@
-"""Writes the files at the end of a run: summary.json, model.safetensors and the termination message."""
+"""Writes the files at the end of a run: summary.json, model.safetensors and the termination
+message.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,12 @@ from fedcore._util.process.log import log_event
 from fedcore.engine.messages import JobEnd
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
-from fedcore.runs.directory import publish_best_version, publish_newest_version, read_events, write_json
+from fedcore.runs.directory import (
+    publish_best_version,
+    publish_newest_version,
+    read_events,
+    write_json,
+)
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.summary import End, summarize
 from fedcore.runs.trackers import Trackers
@@ -31,16 +38,28 @@ _TERMINATION_BYTES = 4096
 class ResultWriter:
     """Writes a run's final files and notifies its trackers."""
 
-    def __init__(self, run_dir: Path, event_log: EventLog, termination_file: Path | None, trackers: Trackers | None = None) -> None:
+    def __init__(
+        self,
+        run_dir: Path,
+        event_log: EventLog,
+        termination_file: Path | None,
+        trackers: Trackers | None = None,
+    ) -> None:
         self._run_dir = run_dir
         self._termination_file = termination_file
         self._event_log = event_log
         self._trackers = trackers or Trackers()
 
     def write(self, end: JobEnd) -> None:
-        """Write the files, or bring them up to date. Errors are only logged, because the job has ended already."""
-        known_end = End(end.phase, end.reason, end.message)  # pass the end explicitly: a full disk may have kept it out of the log
-        summary = summarize(read_events(self._run_dir / EVENTS), run_dir=self._run_dir, end=known_end)
+        """Write the files, or bring them up to date.
+
+        Errors are only logged, because the job has ended already.
+        """
+        # Pass the end explicitly: a full disk may have kept it out of the log.
+        known_end = End(end.phase, end.reason, end.message)
+        summary = summarize(
+            read_events(self._run_dir / EVENTS), run_dir=self._run_dir, end=known_end
+        )
         for write in (
             self._event_log.sync,
             lambda: publish_newest_version(self._run_dir),
@@ -65,15 +84,27 @@ class ResultWriter:
                 "metrics": summary["metrics"] or {},
                 **_selection(summary),
                 **({"undelivered": away[:UNDELIVERED_SITES]} if away else {}),
-                **({"workers_with_state": summary["workers_with_state"]} if "workers_with_state" in summary else {}),
-                **({"workers_lost_state": len(summary["workers_lost_state"])} if "workers_lost_state" in summary else {}),
+                **(
+                    {"workers_with_state": summary["workers_with_state"]}
+                    if "workers_with_state" in summary
+                    else {}
+                ),
+                **(
+                    {"workers_lost_state": len(summary["workers_lost_state"])}
+                    if "workers_lost_state" in summary
+                    else {}
+                ),
                 "artifact": MODEL,
                 **self._model_digest(),
             }
             if (
                 len(json.dumps(message)) > _TERMINATION_BYTES
             ):  # metric names can be long, and the operator would take truncated JSON for a crash
-                main = {name: value for name, value in message["metrics"].items() if name == summary.get("main_metric")}
+                main = {
+                    name: value
+                    for name, value in message["metrics"].items()
+                    if name == summary.get("main_metric")
+                }
                 message |= {"metrics": main, "message": end.message[:256]}
             try:
                 self._termination_file.write_text(json.dumps(message), encoding="utf-8")
@@ -93,17 +124,23 @@ def _selection(summary: Mapping[str, Any]) -> dict[str, Any]:
     main, best = summary.get("main_metric"), summary.get("best")
     if main is None:
         return {}
-    return {"main_metric": main} | ({} if best is None else {"best_round": best["round"], "best_value": best["metrics"][main]})
+    return {"main_metric": main} | (
+        {} if best is None else {"best_round": best["round"], "best_value": best["metrics"][main]}
+    )
 
 
 def repeat_end(end: RunFinished, run_dir: Path, termination_file: Path, note: str = "") -> int:
-    """Rewrite the final files of a run that has ended, and return its exit code. ``note`` replaces the message for the supervisor.
+    """Rewrite the final files of a run that has ended, and return its exit code.
 
-    If a coordinator is killed between the end of the run and its termination message, its supervisor starts another one. That one writes
-    the missing files and exits with the same code.
+    ``note`` replaces the message for the supervisor.
+
+    If a coordinator is killed between the end of the run and its termination message, its
+    supervisor starts another one. That one writes the missing files and exits with the same code.
     """
     reason = EndReason(end.reason)
     with closing(EventLog(run_dir)) as event_log:
         log_event("end_repeated", phase=str(end.phase), reason=str(reason), message=note or None)
-        ResultWriter(run_dir, event_log, termination_file).write(JobEnd(end.phase, reason, note or end.message, EXIT_CODE[reason]))
+        ResultWriter(run_dir, event_log, termination_file).write(
+            JobEnd(end.phase, reason, note or end.message, EXIT_CODE[reason])
+        )
     return EXIT_CODE[reason]

@@ -1,7 +1,8 @@
-"""Runs the engine: feeds it inputs and carries out its effects, which are replies, files and events.
+"""Runs the engine: feeds it inputs and carries out its effects, which are replies, files and
+events.
 
-Everything here runs in the event loop's thread. Transfers and aggregation have threads of their own (`fedcore.coordinator.server`,
-`fedcore.coordinator.aggregator`).
+Everything here runs in the event loop's thread. Transfers and aggregation have threads of their own
+(`fedcore.coordinator.server`, `fedcore.coordinator.aggregator`).
 """
 
 from __future__ import annotations
@@ -25,7 +26,14 @@ from fedcore.coordinator.strategy import StrategyAggregator
 from fedcore.engine import messages as msg
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
-from fedcore.protocol.events import Event, RoundClosed, RoundOpened, RunFinished, UpdateCompared, UpdateReceived
+from fedcore.protocol.events import (
+    Event,
+    RoundClosed,
+    RoundOpened,
+    RunFinished,
+    UpdateCompared,
+    UpdateReceived,
+)
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.progress import MAX_SITE_REPORTS, NOTE_CHARS, Progress, SiteStatement
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase, Result
@@ -67,7 +75,8 @@ class Runtime:
     uid, attempt
         UID of the job and attempt of this coordinator, which `progress` reports.
     code : str, optional
-        Identifies the code of the workers and the strategy. It is stored with checkpoints and masked sums.
+        Identifies the code of the workers and the strategy. It is stored with checkpoints and
+        masked sums.
     held : HeldSums, optional
         Where to keep masked sums, if updates are masked.
     begin_mean : callable, optional
@@ -121,7 +130,9 @@ class Runtime:
         self._following: asyncio.Handle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         opened = deque(event_log.past(RoundOpened), maxlen=1)
-        self._opened_at: dict[int, datetime] = {event.round: event.time for event in opened if isinstance(event, RoundOpened)}
+        self._opened_at: dict[int, datetime] = {
+            event.round: event.time for event in opened if isinstance(event, RoundOpened)
+        }
         self._result_writer = result_writer
         self._commit_end = commit_end
         self._end_committed: asyncio.Future[None] | None = None
@@ -130,10 +141,12 @@ class Runtime:
         self._broken = False
         self._end_recorded = False
 
-    # -- inputs ----------------------------------------------------------------------------------------------------------------------------
+    # -- inputs ------------------------------------------------------------------------------------
 
     def start(self, resumed: StoredVersion | None, initial: Upload | None) -> None:
-        """Start the job from the checkpoint ``resumed`` if there is one, else from the start file ``initial``, else from scratch."""
+        """Start the job from the checkpoint ``resumed`` if there is one, else from the start file
+        ``initial``, else from scratch.
+        """
         self._initial = initial
         if resumed is not None:
             self.aggregator.begin(resumed)
@@ -150,8 +163,13 @@ class Runtime:
             return
         self.carry_out(effects)
 
-    async def call(self, make_input: Callable[[int], msg.Input], waiting: Waiting = nullcontext) -> msg.Reply:
-        """Give the engine an input that expects a reply, and wait for that reply. ``make_input`` builds the input from a new ticket."""
+    async def call(
+        self, make_input: Callable[[int], msg.Input], waiting: Waiting = nullcontext
+    ) -> msg.Reply:
+        """Give the engine an input that expects a reply, and wait for that reply.
+
+        ``make_input`` builds the input from a new ticket.
+        """
         self._tickets += 1
         ticket = self._tickets
         call: asyncio.Future[msg.Reply] = asyncio.get_running_loop().create_future()
@@ -172,7 +190,8 @@ class Runtime:
 
     def stop(self) -> None:
         """Wait for the checkpoint that is being written, and close all files."""
-        for task in self._tasks:  # cancel first, so that an interrupted step of a strategy is not reported as its failure
+        # Cancel first, so that an interrupted step of a strategy is not reported as its failure.
+        for task in self._tasks:
             task.cancel()
         for handle in (self._timer, self._following):
             if handle is not None:
@@ -188,22 +207,30 @@ class Runtime:
         return asyncio.get_running_loop().time()
 
     def _arm(self) -> None:
-        """Set the timer to the engine's next deadline. Keep a timer that fires earlier: its tick will set the next one."""
+        """Set the timer to the engine's next deadline.
+
+        Keep a timer that fires earlier: its tick will set the next one.
+        """
         deadline = None if self._broken else self.engine.next_deadline()
         if self._timer is not None:
             if deadline is not None and self._timer.when() <= deadline:
                 return
             self._timer.cancel()
-        self._timer = None if deadline is None else asyncio.get_running_loop().call_at(deadline, self._tick)
+        self._timer = (
+            None if deadline is None else asyncio.get_running_loop().call_at(deadline, self._tick)
+        )
 
     def _tick(self) -> None:
         self._timer = None
         self.handle(msg.Tick())
 
-    # -- effects ---------------------------------------------------------------------------------------------------------------------------
+    # -- effects -----------------------------------------------------------------------------------
 
     def carry_out(self, effects: list[msg.Effect]) -> None:
-        """Carry out effects in order. If one fails, the job ends, but the remaining answers are still sent."""
+        """Carry out effects in order.
+
+        If one fails, the job ends, but the remaining answers are still sent.
+        """
         for effect in effects:
             if self._broken and not isinstance(effect, msg.Answer):
                 continue
@@ -215,7 +242,10 @@ class Runtime:
             self._following = asyncio.get_running_loop().call_soon(self._follow_up)
 
     def _follow_up(self) -> None:
-        """Set the timer and notify the consumers of events. This runs once per iteration of the event loop, not once per input."""
+        """Set the timer and notify the consumers of events.
+
+        This runs once per iteration of the event loop, not once per input.
+        """
         self._following = None
         self.event_log.mirror()
         try:
@@ -250,12 +280,28 @@ class Runtime:
                 if upload is not None:
                     self.spool.give_back(upload.file)
             case msg.AdoptInitial(upload_id, checkpoint):
-                self._background(self._write(self._adopt(self.uploads.by_id(upload_id), self._with_run(checkpoint))))
+                self._background(
+                    self._write(
+                        self._adopt(self.uploads.by_id(upload_id), self._with_run(checkpoint))
+                    )
+                )
             case msg.RenewRequest(checkpoint):
                 assert isinstance(self.aggregator, StrategyAggregator)
-                self._background(self._write(self.aggregator.renew_request(self._with_run(checkpoint), self.event_log.sync)))
+                self._background(
+                    self._write(
+                        self.aggregator.renew_request(
+                            self._with_run(checkpoint), self.event_log.sync
+                        )
+                    )
+                )
             case msg.WriteVersion(version, checkpoint, opening):
-                self._background(self._write(self.aggregator.close(version, self._with_run(checkpoint), self.event_log.sync, opening)))
+                self._background(
+                    self._write(
+                        self.aggregator.close(
+                            version, self._with_run(checkpoint), self.event_log.sync, opening
+                        )
+                    )
+                )
             case msg.JobEnd():
                 self.partial_uploads.drop_older(math.inf)
                 self.write_result(effect)
@@ -279,14 +325,22 @@ class Runtime:
         task.add_done_callback(self._tasks.discard)
 
     async def _adopt(self, upload: Upload | None, state: Mapping[str, Any]) -> WrittenVersion:
-        """Store version 0: a worker's upload, the start file, or the start file with the roles and tensor order of the upload."""
+        """Store version 0: a worker's upload, the start file, or the start file with the roles and
+        tensor order of the upload.
+        """
         source = self._initial or upload
         if upload is not None and source is not None and source is not upload:
-            before, layout = source.checked.layout, merge_layouts(source.checked.layout, upload.checked.layout)
+            before, layout = (
+                source.checked.layout,
+                merge_layouts(source.checked.layout, upload.checked.layout),
+            )
             self._release(upload)
             if (layout.names, layout.roles) != (before.names, before.roles):
                 empty = replace(source, file=self.spool.take(layout.file_bytes))
-                original, source = source, await asyncio.to_thread(copy_with_layout, source, layout, empty)
+                original, source = (
+                    source,
+                    await asyncio.to_thread(copy_with_layout, source, layout, empty),
+                )
                 self._release(original)
         return await self.aggregator.adopt(source, state)
 
@@ -300,7 +354,9 @@ class Runtime:
         except (InvalidResultError, UnmaskingError) as error:
             self.handle(msg.VersionFailed(str(error), EndReason.NON_RETRYABLE_EXIT))
         except StrategyFailedError as error:
-            self.handle(msg.VersionFailed(str(error)[:_MAX_MESSAGE_CHARS], EndReason.STRATEGY_FAILED))
+            self.handle(
+                msg.VersionFailed(str(error)[:_MAX_MESSAGE_CHARS], EndReason.STRATEGY_FAILED)
+            )
         except Exception as error:  # noqa: BLE001 - as in `handle`
             self._break(error)
 
@@ -317,7 +373,8 @@ class Runtime:
             self.handle(msg.SumHeld())
 
     def _release(self, upload: Upload) -> None:
-        if upload is self._initial and isinstance(upload.file, SpoolFile):  # the user's file, which is not part of the spool
+        # The user's file, which is not part of the spool.
+        if upload is self._initial and isinstance(upload.file, SpoolFile):
             os.close(upload.file.descriptor)
         else:
             self.spool.give_back(upload.file)
@@ -327,7 +384,12 @@ class Runtime:
         self.handle(msg.VersionFailed(str(error)))
 
     def _with_run(self, checkpoint: Mapping[str, Any]) -> dict[str, Any]:
-        return {**checkpoint, "run_id": self.engine.run_id, "resume": self.event_log.resume, "code": self._code}
+        return {
+            **checkpoint,
+            "run_id": self.engine.run_id,
+            "resume": self.event_log.resume,
+            "code": self._code,
+        }
 
     def _written(self, written: WrittenVersion) -> None:
         stored = written.stored
@@ -339,7 +401,16 @@ class Runtime:
             if written.precision_lost is not None:
                 self._record(written.precision_lost)
         seconds = written.aggregation_s, written.checkpoint_s, written.fsync_s
-        self.handle(msg.VersionWritten(stored.version, stored.base, stored.size_bytes, *seconds, written.sha256, stored.state))
+        self.handle(
+            msg.VersionWritten(
+                stored.version,
+                stored.base,
+                stored.size_bytes,
+                *seconds,
+                written.sha256,
+                stored.state,
+            )
+        )
 
     def _record(self, event: Event) -> None:
         transferred = {"bytes_sent": self.bytes_sent, "bytes_received": self.bytes_received}
@@ -370,7 +441,9 @@ class Runtime:
     def _finish(self) -> None:
         end = self.engine.end
         if not self.done.done():
-            self.done.set_result(EXIT_CODE[EndReason.INTERNAL_ERROR] if end is None else end.exit_code)
+            self.done.set_result(
+                EXIT_CODE[EndReason.INTERNAL_ERROR] if end is None else end.exit_code
+            )
 
     def _break(self, error: Exception) -> None:
         log_failure("internal_error", error)
@@ -378,11 +451,20 @@ class Runtime:
             return
         self._broken = True
         message = f"{type(error).__name__}: {error}"
-        end = msg.JobEnd(Phase.FAILED, EndReason.INTERNAL_ERROR, message, EXIT_CODE[EndReason.INTERNAL_ERROR])
+        end = msg.JobEnd(
+            Phase.FAILED, EndReason.INTERNAL_ERROR, message, EXIT_CODE[EndReason.INTERNAL_ERROR]
+        )
         try:
             if not self._end_recorded:
                 self.engine.state.end = end
-                self._record(RunFinished(phase=end.phase, reason=str(end.reason), message=message, exit_code=end.exit_code))
+                self._record(
+                    RunFinished(
+                        phase=end.phase,
+                        reason=str(end.reason),
+                        message=message,
+                        exit_code=end.exit_code,
+                    )
+                )
                 self.write_result(end)
         except Exception as another:  # noqa: BLE001 - the process ends anyway
             log_failure("internal_error", another)
@@ -394,14 +476,17 @@ class Runtime:
         """Maximum time to wait for a final metrics scrape after the job ends."""
         return self.scrapes.linger_seconds(self.engine.spec.metrics.linger_seconds)
 
-    # -- progress --------------------------------------------------------------------------------------------------------------------------
+    # -- progress ----------------------------------------------------------------------------------
 
     def progress(self) -> Progress:
         """Return the progress of the job."""
         engine, now = self.engine, self.now()
         slowest = sorted(self._trips.items(), key=lambda item: -item[1][0])[:3]
         selection = model_selection(engine)
-        reports = sorted(engine.dispatcher.sessions.site_reports.values(), key=lambda one: not (one.reason or one.note))[:MAX_SITE_REPORTS]
+        reports = sorted(
+            engine.dispatcher.sessions.site_reports.values(),
+            key=lambda one: not (one.reason or one.note),
+        )[:MAX_SITE_REPORTS]
         return Progress(
             schema=1,
             uid=self.uid,
@@ -416,9 +501,14 @@ class Runtime:
             accepted=engine.round.accepted if engine.round is not None else 0,
             required=engine.required,
             registered=engine.members.live_count,
-            sites=sorted(engine.spec.workers.site_slots & {worker.index for worker in engine.members.live()}),
+            sites=sorted(
+                engine.spec.workers.site_slots & {worker.index for worker in engine.members.live()}
+            ),
             missing=engine.missing,
-            site_reports=[SiteStatement(site=one.site, reason=one.reason, note=one.note[:NOTE_CHARS]) for one in reports],
+            site_reports=[
+                SiteStatement(site=one.site, reason=one.reason, note=one.note[:NOTE_CHARS])
+                for one in reports
+            ],
             quorum_met=engine.quorum.met,
             quorum_lost_seconds=round(engine.quorum.lost_seconds(now), 3),
             late=self.late,
@@ -428,6 +518,9 @@ class Runtime:
             best_version=selection.best_version,
             best_value=selection.best_value,
             recent_rounds=engine.state.recent,
-            slowest_workers=[{"worker": name, "round_trip_s": trip, "round": number} for name, (trip, number) in slowest],
+            slowest_workers=[
+                {"worker": name, "round_trip_s": trip, "round": number}
+                for name, (trip, number) in slowest
+            ],
             checkpoint_version=engine.version,
         )

@@ -1,4 +1,7 @@
-"""Read the files that the options and the job refer to. A failure raises `StartupError`, which names the setting and the file."""
+"""Read the files that the options and the job refer to.
+
+A failure raises `StartupError`, which names the setting and the file.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,13 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore.aggregation.tensors.model_file import StoredFile, has_half_precision, write_widened
-from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file, read_exactly
+from fedcore.aggregation.tensors.validation import (
+    PIECE_BYTES,
+    Checked,
+    Rejected,
+    check_file,
+    read_exactly,
+)
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.spool import SpoolFile, Upload
 from fedcore.privacy.client_level.curator import Curator
@@ -45,26 +54,37 @@ def read_token_key(path: Path | None) -> str:
 
 
 def open_initial(path: Path, spool: Path, sha256: str | None = None) -> Upload:
-    """Open and validate the job's initial weights. Half-precision tensors are converted to float32, in a copy in the folder ``spool``.
+    """Open and validate the job's initial weights.
 
-    Many checkpoints store in bfloat16 a network that trains in float32, and small training steps would be lost in half precision.
+    Half-precision tensors are converted to float32, in a copy in the folder ``spool``.
+
+    Many checkpoints store in bfloat16 a network that trains in float32, and small training steps
+    would be lost in half precision.
     """
     location = "spec.task.initialWeights"
     with ExitStack() as refused:
         try:
             if sha256 is not None and (found := hash_file(path)) != sha256:
-                raise StartupError(f"{location}: {path} has the SHA-256 {found}, but initialWeightsSha256 is {sha256}")
+                raise StartupError(
+                    f"{location}: {path} has the SHA-256 {found}, but initialWeightsSha256 is "
+                    f"{sha256}"
+                )
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             refused.callback(os.close, descriptor)
             file = SpoolFile(descriptor, os.fstat(descriptor).st_size)
             checked = check_file(file.readinto_at, file.position)
             if isinstance(checked, Rejected):
-                raise StartupError(f"{location}: {path} cannot be used: {checked.reason}: {checked.detail}")
+                raise StartupError(
+                    f"{location}: {path} cannot be used: {checked.reason}: {checked.detail}"
+                )
             if has_half_precision(checked.layout):
                 spool.mkdir(parents=True, exist_ok=True)
                 with TemporaryFile(dir=spool) as copy:
                     wide = SpoolFile(os.dup(copy.fileno()))
-                checked, file = write_widened(StoredFile(checked, file.readinto_at), wide.write), wide
+                checked, file = (
+                    write_widened(StoredFile(checked, file.readinto_at), wide.write),
+                    wide,
+                )
             else:
                 refused.pop_all()
         except OSError as error:
@@ -73,16 +93,22 @@ def open_initial(path: Path, spool: Path, sha256: str | None = None) -> Upload:
 
 
 def merge_layouts(start: Layout, task: Layout) -> Layout:
-    """Return the layout of the start file with the task's tensor order, and with its roles if it declares any."""
+    """Return the layout of the start file with the task's tensor order, and with its roles if it
+    declares any.
+    """
     roles = start.roles
     if task.roles:
         roles = {name: role for name, role in task.roles.items() if name in start.indices}
-        roles |= {name: role for name, role in (start.roles or {}).items() if name not in task.indices}
+        roles |= {
+            name: role for name, role in (start.roles or {}).items() if name not in task.indices
+        }
     return replace(start, roles=roles).replaced(start.tensors, (*task.names, *start.names))
 
 
 def copy_with_layout(source: Upload, layout: Layout, copy: Upload) -> Upload:
-    """Write the header of ``layout`` and the tensor data of ``source`` to the empty file of ``copy``, and return the checked result."""
+    """Write the header of ``layout`` and the tensor data of ``source`` to the empty file of
+    ``copy``, and return the checked result.
+    """
     copy.file.write(memoryview(layout.encode()))
     buffer = memoryview(bytearray(PIECE_BYTES))
     for offset in range(source.checked.layout.header_bytes, source.size_bytes, PIECE_BYTES):
@@ -95,9 +121,15 @@ def copy_with_layout(source: Upload, layout: Layout, copy: Upload) -> Upload:
 
 
 def open_curator(job: FederatedJob, ledger: Path, run_id: str, version: int) -> Curator | None:
-    """Read the ledger of a job with client-level privacy, and calibrate its noise; None for any other job."""
+    """Read the ledger of a job with client-level privacy, and calibrate its noise; None for any
+    other job.
+    """
     try:
-        return None if job.spec.client_privacy is None else Curator(job.spec, ledger, job.name, run_id, version)
+        return (
+            None
+            if job.spec.client_privacy is None
+            else Curator(job.spec, ledger, job.name, run_id, version)
+        )
     except AccountingError as error:
         raise StartupError(f"spec.privacy: {error}") from None
 

@@ -1,4 +1,6 @@
-"""The coordinator's side of ``spec.strategy``: it reduces the replies as usual, and a separate process turns them into the next request."""
+"""The coordinator's side of ``spec.strategy``: it reduces the replies as usual, and a separate
+process turns them into the next request.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,13 @@ from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import memory_reader
 from fedcore.aggregation.tensors.request import RequestFile
-from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, assume_zeros, check_file, read_exactly
+from fedcore.aggregation.tensors.validation import (
+    PIECE_BYTES,
+    Checked,
+    assume_zeros,
+    check_file,
+    read_exactly,
+)
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
 from fedcore.coordinator.errors import StrategyFailedError
@@ -39,12 +47,15 @@ if TYPE_CHECKING:
 
 _ORDER, _NOTES = TypeAdapter(StepOrder), TypeAdapter(RoundNotes)
 _GRACE_SECONDS = 10.0
-"""How long the coordinator waits beyond a step's time limit, so that the strategy's process can report where it hangs."""
+"""How long the coordinator waits beyond a step's time limit, so that the strategy's process can
+report where it hangs."""
 _CONNECT_SECONDS = 0.2
 
 
 class StrategyProcess:
-    """A connection to ``fedcore strategy``. It starts that process itself, unless ``path`` names the socket of a running one.
+    """A connection to ``fedcore strategy``.
+
+    It starts that process itself, unless ``path`` names the socket of a running one.
 
     ``descriptor`` is a connected socket, which is used until its process dies.
     """
@@ -60,8 +71,12 @@ class StrategyProcess:
         elif path is None:
             self._connection = self._spawn()
 
-    def call(self, order: StepOrder, files: Sequence[Path | memoryview]) -> tuple[dict[str, Any], list[bytearray]]:
-        """Run one step of the strategy, and return the header and files of its answer. If the process dies, retry once with a new one.
+    def call(
+        self, order: StepOrder, files: Sequence[Path | memoryview]
+    ) -> tuple[dict[str, Any], list[bytearray]]:
+        """Run one step of the strategy, and return the header and files of its answer.
+
+        If the process dies, retry once with a new one.
 
         Raises
         ------
@@ -71,17 +86,23 @@ class StrategyProcess:
         limit = order.timeout_seconds + _GRACE_SECONDS
         for _ in range(2):
             try:
-                connection = self._connection = self._connection or self._connect(time.monotonic() + limit)
+                connection = self._connection = self._connection or self._connect(
+                    time.monotonic() + limit
+                )
                 connection.settimeout(limit)
                 send_frame(connection, asdict(order), files)
                 head, self._received = receive_frame(connection, self._received)
                 return head, self._received  # noqa: TRY300 - next to the call
             except TimeoutError:
                 self._disconnect()
-                raise StrategyFailedError(f"no answer within {order.timeout_seconds:g} s (strategy.timeoutSeconds)") from None
+                raise StrategyFailedError(
+                    f"no answer within {order.timeout_seconds:g} s (strategy.timeoutSeconds)"
+                ) from None
             except ConnectionError:
                 self._disconnect()
-        raise StrategyFailedError("its process died twice; it may have run out of memory, or a library may have crashed")
+        raise StrategyFailedError(
+            "its process died twice; it may have run out of memory, or a library may have crashed"
+        )
 
     def close(self) -> None:
         """End the process. Any thread may call this, also during a step."""
@@ -97,7 +118,9 @@ class StrategyProcess:
                 return connection
             connection.close()
             if time.monotonic() > deadline:
-                raise StrategyFailedError(f"nothing is listening on {self._path}; see the log of the strategy's container")
+                raise StrategyFailedError(
+                    f"nothing is listening on {self._path}; see the log of the strategy's container"
+                )
             time.sleep(_CONNECT_SECONDS)
         raise ConnectionAbortedError
 
@@ -115,7 +138,9 @@ class StrategyProcess:
                 "--socket-fd",
                 str(other.fileno()),
             ]
-            self._child = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[other.fileno()])
+            self._child = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, pass_fds=[other.fileno()]
+            )
         return own
 
     def _disconnect(self) -> None:
@@ -144,20 +169,26 @@ class StrategyAggregator(Aggregator):
         Those of `Aggregator`.
     """
 
-    def __init__(self, process: StrategyProcess, results: Path, seed_secret: str, *arguments: Any) -> None:
+    def __init__(
+        self, process: StrategyProcess, results: Path, seed_secret: str, *arguments: Any
+    ) -> None:
         super().__init__(*arguments)
         keep_freed_memory()  # requests and replies change their size from round to round
         self._process, self._results, self._seed_secret = process, results, seed_secret
         self._aggregate = io.BytesIO()
-        """Buffer for the aggregate. It is reused, because allocating fresh memory in each round is slow."""
+        """Buffer for the aggregate. It is reused, because allocating fresh memory in each round is
+        slow."""
 
     def shut(self) -> None:
         """End the strategy's process, and stop the threads."""
         self._process.close()
         super().shut()
 
-    async def renew_request(self, state: Mapping[str, Any], sync: Callable[[], None]) -> WrittenVersion:
-        """Replace the current version by the request that the strategy now makes from the same state, and start the round from it.
+    async def renew_request(
+        self, state: Mapping[str, Any], sync: Callable[[], None]
+    ) -> WrittenVersion:
+        """Replace the current version by the request that the strategy now makes from the same
+        state, and start the round from it.
 
         Raises
         ------
@@ -166,11 +197,20 @@ class StrategyAggregator(Aggregator):
         """
         old, began, waited = self._stored, time.monotonic(), self._versions.waited_s
         assert old is not None
-        state = {**state, ORDER: state[ORDER] | {"renews_request": True, "metrics": old.state[NOTES]["metrics"]}}
+        state = {
+            **state,
+            ORDER: state[ORDER] | {"renews_request": True, "metrics": old.state[NOTES]["metrics"]},
+        }
 
         def write() -> WrittenVersion:
             stored = self._step(old.version, state, [old.path, old.optimizer_path], [sync])
-            return WrittenVersion(stored, 0.0, time.monotonic() - began, self._versions.waited_s - waited, self._hash(stored.path))
+            return WrittenVersion(
+                stored,
+                0.0,
+                time.monotonic() - began,
+                self._versions.waited_s - waited,
+                self._hash(stored.path),
+            )
 
         written = await asyncio.get_running_loop().run_in_executor(self._thread, write)
         self.begin(written.stored)
@@ -180,7 +220,11 @@ class StrategyAggregator(Aggregator):
         return self._step(0, state, [] if file is None else [_read(file)], [])
 
     def _store(
-        self, version: int, state: Mapping[str, Any], last: Sequence[UpdateFile], sync: Callable[[], None]
+        self,
+        version: int,
+        state: Mapping[str, Any],
+        last: Sequence[UpdateFile],
+        sync: Callable[[], None],
     ) -> tuple[StoredVersion, float]:
         assert self._aggregation is not None
         assert self._stored is not None
@@ -191,48 +235,79 @@ class StrategyAggregator(Aggregator):
             assert self.base is not None
             self._append(_read(self.base))
         summed = time.monotonic()
-        each = sorted([*(one.file for one in self._kept), *last], key=lambda update: update.index) if self._keeps_updates else []
+        each = (
+            sorted([*(one.file for one in self._kept), *last], key=lambda update: update.index)
+            if self._keeps_updates
+            else []
+        )
         with self._aggregate.getbuffer() as whole, whole[: self._aggregate.tell()] as aggregate:
             return self._step(
-                version, state, [self._stored.path, self._stored.optimizer_path, aggregate, *map(_read, each)], [sync]
+                version,
+                state,
+                [self._stored.path, self._stored.optimizer_path, aggregate, *map(_read, each)],
+                [sync],
             ), summed
 
     def _append(self, piece: memoryview) -> None:
         self._aggregate.write(piece)
 
     def _step(
-        self, version: int, state: Mapping[str, Any], files: Sequence[Path | memoryview], sync: Sequence[Callable[[], None]]
+        self,
+        version: int,
+        state: Mapping[str, Any],
+        files: Sequence[Path | memoryview],
+        sync: Sequence[Callable[[], None]],
     ) -> StoredVersion:
-        order = replace(_ORDER.validate_python(state[ORDER]), round=version, seed_secret=self._seed_secret)
+        order = replace(
+            _ORDER.validate_python(state[ORDER]), round=version, seed_secret=self._seed_secret
+        )
         head, given = self._process.call(order, files)
         if "error" in head:
             raise StrategyFailedError(str(head["error"]))
         try:  # validate the answer: it comes from user code, which must not write arbitrary files
-            notes, (model, own, *contents) = _NOTES.validate_python(head["notes"]), (memoryview(body) for body in given)
+            notes, (model, own, *contents) = (
+                _NOTES.validate_python(head["notes"]),
+                (memoryview(body) for body in given),
+            )
             results = dict(zip(head["results"], contents, strict=True))
             request = RequestFile.read(WeightsFile(given[0]))
-            # Replies to a request are added to its blank reply, so only a plain model is the base of a sum.
-            checked = check_file(memory_reader(model), model.nbytes, any_values=True) if request is None else _check_request(request)
+            # Replies to a request are added to its blank reply, so only a plain model is the base
+            # of a sum.
+            checked = (
+                check_file(memory_reader(model), model.nbytes, any_values=True)
+                if request is None
+                else _check_request(request)
+            )
             if not (isinstance(checked, Checked) and all(map(FILE_NAME.fullmatch, results))):
                 raise ValueError(getattr(checked, "detail", "invalid file name"))  # noqa: TRY301 - one message for all cases
         except (KeyError, TypeError, ValueError, WeightsFormatError) as error:
             raise StrategyFailedError(f"its answer cannot be stored: {error}") from None
         if request is not None and notes.needs_all:
             self._check_exact(request)
-        for name, content in results.items():  # write them before the checkpoint: after it, a restart does not repeat the step
+        # Write them before the checkpoint: after it, a restart does not repeat the step.
+        for name, content in results.items():
             self._results.mkdir(exist_ok=True)
             write_atomically(self._results / name, content)
         if results:
             sync_directory(self._results)
 
         def write_body(write: Write, write_state: Write) -> Checked:
-            # The first model and a renewed request have no base, and the result of Done is not rounded: workers download these in full.
-            if self._download is None or version == 0 or order.renews_request or notes.done is not None:
-                self._versions.step_path(version).unlink(missing_ok=True)  # an earlier attempt at this round may have left one
+            # The first model and a renewed request have no base, and the result of Done is not
+            # rounded: workers download these in full.
+            if (
+                self._download is None
+                or version == 0
+                or order.renews_request
+                or notes.done is not None
+            ):
+                # An earlier attempt at this round may have left one.
+                self._versions.step_path(version).unlink(missing_ok=True)
                 written = _write_model(checked, model[: checked.layout.header_bytes], model, write)
             else:
                 header = memoryview(checked.layout.encode())
-                written = self._write_rounded(version, checked.layout, partial(_write_model, checked, header, model), write)
+                written = self._write_rounded(
+                    version, checked.layout, partial(_write_model, checked, header, model), write
+                )
             write_state(own)
             return written
 
@@ -240,28 +315,47 @@ class StrategyAggregator(Aggregator):
         return self._versions.create(version, write_body, {**kept, NOTES: asdict(notes)}, sync)
 
     def _check_exact(self, request: RequestFile) -> None:
-        """Refuse a sum over all clients that secure aggregation would round. Its small values would be lost without notice."""
-        sections = () if self._encoding is None else UploadFormat(request.reply_layout, self._encoding).sections
+        """Refuse a sum over all clients that secure aggregation would round.
+
+        Its small values would be lost without notice.
+        """
+        sections = (
+            ()
+            if self._encoding is None
+            else UploadFormat(request.reply_layout, self._encoding).sections
+        )
         if rounded := [
-            one.tensor.name for one in sections if one.scale is not None and request.call.reply[one.tensor.name].reduce == "sum"
+            one.tensor.name
+            for one in sections
+            if one.scale is not None and request.call.reply[one.tensor.name].reduce == "sum"
         ]:
             dtypes = ((dtype_of(one.tensor), one.tensor.values) for one in sections)
-            needed = sum(4 * exact_digits(dtype) * values for dtype, values in dtypes if dtype.kind is DtypeKind.FLOAT)
+            needed = sum(
+                4 * exact_digits(dtype) * values
+                for dtype, values in dtypes
+                if dtype.kind is DtypeKind.FLOAT
+            )
             raise StrategyFailedError(
-                f"secure aggregation would round the sum of {first_names(rounded, 5)} from {request.call.method}(); "
-                f"start a new run with a transport.exactBytes of at least {needed}"
+                f"secure aggregation would round the sum of {first_names(rounded, 5)} from "
+                f"{request.call.method}(); start a new run with a transport.exactBytes of at "
+                f"least {needed}"
             )
 
 
 def _check_request(request: RequestFile) -> Checked:
     for tensor in request.file.layout.tensors:
-        if tensor.dtype == "BOOL" and request.file.tensor(tensor.name).view("u1").max(initial=0) > 1:
+        if (
+            tensor.dtype == "BOOL"
+            and request.file.tensor(tensor.name).view("u1").max(initial=0) > 1
+        ):
             raise ValueError(f"tensor {tensor.name!r} has dtype bool, but bytes other than 0 and 1")
     return assume_zeros(request.file.layout)
 
 
 def _write_model(checked: Checked, header: memoryview, model: memoryview, write: Write) -> Checked:
-    """Write ``header`` and then the tensors of the file ``model``, in pieces, so that syncing overlaps with writing."""
+    """Write ``header`` and then the tensors of the file ``model``, in pieces, so that syncing
+    overlaps with writing.
+    """
     write(header)
     for start in range(checked.layout.header_bytes, model.nbytes, PIECE_BYTES):
         write(model[start : start + PIECE_BYTES])

@@ -1,4 +1,6 @@
-"""Classify an `UpdateReport` by the fields that are set, so that the rest of the engine can match on a type."""
+"""Classify an `UpdateReport` by the fields that are set, so that the rest of the engine can match
+on a type.
+"""
 
 from __future__ import annotations
 
@@ -40,19 +42,25 @@ class CompletedAnswer:
 
 @dataclass(frozen=True, slots=True)
 class DeferredAnswer:
-    """The worker has trained or evaluated, but keeps the result until the `RoundProtocol` asks for it, as in secure aggregation."""
+    """The worker has trained or evaluated, but keeps the result until the `RoundProtocol` asks for
+    it, as in secure aggregation.
+    """
 
     content: SumAnswer
 
 
 @dataclass(frozen=True, slots=True)
 class StepAnswer:
-    """The answer to one step of the `RoundProtocol`'s exchange, such as key shares in secure aggregation."""
+    """The answer to one step of the `RoundProtocol`'s exchange, such as key shares in secure
+    aggregation.
+    """
 
     content: SumAnswer
 
 
-WorkerAnswer: TypeAlias = UploadedAnswer | InvalidAnswer | DeclinedAnswer | CompletedAnswer | DeferredAnswer | StepAnswer
+WorkerAnswer: TypeAlias = (
+    UploadedAnswer | InvalidAnswer | DeclinedAnswer | CompletedAnswer | DeferredAnswer | StepAnswer
+)
 
 
 def classify(event: SubmitUpdate) -> WorkerAnswer:

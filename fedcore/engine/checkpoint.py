@@ -1,4 +1,6 @@
-"""The engine's state, which is saved with each global model and read after a restart of the coordinator."""
+"""The engine's state, which is saved with each global model and read after a restart of the
+coordinator.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +14,8 @@ from fedcore.engine.workload import Pace  # noqa: TC001 - pydantic reads the ann
 class EngineState(BaseModel):
     """The engine's state after a closed round.
 
-    An open round is not saved: after a restart it collects its updates again. Features add their entries as extra fields, see
-    `Feature.save`.
+    An open round is not saved: after a restart it collects its updates again. Features add their
+    entries as extra fields, see `Feature.save`.
     """
 
     model_config = ConfigDict(extra="allow")
@@ -31,10 +33,13 @@ class EngineState(BaseModel):
     metrics: dict[str, float] = {}
     metrics_version: int | None = None
     counted: dict[int, int] = {}
-    """For each worker index, the last round that included the worker's update. See `TaskOrder.counted`."""
+    """For each worker index, the last round that included the worker's update. See
+    `TaskOrder.counted`."""
     retained: list[int] = []
     """Earlier versions that stay on disk, see `Feature.retained`."""
 
     def to_json(self) -> dict[str, Any]:
-        """Return the state as JSON, without the checksums and the size, which are known only after the model file is written."""
+        """Return the state as JSON, without the checksums and the size, which are known only after
+        the model file is written.
+        """
         return self.model_dump(mode="json", exclude={"base", "size_bytes", "sha256"})

@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
 from fedcore._util.text import count
 from fedcore.engine import messages as msg
-from fedcore.engine.answers import CompletedAnswer, DeclinedAnswer, DeferredAnswer, InvalidAnswer, StepAnswer, UploadedAnswer, classify
+from fedcore.engine.answers import (
+    CompletedAnswer,
+    DeclinedAnswer,
+    DeferredAnswer,
+    InvalidAnswer,
+    StepAnswer,
+    UploadedAnswer,
+    classify,
+)
 from fedcore.engine.evaluators import Evaluators
 from fedcore.engine.failures import Failure
 from fedcore.engine.feature import allowed_samples, features_for, sample_bound
@@ -37,10 +45,12 @@ _TrainingAnswer: TypeAlias = UploadedAnswer | DeferredAnswer | InvalidAnswer | D
 
 
 class Dispatcher:
-    """Runs one stage with the workers, then returns to BETWEEN. The `Engine` decides which stage comes next.
+    """Runs one stage with the workers, then returns to BETWEEN.
 
-    The engine starts a stage with `Initialization.begin`, `TrainingRounds.open` or `FinalTasks.begin`, passes inputs to `handle`, and
-    collects the effects with `run`.
+    The `Engine` decides which stage comes next.
+
+    The engine starts a stage with `Initialization.begin`, `TrainingRounds.open` or
+    `FinalTasks.begin`, passes inputs to `handle`, and collects the effects with `run`.
 
     Parameters
     ----------
@@ -76,7 +86,7 @@ class Dispatcher:
         self.training = TrainingRounds(state, protocol, self.features, self.evaluators, checkpoint)
         self.final = FinalTasks(state, self.sessions, protocol, self.features)
 
-    # -- inputs in, effects out ------------------------------------------------------------------------------------------------------------
+    # -- inputs in, effects out --------------------------------------------------------------------
 
     def handle(self, event: msg.DispatcherInput, now: float) -> None:
         """Handle an input. Call `run` afterwards."""
@@ -116,28 +126,41 @@ class Dispatcher:
                 assert_never(event)
 
     def run(self, advance: Callable[[float], None], now: float) -> list[msg.Effect]:
-        """Apply all consequences of the last input and of the time that has passed, and return the effects.
+        """Apply all consequences of the last input and of the time that has passed, and return the
+        effects.
 
-        ``advance`` is the engine's transition function. It makes at most one transition per call, and is called until the state settles.
+        ``advance`` is the engine's transition function. It makes at most one transition per call,
+        and is called until the state settles.
         """
         state, self._now = self._state, now
         self._propagate(now)
         self.sessions.lose_silent(now)
         for _, kind, parked in self.sessions.polls.expired(now):
-            state.answer(parked.ticket, TaskOrder(kind=TaskKind.WAIT) if kind is PollKind.TASK else self._continue_reply(now))
+            state.answer(
+                parked.ticket,
+                TaskOrder(kind=TaskKind.WAIT)
+                if kind is PollKind.TASK
+                else self._continue_reply(now),
+            )
         while state.stage is not Stage.ENDED:
             advance(now)
             if not self._propagate(now):
                 break
         deadline = self._shutdown_deadline
-        if deadline is not None and (now >= deadline or all(worker.session in self._stopped for worker in state.members.live())):
+        if deadline is not None and (
+            now >= deadline
+            or all(worker.session in self._stopped for worker in state.members.live())
+        ):
             self._shutdown_deadline = None
             state.emit(msg.Shutdown())
         effects, state.effects = state.effects, []
         return effects
 
     def advance(self, now: float) -> None:
-        """Advance the startup, the initialization or the round. The engine advances `final`, because it needs the result."""
+        """Advance the startup, the initialization or the round.
+
+        The engine advances `final`, because it needs the result.
+        """
         if self._state.stage is Stage.STARTING:
             self.startup.advance(now)
         elif self._state.stage is Stage.INIT:
@@ -146,8 +169,15 @@ class Dispatcher:
             self.training.advance(now)
 
     def next_deadline(self, *limits: float | None) -> float | None:
-        """Return when the next `Tick` is needed, or None. ``limits`` are the times at which the engine would end the job."""
-        times = [*self._stage_deadlines(limits), self.sessions.polls.next_expiry(), self.sessions.next_timeout()]
+        """Return when the next `Tick` is needed, or None.
+
+        ``limits`` are the times at which the engine would end the job.
+        """
+        times = [
+            *self._stage_deadlines(limits),
+            self.sessions.polls.next_expiry(),
+            self.sessions.next_timeout(),
+        ]
         return min((at for at in times if at is not None), default=None)
 
     def _stage_deadlines(self, limits: Sequence[float | None]) -> list[float | None]:
@@ -155,17 +185,29 @@ class Dispatcher:
         times: list[float | None] = []
         if state.stage is Stage.ENDED:
             times.append(self._shutdown_deadline)
-        elif state.pending_end is None:  # a pending end waits only for the global model that is being written
+        elif state.pending_end is None:
+            # A pending end waits only for the global model that is being written.
             times += limits
-            times += [self.startup.deadline, self.startup.begins_at] if state.stage is Stage.STARTING else [state.deadline]
-            waits = [state.rejoin_until, *self.final.return_deadlines(), self.evaluators.awaited_until]
+            times += (
+                [self.startup.deadline, self.startup.begins_at]
+                if state.stage is Stage.STARTING
+                else [state.deadline]
+            )
+            waits = [
+                state.rejoin_until,
+                *self.final.return_deadlines(),
+                self.evaluators.awaited_until,
+            ]
             if state.round_open and state.round is not None and state.round.grace_at is not None:
                 waits.append(state.round.grace_at)
             times += [at for at in waits if at > self._now]
         return times
 
     def _propagate(self, now: float) -> bool:
-        """React to a change of state: apply a pending end, and answer the affected long polls. Return whether there was a change."""
+        """React to a change of state: apply a pending end, and answer the affected long polls.
+
+        Return whether there was a change.
+        """
         state, polls = self._state, self.sessions.polls
         if not state.changed:
             return False
@@ -185,7 +227,8 @@ class Dispatcher:
         state = self._state
         if state.stage is Stage.ENDED:
             return
-        # Offer a delta only for a model that this process aggregated: a crash may have damaged earlier deltas.
+        # Offer a delta only for a model that this process aggregated: a crash may have damaged
+        # earlier deltas.
         delta = None if state.closed is None else state.spec.download_compression
         state.model = GlobalModel(event.version, event.base, event.size_bytes, event.sha256, delta)
         self.training.record_closed()
@@ -203,7 +246,7 @@ class Dispatcher:
         for feature in self.features:
             feature.on_written(event.saved)
 
-    # -- orders and heartbeats -------------------------------------------------------------------------------------------------------------
+    # -- orders and heartbeats ---------------------------------------------------------------------
 
     def _request_task(self, event: msg.RequestTask, now: float) -> None:
         state = self._state
@@ -215,8 +258,17 @@ class Dispatcher:
             return
         number = state.trips.take_superseded(worker.session)
         if number is not None and (trip := state.trips.complete(worker, number, now)) is not None:
-            state.record(TaskSuperseded(round=number, worker=worker.name, attempt=worker.attempt, round_trip_s=rounded(trip)))
-        parked = Parked(event.ticket, _poll_end(worker, event.wait_seconds, now), with_answer=event.with_answer)
+            state.record(
+                TaskSuperseded(
+                    round=number,
+                    worker=worker.name,
+                    attempt=worker.attempt,
+                    round_trip_s=rounded(trip),
+                )
+            )
+        parked = Parked(
+            event.ticket, _poll_end(worker, event.wait_seconds, now), with_answer=event.with_answer
+        )
         previous = self.sessions.polls.park(event.session, PollKind.TASK, parked)
         if previous is not None:
             state.answer(previous.ticket, TaskOrder(kind=TaskKind.WAIT))
@@ -227,14 +279,22 @@ class Dispatcher:
         parked = self.sessions.polls.get(worker.session, PollKind.TASK)
         if parked is None:
             return
-        if parked.with_answer and self._state.stage is Stage.FINISHING and worker.index in self.final.away:
+        if (
+            parked.with_answer
+            and self._state.stage is Stage.FINISHING
+            and worker.index in self.final.away
+        ):
             self.sessions.polls.take(worker.session, PollKind.TASK)
-            # If this response were lost, the worker would resend its evaluation, which would pass for the answer to `finish`.
+            # If this response were lost, the worker would resend its evaluation, which would pass
+            # for the answer to `finish`.
             self._state.answer(parked.ticket, TaskOrder(kind=TaskKind.WAIT))
             return
         if (order := self._send_order(worker, now)) is None:
             return
-        if order.work is not None and (stall_seconds := self._state.spec.task.stall_seconds) is not None:
+        if (
+            order.work is not None
+            and (stall_seconds := self._state.spec.task.stall_seconds) is not None
+        ):
             order = order.model_copy(update={"stall_seconds": stall_seconds})
         for feature in features_for(self.features, self._state, worker.index):
             order = feature.on_order(worker, order)
@@ -276,8 +336,14 @@ class Dispatcher:
             state.answer(previous.ticket, self._continue_reply(now))
 
     def _keeps_task(self, worker: Worker, round_number: int) -> bool:
-        """Return whether the result of a worker's task can still be used. If not, the caller tells the worker to abandon it."""
-        if any(part.expects(worker, round_number) for part in (self.initialization, self.training if worker.trains else self.evaluators)):
+        """Return whether the result of a worker's task can still be used.
+
+        If not, the caller tells the worker to abandon it.
+        """
+        if any(
+            part.expects(worker, round_number)
+            for part in (self.initialization, self.training if worker.trains else self.evaluators)
+        ):
             return True
         if self._state.stage in {Stage.CLOSING, Stage.BETWEEN, Stage.OPEN}:
             self._state.trips.supersede(worker, round_number)
@@ -286,7 +352,7 @@ class Dispatcher:
     def _continue_reply(self, now: float) -> HeartbeatReply:
         return HeartbeatReply(superseded=False, deadline_seconds=self._state.remaining_seconds(now))
 
-    # -- uploads and answers ---------------------------------------------------------------------------------------------------------------
+    # -- uploads and answers -----------------------------------------------------------------------
 
     def _offer_upload(self, event: msg.OfferUpload, now: float) -> None:
         worker = self.sessions.caller(event.session, now, event.ticket)
@@ -298,16 +364,31 @@ class Dispatcher:
             reason = self.training.explain(worker, verdict)
         self._state.answer(event.ticket, msg.UploadAnswer(str(verdict), reason))
 
-    def _judge(self, worker: Worker, round_number: int, base: str, report: UpdateReport | None, *, upload: bool) -> Result:
-        if self.initialization.expects(worker, round_number):  # the initial weights bypass the round protocol
+    def _judge(
+        self,
+        worker: Worker,
+        round_number: int,
+        base: str,
+        report: UpdateReport | None,
+        *,
+        upload: bool,
+    ) -> Result:
+        # The initial weights bypass the round protocol.
+        if self.initialization.expects(worker, round_number):
             return Result.ACCEPTED if report is None or report.sum is None else Result.STALE
-        return self.training.judge(worker, round_number, base, report, upload=upload) if worker.trains else Result.STALE
+        return (
+            self.training.judge(worker, round_number, base, report, upload=upload)
+            if worker.trains
+            else Result.STALE
+        )
 
     def _reject_upload(self, event: msg.RejectUpload, now: float) -> None:
         worker = self.sessions.caller(event.session, now)
         if worker is None:
             return
-        self._reject(worker, event.round, InvalidAnswer(event.reason, event.detail), now, event.size_bytes)
+        self._reject(
+            worker, event.round, InvalidAnswer(event.reason, event.detail), now, event.size_bytes
+        )
         if self.initialization.expects(worker, event.round):
             self.initialization.reject(worker, event.reason, event.detail)
 
@@ -332,7 +413,8 @@ class Dispatcher:
                 reply = self.final.accept(worker, answer, report)
             case DeferredAnswer() if self.final.is_for(event.round, report.base):
                 reply = self.final.accept(worker, answer, report)
-            case DeclinedAnswer() if self.final.is_for(event.round):  # match by round, not by base: an aborted round has the same base
+            case DeclinedAnswer() if self.final.is_for(event.round):
+                # Match by round, not by base: an aborted round has the same base.
                 self._discard(report)
                 reply = self.final.accept(worker, answer, report)
             case _:
@@ -345,24 +427,43 @@ class Dispatcher:
         self._discard(report)
         if not self.final.is_for(event.round):
             return self.evaluators.accept(worker, event.round, report)
-        return self.final.accept(worker, DeclinedAnswer(report.declined) if report.declined else CompletedAnswer(), report)
+        return self.final.accept(
+            worker,
+            DeclinedAnswer(report.declined) if report.declined else CompletedAnswer(),
+            report,
+        )
 
-    def _submit_step(self, worker: Worker, answer: StepAnswer, event: msg.SubmitUpdate) -> SubmitReply:
+    def _submit_step(
+        self, worker: Worker, answer: StepAnswer, event: msg.SubmitUpdate
+    ) -> SubmitReply:
         if event.rejection is not None:
             return SubmitReply(result=str(Result.REJECTED), reason=event.detail)
-        if self._state.stage not in {Stage.SUMMING, Stage.EVALUATING} or event.round != self._state.current_round:
+        if (
+            self._state.stage not in {Stage.SUMMING, Stage.EVALUATING}
+            or event.round != self._state.current_round
+        ):
             return SubmitReply(result=str(Result.STALE))
         self.protocol.accept_step(worker.index, answer.content)
         return SubmitReply(result=str(Result.ACCEPTED))
 
-    def _submit_update(self, worker: Worker, answer: _TrainingAnswer, event: msg.SubmitUpdate, now: float) -> SubmitReply:
+    def _submit_update(
+        self, worker: Worker, answer: _TrainingAnswer, event: msg.SubmitUpdate, now: float
+    ) -> SubmitReply:
         """Handle the answer to an init or train order."""
-        report, initial, declined = event.report, self._state.stage is Stage.INIT, isinstance(answer, DeclinedAnswer)
-        verdict = self._judge(worker, event.round, report.base, report, upload=bool(report.upload) and not declined)
+        report, initial, declined = (
+            event.report,
+            self._state.stage is Stage.INIT,
+            isinstance(answer, DeclinedAnswer),
+        )
+        verdict = self._judge(
+            worker, event.round, report.base, report, upload=bool(report.upload) and not declined
+        )
         if verdict is not Result.ACCEPTED:
             self._discard(report)
             if not declined:
-                self._state.record_update(worker, event.round, verdict, now, size_bytes=event.size_bytes, report=report)
+                self._state.record_update(
+                    worker, event.round, verdict, now, size_bytes=event.size_bytes, report=report
+                )
             return SubmitReply(result=str(verdict), reason=self.training.explain(worker, verdict))
         if isinstance(answer, DeclinedAnswer):
             self._discard(report)
@@ -371,11 +472,16 @@ class Dispatcher:
             else:
                 self.training.decline(worker, answer.reason)
             return SubmitReply(result=str(Result.ACCEPTED), reason="declined")
-        invalid = answer if isinstance(answer, InvalidAnswer) else self._check_content(worker, event)
+        invalid = (
+            answer if isinstance(answer, InvalidAnswer) else self._check_content(worker, event)
+        )
         if invalid is not None:
             self._discard(report)
             self._reject(worker, event.round, invalid, now, event.size_bytes, report)
-            return SubmitReply(result=str(Result.REJECTED), reason=f"{invalid.reason}: {invalid.detail}".rstrip(": "))
+            return SubmitReply(
+                result=str(Result.REJECTED),
+                reason=f"{invalid.reason}: {invalid.detail}".rstrip(": "),
+            )
         if initial:
             self.initialization.adopt(report.upload)
         else:
@@ -384,15 +490,34 @@ class Dispatcher:
 
     def _check_content(self, worker: Worker, event: msg.SubmitUpdate) -> InvalidAnswer | None:
         bound = sample_bound(self._state.spec, worker)
-        if event.round and event.report.samples not in allowed_samples(self.features, event.report, bound):
+        if event.round and event.report.samples not in allowed_samples(
+            self.features, event.report, bound
+        ):
             return InvalidAnswer(Rejection.SAMPLES, "")
-        return InvalidAnswer(Rejection.METRICS, problem) if (problem := find_problem(event.report)) else None
+        return (
+            InvalidAnswer(Rejection.METRICS, problem)
+            if (problem := find_problem(event.report))
+            else None
+        )
 
     def _reject(
-        self, worker: Worker, round_number: int, invalid: InvalidAnswer, now: float, size_bytes: int, report: UpdateReport | None = None
+        self,
+        worker: Worker,
+        round_number: int,
+        invalid: InvalidAnswer,
+        now: float,
+        size_bytes: int,
+        report: UpdateReport | None = None,
     ) -> None:
         self._state.record_update(
-            worker, round_number, Result.REJECTED, now, size_bytes=size_bytes, report=report, reason=invalid.reason, detail=invalid.detail
+            worker,
+            round_number,
+            Result.REJECTED,
+            now,
+            size_bytes=size_bytes,
+            report=report,
+            reason=invalid.reason,
+            detail=invalid.detail,
         )
         if self.training.reject(worker, round_number):
             self._note_failure(worker, Failure.of_update(invalid.reason, invalid.detail))
@@ -401,7 +526,7 @@ class Dispatcher:
         if report.upload:
             self._state.emit(msg.DiscardUpload(report.upload))
 
-    # -- failures, and the end -------------------------------------------------------------------------------------------------------------
+    # -- failures, and the end ---------------------------------------------------------------------
 
     def _leave(self, event: msg.LeaveJob, now: float) -> None:
         worker = self.sessions.caller(event.session, now, event.ticket)
@@ -409,12 +534,15 @@ class Dispatcher:
             return
         self.sessions.remove(worker, event.reason, now)
         self._state.answer(event.ticket, msg.Empty())
-        if worker.index in self._state.spec.workers.site_slots:  # never give up on a site: its operator may repair it at any time
+        # Never give up on a site: its operator may repair it at any time.
+        if worker.index in self._state.spec.workers.site_slots:
             return
         match event.reason.partition(": "):
             case ("invalid", ": ", text):  # a retry would fail too
                 message = f"{worker.name} cannot take part: {text}"
-                self._state.given_up[worker.index] = msg.GiveUpWorker(worker.index, message, EndReason.NON_RETRYABLE_EXIT)
+                self._state.given_up[worker.index] = msg.GiveUpWorker(
+                    worker.index, message, EndReason.NON_RETRYABLE_EXIT
+                )
             case ("crashed", ": ", text) if worker.trains:
                 self._note_failure(worker, Failure.of_task(text))
 
@@ -423,30 +551,55 @@ class Dispatcher:
         state, replicas = self._state, self._state.spec.workers.trainers
         state.failures.add(worker.index, failure)
         alike = state.failures.alike(failure)
-        # A task that succeeded in an earlier round may succeed again after a restart. A rejected update gets no such benefit of the doubt,
-        # because a retry starts from the same weights and seed.
-        has_worked = self.protocol.has_updates() or (failure.reason is EndReason.TASK_FAILED and bool(state.version))
-        tolerated = replicas - (1 if worker.index in state.spec.workers.site_slots else state.required)  # a site can repair its data
-        if state.end is None and not has_worked and alike > tolerated and state.failures.is_repeated(failure):
+        # A task that succeeded in an earlier round may succeed again after a restart. A rejected
+        # update gets no such benefit of the doubt, because a retry starts from the same weights and
+        # seed.
+        has_worked = self.protocol.has_updates() or (
+            failure.reason is EndReason.TASK_FAILED and bool(state.version)
+        )
+        # A site can repair its data.
+        tolerated = replicas - (
+            1 if worker.index in state.spec.workers.site_slots else state.required
+        )
+        if (
+            state.end is None
+            and not has_worked
+            and alike > tolerated
+            and state.failures.is_repeated(failure)
+        ):
             state.stop(failure.reason, failure.describe(alike, replicas))
 
     def check_limits(self, now: float) -> EndRequest | None:
-        """Return an end request if the job did not start in time, or has permanently lost workers that it needs. Otherwise return None."""
+        """Return an end request if the job did not start in time, or has permanently lost workers
+        that it needs.
+
+        Otherwise return None.
+        """
         state, replicas, gone = self._state, self._state.spec.workers.trainers, self._state.gone
         if state.pending_end is not None or state.stage in FINAL_STAGES:
             return None
-        if state.stage is Stage.STARTING and (ending := self.startup.check_deadline(now)) is not None:
+        if (
+            state.stage is Stage.STARTING
+            and (ending := self.startup.check_deadline(now)) is not None
+        ):
             return ending
         if (ending := self.evaluators.check_limits()) is not None:
             return ending
-        if not gone or self.protocol.count_usable(set(range(replicas)) - {worker.index for worker in gone}) >= state.required:
+        if (
+            not gone
+            or self.protocol.count_usable(set(range(replicas)) - {worker.index for worker in gone})
+            >= state.required
+        ):
             return None
         needed = count(state.required, "is required", "are required")
         if replicas - len(gone) >= state.required:
             needed = self.protocol.requirement
         return EndRequest(
             gone[-1].reason,
-            f"{len(gone)} of {count(replicas, 'worker has', 'workers have')} failed permanently, but {needed}: {gone[-1].message}",
+            (
+                f"{len(gone)} of {count(replicas, 'worker has', 'workers have')} failed "
+                f"permanently, but {needed}: {gone[-1].message}"
+            ),
         )
 
     def _end(self, ending: EndRequest, now: float) -> None:
@@ -456,15 +609,30 @@ class Dispatcher:
             return
         if state.round_open:
             self.training.record_aborted(now)
-        end = msg.JobEnd(Phase.SUCCEEDED if ending.reason in SUCCESSES else Phase.FAILED, *ending, EXIT_CODE[ending.reason])
-        finished = RunFinished(phase=end.phase, reason=str(end.reason), message=end.message, exit_code=end.exit_code)
-        state.record(finished.model_copy(update={"undelivered": state.undelivered}) if state.undelivered else finished)
+        end = msg.JobEnd(
+            Phase.SUCCEEDED if ending.reason in SUCCESSES else Phase.FAILED,
+            *ending,
+            EXIT_CODE[ending.reason],
+        )
+        finished = RunFinished(
+            phase=end.phase, reason=str(end.reason), message=end.message, exit_code=end.exit_code
+        )
+        state.record(
+            finished.model_copy(update={"undelivered": state.undelivered})
+            if state.undelivered
+            else finished
+        )
         state.enter(Stage.ENDED)
         state.end = end
         state.emit(end)
-        self._shutdown_deadline = now + MISSED_HEARTBEATS * heartbeat_seconds(state.spec.workers.replicas)
+        self._shutdown_deadline = now + MISSED_HEARTBEATS * heartbeat_seconds(
+            state.spec.workers.replicas
+        )
 
 
 def _poll_end(worker: Worker, wait_seconds: float, now: float) -> float:
-    """Return the deadline of a long poll. It is capped at one heartbeat interval, so that a waiting worker never counts as lost."""
+    """Return the deadline of a long poll.
+
+    It is capped at one heartbeat interval, so that a waiting worker never counts as lost.
+    """
     return now + min(max(wait_seconds, 0.0), worker.interval)

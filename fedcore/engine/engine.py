@@ -1,11 +1,12 @@
 """The engine: decides what happens in a job, as a function of (state, input, now).
 
-It takes inputs and returns effects, and has no I/O, clock or randomness: the time is an argument. `Engine.next_deadline` says when it needs
-the next `Tick`. An input is handled before any deadline that passed while it waited, so a slow coordinator does not make a punctual worker
-late.
+It takes inputs and returns effects, and has no I/O, clock or randomness: the time is an argument.
+`Engine.next_deadline` says when it needs the next `Tick`. An input is handled before any deadline
+that passed while it waited, so a slow coordinator does not make a punctual worker late.
 
-`Engine` sequences the stages (`fedcore.engine.state`) and enforces the limits of the job. A `Dispatcher` carries out each stage with the
-workers. Everything optional is a `RoundProtocol` or a `Feature`.
+`Engine` sequences the stages (`fedcore.engine.state`) and enforces the limits of the job. A
+`Dispatcher` carries out each stage with the workers. Everything optional is a `RoundProtocol` or a
+`Feature`.
 """
 
 from __future__ import annotations
@@ -39,11 +40,18 @@ if TYPE_CHECKING:
     from fedcore.spec import Spec
 
 _FeatureT = TypeVar("_FeatureT", bound="Feature")
-_WAITED_TOO_LONG = {EndReason.QUORUM_LOST, EndReason.STARTUP_DEADLINE_EXCEEDED, EndReason.DEADLINE_EXCEEDED}
+_WAITED_TOO_LONG = {
+    EndReason.QUORUM_LOST,
+    EndReason.STARTUP_DEADLINE_EXCEEDED,
+    EndReason.DEADLINE_EXCEEDED,
+}
 
 
 class Engine:
-    """Runs one job. Use `fedcore.coordinator.assembly.build_engine`, which selects the protocol and the features from the spec.
+    """Runs one job.
+
+    Use `fedcore.coordinator.assembly.build_engine`, which selects the protocol and the features
+    from the spec.
 
     Parameters
     ----------
@@ -58,19 +66,28 @@ class Engine:
     """
 
     def __init__(
-        self, state: SharedState, protocol: RoundProtocol, features: Sequence[Feature], now: float, *, active_seconds: float = 0.0
+        self,
+        state: SharedState,
+        protocol: RoundProtocol,
+        features: Sequence[Feature],
+        now: float,
+        *,
+        active_seconds: float = 0.0,
     ) -> None:
         self.state = state
         self.dispatcher = Dispatcher(state, protocol, features, self._checkpoint, now)
         self._active_since = now - active_seconds
         self._told_to_end = False
-        """Whether the supervisor has asked the job to end. If so, the final stages do not wait for workers."""
+        """Whether the supervisor has asked the job to end. If so, the final stages do not wait for
+        workers."""
 
-    # -- read-only views of the state ------------------------------------------------------------------------------------------------------
+    # -- read-only views of the state --------------------------------------------------------------
 
     def feature(self, kind: type[_FeatureT]) -> _FeatureT | None:
         """Return the feature or protocol of this class; None if it is not in use."""
-        return next((feature for feature in self.dispatcher.features if isinstance(feature, kind)), None)
+        return next(
+            (feature for feature in self.dispatcher.features if isinstance(feature, kind)), None
+        )
 
     @property
     def phase(self) -> Phase:
@@ -148,7 +165,9 @@ class Engine:
 
     @property
     def size(self) -> dict[str, Any]:
-        """The numbers of rounds, workers and required updates, and the sites, under the names that events use."""
+        """The numbers of rounds, workers and required updates, and the sites, under the names that
+        events use.
+        """
         return {
             "rounds": self.spec.rounds,
             "workers": self.spec.workers.replicas,
@@ -160,10 +179,13 @@ class Engine:
         """Return whether workers may download this global model, if it still exists."""
         return self.version is not None and version <= self.version
 
-    # -- inputs in, effects out ------------------------------------------------------------------------------------------------------------
+    # -- inputs in, effects out --------------------------------------------------------------------
 
     def start(self, now: float) -> list[msg.Effect]:
-        """Return the first effects. After a restart, continue without waiting for the workers if possible."""
+        """Return the first effects.
+
+        After a restart, continue without waiting for the workers if possible.
+        """
         if self.end is not None:  # see `restore_end`
             return [self.end, msg.Shutdown()]
         dispatcher = self.dispatcher
@@ -187,7 +209,8 @@ class Engine:
             self.dispatcher.handle(event, now)
         if self.stage is Stage.BETWEEN and self._is_trained:
             self._begin_final(TaskKind.EVALUATE, now)
-            if self._has_succeeded:  # ignore a failure that arose while the last round was being written
+            # Ignore a failure that arose while the last round was being written.
+            if self._has_succeeded:
                 self.state.pending_end = None
         return self.dispatcher.run(self._advance, now)
 
@@ -195,24 +218,31 @@ class Engine:
         """Return when the next `Tick` is needed; None if only inputs can change anything."""
         return self.dispatcher.next_deadline(self.active_deadline, self._loss_deadline)
 
-    # -- the sequence of stages ------------------------------------------------------------------------------------------------------------
+    # -- the sequence of stages --------------------------------------------------------------------
 
     @property
     def _is_trained(self) -> bool:
         """Whether the current global model is the final one."""
-        return self.state.early_success is not None or (self.version is not None and self.version >= self.spec.rounds)
+        return self.state.early_success is not None or (
+            self.version is not None and self.version >= self.spec.rounds
+        )
 
     @property
     def _has_succeeded(self) -> bool:
-        """Whether the job has its result, so that a request to end it only cuts the remaining stages short."""
+        """Whether the job has its result, so that a request to end it only cuts the remaining
+        stages short.
+        """
         return self.stage in FINAL_STAGES
 
     def _advance(self, now: float) -> None:
         """Make at most one transition."""
         if self.stage is Stage.BETWEEN and self._is_trained:
             self._begin_final(TaskKind.EVALUATE, now)
-        elif self.stage in FINAL_STAGES:  # training has succeeded, so the job's limits can shorten these stages but not fail it
-            if self.dispatcher.final.advance(now, hurry=self._told_to_end or self._is_out_of_time(now)):
+        elif self.stage in FINAL_STAGES:
+            # Training has succeeded, so the job's limits can shorten these stages but not fail it.
+            if self.dispatcher.final.advance(
+                now, hurry=self._told_to_end or self._is_out_of_time(now)
+            ):
                 self._end_final(now)
         else:
             self.state.update_quorum(now)
@@ -227,7 +257,9 @@ class Engine:
         state = self.state
         if self.version is None:
             from_file = bool(self.spec.task.initial_weights)
-            self.dispatcher.initialization.begin(now, layout_only=from_file, optional=from_file or not state.needs_initial_weights)
+            self.dispatcher.initialization.begin(
+                now, layout_only=from_file, optional=from_file or not state.needs_initial_weights
+            )
         elif state.is_request_outdated:
             state.is_request_outdated = False
             state.enter(Stage.CLOSING)
@@ -241,13 +273,23 @@ class Engine:
 
     def _open_round(self, now: float) -> None:
         version, every = self.version or 0, self.spec.evaluation.every_rounds
-        self.dispatcher.training.open(now, evaluate=self.state.is_model and every > 0 and version % every == 0)
+        self.dispatcher.training.open(
+            now, evaluate=self.state.is_model and every > 0 and version % every == 0
+        )
 
     def _begin_final(self, kind: TaskKind, now: float) -> None:
-        """Begin a final stage with every worker that has ever registered, since absent ones may still return after a restart."""
+        """Begin a final stage with every worker that has ever registered, since absent ones may
+        still return after a restart.
+        """
         indexes = [index for index in self.members.attempts if index < self.spec.workers.replicas]
-        is_closed = self.state.metrics_version == self.version and self.dispatcher.protocol.evaluates_once
-        self.dispatcher.final.begin(kind, () if kind is TaskKind.EVALUATE and (is_closed or not self.state.is_model) else indexes, now)
+        is_closed = (
+            self.state.metrics_version == self.version and self.dispatcher.protocol.evaluates_once
+        )
+        self.dispatcher.final.begin(
+            kind,
+            () if kind is TaskKind.EVALUATE and (is_closed or not self.state.is_model) else indexes,
+            now,
+        )
 
     @property
     def _is_evaluated(self) -> bool:
@@ -259,11 +301,16 @@ class Engine:
         state = self.state
         if self.stage is Stage.FINISHING:
             away = self.dispatcher.final.away
-            state.undelivered = tuple(site.name for site in self.spec.workers.sites if not away.isdisjoint(site.slots))
-            failure = next(filter(None, (feature.check_end() for feature in self.dispatcher.features)), None)
+            state.undelivered = tuple(
+                site.name for site in self.spec.workers.sites if not away.isdisjoint(site.slots)
+            )
+            failure = next(
+                filter(None, (feature.check_end() for feature in self.dispatcher.features)), None
+            )
             state.stop(*(failure or state.early_success or EndRequest(EndReason.COMPLETED, "")))
             return
-        if not self._is_evaluated:  # keep an evaluation from before a restart: fewer workers may have answered this time
+        # Keep an evaluation from before a restart: fewer workers may have answered this time.
+        if not self._is_evaluated:
             self._record_final_evaluation()
         self._begin_final(TaskKind.FINISH, now)
 
@@ -272,16 +319,32 @@ class Engine:
         for index, one in sorted(final.evaluations.items()):
             if not one.clients:
                 site = self.spec.workers.display_name(index, self.members.names.get(index))
-                event = SiteEvaluated(version=version, model="federated", site=site, samples=one.samples, metrics=one.metrics)
-                label = {"evaluator": True} if state.is_evaluator(index) else {"noisy": state.has_noisy_metrics or None}
+                event = SiteEvaluated(
+                    version=version,
+                    model="federated",
+                    site=site,
+                    samples=one.samples,
+                    metrics=one.metrics,
+                )
+                label = (
+                    {"evaluator": True}
+                    if state.is_evaluator(index)
+                    else {"noisy": state.has_noisy_metrics or None}
+                )
                 intervals = one.find_intervals(one.metrics, noisy=bool(label.get("noisy")))
                 state.record(event.model_copy(update={**label, "intervals": intervals or None}))
-        tests = {index: one for index, one in final.evaluations.items() if state.is_evaluator(index)}
-        own = {index: one for index, one in (final.evaluations | final.combined).items() if index not in tests}
+        tests = {
+            index: one for index, one in final.evaluations.items() if state.is_evaluator(index)
+        }
+        own = {
+            index: one
+            for index, one in (final.evaluations | final.combined).items()
+            if index not in tests
+        }
         if own or tests or (state.server_metrics and state.metrics_version != version):
             state.record(summarize_evaluation(state, self.dispatcher.features, version, own, tests))
 
-    # -- limits of the job -----------------------------------------------------------------------------------------------------------------
+    # -- limits of the job -------------------------------------------------------------------------
 
     @property
     def startup_deadline(self) -> float | None:
@@ -296,48 +359,73 @@ class Engine:
 
     @property
     def round_deadline(self) -> float | None:
-        """Deadline of the open round, or of another stage that waits for workers; None if there is none."""
+        """Deadline of the open round, or of another stage that waits for workers; None if there is
+        none.
+        """
         return self.state.deadline
 
     @property
     def _loss_deadline(self) -> float | None:
-        """When the job fails for lack of a quorum; None if it has one, waits forever, or has finished training.
+        """When the job fails for lack of a quorum; None if it has one, waits forever, or has
+        finished training.
 
         After a restart, workers always get time to register again first.
         """
-        at = None if self.stage in FINAL_STAGES else self.quorum.lost_at(self.spec.quorum.loss_grace_period_seconds)
+        at = (
+            None
+            if self.stage in FINAL_STAGES
+            else self.quorum.lost_at(self.spec.quorum.loss_grace_period_seconds)
+        )
         return None if at is None else max(at, self.state.rejoin_until)
 
     def _is_out_of_time(self, now: float) -> bool:
         return self.active_deadline is not None and now >= self.active_deadline
 
     def _name_missing(self, ending: EndRequest) -> EndRequest:
-        """Add the missing workers to the message of a timeout, if the job has sites: the organizer cannot read their logs."""
-        missing = self.missing if self.spec.workers.sites and ending.reason in _WAITED_TOO_LONG else []
-        return ending._replace(message=". ".join([ending.message, *(one.sentence for one in missing)]))
+        """Add the missing workers to the message of a timeout, if the job has sites: the organizer
+        cannot read their logs.
+        """
+        missing = (
+            self.missing if self.spec.workers.sites and ending.reason in _WAITED_TOO_LONG else []
+        )
+        return ending._replace(
+            message=". ".join([ending.message, *(one.sentence for one in missing)])
+        )
 
     def _check_limits(self, now: float) -> EndRequest | None:
         if self.state.pending_end is not None:
             return None
         if self._is_out_of_time(now):
             return EndRequest(
-                EndReason.DEADLINE_EXCEEDED, f"the job has run for {self.spec.active_deadline_seconds} s (activeDeadlineSeconds)"
+                EndReason.DEADLINE_EXCEEDED,
+                (
+                    f"the job has run for {self.spec.active_deadline_seconds} s "
+                    "(activeDeadlineSeconds)"
+                ),
             )
         ending = self.dispatcher.check_limits(now)
         if ending is not None or self._loss_deadline is None or now < self._loss_deadline:
             return ending
-        shortage = "; ".join(filter(None, (feature.describe_shortage() for feature in self.dispatcher.features)))
+        shortage = "; ".join(
+            filter(None, (feature.describe_shortage() for feature in self.dispatcher.features))
+        )
         return EndRequest(
             EndReason.QUORUM_LOST,
-            f"quorum lost for {self.quorum.lost_seconds(now):.0f} s: "
-            f"{count(self.members.live_count, 'worker')} live, {self.required} required,"
-            f" {count(self.round.accepted if self.round and self.round_open else 0, 'update')} in{shortage and f'; {shortage}'}",
+            (
+                f"quorum lost for {self.quorum.lost_seconds(now):.0f} s: "
+                f"{count(self.members.live_count, 'worker')} live, {self.required} required, "
+                f"{count(self.round.accepted if self.round and self.round_open else 0, 'update')} "
+                f"in{shortage and f'; {shortage}'}"
+            ),
         )
 
-    # -- changes while the job runs, and restarts of the coordinator -----------------------------------------------------------------------
+    # -- changes while the job runs, and restarts of the coordinator -------------------------------
 
     def _change_spec(self, spec: Spec, now: float) -> None:
-        """Apply an edit of the spec. Fields that must not change while the job runs keep their old values."""
+        """Apply an edit of the spec.
+
+        Fields that must not change while the job runs keep their old values.
+        """
         old, before = self.spec, self.size
         kept = {name: getattr(old, name) for name in (*DEFINING_PARTS, "coordinator", "security")}
         kept["task"] = old.task.model_copy(update={"stall_seconds": spec.task.stall_seconds})
@@ -370,25 +458,51 @@ class Engine:
             metrics=state.metrics,
             metrics_version=state.metrics_version,
             counted=state.counted,
-            retained=sorted({version for feature in self.dispatcher.features for version in feature.retained()}),
+            retained=sorted(
+                {version for feature in self.dispatcher.features for version in feature.retained()}
+            ),
         ).to_json()
-        return saved | {name: value for feature in self.dispatcher.features for name, value in feature.save().items()}
+        return saved | {
+            name: value
+            for feature in self.dispatcher.features
+            for name, value in feature.save().items()
+        }
 
     def restore_end(self, end: msg.JobEnd) -> None:
-        """Take over the end that an earlier coordinator has recorded, before `start`. The engine then only refuses workers."""
+        """Take over the end that an earlier coordinator has recorded, before `start`.
+
+        The engine then only refuses workers.
+        """
         self.state.enter(Stage.ENDED)
         self.state.end = end
 
-    def restore(self, saved: EngineState, now: float, lost_seconds: float = 0.0, evaluations: Sequence[VersionEvaluated] = ()) -> None:
+    def restore(
+        self,
+        saved: EngineState,
+        now: float,
+        lost_seconds: float = 0.0,
+        evaluations: Sequence[VersionEvaluated] = (),
+    ) -> None:
         """Resume from a checkpoint, before `start`.
 
-        ``lost_seconds`` is how long the previous coordinator had been without a quorum. ``evaluations`` are the evaluations of the
-        checkpoint's model. They come from the event log, because they took place after the checkpoint was written.
+        ``lost_seconds`` is how long the previous coordinator had been without a quorum.
+        ``evaluations`` are the evaluations of the checkpoint's model. They come from the event log,
+        because they took place after the checkpoint was written.
         """
         state, saved = self.state, saved.model_copy(deep=True)
         state.model = GlobalModel(saved.version, saved.base, saved.size_bytes, saved.sha256)
-        state.members = Members(self.spec.workers.replicas, saved.attempts, saved.names, saved.displaced, self.spec.workers.evaluators)
-        state.metrics, state.metrics_version, state.counted = saved.metrics, saved.metrics_version, saved.counted
+        state.members = Members(
+            self.spec.workers.replicas,
+            saved.attempts,
+            saved.names,
+            saved.displaced,
+            self.spec.workers.evaluators,
+        )
+        state.metrics, state.metrics_version, state.counted = (
+            saved.metrics,
+            saved.metrics_version,
+            saved.counted,
+        )
         self.dispatcher.training.paces = saved.paces
         self.dispatcher.sessions.lost_at = dict.fromkeys(saved.attempts, now)
         state.expect_rejoin(now)
@@ -397,7 +511,8 @@ class Engine:
         for feature in self.dispatcher.features:
             feature.restore(saved.model_extra or {})
         for event in evaluations:
-            # Ignore the final evaluation of a run that is being extended, and evaluations of a model that a new request may change.
+            # Ignore the final evaluation of a run that is being extended, and evaluations of a
+            # model that a new request may change.
             if (event.final or state.is_request_outdated) and not self._is_trained:
                 continue
             note_evaluation(state, self.dispatcher.features, event)

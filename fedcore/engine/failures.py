@@ -1,4 +1,6 @@
-"""Detect when many workers fail in the same way, so that a hopeless job ends early and reports the cause."""
+"""Detect when many workers fail in the same way, so that a hopeless job ends early and reports the
+cause.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +18,16 @@ class Failure:
     reason: EndReason
     """The job's end reason if too many workers fail in this way."""
     cause: str
-    """The key by which failures are compared: the type and location of an error, or the check that an update failed."""
+    """The key by which failures are compared: the type and location of an error, or the check that
+    an update failed."""
     detail: str = field(default="", compare=False)
 
     @classmethod
     def of_task(cls, text: str) -> Failure:
-        """Create a failure from a task's error text. Only its first line (what failed, and where) is compared between workers."""
+        """Create a failure from a task's error text.
+
+        Only its first line (what failed, and where) is compared between workers.
+        """
         first, _, rest = text.partition("\n")
         return cls(EndReason.TASK_FAILED, first, rest)
 
@@ -31,10 +37,15 @@ class Failure:
         return cls(EndReason.UPDATES_REJECTED, str(rejection), detail)
 
     def describe(self, workers: int, replicas: int) -> str:
-        """Return the job's end message, given that ``workers`` of ``replicas`` workers have failed in this way."""
+        """Return the job's end message, given that ``workers`` of ``replicas`` workers have failed
+        in this way.
+        """
         text = f"{self.cause}: {self.detail}" if self.detail else self.cause
         if self.reason is EndReason.TASK_FAILED:
-            return f"the task failed in the same way on {workers} of {count(replicas, 'worker')}: {text}"
+            return (
+                f"the task failed in the same way on {workers} of {count(replicas, 'worker')}: "
+                f"{text}"
+            )
         return f"the updates of {workers} of {count(replicas, 'worker')} were rejected: {text}"
 
 
@@ -57,7 +68,11 @@ class Failures:
 
     def describe_last(self, index: int) -> str:
         """Return a description of a worker's last failure, or "" if it has none."""
-        return "" if (last := self._last.get(index)) is None else f"{last.cause}: {last.detail}".removesuffix(": ")
+        return (
+            ""
+            if (last := self._last.get(index)) is None
+            else f"{last.cause}: {last.detail}".removesuffix(": ")
+        )
 
     def alike(self, failure: Failure) -> int:
         """Return the number of workers whose last failure equals this one."""
@@ -66,10 +81,21 @@ class Failures:
     def repeated_by(self, indexes: set[int]) -> Failure | None:
         """Return a recurring failure among the last failures of these workers, or None.
 
-        A failure is recurring if it has occurred more often than there are workers whose last failure it is.
+        A failure is recurring if it has occurred more often than there are workers whose last
+        failure it is.
         """
-        return next((last for index, last in self._last.items() if index in indexes and self._occurrences[last] > self.alike(last)), None)
+        return next(
+            (
+                last
+                for index, last in self._last.items()
+                if index in indexes and self._occurrences[last] > self.alike(last)
+            ),
+            None,
+        )
 
     def is_repeated(self, failure: Failure) -> bool:
-        """Return whether a failure has occurred more than once. A single occurrence may be specific to one machine."""
+        """Return whether a failure has occurred more than once.
+
+        A single occurrence may be specific to one machine.
+        """
         return self._occurrences[failure] > 1

@@ -21,28 +21,36 @@ if TYPE_CHECKING:
 
 
 class Feature:
-    """An optional part of a job, such as privacy or model selection. Subclasses override the hooks that they need.
+    """An optional part of a job, such as privacy or model selection.
 
-    `fedcore.coordinator.assembly.build_engine` selects the features of a job. The engine calls each hook on all of them in order, and on
-    the `RoundProtocol` last. A hook that returns a changed copy of its argument receives the result of the previous feature.
+    Subclasses override the hooks that they need.
 
-    Like the engine, a feature has no I/O and no clock. It reads and changes the job through ``state``.
+    `fedcore.coordinator.assembly.build_engine` selects the features of a job. The engine calls each
+    hook on all of them in order, and on the `RoundProtocol` last. A hook that returns a changed
+    copy of its argument receives the result of the previous feature.
+
+    Like the engine, a feature has no I/O and no clock. It reads and changes the job through
+    ``state``.
     """
 
     def __init__(self, state: SharedState) -> None:
         self.state = state
 
-    # -- workers ---------------------------------------------------------------------------------------------------------------------------
+    # -- workers -----------------------------------------------------------------------------------
 
     def check_worker(self, hello: Hello) -> Fault | None:
         """Return a fault to turn away a worker that registers, or None to admit it.
 
-        The fault from `refuse` is final. With ``FaultCode.BUSY`` the worker tries again later, unless another feature refuses it.
+        The fault from `refuse` is final. With ``FaultCode.BUSY`` the worker tries again later,
+        unless another feature refuses it.
         """
         return None
 
     def evictions(self) -> Iterable[tuple[Worker, str]]:
-        """Return the workers to remove after a registration, each with the reason. They have to register again."""
+        """Return the workers to remove after a registration, each with the reason.
+
+        They have to register again.
+        """
         return ()
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
@@ -57,10 +65,13 @@ class Feature:
         """Observe a worker's report, before the engine decides whether to accept it."""
 
     def sample_range(self, report: UpdateReport, allowed: range) -> range:
-        """Return the range of sample counts that a report may claim. ``allowed`` is the range so far."""
+        """Return the range of sample counts that a report may claim.
+
+        ``allowed`` is the range so far.
+        """
         return allowed
 
-    # -- rounds ----------------------------------------------------------------------------------------------------------------------------
+    # -- rounds ------------------------------------------------------------------------------------
 
     def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:
         """Prepare a round that has just opened."""
@@ -74,16 +85,21 @@ class Feature:
     def check_open(self, current: Round) -> EndRequest | None:
         """Return an end request if the open round should be abandoned, else None.
 
-        If the reason is a success, the round's base becomes the final model. Otherwise the job fails.
+        If the reason is a success, the round's base becomes the final model. Otherwise the job
+        fails.
         """
         return None
 
     def check_close(self, current: Round) -> EndRequest | None:
-        """Return an end request if the job should fail rather than aggregate this complete round, else None."""
+        """Return an end request if the job should fail rather than aggregate this complete round,
+        else None.
+        """
         return None
 
     def describe_shortage(self) -> str:
-        """Return an explanation to append to the message of a job that has lost its quorum, or "" if there is none."""
+        """Return an explanation to append to the message of a job that has lost its quorum, or ""
+        if there is none.
+        """
         return ""
 
     def summary(self) -> dict[str, Any]:
@@ -93,10 +109,11 @@ class Feature:
     def on_written(self, saved: Mapping[str, Any]) -> None:
         """Observe the checkpoint entries of a new global model, once it is on disk."""
 
-    # -- evaluations and the end -----------------------------------------------------------------------------------------------------------
+    # -- evaluations and the end -------------------------------------------------------------------
 
     def on_evaluated(self, event: VersionEvaluated) -> VersionEvaluated:
-        """Handle the evaluation of a global model, and return its event, which a feature may extend.
+        """Handle the evaluation of a global model, and return its event, which a feature may
+        extend.
 
         Set ``state.early_success`` to stop training and make that model the final one.
         """
@@ -109,21 +126,31 @@ class Feature:
         """Observe a worker's report for its ``finish`` task."""
 
     def check_end(self) -> EndRequest | None:
-        """Return an end request if the job should fail although it has done all of its work, else None."""
+        """Return an end request if the job should fail although it has done all of its work, else
+        None.
+        """
         return None
 
     def retained(self) -> Sequence[int]:
-        """Return the versions that must not be pruned from disk. A version can be added only while it is the newest."""
+        """Return the versions that must not be pruned from disk.
+
+        A version can be added only while it is the newest.
+        """
         return ()
 
-    # -- changes and restarts --------------------------------------------------------------------------------------------------------------
+    # -- changes and restarts ----------------------------------------------------------------------
 
     def pin(self, changed: Spec) -> Spec:
-        """Return an edited spec, with the old values of the fields that this feature does not allow to change."""
+        """Return an edited spec, with the old values of the fields that this feature does not allow
+        to change.
+        """
         return changed
 
     def save(self) -> dict[str, Any]:
-        """Return this feature's entries for the checkpoint. The values must be serializable as JSON."""
+        """Return this feature's entries for the checkpoint.
+
+        The values must be serializable as JSON.
+        """
         return {}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
@@ -135,13 +162,20 @@ def refuse(reason: str) -> Fault:
     return Fault(FaultCode.BAD_REQUEST, reason)
 
 
-def features_for(features: Sequence[Feature], state: SharedState, index: int | None) -> Sequence[Feature]:
-    """Return the features that apply to the worker with this index. None apply to a worker that only evaluates."""
+def features_for(
+    features: Sequence[Feature], state: SharedState, index: int | None
+) -> Sequence[Feature]:
+    """Return the features that apply to the worker with this index.
+
+    None apply to a worker that only evaluates.
+    """
     return () if state.is_evaluator(index) else features
 
 
 def allowed_samples(features: Iterable[Feature], report: UpdateReport, registered: int) -> range:
-    """Return the sample counts that a report may claim: by default from 1 to the number that the worker registered with."""
+    """Return the sample counts that a report may claim: by default from 1 to the number that the
+    worker registered with.
+    """
     allowed = range(1, min(registered, MAX_SAMPLES) + 1)
     for feature in features:
         allowed = feature.sample_range(report, allowed)
@@ -149,7 +183,9 @@ def allowed_samples(features: Iterable[Feature], report: UpdateReport, registere
 
 
 def sample_bound(spec: Spec, worker: Worker, *, evaluation: bool = False) -> int:
-    """Return the most samples that a worker may report: the number it registered with, or the job's limit if it gave none."""
+    """Return the most samples that a worker may report: the number it registered with, or the job's
+    limit if it gave none.
+    """
     if worker.eval_samples_unknown if evaluation else worker.samples_unknown:
         return spec.workers.sample_limit(worker.index) or MAX_SAMPLES
     return worker.eval_samples if evaluation else worker.samples

@@ -1,4 +1,6 @@
-"""The stages EVALUATING and FINISHING: all workers evaluate the final model, and then save or use it."""
+"""The stages EVALUATING and FINISHING: all workers evaluate the final model, and then save or use
+it.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +31,20 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import SumAnswer, UpdateReport
 
 RETURN_SECONDS = 60.0
-"""How long the FINISHING stage and a round's evaluation wait for a lost worker: enough to restart its process or pod."""
+"""How long the FINISHING stage and a round's evaluation wait for a lost worker: enough to restart
+its process or pod."""
 
 
 class FinalTasks:
     """Gives all workers the same task, and waits for their answers without a quorum."""
 
-    def __init__(self, state: SharedState, sessions: Sessions, protocol: RoundProtocol, features: Sequence[Feature]) -> None:
+    def __init__(
+        self,
+        state: SharedState,
+        sessions: Sessions,
+        protocol: RoundProtocol,
+        features: Sequence[Feature],
+    ) -> None:
         self._state = state
         self._sessions = sessions
         self._protocol = protocol
@@ -47,7 +56,8 @@ class FinalTasks:
         self.evaluations: dict[int, ClientMetrics] = {}
         """Metrics that workers have reported in the clear, by index."""
         self.combined: dict[int, ClientMetrics] = {}
-        """Metrics from the round protocol's exchange, by index. They are aggregates, and say nothing about a single worker."""
+        """Metrics from the round protocol's exchange, by index. They are aggregates, and say
+        nothing about a single worker."""
         self.unfinished: dict[int, str] = {}
         """Why a worker's ``finish`` task failed, by index."""
 
@@ -70,17 +80,31 @@ class FinalTasks:
 
     @property
     def _awaited(self) -> Iterable[int]:
-        """The workers that have not answered, except those removed by scaling down or by suspending their site."""
+        """The workers that have not answered, except those removed by scaling down or by suspending
+        their site.
+        """
         workers = self._state.spec.workers
         suspended = {index for site in workers.sites if site.suspended for index in site.slots}
-        is_out = {index for index in suspended if (worker := self._state.members.at(index)) is None or not worker.live}
-        return (index for index in self._pending if index < workers.replicas and index not in is_out)
+        is_out = {
+            index
+            for index in suspended
+            if (worker := self._state.members.at(index)) is None or not worker.live
+        }
+        return (
+            index for index in self._pending if index < workers.replicas and index not in is_out
+        )
 
     @property
     def away(self) -> set[int]:
-        """The workers that still owe an answer, except those known not to support this kind of task."""
+        """The workers that still owe an answer, except those known not to support this kind of
+        task.
+        """
         registered = {index: self._state.members.at(index) for index in self._awaited}
-        return {index for index, worker in registered.items() if worker is None or worker.preparing or self._kind in worker.kinds}
+        return {
+            index
+            for index, worker in registered.items()
+            if worker is None or worker.preparing or self._kind in worker.kinds
+        }
 
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
         """Return the order for a worker that asks for a task, or None if it has nothing to do."""
@@ -102,24 +126,45 @@ class FinalTasks:
         )
 
     def is_for(self, round_number: int, base: str | None = None) -> bool:
-        """Return whether a final stage is running for this version of the global model and, if ``base`` is given, for this checksum."""
+        """Return whether a final stage is running for this version of the global model and, if
+        ``base`` is given, for this checksum.
+        """
         model = self._state.model
-        return self._state.stage in FINAL_STAGES and model is not None and round_number == model.version and base in {None, model.base}
+        return (
+            self._state.stage in FINAL_STAGES
+            and model is not None
+            and round_number == model.version
+            and base in {None, model.base}
+        )
 
     def expects(self, worker: Worker) -> bool:
         """Return whether an answer from this worker belongs to the current stage.
 
-        During FINISHING, a worker that has not received that order yet may still be answering the evaluation.
+        During FINISHING, a worker that has not received that order yet may still be answering the
+        evaluation.
         """
-        return worker.index in self._pending and (self._kind is TaskKind.EVALUATE or worker.index in self._ordered)
+        return worker.index in self._pending and (
+            self._kind is TaskKind.EVALUATE or worker.index in self._ordered
+        )
 
     def is_waiting_for(self, worker: Worker) -> bool:
         """Return whether a live worker has yet to carry out the task of this stage."""
-        return self._protocol.members is None and worker.index in self._unanswered and self._kind in worker.kinds
+        return (
+            self._protocol.members is None
+            and worker.index in self._unanswered
+            and self._kind in worker.kinds
+        )
 
-    def accept(self, worker: Worker, answer: CompletedAnswer | DeferredAnswer | DeclinedAnswer, report: UpdateReport) -> SubmitReply:
+    def accept(
+        self,
+        worker: Worker,
+        answer: CompletedAnswer | DeferredAnswer | DeclinedAnswer,
+        report: UpdateReport,
+    ) -> SubmitReply:
         """Accept a worker's answer to a final task, and return the reply."""
-        is_open = self.is_for(self._state.current_round, report.base) and self._protocol.members is None
+        is_open = (
+            self.is_for(self._state.current_round, report.base) and self._protocol.members is None
+        )
         if not (is_open and self.expects(worker)):
             return SubmitReply(result=str(Result.STALE), reason="this answer is no longer needed")
         self._unanswered.discard(worker.index)
@@ -135,7 +180,9 @@ class FinalTasks:
         if self._kind is TaskKind.EVALUATE:
             if isinstance(answer, DeferredAnswer) and worker.trains:
                 self._deferred[worker.index] = answer.content
-            elif (evaluation := evaluation_of(features, report, worker, self._state.spec)) is not None:
+            elif (
+                evaluation := evaluation_of(features, report, worker, self._state.spec)
+            ) is not None:
                 self.evaluations[worker.index] = evaluation
         return SubmitReply(result=str(Result.ACCEPTED))
 
@@ -148,22 +195,43 @@ class FinalTasks:
         if index in state.given_up:
             return -math.inf
         if self._kind is TaskKind.FINISH and not self._sessions.can_finish:
-            return state.rejoin_until  # after a restart, it takes a registration to learn whether the task has `finish`
+            # After a restart, it takes a registration to learn whether the task has `finish`.
+            return state.rejoin_until
         loading = worker.silent_at if worker is not None and worker.preparing else -math.inf
         has_stalled = self._sessions.left.get(index, "").startswith(STALLED)
         # A restart must not remove a worker's validation data from the final metrics.
         if self._kind is TaskKind.EVALUATE and not has_stalled:
-            return max(state.rejoin_until, loading if worker is not None and (worker.attempt > 1 or not worker.trains) else -math.inf)
-        return max(state.rejoin_until, loading, self._sessions.lost_at.get(index, -math.inf) + RETURN_SECONDS)
+            return max(
+                state.rejoin_until,
+                loading
+                if worker is not None and (worker.attempt > 1 or not worker.trains)
+                else -math.inf,
+            )
+        return max(
+            state.rejoin_until,
+            loading,
+            self._sessions.lost_at.get(index, -math.inf) + RETURN_SECONDS,
+        )
 
     def return_deadlines(self) -> list[float]:
         """Return the times at which the stage stops waiting for each absent worker."""
-        return [at for at in map(self._awaited_until, self._awaited) if math.isfinite(at)] if self._state.stage in FINAL_STAGES else []
+        return (
+            [at for at in map(self._awaited_until, self._awaited) if math.isfinite(at)]
+            if self._state.stage in FINAL_STAGES
+            else []
+        )
 
     def advance(self, now: float, *, hurry: bool = False) -> bool:
-        """Return whether the stage is over and its results are complete. With ``hurry``, do not wait for any worker."""
+        """Return whether the stage is over and its results are complete.
+
+        With ``hurry``, do not wait for any worker.
+        """
         state = self._state
-        if not (hurry or state.is_overdue(now) or all(now >= self._awaited_until(index) for index in self._awaited)):
+        if not (
+            hurry
+            or state.is_overdue(now)
+            or all(now >= self._awaited_until(index) for index in self._awaited)
+        ):
             return False
         if self._kind is TaskKind.FINISH:
             self._record_unfinished(now)
@@ -186,4 +254,8 @@ class FinalTasks:
             elif TaskKind.FINISH in worker.kinds:
                 self.unfinished[index] = f"no answer within {now - (state.armed_at or now):.0f} s"
         for index, reason in sorted(self.unfinished.items()):
-            state.record(FinishFailed(worker=members.names[index], attempt=members.attempts[index], reason=reason))
+            state.record(
+                FinishFailed(
+                    worker=members.names[index], attempt=members.attempts[index], reason=reason
+                )
+            )

@@ -1,4 +1,6 @@
-"""The stage INIT: one worker creates the initial weights, or describes the tensors of a start file."""
+"""The stage INIT: one worker creates the initial weights, or describes the tensors of a
+start file.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,8 @@ if TYPE_CHECKING:
 
 
 class Initialization:
-    """Asks the live worker with the lowest index for the initial weights, and moves on if it is lost, declines or times out.
+    """Asks the live worker with the lowest index for the initial weights, and moves on if it is
+    lost, declines or times out.
 
     Parameters
     ----------
@@ -42,8 +45,9 @@ class Initialization:
     def begin(self, now: float, *, layout_only: bool, optional: bool = False) -> None:
         """Enter the INIT stage.
 
-        With ``layout_only``, the values come from a start file, and the worker supplies only the order and roles of the tensors. With
-        ``optional``, the job starts without an upload if no worker can provide one.
+        With ``layout_only``, the values come from a start file, and the worker supplies only the
+        order and roles of the tensors. With ``optional``, the job starts without an upload if no
+        worker can provide one.
         """
         self._layout_only, self._optional, self._chosen = layout_only, optional, None
         self._state.enter(Stage.INIT, now)
@@ -52,7 +56,8 @@ class Initialization:
         """Choose the worker to ask, or give up on an optional upload."""
         state = self._state
         capable = [worker.index for worker in state.members.live() if TaskKind.INIT in worker.kinds]
-        # A worker may decline merely because it has no data, so ask all of them before starting without tensor order and roles.
+        # A worker may decline merely because it has no data, so ask all of them before starting
+        # without tensor order and roles.
         none_left = set(capable) <= self._declined and state.members.live_count >= state.required
         if self._optional and none_left and (self._declined - self._invalid or not capable):
             self.adopt("")
@@ -64,12 +69,17 @@ class Initialization:
             overdue, self._chosen = self._chosen, None
         able = [index for index in capable if index not in self._declined]
         if self._chosen not in able:
-            self._chosen = next((index for index in able if overdue is None or index > overdue), able[0] if able else None)
+            self._chosen = next(
+                (index for index in able if overdue is None or index > overdue),
+                able[0] if able else None,
+            )
             state.changed |= self._chosen is not None
 
     def expects(self, worker: Worker, round_number: int) -> bool:
         """Return whether this worker's answer would be the initial weights."""
-        return self._state.stage is Stage.INIT and round_number == 0 and worker.index == self._chosen
+        return (
+            self._state.stage is Stage.INIT and round_number == 0 and worker.index == self._chosen
+        )
 
     def order_for(self, worker: Worker, now: float) -> TaskOrder | None:
         """Return the ``init`` order if this is the chosen worker, else None."""
@@ -89,8 +99,13 @@ class Initialization:
         self._declined.add(worker.index)
 
     def reject(self, worker: Worker, reason: Rejection, detail: str) -> None:
-        """Handle invalid weights. One worker may be broken or hostile; if a second one fails too, the task is at fault."""
+        """Handle invalid weights.
+
+        One worker may be broken or hostile; if a second one fails too, the task is at fault.
+        """
         self._declined.add(worker.index)
         self._invalid.add(worker.index)
         if len(self._invalid) >= min(2, self._state.spec.workers.trainers):
-            self._state.stop(EndReason.NON_RETRYABLE_EXIT, f"invalid initial weights: {reason}: {detail}")
+            self._state.stop(
+                EndReason.NON_RETRYABLE_EXIT, f"invalid initial weights: {reason}: {detail}"
+            )

@@ -1,4 +1,6 @@
-"""Long polls: calls that the engine holds open until it has news for the worker, or until they time out."""
+"""Long polls: calls that the engine holds open until it has news for the worker, or until they time
+out.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,10 @@ class PollKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Parked:
-    """A held call that times out at ``until``. ``round`` is the round of a heartbeat. For ``with_answer``, see `RequestTask`."""
+    """A held call that times out at ``until``.
+
+    ``round`` is the round of a heartbeat. For ``with_answer``, see `RequestTask`.
+    """
 
     ticket: int
     until: float
@@ -32,7 +37,10 @@ class Polls:
     _heap: list[tuple[float, int, str, PollKind]] = field(default_factory=list)
 
     def park(self, session: str, call: PollKind, parked: Parked) -> Parked | None:
-        """Hold a call. If it replaces an earlier one, return that call, which the caller must answer now."""
+        """Hold a call.
+
+        If it replaces an earlier one, return that call, which the caller must answer now.
+        """
         previous = self._parked.get((session, call))
         self._parked[session, call] = parked
         heapq.heappush(self._heap, (parked.until, parked.ticket, session, call))
@@ -48,7 +56,9 @@ class Polls:
 
     def waiting(self, call: PollKind) -> list[tuple[str, Parked]]:
         """Return all calls of this kind with their sessions."""
-        return [(session, parked) for (session, kind), parked in self._parked.items() if kind is call]
+        return [
+            (session, parked) for (session, kind), parked in self._parked.items() if kind is call
+        ]
 
     def next_expiry(self) -> float | None:
         """Return when the next call times out; None if no call is held."""

@@ -1,8 +1,9 @@
 """The workers of a job: registrations, attempts, sessions and heartbeats.
 
-Each worker has an index below ``replicas``, and an attempt number that grows with each restart. A higher attempt replaces a lower one at
-the same index. A second process with the same attempt is refused while the first is live, but the same process may register again at any
-time. A lost worker keeps its session and may return.
+Each worker has an index below ``replicas``, and an attempt number that grows with each restart. A
+higher attempt replaces a lower one at the same index. A second process with the same attempt is
+refused while the first is live, but the same process may register again at any time. A lost worker
+keeps its session and may return.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ _CALLS_PER_SECOND = 40.0
 def heartbeat_seconds(replicas: int) -> float:
     """Return the interval of a worker's heartbeats, in seconds.
 
-    It is 5 s up to 200 workers, so that a loss is noticed within 15 s. Above that it grows, so that there are 40 heartbeats per second.
+    It is 5 s up to 200 workers, so that a loss is noticed within 15 s. Above that it grows, so that
+    there are 40 heartbeats per second.
     """
     return 5.0 if replicas <= _MAX_AT_5_SECONDS else replicas / _CALLS_PER_SECOND
 
@@ -72,7 +74,8 @@ class Registration:
 
     worker: Worker
     kind: str
-    """``new``, ``restart`` (a higher attempt) or ``reconnect`` (the same attempt with a new session)."""
+    """``new``, ``restart`` (a higher attempt) or ``reconnect`` (the same attempt with a new
+    session)."""
     displaced: str = ""
     """Earlier session of this index, if there was one."""
 
@@ -83,17 +86,21 @@ class Members:
 
     replicas: int
     attempts: dict[int, int] = field(default_factory=dict)
-    """Highest attempt of each index. It is saved, so that earlier attempts are still refused after a restart of the coordinator."""
+    """Highest attempt of each index. It is saved, so that earlier attempts are still refused after
+    a restart of the coordinator."""
     names: dict[int, str] = field(default_factory=dict)
-    """The most recent name at each index. A worker that registers without an index gets its old one back by name."""
+    """The most recent name at each index. A worker that registers without an index gets its old one
+    back by name."""
     displaced: dict[int, dict[str, int]] = field(default_factory=dict)
-    """For each index, the names of replaced workers with their highest attempt. These attempts stay refused."""
+    """For each index, the names of replaced workers with their highest attempt. These attempts stay
+    refused."""
     evaluators: int = 0
     """Number of workers that only evaluate. They have the highest indexes."""
     live_count: int = 0
     """Number of live workers that train."""
     _fingerprints: dict[int, str] = field(default_factory=dict)
-    """The most recent fingerprint of the unshared weights at each index, including those of refused workers."""
+    """The most recent fingerprint of the unshared weights at each index, including those of refused
+    workers."""
     _by_index: dict[int, Worker] = field(default_factory=dict)
     _by_session: dict[str, Worker] = field(default_factory=dict)
     _replaced: set[str] = field(default_factory=set)
@@ -122,7 +129,10 @@ class Members:
             return worker
         if session in self._replaced:
             return Fault(FaultCode.REPLACED, "a later attempt of this worker has registered")
-        return Fault(FaultCode.UNKNOWN_SESSION, "unknown session; register again, then submit the last update again")
+        return Fault(
+            FaultCode.UNKNOWN_SESSION,
+            "unknown session; register again, then submit the last update again",
+        )
 
     def hear(self, worker: Worker, now: float) -> bool:
         """Record that a worker is alive, and return whether it was lost before."""
@@ -159,7 +169,10 @@ class Members:
     def register(self, hello: Hello, session: str, now: float) -> Registration | Fault:
         """Register a worker under a new session, or return the fault that refuses it."""
         if hello.protocol != PROTOCOL:
-            return Fault(FaultCode.BAD_REQUEST, f'unsupported protocol version "{hello.protocol}" (supported: "{PROTOCOL}")')
+            return Fault(
+                FaultCode.BAD_REQUEST,
+                f'unsupported protocol version "{hello.protocol}" (supported: "{PROTOCOL}")',
+            )
         index = self.find_index(hello)
         if isinstance(index, Fault):
             return index
@@ -169,7 +182,13 @@ class Members:
         known = self._by_index.get(index)
         seen = self.attempts.get(index)
         before = self.names.get(index, hello.name)
-        kind = "new" if seen is None or before != hello.name else "restart" if hello.attempt > seen else "reconnect"
+        kind = (
+            "new"
+            if seen is None or before != hello.name
+            else "restart"
+            if hello.attempt > seen
+            else "reconnect"
+        )
         if known is not None and known.preparing and known.instance == hello.instance:
             kind = known.kind
         if known is not None:
@@ -211,43 +230,93 @@ class Members:
             if hello.index < self.replicas:
                 return hello.index
             return Fault(
-                FaultCode.BUSY, f"index {hello.index} is too high for {count(self.replicas, 'declared worker')}; scale up, or wait"
+                FaultCode.BUSY,
+                (
+                    f"index {hello.index} is too high for "
+                    f"{count(self.replicas, 'declared worker')}; scale up, or wait"
+                ),
             )
-        slots = range(self.replicas - self.evaluators or self.replicas)  # beside trainers, an evaluator must request its index
+        # Beside trainers, an evaluator must request its index.
+        slots = range(self.replicas - self.evaluators or self.replicas)
         for index, name in self.names.items():
             if name == hello.name and index in slots:
                 return index
         never_used = (index for index in slots if index not in self.names)
-        vacant = (index for index in slots if (worker := self._by_index.get(index)) is None or not worker.live)
+        vacant = (
+            index
+            for index in slots
+            if (worker := self._by_index.get(index)) is None or not worker.live
+        )
         free = next(chain(never_used, vacant), None)
-        return Fault(FaultCode.BUSY, "all declared workers are registered") if free is None else free
+        return (
+            Fault(FaultCode.BUSY, "all declared workers are registered") if free is None else free
+        )
 
     def _outvoted(self, index: int, fingerprint: str) -> Fault | None:
-        """Refuse a worker unless its fingerprint is the most common one. Voting keeps one wrong worker from locking out the rest."""
+        """Refuse a worker unless its fingerprint is the most common one.
+
+        Voting keeps one wrong worker from locking out the rest.
+        """
         self._fingerprints[index] = fingerprint
         votes = Counter(self._fingerprints.values())
         own = votes.pop(fingerprint)
         maximum = max(votes.values(), default=0)
         if own > maximum:
             return None
-        text = "the unshared part of this worker's model, such as a frozen backbone, differs from that of others"
+        text = (
+            "the unshared part of this worker's model, such as a frozen backbone, differs from "
+            "that of others"
+        )
         if own == maximum and len(self._fingerprints) < self.replicas:
-            return Fault(FaultCode.BUSY, f"{text}; waiting for more workers, to see which one is right")
-        return Fault(FaultCode.BAD_REQUEST, f"{text}; create it from the same file, or from the job's seed")
+            return Fault(
+                FaultCode.BUSY, f"{text}; waiting for more workers, to see which one is right"
+            )
+        return Fault(
+            FaultCode.BAD_REQUEST, f"{text}; create it from the same file, or from the job's seed"
+        )
 
     def _refusal(self, hello: Hello, index: int) -> Fault | None:
-        namesake = next((w for w in self._by_index.values() if w.name == hello.name and w.index != index and w.live), None)
+        namesake = next(
+            (
+                w
+                for w in self._by_index.values()
+                if w.name == hello.name and w.index != index and w.live
+            ),
+            None,
+        )
         if namesake is not None:
-            return Fault(FaultCode.NAME_IN_USE, f'worker {namesake.index} already has the name "{hello.name}"')
+            return Fault(
+                FaultCode.NAME_IN_USE,
+                f'worker {namesake.index} already has the name "{hello.name}"',
+            )
         if hello.fingerprint and (outvoted := self._outvoted(index, hello.fingerprint)) is not None:
             return outvoted
         known = self._by_index.get(index)
-        if known is not None and known.name != hello.name and not known.live and hello.index is None:
+        if (
+            known is not None
+            and known.name != hello.name
+            and not known.live
+            and hello.index is None
+        ):
             return None  # a worker without an index may replace a lost one
         if hello.attempt <= self.displaced.get(index, {}).get(hello.name, 0):
-            return Fault(FaultCode.REPLACED, f'"{self.names[index]}" has replaced "{hello.name}" at index {index}')
+            return Fault(
+                FaultCode.REPLACED,
+                f'"{self.names[index]}" has replaced "{hello.name}" at index {index}',
+            )
         if hello.attempt < self.attempts.get(index, 0):
-            return Fault(FaultCode.REPLACED, f"attempt {self.attempts[index]} of worker {index} has registered")
-        if known is not None and known.live and known.instance != hello.instance and hello.attempt == known.attempt:
-            return Fault(FaultCode.NAME_IN_USE, f'another live process is "{known.name}" (index {index}, attempt {known.attempt})')
+            return Fault(
+                FaultCode.REPLACED,
+                f"attempt {self.attempts[index]} of worker {index} has registered",
+            )
+        if (
+            known is not None
+            and known.live
+            and known.instance != hello.instance
+            and hello.attempt == known.attempt
+        ):
+            return Fault(
+                FaultCode.NAME_IN_USE,
+                f'another live process is "{known.name}" (index {index}, attempt {known.attempt})',
+            )
         return None

@@ -1,10 +1,11 @@
 """What goes into the engine (`Input`) and what comes out of it (`Effect`).
 
-An input is a worker's call, the result of an effect, a change by the supervisor, or a tick of the clock. The coordinator carries out the
-effects in order.
+An input is a worker's call, the result of an effect, a change by the supervisor, or a tick of the
+clock. The coordinator carries out the effects in order.
 
-A ``ticket`` identifies a call that is waiting for its reply. The engine answers each ticket with exactly one `Answer`, immediately or
-later. A ``session`` is the secret token of a registered worker; a call with an unknown session gets a `Fault`.
+A ``ticket`` identifies a call that is waiting for its reply. The engine answers each ticket with
+exactly one `Answer`, immediately or later. A ``session`` is the secret token of a registered
+worker; a call with an unknown session gets a `Fault`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,15 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from fedcore.protocol.events import Event
-    from fedcore.protocol.messages import FaultCode, HeartbeatReply, Hello, SubmitReply, TaskOrder, UpdateReport, Welcome
+    from fedcore.protocol.messages import (
+        FaultCode,
+        HeartbeatReply,
+        Hello,
+        SubmitReply,
+        TaskOrder,
+        UpdateReport,
+        Welcome,
+    )
     from fedcore.protocol.reasons import Phase, Rejection
     from fedcore.spec import Spec
 
@@ -40,7 +49,8 @@ class RequestTask:
     ticket: int
     wait_seconds: float
     with_answer: bool = False
-    """Whether the request is attached to the report of the previous task. If the response is lost, the worker resends that report."""
+    """Whether the request is attached to the report of the previous task. If the response is lost,
+    the worker resends that report."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +76,10 @@ class SignOfLife:
 
 @dataclass(frozen=True, slots=True)
 class OfferUpload:
-    """A worker starts an upload. The server asks whether the update is still needed before it reads the body."""
+    """A worker starts an upload.
+
+    The server asks whether the update is still needed before it reads the body.
+    """
 
     session: str
     ticket: int
@@ -90,7 +103,8 @@ class RejectUpload:
 class SubmitUpdate:
     """A worker submits an update that it has uploaded, or an evaluation.
 
-    ``rejection`` is the check that the update has failed, if any. ``received_at`` is when its last byte arrived, in engine time.
+    ``rejection`` is the check that the update has failed, if any. ``received_at`` is when its last
+    byte arrived, in engine time.
     """
 
     session: str
@@ -169,7 +183,9 @@ class GiveUpWorker:
 
 @dataclass(frozen=True, slots=True)
 class ReviveWorker:
-    """The supervisor restarts a worker that it had given up, because the restart budget was raised."""
+    """The supervisor restarts a worker that it had given up, because the restart budget
+    was raised.
+    """
 
     index: int
 
@@ -229,7 +245,9 @@ class Empty:
     """An answer without content."""
 
 
-Reply: TypeAlias = "Welcome | TaskOrder | HeartbeatReply | SubmitReply | UploadAnswer | Fault | Empty"
+Reply: TypeAlias = (
+    "Welcome | TaskOrder | HeartbeatReply | SubmitReply | UploadAnswer | Fault | Empty"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,7 +270,10 @@ class Merge:
 
 @dataclass(frozen=True, slots=True)
 class HoldSum:
-    """Store the open round's masked sum, with the state needed to unmask it after a restart. `SumHeld` or `VersionFailed` follows."""
+    """Store the open round's masked sum, with the state needed to unmask it after a restart.
+
+    `SumHeld` or `VersionFailed` follows.
+    """
 
     state: Mapping[str, Any]
 
@@ -281,7 +302,8 @@ class DiscardUpload:
 class AdoptInitial:
     """Store an upload as version 0. `VersionWritten` or `VersionFailed` follows.
 
-    With ``task.initialWeights`` the values come from that file, and only roles and tensor order from the upload, if there is one.
+    With ``task.initialWeights`` the values come from that file, and only roles and tensor order
+    from the upload, if there is one.
     """
 
     upload: str
@@ -290,16 +312,22 @@ class AdoptInitial:
 
 @dataclass(frozen=True, slots=True)
 class RenewRequest:
-    """Ask the strategy for its latest request again, and replace the current version. `VersionWritten` or `VersionFailed` follows."""
+    """Ask the strategy for its latest request again, and replace the current version.
+
+    `VersionWritten` or `VersionFailed` follows.
+    """
 
     checkpoint: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class WriteVersion:
-    """Aggregate the updates and save the new global model with the job's state. `VersionWritten` or `VersionFailed` follows.
+    """Aggregate the updates and save the new global model with the job's state.
 
-    ``checkpoint["closed"]`` holds the events to record once the model is on disk, so that a crash in between cannot lose them.
+    `VersionWritten` or `VersionFailed` follows.
+
+    ``checkpoint["closed"]`` holds the events to record once the model is on disk, so that a crash
+    in between cannot lose them.
     """
 
     version: int
@@ -324,7 +352,7 @@ class Shutdown:
 
 
 Effect: TypeAlias = (
-    "Answer | Merge | HoldSum | ResumeSum | ForgetUpdates | DiscardUpload | AdoptInitial | RenewRequest | WriteVersion | Event | JobEnd"
-    " | Shutdown"
+    "Answer | Merge | HoldSum | ResumeSum | ForgetUpdates | DiscardUpload | AdoptInitial | "
+    "RenewRequest | WriteVersion | Event | JobEnd | Shutdown"
 )
 """An `Event` is written to events.jsonl."""

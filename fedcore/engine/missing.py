@@ -1,4 +1,7 @@
-"""Find the workers that a job is waiting for, and why. This feeds the progress, the ``why`` command and timeout messages."""
+"""Find the workers that a job is waiting for, and why.
+
+This feeds the progress, the ``why`` command and timeout messages.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ _NAMED = 20
 
 
 def find_missing(state: SharedState, dispatcher: Dispatcher) -> list[Missing]:
-    """Return the workers that are absent or owe an answer, grouped by reason. Those that are absent come first."""
+    """Return the workers that are absent or owe an answer, grouped by reason.
+
+    Those that are absent come first.
+    """
     if state.stage is Stage.ENDED:
         return []
     workers, sessions = state.spec.workers, dispatcher.sessions
@@ -28,17 +34,30 @@ def find_missing(state: SharedState, dispatcher: Dispatcher) -> list[Missing]:
     busy: dict[str, list[str]] = {}
     for index in range(workers.replicas):
         worker, site = state.members.at(index), sites.get(index)
-        name = state.members.names.get(index, f"worker-{index}") if site is None else workers.display_name(index, None)
+        name = (
+            state.members.names.get(index, f"worker-{index}")
+            if site is None
+            else workers.display_name(index, None)
+        )
         if worker is not None and worker.live:
             if reason := steps.get(index) or _describe_work(state, dispatcher, worker):
                 busy.setdefault(reason, []).append(name)
         elif site is not None and site.suspended:
             absent.setdefault("its site is suspended", []).append(name)
         else:
-            reported = sessions.site_reports[site.name].reason if site is not None and site.name in sessions.site_reports else ""
-            absent.setdefault(reported or _describe_absence(state, sessions.left.get(index, ""), index), []).append(name)
+            reported = (
+                sessions.site_reports[site.name].reason
+                if site is not None and site.name in sessions.site_reports
+                else ""
+            )
+            absent.setdefault(
+                reported or _describe_absence(state, sessions.left.get(index, ""), index), []
+            ).append(name)
     groups = [*absent.items(), *busy.items()][:MAX_MISSING]
-    return [Missing(workers=first_names(names, _NAMED), reason=one_line(reason)) for reason, names in groups]
+    return [
+        Missing(workers=first_names(names, _NAMED), reason=one_line(reason))
+        for reason, names in groups
+    ]
 
 
 def _describe_absence(state: SharedState, left: str, index: int) -> str:
@@ -46,8 +65,12 @@ def _describe_absence(state: SharedState, left: str, index: int) -> str:
         kind, _, text = left.partition(": ")
         return text or ("it was stopped" if kind == "left" else kind)
     if (worker := state.members.at(index)) is not None:
-        return "it is loading its task and data" if worker.preparing else "it has stopped responding"
-    return "it has not reconnected" if index in state.members.attempts else "it has not connected yet"
+        return (
+            "it is loading its task and data" if worker.preparing else "it has stopped responding"
+        )
+    return (
+        "it has not reconnected" if index in state.members.attempts else "it has not connected yet"
+    )
 
 
 def _describe_work(state: SharedState, dispatcher: Dispatcher, worker: Worker) -> str:
@@ -55,7 +78,11 @@ def _describe_work(state: SharedState, dispatcher: Dispatcher, worker: Worker) -
     if dispatcher.initialization.expects(worker, 0):
         return "it is creating the initial weights"
     if state.stage in FINAL_STAGES and dispatcher.final.is_waiting_for(worker):
-        return "it is evaluating the final model" if state.stage is Stage.EVALUATING else "it is finishing with the final model"
+        return (
+            "it is evaluating the final model"
+            if state.stage is Stage.EVALUATING
+            else "it is finishing with the final model"
+        )
     if state.stage is not Stage.OPEN or current is None:
         return ""
     if worker.index in current.pending_tests:

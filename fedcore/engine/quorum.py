@@ -20,8 +20,9 @@ GRACE_FLOOR_SECONDS = 1.0
 def grace_seconds(quorum: Quorum, quorum_took_seconds: float) -> float:
     """Return how long a round waits for the other updates after it has reached its quorum.
 
-    The default is a quarter of the time that it took to reach the quorum, and at least a second, so that workers of similar speed still
-    make it into the round. A worker that cannot be given less work gets longer: see `closing_outcome`.
+    The default is a quarter of the time that it took to reach the quorum, and at least a second, so
+    that workers of similar speed still make it into the round. A worker that cannot be given less
+    work gets longer: see `closing_outcome`.
     """
     if quorum.grace_seconds is not None:
         return float(quorum.grace_seconds)
@@ -31,8 +32,9 @@ def grace_seconds(quorum: Quorum, quorum_took_seconds: float) -> float:
 def closing_outcome(current: Round, state: SharedState, now: float) -> Outcome | None:
     """Return the outcome if a round can close now, or None if it stays open.
 
-    It needs the required updates. It then waits for the other live participants until the grace period is over. Unless the job sets
-    ``graceSeconds``, it waits until its deadline for those that cannot be given less work, because they would miss every round.
+    It needs the required updates. It then waits for the other live participants until the grace
+    period is over. Unless the job sets ``graceSeconds``, it waits until its deadline for those that
+    cannot be given less work, because they would miss every round.
     """
     if current.accepted < state.required:
         return None
@@ -53,9 +55,10 @@ def closing_outcome(current: Round, state: SharedState, now: float) -> Outcome |
 class QuorumMet:
     """Whether the job has a quorum, and if not, since when.
 
-    The quorum is lost if too few workers are live (``short``), or if a round's deadline passes without enough updates (``missed``).
-    Recovering from a shortage clears both flags. Otherwise only a closed round clears ``missed``, so that workers that are live but never
-    answer cannot keep a job running forever.
+    The quorum is lost if too few workers are live (``short``), or if a round's deadline passes
+    without enough updates (``missed``). Recovering from a shortage clears both flags. Otherwise
+    only a closed round clears ``missed``, so that workers that are live but never answer cannot
+    keep a job running forever.
     """
 
     short: bool = False
@@ -91,7 +94,9 @@ class QuorumMet:
         return 0.0 if self.since is None else self.carried + now - self.since
 
     def lost_at(self, loss_grace_seconds: float) -> float | None:
-        """Return when the job ends for lack of a quorum; None while it is met, or if the job waits forever."""
+        """Return when the job ends for lack of a quorum; None while it is met, or if the job waits
+        forever.
+        """
         if self.since is None or not loss_grace_seconds:
             return None
         return self.since + loss_grace_seconds - self.carried

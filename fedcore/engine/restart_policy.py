@@ -1,6 +1,8 @@
-"""Restart policy for the operator's pods and the processes of `fedcore run`: whether and when to restart a process that has ended.
+"""Restart policy for the operator's pods and the processes of `fedcore run`: whether and when to
+restart a process that has ended.
 
-The caller translates exit codes and pod states to a `Cause`. Times are seconds on any clock, as long as it is always the same.
+The caller translates exit codes and pod states to a `Cause`. Times are seconds on any clock, as
+long as it is always the same.
 """
 
 from __future__ import annotations
@@ -9,13 +11,14 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 NON_RETRYABLE_EXIT_CODE = 2
-"""Exit code after which a restart would not help: the job or an option is invalid, or the worker was refused."""
+"""Exit code after which a restart would not help: the job or an option is invalid, or the worker
+was refused."""
 MAX_BACKOFF_SECONDS = 300.0
 STABLE_SECONDS = 600.0
 """An attempt that runs for this long counts as stable, and resets the backoff."""
 FREE_DISRUPTIONS = 3
-"""Number of consecutive disruptions after which a process restarts without backoff. The limit exists because a pod can cause its own
-eviction, for example by filling the disk.
+"""Number of consecutive disruptions after which a process restarts without backoff. The limit
+exists because a pod can cause its own eviction, for example by filling the disk.
 """
 
 
@@ -25,7 +28,8 @@ class Cause(StrEnum):
     FINISHED = "finished"
     """It has done its work: no restart."""
     DISRUPTED = "disrupted"
-    """It was terminated externally (eviction, a lost node, an unreachable coordinator): restart without using the budget."""
+    """It was terminated externally (eviction, a lost node, an unreachable coordinator): restart
+    without using the budget."""
     FAILED = "failed"
     """It failed, which includes running out of memory: restart and use the budget."""
     FATAL = "fatal"
@@ -50,7 +54,9 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class GaveUp:
-    """No restart, because the budget is exhausted (`Cause.FAILED`) or because it would not help (`Cause.FATAL`)."""
+    """No restart, because the budget is exhausted (`Cause.FAILED`) or because it would not help
+    (`Cause.FATAL`).
+    """
 
     record: Record
     """The unchanged record. With a larger budget, `after_end` returns the next attempt for it."""
@@ -64,17 +70,21 @@ class RestartPolicy:
     max_restarts: int
     """The restart budget: how many restarts after failures are allowed."""
     backoff_seconds: float
-    """Delay before the first restart. It doubles with each further one, up to ``max_backoff_seconds``."""
+    """Delay before the first restart. It doubles with each further one, up to
+    ``max_backoff_seconds``."""
     max_backoff_seconds: float = MAX_BACKOFF_SECONDS
     stable_seconds: float = STABLE_SECONDS
 
     def backoff(self, streak: int) -> float:
         """Return the delay in seconds after this many consecutive exits."""
-        doublings = min(streak - 1, 16)  # the cap is far beyond the longest backoff, and prevents overflow
+        # The cap is far beyond the longest backoff, and prevents overflow.
+        doublings = min(streak - 1, 16)
         return min(self.backoff_seconds * 2.0**doublings, self.max_backoff_seconds)
 
 
-def after_end(record: Record, cause: Cause, started_at: float | None, ended_at: float, policy: RestartPolicy) -> Record | GaveUp:
+def after_end(
+    record: Record, cause: Cause, started_at: float | None, ended_at: float, policy: RestartPolicy
+) -> Record | GaveUp:
     """Decide on the next attempt after the current one has ended.
 
     Parameters

@@ -21,13 +21,18 @@ class Answered(StrEnum):
 
 @dataclass(slots=True)
 class Participant:
-    """The state of one worker in a round. If its order is sent again, it has the same number of epochs."""
+    """The state of one worker in a round.
+
+    If its order is sent again, it has the same number of epochs.
+    """
 
     epochs: float
     waited_for: bool
-    """Whether the round waits for this worker after reaching its quorum. False for one that joined late or restarted."""
+    """Whether the round waits for this worker after reaching its quorum. False for one that joined
+    late or restarted."""
     has_long_grace: bool = False
-    """Whether that wait lasts until the round's deadline, because the worker cannot be given less work."""
+    """Whether that wait lasts until the round's deadline, because the worker cannot be given less
+    work."""
     is_late: bool = False
     """Whether its update was accepted after the usual grace period had ended."""
     sent_at: float | None = None
@@ -39,7 +44,9 @@ class Participant:
     rejections: int = 0
 
     def ask_again(self) -> None:
-        """Let a worker that declined or was rejected answer again, because the round needs more updates."""
+        """Let a worker that declined or was rejected answer again, because the round needs more
+        updates.
+        """
         if self.answered is not Answered.ACCEPTED:
             self.answered, self.rejections = None, 0
 

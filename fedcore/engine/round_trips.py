@@ -1,4 +1,6 @@
-"""Measure round trips: the time from sending a training task until the worker delivers its update or abandons the task."""
+"""Measure round trips: the time from sending a training task until the worker delivers its update
+or abandons the task.
+"""
 
 from __future__ import annotations
 
@@ -9,29 +11,41 @@ if TYPE_CHECKING:
 
 
 class RoundTripTimer:
-    """Tracks when each worker was sent its last two training tasks, and whether it has answered them."""
+    """Tracks when each worker was sent its last two training tasks, and whether it has answered
+    them.
+    """
 
     def __init__(self) -> None:
         self._sent_at: dict[int, dict[int, float]] = {}
         """Send times, by worker index and then by round."""
         self._last_answered: dict[int, int] = {}
         self._superseded: dict[str, int] = {}
-        """The round of the task that each session was told to abandon. An entry lasts until the worker asks for its next task."""
+        """The round of the task that each session was told to abandon. An entry lasts until the
+        worker asks for its next task."""
 
     def start(self, worker: Worker, round_number: int, now: float) -> None:
         """Record that a task was sent."""
-        recent = {number: at for number, at in self._sent_at.get(worker.index, {}).items() if number >= round_number - 1}
+        recent = {
+            number: at
+            for number, at in self._sent_at.get(worker.index, {}).items()
+            if number >= round_number - 1
+        }
         self._sent_at[worker.index] = recent | {round_number: now}
 
     def complete(self, worker: Worker, round_number: int, now: float) -> float | None:
-        """Record that a task was answered, and return its round trip in seconds; None if this process did not send it."""
+        """Record that a task was answered, and return its round trip in seconds; None if this
+        process did not send it.
+        """
         self._last_answered[worker.index] = round_number
         self._superseded.pop(worker.session, None)
         sent_at = self._sent_at.get(worker.index, {}).get(round_number)
         return None if sent_at is None else now - sent_at
 
     def supersede(self, worker: Worker, round_number: int) -> None:
-        """Record that a worker is told to abandon its task. Only an unanswered training task counts."""
+        """Record that a worker is told to abandon its task.
+
+        Only an unanswered training task counts.
+        """
         newest = max(self._sent_at.get(worker.index, {}), default=0)
         if self._last_answered.get(worker.index, 0) < round_number == newest:
             self._superseded[worker.session] = newest

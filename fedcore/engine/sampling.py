@@ -22,16 +22,23 @@ def sampling_order(state: SharedState, round_number: int) -> Iterable[int]:
     if state.needed is not None:
         return state.needed
     replicas = state.spec.workers.trainers
-    return shuffled_indexes(state.spec.seed, round_number, replicas) if state.samples_workers else range(replicas)
+    return (
+        shuffled_indexes(state.spec.seed, round_number, replicas)
+        if state.samples_workers
+        else range(replicas)
+    )
 
 
 def sample_workers(state: SharedState, current: Round, now: float) -> list[Worker]:
     """Return the live workers to add to the round so that it reaches its sample size."""
-    missing = state.sample_size - sum(is_contributing(state, current, index) for index in current.participants)
+    missing = state.sample_size - sum(
+        is_contributing(state, current, index) for index in current.participants
+    )
     if missing <= 0:
         return []
     order = sampling_order(state, current.number)
-    if now < state.rejoin_until:  # after a restart, wait for the original sample instead of replacing it
+    # After a restart, wait for the original sample instead of replacing it.
+    if now < state.rejoin_until:
         order = islice(order, state.sample_size)
     return list(islice(available(state, current, order), missing))
 
@@ -39,7 +46,11 @@ def sample_workers(state: SharedState, current: Round, now: float) -> list[Worke
 def available(state: SharedState, current: Round, indexes: Iterable[int]) -> Iterator[Worker]:
     """Yield the workers at these indexes that are live, can train, and are not participants yet."""
     known = (state.members.at(index) for index in indexes if index not in current.participants)
-    return (worker for worker in known if worker is not None and worker.live and TaskKind.TRAIN in worker.kinds)
+    return (
+        worker
+        for worker in known
+        if worker is not None and worker.live and TaskKind.TRAIN in worker.kinds
+    )
 
 
 def is_contributing(state: SharedState, current: Round, index: int) -> bool:
@@ -47,4 +58,6 @@ def is_contributing(state: SharedState, current: Round, index: int) -> bool:
     participant, worker = current.participants.get(index), state.members.at(index)
     if participant is None:
         return False
-    return participant.answered is Answered.ACCEPTED or (participant.answered is None and worker is not None and worker.live)
+    return participant.answered is Answered.ACCEPTED or (
+        participant.answered is None and worker is not None and worker.live
+    )

@@ -1,4 +1,7 @@
-"""Handle workers that join, leave or fall silent, and record the events. The rules are in `fedcore.engine.membership`."""
+"""Handle workers that join, leave or fall silent, and record the events.
+
+The rules are in `fedcore.engine.membership`.
+"""
 
 from __future__ import annotations
 
@@ -29,27 +32,32 @@ RETIRED = "Retired"
 SITE_REMOVED = "its site is suspended, or was removed from the job"
 """Reason in `WorkerLeft` if the worker's site has lost its slot."""
 STALLED = "stalled"
-"""Prefix of the reason in `WorkerLeft` if the worker was restarted because its task made no progress."""
+"""Prefix of the reason in `WorkerLeft` if the worker was restarted because its task made no
+progress."""
 SUPERSEDED = HeartbeatReply(superseded=True, deadline_seconds=0.0)
 
 
 class Sessions:
     """The sessions of the workers, and their long polls."""
 
-    def __init__(self, state: SharedState, protocol: RoundProtocol, features: Sequence[Feature]) -> None:
+    def __init__(
+        self, state: SharedState, protocol: RoundProtocol, features: Sequence[Feature]
+    ) -> None:
         self._state = state
         self._protocol = protocol
         self._features = features
         self._timeouts: list[tuple[float, str]] = []
         self.polls = Polls()
         self.lost_at: dict[int, float] = {}
-        """When each worker last left or was lost, by index. A restart of the coordinator counts as losing all workers."""
+        """When each worker last left or was lost, by index. A restart of the coordinator counts as
+        losing all workers."""
         self.left: dict[int, str] = {}
         """Why each worker left, by index. An entry is removed when the worker returns."""
         self.site_reports: dict[str, msg.ReportSite] = {}
         """What each site has last said, by name."""
         self.can_finish = False
-        """Whether the task implements ``finish``. False until a worker with that method has registered."""
+        """Whether the task implements ``finish``. False until a worker with that method has
+        registered."""
 
     def register(self, event: msg.RegisterWorker, now: float) -> Welcome | msg.Fault:
         """Admit or refuse a worker, and return the reply."""
@@ -57,17 +65,31 @@ class Sessions:
         if state.end is not None:
             return msg.Fault(FaultCode.FINISHED, str(state.end.reason))
         features = features_for(self._features, state, event.hello.index)
-        if faults := [fault for feature in features if (fault := feature.check_worker(event.hello)) is not None]:
-            return next((fault for fault in faults if fault.code is not FaultCode.BUSY), faults[0])  # waiting cannot undo a refusal
-        hello = event.hello if state.is_evaluator(event.hello.index) else self._protocol.redact_hello(event.hello)
+        if faults := [
+            fault
+            for feature in features
+            if (fault := feature.check_worker(event.hello)) is not None
+        ]:
+            # Waiting cannot undo a refusal.
+            return next((fault for fault in faults if fault.code is not FaultCode.BUSY), faults[0])
+        hello = (
+            event.hello
+            if state.is_evaluator(event.hello.index)
+            else self._protocol.redact_hello(event.hello)
+        )
         decided = state.members.register(hello, event.session, now)
         if isinstance(decided, msg.Fault):
             return decided
         worker = decided.worker
         if decided.displaced:
             self._release(decided.displaced)
-        # Remove earlier workers whose fingerprint is now outvoted. They will register again, and be refused.
-        for other in [w for w in state.members.registered() if worker.fingerprint and w.fingerprint not in {"", worker.fingerprint}]:
+        # Remove earlier workers whose fingerprint is now outvoted. They will register again, and be
+        # refused.
+        for other in [
+            w
+            for w in state.members.registered()
+            if worker.fingerprint and w.fingerprint not in {"", worker.fingerprint}
+        ]:
             self.remove(other, "its fingerprint differs from that of most workers", now)
         if hello.stalled:
             self._note_left(worker, f"{STALLED}: {hello.stalled}, and is being restarted", now)
@@ -86,17 +108,32 @@ class Sessions:
         state.given_up.pop(worker.index, None)
         self.left.pop(worker.index, None)
         self.can_finish |= TaskKind.FINISH in worker.kinds
-        participant = state.round.participants.get(worker.index) if state.round is not None and state.round_open else None
-        is_needed = worker.index in state.spec.workers.site_slots and state.members.live_count <= state.required
+        participant = (
+            state.round.participants.get(worker.index)
+            if state.round is not None and state.round_open
+            else None
+        )
+        is_needed = (
+            worker.index in state.spec.workers.site_slots
+            and state.members.live_count <= state.required
+        )
         if participant is not None and participant.answered is Answered.EXHAUSTED and is_needed:
-            participant.ask_again()  # the site may have been repaired, and the deadline may be days away
+            # The site may have been repaired, and the deadline may be days away.
+            participant.ask_again()
         starts_over = has_stalled or kind != "reconnect"
         if starts_over and state.round is not None and worker.index in state.round.participants:
             state.round.participants[worker.index].waited_for = False
-        state.record(WorkerRegistered(worker=worker.name, attempt=worker.attempt, kind=kind, samples=worker.samples))
+        state.record(
+            WorkerRegistered(
+                worker=worker.name, attempt=worker.attempt, kind=kind, samples=worker.samples
+            )
+        )
 
     def caller(self, session: str, now: float, ticket: int | None = None) -> Worker | None:
-        """Return the worker of a session and mark it as live. If there is none, answer the call with a fault."""
+        """Return the worker of a session and mark it as live.
+
+        If there is none, answer the call with a fault.
+        """
         state = self._state
         found = state.members.find(session)
         if isinstance(found, msg.Fault):
@@ -105,7 +142,14 @@ class Sessions:
             return None
         if state.members.hear(found, now):
             heapq.heappush(self._timeouts, (found.silent_at, session))
-            state.record(WorkerRegistered(worker=found.name, attempt=found.attempt, kind="reconnect", samples=found.samples))
+            state.record(
+                WorkerRegistered(
+                    worker=found.name,
+                    attempt=found.attempt,
+                    kind="reconnect",
+                    samples=found.samples,
+                )
+            )
         return found
 
     def remove(self, worker: Worker, reason: str, now: float) -> None:
@@ -121,7 +165,9 @@ class Sessions:
     def note_site(self, report: msg.ReportSite) -> None:
         """Record what a site says, if that has changed."""
         if report != self.site_reports.get(report.site, msg.ReportSite(report.site, "")):
-            self._state.record(SiteReported(site=report.site, reason=report.reason, note=report.note))
+            self._state.record(
+                SiteReported(site=report.site, reason=report.reason, note=report.note)
+            )
         self.site_reports[report.site] = report
 
     def apply_spec(self, old: Spec, now: float) -> None:
@@ -141,7 +187,9 @@ class Sessions:
                 self.remove(guest, SITE_REMOVED, now)
 
     def next_timeout(self) -> float | None:
-        """Return the earliest time at which a silent worker counts as lost; None if no worker is live."""
+        """Return the earliest time at which a silent worker counts as lost; None if no worker is
+        live.
+        """
         while self._timeouts:
             at, session = self._timeouts[0]
             worker = self._state.members.find(session)
@@ -165,12 +213,21 @@ class Sessions:
             self.lost_at[worker.index] = now
             if state.round is not None and state.round_open:
                 state.round.lost += 1
-            state.record(WorkerLost(worker=worker.name, attempt=worker.attempt, silent_s=rounded(now - worker.last_heard)))
+            state.record(
+                WorkerLost(
+                    worker=worker.name,
+                    attempt=worker.attempt,
+                    silent_s=rounded(now - worker.last_heard),
+                )
+            )
 
     def _release(self, session: str) -> None:
         """Answer the long polls of a session that ends."""
         self._state.trips.take_superseded(session)
-        task, heartbeat = self.polls.take(session, PollKind.TASK), self.polls.take(session, PollKind.HEARTBEAT)
+        task, heartbeat = (
+            self.polls.take(session, PollKind.TASK),
+            self.polls.take(session, PollKind.HEARTBEAT),
+        )
         if task is not None:
             self._state.answer(task.ticket, TaskOrder(kind=TaskKind.WAIT))
         if heartbeat is not None:

@@ -1,4 +1,6 @@
-"""The stage STARTING: wait for a quorum of workers and the validation sites, and a little longer for the others."""
+"""The stage STARTING: wait for a quorum of workers and the validation sites, and a little longer
+for the others.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +36,17 @@ class Startup:
     def begins_at(self) -> float | None:
         """When to begin without the workers that are still starting; None without a quorum.
 
-        After the quorum has registered, wait as long again as that took, within fixed bounds. If rounds sample their workers, always wait
-        the maximum: a reproducible sample needs all workers, and a small quorum says little about how long the rest will take.
+        After the quorum has registered, wait as long again as that took, within fixed bounds. If
+        rounds sample their workers, always wait the maximum: a reproducible sample needs all
+        workers, and a small quorum says little about how long the rest will take.
         """
         if self._quorum_since is None:
             return None
-        took = MAX_START_WAIT_SECONDS if self._state.samples_workers else self._quorum_since - self._started_at
+        took = (
+            MAX_START_WAIT_SECONDS
+            if self._state.samples_workers
+            else self._quorum_since - self._started_at
+        )
         wait = min(max(took, MIN_START_WAIT_SECONDS), MAX_START_WAIT_SECONDS)
         return min(self._quorum_since + wait, math.inf if self.deadline is None else self.deadline)
 
@@ -47,7 +54,9 @@ class Startup:
     def _is_ready(self) -> bool:
         state = self._state
         validators = map(state.members.at, state.validation_slots)
-        return state.members.live_count >= state.required and all(one is not None and one.live for one in validators)
+        return state.members.live_count >= state.required and all(
+            one is not None and one.live for one in validators
+        )
 
     def check_deadline(self, now: float) -> EndRequest | None:
         """Return an end request if the job could not start in time, else None."""
@@ -56,9 +65,13 @@ class Startup:
         if could_begin or self.deadline is None or now < self.deadline:
             return None
         lacking = f"{live} of {count(state.required, 'required worker')}"
-        lacking += " but not all validation sites" if live >= state.required and not self._is_ready else ""
+        lacking += (
+            " but not all validation sites" if live >= state.required and not self._is_ready else ""
+        )
         lacking = lacking if state.required else "not all workers were ready"
-        message = f"{lacking} after {state.spec.startup_deadline_seconds} s (startupDeadlineSeconds)"
+        message = (
+            f"{lacking} after {state.spec.startup_deadline_seconds} s (startupDeadlineSeconds)"
+        )
         return EndRequest(EndReason.STARTUP_DEADLINE_EXCEEDED, message)
 
     def advance(self, now: float) -> None:
@@ -70,5 +83,7 @@ class Startup:
         if self._quorum_since is None:
             self._quorum_since = now
         begins_at = self.begins_at
-        if live + len(state.gone) >= state.spec.workers.trainers or (begins_at is not None and now >= begins_at):
+        if live + len(state.gone) >= state.spec.workers.trainers or (
+            begins_at is not None and now >= begins_at
+        ):
             state.enter(Stage.BETWEEN)

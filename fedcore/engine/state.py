@@ -1,19 +1,19 @@
 """The state that all parts of the engine share, and the stages of a job.
 
-========== ====================================================== ==========================================================
-stage      meaning                                                next stage
-========== ====================================================== ==========================================================
-STARTING   waits until enough workers are live                    BETWEEN
-BETWEEN    no task is open                                        INIT, OPEN when enough workers are live, or EVALUATING;
-                                                                  CLOSING to replace an outdated request
-INIT       one worker creates the initial weights                 CLOSING
-OPEN       a round collects updates                               CLOSING or SUMMING when `Round.outcome` says so
-SUMMING    the `RoundProtocol` exchanges further messages         CLOSING, or OPEN to collect the updates again
-CLOSING    the new global model is being written                  BETWEEN
-EVALUATING workers evaluate the final model                       FINISHING when all have answered, or at the deadline
-FINISHING  tasks save or use the final model                      ENDED when all workers have answered, or at the deadline
-ENDED      workers are told to stop                               none
-========== ====================================================== ==========================================================
+========== ====================================== ==================================================
+stage      meaning                                next stage
+========== ====================================== ==================================================
+STARTING   waits until enough workers are live    BETWEEN
+BETWEEN    no task is open                        INIT, OPEN when enough workers are live, or
+                                                  EVALUATING; CLOSING to replace an outdated request
+INIT       one worker creates the initial weights CLOSING
+OPEN       a round collects updates               CLOSING or SUMMING when `Round.outcome` says so
+SUMMING    further messages are exchanged         CLOSING, or OPEN to collect the updates again
+CLOSING    the new global model is being written  BETWEEN
+EVALUATING workers evaluate the final model       FINISHING when all have answered or time is up
+FINISHING  tasks save or use the final model      ENDED when all have answered or time is up
+ENDED      workers are told to stop               none
+========== ====================================== ==================================================
 """
 
 from __future__ import annotations
@@ -77,15 +77,23 @@ class GlobalModel:
     size_bytes: int
     sha256: str = ""
     delta: Compression | None = None
-    """If set, workers may download the difference from the previous global model instead, in this encoding."""
+    """If set, workers may download the difference from the previous global model instead, in this
+    encoding."""
 
     def to_wire(self) -> Base:
         """Return the description of this model that is sent in an order."""
-        return Base(id=self.base, version=self.version, href=weights_path(self.version), bytes=self.size_bytes, step=self.delta)
+        return Base(
+            id=self.base,
+            version=self.version,
+            href=weights_path(self.version),
+            bytes=self.size_bytes,
+            step=self.delta,
+        )
 
 
 class SharedState:
-    """The mutable state that all parts of the engine and its features share, and the effects that they have produced.
+    """The mutable state that all parts of the engine and its features share, and the effects that
+    they have produced.
 
     All times are monotonic seconds.
     """
@@ -99,23 +107,30 @@ class SharedState:
         self.closed: Round | None = None
         """The last round that this process closed."""
         self.counted: dict[int, int] = {}
-        """For each worker index, the last round that included the worker's update. See `TaskOrder.counted`."""
+        """For each worker index, the last round that included the worker's update. See
+        `TaskOrder.counted`."""
         self.metrics: dict[str, float] = {}
         self.metrics_version: int | None = None
         self.has_noisy_metrics = False
-        """Whether the workers that train add noise to their validation metrics. Events label such metrics."""
+        """Whether the workers that train add noise to their validation metrics. Events label such
+        metrics."""
         self.needs_initial_weights = True
         """Whether the job has to wait for a worker that can create the initial weights."""
         self.is_request_outdated = False
-        """Whether the current version has a strategy's request from before a change of code. No round may start from it."""
+        """Whether the current version has a strategy's request from before a change of code. No
+        round may start from it."""
         self.is_model = True
-        """Whether the current version is a model that workers can evaluate. A strategy may publish other data, such as statistics."""
+        """Whether the current version is a model that workers can evaluate. A strategy may publish
+        other data, such as statistics."""
         self.server_metrics: Mapping[str, float] = {}
-        """Metrics of the current global model that were computed at the coordinator, by a strategy."""
+        """Metrics of the current global model that were computed at the coordinator, by a
+        strategy."""
         self.needed: Sequence[int] | None = None
-        """If set, the indexes of the workers that the next round needs, all of them. This overrides sampling and the quorum."""
+        """If set, the indexes of the workers that the next round needs, all of them. This overrides
+        sampling and the quorum."""
         self.evaluation: VersionEvaluated | None = None
-        """The latest evaluation, unless it is older than the checkpoint from which this process has resumed."""
+        """The latest evaluation, unless it is older than the checkpoint from which this process has
+        resumed."""
         self.recent: list[dict[str, Any]] = []
         """Fields of the latest ``round_closed`` events."""
         self.members = Members(spec.workers.replicas, evaluators=spec.workers.evaluators)
@@ -128,15 +143,18 @@ class SharedState:
         self.armed_at: float | None = None
         """When the time limit of the current stage started; None if it has none."""
         self.time_limit: int | None = None
-        """If set, the stage's time limit in seconds, which overrides ``quorum.roundTimeoutSeconds``."""
+        """If set, the stage's time limit in seconds, which overrides
+        ``quorum.roundTimeoutSeconds``."""
         self.early_success: EndRequest | None = None
-        """Set if training has stopped early and successfully, for example because the target was reached."""
+        """Set if training has stopped early and successfully, for example because the target was
+        reached."""
         self.undelivered: tuple[str, ...] = ()
         """Names of the sites that were offline when the final model was delivered."""
         self.pending_end: EndRequest | None = None
         self.end: msg.JobEnd | None = None
         self.changed = False
-        """Set this when workers may have new tasks or obsolete ones. The dispatcher then answers their long polls."""
+        """Set this when workers may have new tasks or obsolete ones. The dispatcher then answers
+        their long polls."""
         self.effects: list[msg.Effect] = []
 
     @property
@@ -157,12 +175,20 @@ class SharedState:
     @property
     def required(self) -> int:
         """Number of updates that a round needs."""
-        return required(self.spec.quorum, self.spec.workers.trainers) if self.needed is None else len(self.needed)
+        return (
+            required(self.spec.quorum, self.spec.workers.trainers)
+            if self.needed is None
+            else len(self.needed)
+        )
 
     @property
     def sample_size(self) -> int:
         """Number of workers that a round samples."""
-        return sample_size(self.spec.quorum, self.spec.workers.trainers) if self.needed is None else len(self.needed)
+        return (
+            sample_size(self.spec.quorum, self.spec.workers.trainers)
+            if self.needed is None
+            else len(self.needed)
+        )
 
     @property
     def samples_workers(self) -> bool:
@@ -171,31 +197,50 @@ class SharedState:
 
     @property
     def gone(self) -> list[msg.GiveUpWorker]:
-        """The training workers that have failed permanently, in the order in which they were given up."""
-        return [worker for index, worker in self.given_up.items() if index < self.spec.workers.trainers]
+        """The training workers that have failed permanently, in the order in which they were given
+        up.
+        """
+        return [
+            worker for index, worker in self.given_up.items() if index < self.spec.workers.trainers
+        ]
 
     @property
     def validation_slots(self) -> set[int]:
-        """The evaluators for which the job waits even while they are absent: those of sites that are not suspended.
+        """The evaluators for which the job waits even while they are absent: those of sites that
+        are not suspended.
 
         A job that only evaluates also waits for its own.
         """
         sites = self.spec.workers.sites if self.spec.workers.evaluators else ()
-        slots = {index for site in sites if not site.suspended for index in site.slots if self.is_evaluator(index)}
-        return slots.union(self.spec.workers.own_slots if self.spec.only_evaluates else ()) - self.given_up.keys()
+        slots = {
+            index
+            for site in sites
+            if not site.suspended
+            for index in site.slots
+            if self.is_evaluator(index)
+        }
+        return (
+            slots.union(self.spec.workers.own_slots if self.spec.only_evaluates else ())
+            - self.given_up.keys()
+        )
 
     def is_evaluator(self, index: int | None) -> bool:
         """Return whether the worker with this index only evaluates."""
-        return index is not None and self.spec.workers.trainers <= index < self.spec.workers.replicas
+        return (
+            index is not None and self.spec.workers.trainers <= index < self.spec.workers.replicas
+        )
 
-    # -- stages and their deadlines --------------------------------------------------------------------------------------------------------
+    # -- stages and their deadlines ----------------------------------------------------------------
 
     def enter(self, stage: Stage, armed_at: float | None = None) -> None:
         """Change the stage. Its time limit starts at ``armed_at``; by default it has none."""
         self.stage, self.armed_at, self.changed = stage, armed_at, True
 
     def stop(self, reason: EndReason, message: str) -> None:
-        """Request the end of the job. If a global model is being written, the job ends after that, so that the round is not lost."""
+        """Request the end of the job.
+
+        If a global model is being written, the job ends after that, so that the round is not lost.
+        """
         if self.stage is not Stage.ENDED:
             self.pending_end, self.changed = EndRequest(reason, message), True
 
@@ -220,17 +265,22 @@ class SharedState:
     def miss_deadline(self, round_number: int, accepted: int, now: float) -> None:
         """Record that the deadline has passed without a quorum, and set the next one."""
         self.armed_at = now
-        self.record(RoundDeadlineMissed(round=round_number, accepted=accepted, required=self.required))
+        self.record(
+            RoundDeadlineMissed(round=round_number, accepted=accepted, required=self.required)
+        )
         self.set_quorum(self.quorum.with_deadline_missed(now), now)
 
-    # -- the quorum ------------------------------------------------------------------------------------------------------------------------
+    # -- the quorum --------------------------------------------------------------------------------
 
     def expect_rejoin(self, now: float) -> None:
         """Give workers time to register again after a restart."""
         self.rejoin_until = now + MISSED_HEARTBEATS * heartbeat_seconds(self.spec.workers.replicas)
 
     def update_quorum(self, now: float) -> None:
-        """Update the quorum from the number of live workers. After a restart, workers first get time to register again."""
+        """Update the quorum from the number of live workers.
+
+        After a restart, workers first get time to register again.
+        """
         if self.stage is Stage.STARTING or self.stage in FINAL_STAGES:
             return
         short = self.members.live_count < self.required
@@ -241,11 +291,17 @@ class SharedState:
         """Change the state of the quorum, and record if it was lost or regained."""
         before, self.quorum = self.quorum, quorum
         if before.met and not quorum.met:
-            self.record(QuorumLost(round=self.current_round, live=self.members.live_count, required=self.required))
+            self.record(
+                QuorumLost(
+                    round=self.current_round, live=self.members.live_count, required=self.required
+                )
+            )
         elif quorum.met and not before.met:
-            self.record(QuorumRegained(round=self.current_round, lost_s=rounded(before.lost_seconds(now))))
+            self.record(
+                QuorumRegained(round=self.current_round, lost_s=rounded(before.lost_seconds(now)))
+            )
 
-    # -- effects ---------------------------------------------------------------------------------------------------------------------------
+    # -- effects -----------------------------------------------------------------------------------
 
     def emit(self, effect: msg.Effect) -> None:
         """Add an effect to the result of the current input."""
@@ -272,11 +328,22 @@ class SharedState:
         reason: Rejection | None = None,
         detail: str = "",
     ) -> UpdateReceived | None:
-        """Record an ``update_received`` event and return it. For the initial weights, record nothing and return None."""
+        """Record an ``update_received`` event and return it.
+
+        For the initial weights, record nothing and return None.
+        """
         if round_number == 0:
             return None
-        trip = self.trips.complete(worker, round_number, arrived) if result in {Result.ACCEPTED, Result.STALE} else None
-        participant = None if self.round is None or self.round.number != round_number else self.round.participants.get(worker.index)
+        trip = (
+            self.trips.complete(worker, round_number, arrived)
+            if result in {Result.ACCEPTED, Result.STALE}
+            else None
+        )
+        participant = (
+            None
+            if self.round is None or self.round.number != round_number
+            else self.round.participants.get(worker.index)
+        )
         event = UpdateReceived(
             round=round_number,
             worker=worker.name,
@@ -288,7 +355,9 @@ class SharedState:
             epochs=None if participant is None else participant.epochs,
             samples=None if report is None else report.samples,
             bytes=size_bytes,
-            staleness_rounds=max(self.current_round - round_number, 0) if result is Result.STALE else 0,
+            staleness_rounds=max(self.current_round - round_number, 0)
+            if result is Result.STALE
+            else 0,
             base_version=round_number - 1,
             train_loss=None if report is None else report.train_loss,
             train_metrics=None if report is None else dict(report.train_metrics) or None,

@@ -11,10 +11,15 @@ if TYPE_CHECKING:
     from fedcore.spec import Spec
 
 
-def make_welcome(spec: Spec, run_id: str, worker: Worker | None = None, *, evaluator: int | None = None) -> Welcome:
-    """Return the reply to a registration. Without ``worker``, return only the terms of the job, which all workers share.
+def make_welcome(
+    spec: Spec, run_id: str, worker: Worker | None = None, *, evaluator: int | None = None
+) -> Welcome:
+    """Return the reply to a registration.
 
-    These differ for an ``evaluator``, which is a position among the workers that only evaluate. `Feature.on_register` may extend the reply.
+    Without ``worker``, return only the terms of the job, which all workers share.
+
+    These differ for an ``evaluator``, which is a position among the workers that only evaluate.
+    `Feature.on_register` may extend the reply.
     """
     welcome = Welcome(
         session="" if worker is None else worker.session,

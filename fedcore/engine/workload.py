@@ -1,9 +1,11 @@
 """Workload policies: how many epochs a worker gets in the next round.
 
 - ``fixed``: always ``workload.epochs``.
-- ``aimd``: fewer epochs after a late update, more after a timely one. This is additive increase, multiplicative decrease (Chiu and Jain,
-  Computer Networks and ISDN Systems 17, 1989), with lateness as the congestion signal.
-- ``deadline``: measures each worker's pace, and gives it as many epochs as it can complete by the time that most workers finish.
+- ``aimd``: fewer epochs after a late update, more after a timely one. This is additive increase,
+  multiplicative decrease (Chiu and Jain, Computer Networks and ISDN Systems 17, 1989), with
+  lateness as the congestion signal.
+- ``deadline``: measures each worker's pace, and gives it as many epochs as it can complete by the
+  time that most workers finish.
 
 A worker that can train only whole epochs gets the policy's number rounded down, and at least one.
 """
@@ -23,9 +25,11 @@ if TYPE_CHECKING:
 
 DECREASE = 0.5
 SMOOTHING = 0.5
-"""Weight of the newest value in moving averages. They follow a change of speed within two rounds."""
+"""Weight of the newest value in moving averages. They follow a change of speed within two
+rounds."""
 MIN_DONE = 0.01
-"""Minimum completed fraction of a task from which the pace is estimated. Less would be too inaccurate."""
+"""Minimum completed fraction of a task from which the pace is estimated. Less would be too
+inaccurate."""
 
 _INCREMENT_EPOCHS = 0.25
 """Epochs that ``aimd`` adds after a timely update."""
@@ -58,7 +62,9 @@ class Cohort:
 
 def cohort(workload: Workload, paces: Sequence[Pace]) -> Cohort:
     """Return the statistics of a round's participants, given their paces."""
-    known = [(p.epoch_seconds, p.transfer_seconds or 0.0) for p in paces if p.epoch_seconds is not None]
+    known = [
+        (p.epoch_seconds, p.transfer_seconds or 0.0) for p in paces if p.epoch_seconds is not None
+    ]
     if not known:
         return Cohort(None)
     arrivals = (transfer + seconds * workload.epochs for seconds, transfer in known)
@@ -68,16 +74,23 @@ def cohort(workload: Workload, paces: Sequence[Pace]) -> Cohort:
 def assign(workload: Workload, pace: Pace, others: Cohort, *, whole: bool = False) -> float:
     """Return the epochs of a worker's next task, within ``minEpochs`` and ``maxEpochs``.
 
-    With ``whole``, they are a whole number. But a fraction that the job itself asks for is passed on, so that the worker refuses it.
+    With ``whole``, they are a whole number. But a fraction that the job itself asks for is passed
+    on, so that the worker refuses it.
     """
-    epochs = min(max(_POLICIES[workload.policy](workload, pace, others), workload.min_epochs), workload.ceiling)
+    epochs = min(
+        max(_POLICIES[workload.policy](workload, pace, others), workload.min_epochs),
+        workload.ceiling,
+    )
     if whole and workload.epochs % 1 == 0:
         return float(max(math.floor(epochs + _ROUNDING), math.ceil(workload.min_epochs)))
     return epochs
 
 
 def is_least(workload: Workload, epochs: float, *, whole: bool) -> bool:
-    """Return whether a worker with a task of ``epochs`` cannot be given less work. For ``whole``, see `assign`."""
+    """Return whether a worker with a task of ``epochs`` cannot be given less work.
+
+    For ``whole``, see `assign`.
+    """
     if workload.policy == "fixed":
         return True
     if whole:
@@ -102,7 +115,11 @@ def _deadline(workload: Workload, pace: Pace, others: Cohort) -> float:
     return (others.target_seconds - transfer) / seconds if seconds > 0 else workload.ceiling
 
 
-_POLICIES: dict[str, Callable[[Workload, Pace, Cohort], float]] = {"fixed": _fixed, "aimd": _aimd, "deadline": _deadline}
+_POLICIES: dict[str, Callable[[Workload, Pace, Cohort], float]] = {
+    "fixed": _fixed,
+    "aimd": _aimd,
+    "deadline": _deadline,
+}
 
 
 def after_timely_round(workload: Workload, pace: Pace, given: float) -> Pace:
@@ -111,7 +128,9 @@ def after_timely_round(workload: Workload, pace: Pace, given: float) -> Pace:
     return replace(pace, epochs=min(unrounded + _INCREMENT_EPOCHS, workload.ceiling))
 
 
-def after_late_round(workload: Workload, pace: Pace, given: float, *, elapsed: float | None, done: float) -> Pace:
+def after_late_round(
+    workload: Workload, pace: Pace, given: float, *, elapsed: float | None, done: float
+) -> Pace:
     """Return the pace after a task that was late.
 
     Parameters
@@ -121,12 +140,15 @@ def after_late_round(workload: Workload, pace: Pace, given: float, *, elapsed: f
     elapsed : float or None
         Seconds since the task was sent; None if it was not.
     done : float
-        Fraction of the task that is done, 0 to 1, as last reported. With it, the pace is known even for a worker that is always late.
+        Fraction of the task that is done, 0 to 1, as last reported. With it, the pace is known even
+        for a worker that is always late.
     """
     slower = replace(pace, epochs=max(given * DECREASE, workload.min_epochs))
     if elapsed is None:
         return slower
-    at_least = max(elapsed - (pace.transfer_seconds or 0.0), 0.0) / (given * done if done >= MIN_DONE else given)
+    at_least = max(elapsed - (pace.transfer_seconds or 0.0), 0.0) / (
+        given * done if done >= MIN_DONE else given
+    )
     return _with_averages(slower, epoch_seconds=max(at_least, pace.epoch_seconds or 0.0))
 
 
@@ -140,8 +162,15 @@ def measured(pace: Pace, *, trip_seconds: float, train_seconds: float, epochs: f
 
 
 def _with_averages(pace: Pace, **seconds: float) -> Pace:
-    """Return the pace with new averages. If one is not finite, keep the old pace, because JSON cannot store such a number."""
-    return replace(pace, **seconds) if all(math.isfinite(value) for value in seconds.values()) else pace
+    """Return the pace with new averages.
+
+    If one is not finite, keep the old pace, because JSON cannot store such a number.
+    """
+    return (
+        replace(pace, **seconds)
+        if all(math.isfinite(value) for value in seconds.values())
+        else pace
+    )
 
 
 def _smooth(average: float | None, value: float) -> float:

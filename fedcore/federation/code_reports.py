@@ -1,4 +1,6 @@
-"""The hub's side of `fedcore.federation.site.same_code`: collect the sites' checksums, and tell each site which it has to match."""
+"""The hub's side of `fedcore.federation.site.same_code`: collect the sites' checksums, and tell
+each site which it has to match.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,10 @@ _REPORT_SECONDS = 8.0
 """Time within which a site that is running polls the hub."""
 _REPORT = TypeAdapter(
     Annotated[
-        dict[Annotated[str, Field(max_length=MAX_NAME_CHARS)], Annotated[str, Field(pattern="^[0-9a-f]{16}$")]],
+        dict[
+            Annotated[str, Field(max_length=MAX_NAME_CHARS)],
+            Annotated[str, Field(pattern="^[0-9a-f]{16}$")],
+        ],
         Field(max_length=MAX_FILES + 1),
     ]
 )
@@ -43,10 +48,13 @@ class CodeReports:
     clock : callable
         Returns monotonic seconds.
     resumed : bool
-        Whether sites may be training already. There is then no verdict until a majority agrees, or all of them have had time to report.
+        Whether sites may be training already. There is then no verdict until a majority agrees, or
+        all of them have had time to report.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic, *, resumed: bool = True) -> None:
+    def __init__(
+        self, clock: Callable[[], float] = time.monotonic, *, resumed: bool = True
+    ) -> None:
         self._clock = clock
         self._since = math.inf if resumed else -math.inf
         """When the first report arrived."""
@@ -58,8 +66,8 @@ class CodeReports:
     def answer(self, spec: Spec, site: str, report: str) -> ExpectedCode:
         """Take a site's checksums by file, as JSON or empty, and return what the site has to match.
 
-        In a tie, the code that has been there the longest counts, so that a change pauses the site that made it. No site is cleared while
-        an outvoted one may still be training.
+        In a tie, the code that has been there the longest counts, so that a change pauses the site
+        that made it. No site is cleared while an outvoted one may still be training.
         """
         try:
             code = _REPORT.validate_json(report)
@@ -76,10 +84,20 @@ class CodeReports:
         digests = {name: code_digest(one) for name, one in self._code.items() if name in admitted}
         votes = Counter(digests.values())
         leader = max(digests, key=lambda name: votes[digests[name]])
-        if 2 * votes[digests[leader]] <= len(admitted) and len(digests) < len(admitted) and now < self._since + _REPORT_SECONDS:
+        if (
+            2 * votes[digests[leader]] <= len(admitted)
+            and len(digests) < len(admitted)
+            and now < self._since + _REPORT_SECONDS
+        ):
             return expected
         if digests[site] == digests[leader]:
-            if any(one != digests[leader] and now < self._cleared.get(name, -math.inf) + _REPORT_SECONDS for name, one in digests.items()):
+            if any(
+                one != digests[leader]
+                and now < self._cleared.get(name, -math.inf) + _REPORT_SECONDS
+                for name, one in digests.items()
+            ):
                 return expected
             self._cleared[site] = now
-        return expected.model_copy(update={"files": self._code[leader], "site": leader, "reported": digests[site]})
+        return expected.model_copy(
+            update={"files": self._code[leader], "site": leader, "reported": digests[site]}
+        )

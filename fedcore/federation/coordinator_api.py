@@ -1,4 +1,5 @@
-"""Handles the calls of ``fedcore site run``: reports, offers, the project, the results and the final model.
+"""Handles the calls of ``fedcore site run``: reports, offers, the project, the results and the
+final model.
 
 See `fedcore.federation.offers`.
 """
@@ -32,7 +33,11 @@ if TYPE_CHECKING:
     from fedcore.protocol.auth.keys import Challenger
     from fedcore.spec import Site
 
-_REASONS = {"waiting": "it is waiting for approval", "declined": "it has declined the job", "paused": "it has paused the job"}
+_REASONS = {
+    "waiting": "it is waiting for approval",
+    "declined": "it has declined the job",
+    "paused": "it has paused the job",
+}
 _SETTLED = {"done", "declined", "refused"}
 _AWAY_SECONDS = 15.0
 """Three missed polls."""
@@ -55,7 +60,15 @@ class SiteApi:
         Whether sites that poll are owed the results. False if a hub serves them instead.
     """
 
-    def __init__(self, runtime: Runtime, job: str, run_dir: Path, project: Path | None = None, *, promises_results: bool = True) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        job: str,
+        run_dir: Path,
+        project: Path | None = None,
+        *,
+        promises_results: bool = True,
+    ) -> None:
         self._runtime = runtime
         self._job = job
         self._run_dir = run_dir
@@ -69,12 +82,15 @@ class SiteApi:
         self._packing = asyncio.Lock()
         self._results = b""
         self.contested: Counter[str] = Counter()
-        """For each site, the number of registrations with its key that were refused because another process holds the slot."""
+        """For each site, the number of registrations with its key that were refused because another
+        process holds the slot."""
         self.has_delivered = False
         """Whether a site has confirmed the results or the final model to this process."""
 
     def offer(self, hub: Challenger, token: str, report: SiteReport) -> dict[str, Any]:
-        """Handle a site's poll for jobs: record its report, and return a signed offer of this job."""
+        """Handle a site's poll for jobs: record its report, and return a signed offer of
+        this job.
+        """
         engine, site = self._runtime.engine, self._identify(hub, token)
         self._take_report(site, report)
         offer = Offer.of(
@@ -85,7 +101,9 @@ class SiteApi:
             coordinator_key=hub.public,
             code=self._code.answer(engine.spec, site.name, report.code.get(engine.run_id, "")),
             submitted=self._submitted,
-            pending=tuple(one.name for one in self._admitted if self._state(one.name) not in {"ready", "done"}),
+            pending=tuple(
+                one.name for one in self._admitted if self._state(one.name) not in {"ready", "done"}
+            ),
             phase=DELIVERING if self._lacks_model(site.name) else str(engine.phase),
             restarts=self._runtime.event_log.resume,
             contested=self.contested[site.name],
@@ -107,14 +125,20 @@ class SiteApi:
         site = self._identify(hub, token)
         if not await self._runtime.confirm_end():
             raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
-        if site.name not in self._owed and self._runtime.engine.members.attempts.keys().isdisjoint(site.slots):
+        if site.name not in self._owed and self._runtime.engine.members.attempts.keys().isdisjoint(
+            site.slots
+        ):
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")
         async with self._packing:
             try:
-                self._results = self._results or await asyncio.to_thread(pack_results, self._run_dir)
+                self._results = self._results or await asyncio.to_thread(
+                    pack_results, self._run_dir
+                )
             except OSError as error:
                 log_event("results_unreadable", at="warning", error=str(error))
-                raise RpcFaultError(FaultCode.BUSY, "the results cannot be read at the moment") from None
+                raise RpcFaultError(
+                    FaultCode.BUSY, "the results cannot be read at the moment"
+                ) from None
         self._fetched.add(site.name)
         return sign_results(hub, token, self._results)
 
@@ -126,19 +150,28 @@ class SiteApi:
         if not self._lacks_model(site.name):
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site is not owed the final model")
         try:
-            return self._final_model.sign_part(hub, token, self._runtime.engine.spec, site, index=index, part=part)
+            return self._final_model.sign_part(
+                hub, token, self._runtime.engine.spec, site, index=index, part=part
+            )
         except (OSError, ValueError) as error:
             log_repeated("model_unreadable", site.name, error=str(error))
-            raise RpcFaultError(FaultCode.BUSY, "the final model cannot be read at the moment") from None
+            raise RpcFaultError(
+                FaultCode.BUSY, "the final model cannot be read at the moment"
+            ) from None
 
     async def wait_for_sites(self, seconds: float, *, include_away: bool = False) -> None:
-        """After the end, wait until the sites have confirmed the results. Those that were away count only with ``include_away``."""
+        """After the end, wait until the sites have confirmed the results.
+
+        Those that were away count only with ``include_away``.
+        """
         if seconds <= 0 or not self._admitted:
             return
         away = set() if include_away else self._find_away()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while any(site.name in (self._owed | self._undelivered) - away for site in self._admitted):
+                while any(
+                    site.name in (self._owed | self._undelivered) - away for site in self._admitted
+                ):
                     self._polled.clear()
                     await self._polled.wait()
 
@@ -158,7 +191,10 @@ class SiteApi:
 
     @cached_property
     def _submitted(self) -> float:
-        return next((event.time.timestamp() for event in read_events(self._run_dir / EVENTS, RunStarted)), 0.0)
+        return next(
+            (event.time.timestamp() for event in read_events(self._run_dir / EVENTS, RunStarted)),
+            0.0,
+        )
 
     @cached_property
     def _owed(self) -> set[str]:
@@ -178,22 +214,31 @@ class SiteApi:
         return self._runtime.engine.phase is Phase.SUCCEEDED and site in self._undelivered
 
     def _identify(self, hub: Challenger, token: str) -> Site:
-        site = next((one for one in self._admitted if hub.asks(token, one.name, one.public_key)), None)
+        site = next(
+            (one for one in self._admitted if hub.asks(token, one.name, one.public_key)), None
+        )
         if site is None:
-            raise RpcFaultError(FaultCode.UNAUTHORIZED, "the job does not name a site with this key, or the site is suspended")
+            raise RpcFaultError(
+                FaultCode.UNAUTHORIZED,
+                "the job does not name a site with this key, or the site is suspended",
+            )
         hub.accept(token)
         return site
 
     def _own(self, by_job: dict[str, Any]) -> str:
         """Return this job's entry in a report. Behind a hub, sites know the job by its UID."""
-        return one_line(by_job.get(self._runtime.engine.run_id) or by_job.get(self._runtime.uid, ""))
+        return one_line(
+            by_job.get(self._runtime.engine.run_id) or by_job.get(self._runtime.uid, "")
+        )
 
     def _state(self, site: str) -> str:
         return self._own(self._reports[site].states) if site in self._reports else ""
 
     def _is_served(self, site: str) -> bool:
         if self._runtime.engine.phase is Phase.FAILED and site in self._fetched:
-            return True  # the site expects a model until its hub reports the failure, and a gateway does that only after our exit
+            # The site expects a model until its hub reports the failure, and a gateway does that
+            # only after our exit.
+            return True
         return self._state(site) in _SETTLED and not self._lacks_model(site)
 
     def _take_report(self, site: Site, report: SiteReport) -> None:

@@ -1,7 +1,8 @@
 """The final model of a job that has succeeded, for the sites that were away at its end.
 
-Such a site is offered the job in the phase `fedcore.federation.offers.DELIVERING`. Its workers download the model with ``fedcore.model``,
-part by part, and call the task's ``finish`` without registering. The site then reports the job as done.
+Such a site is offered the job in the phase `fedcore.federation.offers.DELIVERING`. Its workers
+download the model with ``fedcore.model``, part by part, and call the task's ``finish`` without
+registering. The site then reports the job as done.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ class FinishTerms(BaseModel):
 
 
 class FinalModel:
-    """Serves the last checkpoint of a run that has succeeded. Raises ValueError if the run has none, or has not ended."""
+    """Serves the last checkpoint of a run that has succeeded.
+
+    Raises ValueError if the run has none, or has not ended.
+    """
 
     def __init__(self, run_dir: Path) -> None:
         end = read_end(run_dir)
@@ -60,8 +64,12 @@ class FinalModel:
         self._run_id = state["run_id"]
         self._saved = EngineState.model_validate(state)
 
-    def sign_part(self, coordinator: Challenger, token: str, spec: Spec, site: Site, *, index: int, part: int) -> dict[str, Any]:
-        """Return the result of ``fedcore.model`` for one of a site's workers. The caller has checked that the site is owed the model.
+    def sign_part(
+        self, coordinator: Challenger, token: str, spec: Spec, site: Site, *, index: int, part: int
+    ) -> dict[str, Any]:
+        """Return the result of ``fedcore.model`` for one of a site's workers.
+
+        The caller has checked that the site is owed the model.
 
         Raises
         ------
@@ -78,18 +86,34 @@ class FinalModel:
             file.seek(part * PART_BYTES)
             data = file.read(PART_BYTES)
         terms = self._describe(spec, index).model_dump_json()
-        return {"terms": terms, "data": data, "signature": coordinator.sign(_statement(token, index, part, terms, data))}
+        return {
+            "terms": terms,
+            "data": data,
+            "signature": coordinator.sign(_statement(token, index, part, terms, data)),
+        }
 
     def _describe(self, spec: Spec, index: int) -> FinishTerms:
         saved = self._saved
         evaluator = index - spec.workers.trainers if index >= spec.workers.trainers else None
-        welcome = make_welcome(spec, self._run_id, evaluator=evaluator).model_copy(update={"index": index})
+        welcome = make_welcome(spec, self._run_id, evaluator=evaluator).model_copy(
+            update={"index": index}
+        )
         base = GlobalModel(saved.version, saved.base, saved.size_bytes).to_wire()
-        return FinishTerms(welcome=welcome, base=base, counted=saved.counted.get(index, saved.version), reason=self._reason)
+        return FinishTerms(
+            welcome=welcome,
+            base=base,
+            counted=saved.counted.get(index, saved.version),
+            reason=self._reason,
+        )
 
 
-def read_part(coordinator_key: str, token: str, index: int, part: int, answer: object) -> tuple[FinishTerms, bytes]:
-    """Return the content of a result of ``fedcore.model``. Raise ValueError unless it is valid and signed with this key."""
+def read_part(
+    coordinator_key: str, token: str, index: int, part: int, answer: object
+) -> tuple[FinishTerms, bytes]:
+    """Return the content of a result of ``fedcore.model``.
+
+    Raise ValueError unless it is valid and signed with this key.
+    """
     match answer:
         case {"terms": str(terms), "data": bytes(data), "signature": str(signature)}:
             if is_signed(coordinator_key, signature, _statement(token, index, part, terms, data)):
@@ -98,4 +122,6 @@ def read_part(coordinator_key: str, token: str, index: int, part: int, answer: o
 
 
 def _statement(token: str, index: int, part: int, terms: str, data: bytes) -> bytes:
-    return f"fedcore model\n{token}\n{index}\n{part}\n{hashlib.sha256(data).hexdigest()}\n{terms}".encode()
+    return (
+        f"fedcore model\n{token}\n{index}\n{part}\n{hashlib.sha256(data).hexdigest()}\n{terms}"
+    ).encode()

@@ -1,6 +1,9 @@
-"""The two files that set up a federation: the organizer's invitation, and each site's reply. Neither contains a secret.
+"""The two files that set up a federation: the organizer's invitation, and each site's reply.
 
-A checksum detects accidental damage. To detect forgery, people compare the fingerprints that the commands print.
+Neither contains a secret.
+
+A checksum detects accidental damage. To detect forgery, people compare the fingerprints that the
+commands print.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ _Key = Annotated[str, Field(min_length=1), AfterValidator(check_public)]
 def check_address(url: str) -> str:
     """Return the URL of a hub without a trailing slash. Raise ValueError unless it uses TLS."""
     if not url.startswith("https://"):
-        raise ValueError(f'invalid address "{url}"; use https://HOST:PORT, such as https://fl.example.org:8470')
+        raise ValueError(
+            f'invalid address "{url}"; use https://HOST:PORT, such as https://fl.example.org:8470'
+        )
     return check_url(url)
 
 
@@ -51,7 +56,10 @@ class _Letter(Model):
         return {"kind": f"fedcore {self.KIND}", **self.model_dump(mode="json", by_alias=True)}
 
     def text(self) -> str:
-        """Return the file's content. The fingerprint ignores white space, so reformatting by a mail program does no harm."""
+        """Return the file's content.
+
+        The fingerprint ignores white space, so reformatting by a mail program does no harm.
+        """
         return json.dumps({**self._content(), "fingerprint": self.fingerprint}, indent=2) + "\n"
 
     @classmethod
@@ -84,10 +92,20 @@ class _Letter(Model):
             letter._check()  # noqa: SLF001 - of this class
         except ValueError as error:
             first = error.errors()[0] if isinstance(error, ValidationError) else None
-            problem = str(error) if first is None else f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+            problem = (
+                str(error)
+                if first is None
+                else f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+            )
             theirs = str(content.get("fedcore"))[:64]
-            versions = "" if theirs == build_version() else f" (written by FedCore {theirs}; this is {build_version()})"
-            raise ValueError(printable(f"{path} cannot be used: {' '.join(problem.splitlines())}{versions}")) from None
+            versions = (
+                ""
+                if theirs == build_version()
+                else f" (written by FedCore {theirs}; this is {build_version()})"
+            )
+            raise ValueError(
+                printable(f"{path} cannot be used: {' '.join(problem.splitlines())}{versions}")
+            ) from None
         return letter
 
     def _check(self) -> None:
@@ -116,7 +134,10 @@ class Invitation(_Letter):
 
 
 class Reply(_Letter):
-    """A site's public key. The signature shows that the site has the private key, and which invitation it got."""
+    """A site's public key.
+
+    The signature shows that the site has the private key, and which invitation it got.
+    """
 
     KIND: ClassVar[str] = "reply"
 
@@ -130,7 +151,12 @@ class Reply(_Letter):
     def to(cls, invitation: Invitation, site: str, key: Ed25519PrivateKey) -> Self:
         """Return a site's reply to an invitation."""
         signature = sign(key, _statement(site, invitation.fingerprint))
-        return cls(site=site, public_key=public_text(key), invitation=invitation.fingerprint, signature=signature)
+        return cls(
+            site=site,
+            public_key=public_text(key),
+            invitation=invitation.fingerprint,
+            signature=signature,
+        )
 
     def _check(self) -> None:
         if not is_signed(self.public_key, self.signature, _statement(self.site, self.invitation)):

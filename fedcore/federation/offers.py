@@ -1,13 +1,15 @@
 """Messages between a hub and a site: the jobs offered to the site, and the site's report.
 
-A **hub** is an organizer's single endpoint: ``fedcore hub serve``, a cluster's gateway, or a standalone coordinator with its one job. At
-``/site/RPC2`` under this endpoint, the site calls ``fedcore.challenge``, authenticates with the response
-(`fedcore.protocol.auth.keys.prove` with index and attempt 0), and calls ``fedcore.jobs``. The hub signs its response, so that proxies
-cannot tamper with it.
+A **hub** is an organizer's single endpoint: ``fedcore hub serve``, a cluster's gateway, or a
+standalone coordinator with its one job. At ``/site/RPC2`` under this endpoint, the site calls
+``fedcore.challenge``, authenticates with the response (`fedcore.protocol.auth.keys.prove` with
+index and attempt 0), and calls ``fedcore.jobs``. The hub signs its response, so that proxies cannot
+tamper with it.
 
-A job's files are at ``/site/RPC2`` under `Offer.path`, where the site authenticates in the same way against `Offer.coordinator_key`.
-``fedcore.project`` returns the archive of its code, and ``fedcore.results`` returns `sign_results` once the job has ended.
-``fedcore.model`` is for a site that has missed the final model (`fedcore.federation.final_model`).
+A job's files are at ``/site/RPC2`` under `Offer.path`, where the site authenticates in the same way
+against `Offer.coordinator_key`. ``fedcore.project`` returns the archive of its code, and
+``fedcore.results`` returns `sign_results` once the job has ended. ``fedcore.model`` is for a site
+that has missed the final model (`fedcore.federation.final_model`).
 """
 
 from __future__ import annotations
@@ -40,27 +42,59 @@ MAX_NOTE_CHARS = 2000
 MAX_RESULTS_BYTES = 8 * 2**20
 """Maximum size of the archive with a job's results."""
 QUEUED = "Queued"
-"""`Offer.phase` of a job that has no coordinator for the moment. Sites decide on it, but start no worker."""
+"""`Offer.phase` of a job that has no coordinator for the moment. Sites decide on it, but start no
+worker."""
 DELIVERING = "Delivering"
 """`Offer.phase` of a job that has succeeded, for a site that still lacks its final model."""
 SiteState: TypeAlias = Literal["waiting", "ready", "paused", "declined", "refused", "done"]
-"""What a site tells the hub about a job. ``waiting`` covers its trial too, whatever the outcome. A steward declines, and a policy refuses.
-``done`` means that the job has ended, and that the site needs nothing more.
+"""What a site tells the hub about a job. ``waiting`` covers its trial too, whatever the outcome. A
+steward declines, and a policy refuses. ``done`` means that the job has ended, and that the site
+needs nothing more.
 """
 _PROGRESS = {"code", "phase", "stopped", "restarts", "contested", "pending", "suspended"}
-_NOT_TERMS = {"uid", "name", "namespace", "path", "coordinator_key", "submitted", "spec_sha256", *_PROGRESS}
-"""The fields of an `Offer` that locate the job or change while it runs. An approval covers all others."""
-_NOT_SETTINGS = {"run_id", "index", "evaluator", "parameters", "privacy", "dataset", "disclosure", "masking.entrypoint"}
-"""The terms of a `Welcome` that differ between runs and slots, or have their own field in an `Offer`."""
+_NOT_TERMS = {
+    "uid",
+    "name",
+    "namespace",
+    "path",
+    "coordinator_key",
+    "submitted",
+    "spec_sha256",
+    *_PROGRESS,
+}
+"""The fields of an `Offer` that locate the job or change while it runs. An approval covers all
+others."""
+_NOT_SETTINGS = {
+    "run_id",
+    "index",
+    "evaluator",
+    "parameters",
+    "privacy",
+    "dataset",
+    "disclosure",
+    "masking.entrypoint",
+}
+"""The terms of a `Welcome` that differ between runs and slots, or have their own field in an
+`Offer`."""
 
 
 def list_settings(welcome: Welcome) -> dict[str, str]:
-    """Return the remaining terms of a welcome as JSON, by names such as ``clip_norm`` and ``encoding.width``."""
+    """Return the remaining terms of a welcome as JSON, by names such as ``clip_norm`` and
+    ``encoding.width``.
+    """
     flat: dict[str, Any] = {}
     for name, value in welcome.terms.items():
         if name not in _NOT_SETTINGS:
-            flat |= {f"{name}.{part}": one for part, one in value.items()} if isinstance(value, dict) else {name: value}
-    return {name: json.dumps(value, sort_keys=True) for name, value in flat.items() if value is not None and name not in _NOT_SETTINGS}
+            flat |= (
+                {f"{name}.{part}": one for part, one in value.items()}
+                if isinstance(value, dict)
+                else {name: value}
+            )
+    return {
+        name: json.dumps(value, sort_keys=True)
+        for name, value in flat.items()
+        if value is not None and name not in _NOT_SETTINGS
+    }
 
 
 _SiteName = Annotated[str, Field(max_length=45)]
@@ -68,9 +102,18 @@ _Uid = Annotated[str, Field(max_length=64)]
 
 
 class _Message(BaseModel):
-    """Base of the messages. Unknown members are ignored, so that either side may be newer than the other."""
+    """Base of the messages.
 
-    model_config = ConfigDict(frozen=True, extra="ignore", alias_generator=to_camel, populate_by_name=True, allow_inf_nan=False)
+    Unknown members are ignored, so that either side may be newer than the other.
+    """
+
+    model_config = ConfigDict(
+        frozen=True,
+        extra="ignore",
+        alias_generator=to_camel,
+        populate_by_name=True,
+        allow_inf_nan=False,
+    )
 
 
 class Partner(_Message):
@@ -100,8 +143,15 @@ class CohortTerms(_Message):
         """Return the terms of a job, or None if it has no secure aggregation."""
         if spec.masking is None:
             return None
-        slots = [(site, sorted(index for index in site.slots if index < spec.workers.trainers)) for site in spec.workers.sites]
-        sites = tuple(Partner(name=site.name, indexes=tuple(own), public_key=site.public_key) for site, own in slots if own)
+        slots = [
+            (site, sorted(index for index in site.slots if index < spec.workers.trainers))
+            for site in spec.workers.sites
+        ]
+        sites = tuple(
+            Partner(name=site.name, indexes=tuple(own), public_key=site.public_key)
+            for site, own in slots
+            if own
+        )
         return cls(
             workers=spec.workers.trainers,
             sites=sites,
@@ -112,15 +162,30 @@ class CohortTerms(_Message):
 
     @property
     def is_consistent(self) -> bool:
-        """Whether each partner has its own name, key and slots. Otherwise a sum has fewer organizations than it seems."""
+        """Whether each partner has its own name, key and slots.
+
+        Otherwise a sum has fewer organizations than it seems.
+        """
         slots = [index for site in self.sites for index in site.indexes]
-        names, keys = [site.name for site in self.sites], [site.public_key for site in self.sites if site.public_key]
+        names, keys = (
+            [site.name for site in self.sites],
+            [site.public_key for site in self.sites if site.public_key],
+        )
         has_slots = all(site.indexes and max(site.indexes) < self.workers for site in self.sites)
-        return has_slots and (len(set(slots)), len(set(names)), len(set(keys))) == (len(slots), len(names), len(keys))
+        return has_slots and (len(set(slots)), len(set(names)), len(set(keys))) == (
+            len(slots),
+            len(names),
+            len(keys),
+        )
 
     def members(self, setting: str | None) -> SumMembers:
         """Return what a site with this ``members`` setting requires of each sum."""
-        return decide_members(setting, {index: site.name for site in self.sites for index in site.indexes}, self.workers, self.per_round)
+        return decide_members(
+            setting,
+            {index: site.name for site in self.sites for index in site.indexes},
+            self.workers,
+            self.per_round,
+        )
 
     @property
     def roster(self) -> dict[int, str]:
@@ -130,8 +195,17 @@ class CohortTerms(_Message):
 
     @property
     def fingerprint(self) -> str:
-        """A short checksum that the sites compare, for example by phone, to verify that all were given the same keys."""
-        return show_fingerprint(json.dumps([self.workers, sorted((one.name, one.indexes, one.public_key or "") for one in self.sites)]))
+        """A short checksum that the sites compare, for example by phone, to verify that all were
+        given the same keys.
+        """
+        return show_fingerprint(
+            json.dumps(
+                [
+                    self.workers,
+                    sorted((one.name, one.indexes, one.public_key or "") for one in self.sites),
+                ]
+            )
+        )
 
     @property
     def organizations(self) -> int:
@@ -168,7 +242,8 @@ class Offer(_Message):
     name: str = Field(max_length=45, pattern=r"^[a-z][a-z0-9-]*$")
     namespace: str = Field("", max_length=63, pattern=r"^[a-z0-9-]*$")
     path: str = Field("", max_length=200, pattern=r"^(/[A-Za-z0-9-]+)*$")
-    """Path of the job's coordinator, relative to the hub's URL. Empty if the hub is the coordinator."""
+    """Path of the job's coordinator, relative to the hub's URL. Empty if the hub is the
+    coordinator."""
     coordinator_key: str
     """Public key of the coordinator."""
     indexes: tuple[Annotated[int, Field(ge=0)], ...]
@@ -178,12 +253,14 @@ class Offer(_Message):
     contact: str = Field("", max_length=300)
     ethics_reference: str = Field("", max_length=200)
     sites: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
-    """The sites that train, according to the hub. With secure aggregation, ``cohort`` is binding instead."""
+    """The sites that train, according to the hub. With secure aggregation, ``cohort`` is binding
+    instead."""
     validation_sites: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
     metrics: tuple[Annotated[str, Field(max_length=128)], ...] = Field((), max_length=256)
     """Metrics that the organizer asks for, by the names that the task reports."""
     main_metric: str | None = Field(None, max_length=128)
-    """The one among them that selects the best model or stops the training, if this site has to report it."""
+    """The one among them that selects the best model or stops the training, if this site has to
+    report it."""
     project: OfferedProject | None = None
     """None if the code is built in, or has to be installed at the site."""
     entrypoint: str = Field(max_length=256)
@@ -203,17 +280,20 @@ class Offer(_Message):
     epochs: float = Field(gt=0)
     """Maximum number of epochs per round."""
     algorithm: str = Field(max_length=64)
-    """How the updates are combined (``spec.aggregation.algorithm`` with any server optimizer, or ``strategy``)."""
+    """How the updates are combined (``spec.aggregation.algorithm`` with any server optimizer, or
+    ``strategy``)."""
     methods: tuple[Annotated[str, Field(max_length=64, pattern=r"^\w+$")], ...] = ()
     """Methods of the task that the job's strategy may call. Empty if it has no strategy."""
     masked: bool = False
-    """Whether the job uses secure aggregation, so that the coordinator learns only the sum of the updates."""
+    """Whether the job uses secure aggregation, so that the coordinator learns only the sum of the
+    updates."""
     cohort: CohortTerms | None = None
     """Set with secure aggregation."""
     privacy: PrivacyPlan | None = None
     """Set if workers train with differential privacy."""
     evaluate_only: bool = False
-    """Whether the site's workers evaluate without training. Their metrics are then sent unmasked and without noise."""
+    """Whether the site's workers evaluate without training. Their metrics are then sent unmasked
+    and without noise."""
     code: ExpectedCode | None = None
     """None if installed code is not compared."""
     submitted: float = 0.0
@@ -228,12 +308,16 @@ class Offer(_Message):
     restarts: int = 0
     """How often the run has been resumed or, on a cluster, continued after its end."""
     contested: int = 0
-    """Number of times that another process with the site's key was rejected because the slot was already taken."""
+    """Number of times that another process with the site's key was rejected because the slot was
+    already taken."""
 
     @computed_field  # type: ignore[prop-decorator]  # mypy does not know this order, which pydantic needs
     @property
     def spec_sha256(self) -> str:
-        """SHA-256 of the terms that a site agrees to. The site computes it locally, so the hub cannot misrepresent it."""
+        """SHA-256 of the terms that a site agrees to.
+
+        The site computes it locally, so the hub cannot misrepresent it.
+        """
         return hashlib.sha256(json.dumps(self.terms, sort_keys=True).encode()).hexdigest()
 
     @property
@@ -252,31 +336,56 @@ class Offer(_Message):
         return "baselines" in self.settings
 
     def lists(self, site: str, public_key: str) -> bool:
-        """Return whether the list of partners gives this site its own key and exactly the offered slots. True if there is no list.
+        """Return whether the list of partners gives this site its own key and exactly the offered
+        slots.
 
-        Comparing fingerprints is not enough: all sites could have been given the same false key for one of them.
+        True if there is no list.
+
+        Comparing fingerprints is not enough: all sites could have been given the same false key for
+        one of them.
         """
         if self.cohort is None:
             return True
-        own = [(one.public_key, set(one.indexes)) for one in self.cohort.sites if one.name == site and one.indexes]
+        own = [
+            (one.public_key, set(one.indexes))
+            for one in self.cohort.sites
+            if one.name == site and one.indexes
+        ]
         others = {index for one in self.cohort.sites if one.name != site for index in one.indexes}
-        return own == ([(public_key, set(self.indexes))] if self.indexes else []) and others.isdisjoint(self.indexes)
+        return own == (
+            [(public_key, set(self.indexes))] if self.indexes else []
+        ) and others.isdisjoint(self.indexes)
 
     @classmethod
     def of(cls, spec: Spec, site: Site | None, **more: Any) -> Self:
-        """Return the offer of a job to a site. ``more`` holds the fields that are not in the job's spec."""
+        """Return the offer of a job to a site.
+
+        ``more`` holds the fields that are not in the job's spec.
+        """
         evaluators = range(spec.workers.trainers, spec.workers.replicas)
-        trains, study, main = (0 if site is None else min(site.slots)) not in evaluators, spec.study or Study(), spec.evaluation.metric
+        trains, study, main = (
+            (0 if site is None else min(site.slots)) not in evaluators,
+            spec.study or Study(),
+            spec.evaluation.metric,
+        )
         own_name = main.removeprefix("test_") if main and evaluators else main
         noisy = [one.name for one in spec.privacy_plan.metrics] if spec.privacy_plan else []
         return cls(
             **study.model_dump(exclude={"metrics"}),
-            sites=tuple(one.name for one in spec.workers.sites if min(one.slots) < evaluators.start),
-            validation_sites=tuple(one.name for one in spec.workers.sites if min(one.slots) in evaluators),
+            sites=tuple(
+                one.name for one in spec.workers.sites if min(one.slots) < evaluators.start
+            ),
+            validation_sites=tuple(
+                one.name for one in spec.workers.sites if min(one.slots) in evaluators
+            ),
             suspended=tuple(one.name for one in spec.workers.sites if one.suspended),
             metrics=tuple(dict.fromkeys(filter(None, [own_name, *study.metrics, *noisy]))),
             main_metric=own_name if trains == (own_name == main) else None,
-            indexes=tuple(sorted(index for index in (site.slots if site else ()) if index < spec.workers.replicas)),
+            indexes=tuple(
+                sorted(
+                    index for index in (site.slots if site else ()) if index < spec.workers.replicas
+                )
+            ),
             entrypoint=spec.task.worker_entrypoint,
             parameters=spec.task.worker_parameters,
             dataset=spec.task.dataset,
@@ -298,15 +407,23 @@ class Offer(_Message):
 
 
 class SiteReport(_Message):
-    """The report that a site sends with every request for jobs. Only a steward's note can contain free text."""
+    """The report that a site sends with every request for jobs.
+
+    Only a steward's note can contain free text.
+    """
 
     version: str = Field("", max_length=64)
     """Version of FedCore at the site."""
     states: dict[_Uid, SiteState] = Field({}, max_length=MAX_JOBS)
     """The state of each offered job that the site has seen, by the job's UID."""
-    notes: dict[_Uid, Annotated[str, Field(max_length=MAX_NOTE_CHARS)]] = Field({}, max_length=MAX_JOBS)
-    """Which of the requested metrics will not leave the site, and what its steward has chosen to tell the organizer."""
-    refused: dict[_Uid, Annotated[str, Field(max_length=MAX_REASON_CHARS)]] = Field({}, max_length=MAX_JOBS)
+    notes: dict[_Uid, Annotated[str, Field(max_length=MAX_NOTE_CHARS)]] = Field(
+        {}, max_length=MAX_JOBS
+    )
+    """Which of the requested metrics will not leave the site, and what its steward has chosen to
+    tell the organizer."""
+    refused: dict[_Uid, Annotated[str, Field(max_length=MAX_REASON_CHARS)]] = Field(
+        {}, max_length=MAX_JOBS
+    )
     """Why the site does not take part in a job for the moment."""
     code: dict[_Uid, Annotated[str, Field(max_length=2**18)]] = Field({}, max_length=MAX_JOBS)
     """Checksums of the task's files as JSON, by the UID of each job that the policy allows."""
@@ -316,7 +433,9 @@ _OFFERS = TypeAdapter(tuple[Offer, ...])
 
 
 def sign_offers(hub: Challenger, token: str, offers: Iterable[Offer]) -> dict[str, str]:
-    """Return the result of ``fedcore.jobs``: the offers as JSON, signed with the hub's key and bound to the site's request token."""
+    """Return the result of ``fedcore.jobs``: the offers as JSON, signed with the hub's key and
+    bound to the site's request token.
+    """
     jobs = _OFFERS.dump_json(tuple(offers), by_alias=True).decode()
     return {"jobs": jobs, "signature": hub.sign(_statement(token, jobs))}
 
@@ -336,22 +455,39 @@ def read_offers(hub_key: str, token: str, answer: Mapping[str, Any]) -> tuple[Of
         offers = _OFFERS.validate_json(jobs)
     except ValidationError as error:
         problem = error.errors()[0]
-        raise ValueError(f"invalid list of jobs: {'.'.join(map(str, problem['loc']))}: {problem['msg']}") from None
+        raise ValueError(
+            f"invalid list of jobs: {'.'.join(map(str, problem['loc']))}: {problem['msg']}"
+        ) from None
     for offer in offers:
-        for key in (offer.coordinator_key, *(site.public_key for site in (offer.cohort.sites if offer.cohort else ()) if site.public_key)):
+        for key in (
+            offer.coordinator_key,
+            *(
+                site.public_key
+                for site in (offer.cohort.sites if offer.cohort else ())
+                if site.public_key
+            ),
+        ):
             read_public(key)
     return offers
 
 
 def sign_results(coordinator: Challenger, token: str, archive: bytes) -> dict[str, Any]:
-    """Return the result of ``fedcore.results``. ``archive`` comes from `fedcore.shipping.archive.pack_files`."""
+    """Return the result of ``fedcore.results``.
+
+    ``archive`` comes from `fedcore.shipping.archive.pack_files`.
+    """
     return {"archive": archive, "signature": coordinator.sign(_results_statement(token, archive))}
 
 
 def read_results(coordinator_key: str, token: str, answer: object) -> bytes:
-    """Return the archive in the result of ``fedcore.results``. Raise ValueError unless it is signed with this key."""
+    """Return the archive in the result of ``fedcore.results``.
+
+    Raise ValueError unless it is signed with this key.
+    """
     match answer:
-        case {"archive": bytes(archive), "signature": str(text)} if is_signed(coordinator_key, text, _results_statement(token, archive)):
+        case {"archive": bytes(archive), "signature": str(text)} if is_signed(
+            coordinator_key, text, _results_statement(token, archive)
+        ):
             return archive
         case _:
             raise ValueError("the results are not signed with the coordinator's key")

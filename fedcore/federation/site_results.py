@@ -1,7 +1,7 @@
 """The results that each site gets: a report, a summary, and the strategy's files.
 
-They are built from a list of what may be shared, because the organizer's report has more: each site's own metrics, comparison, timings and
-notes, error messages, the job file, and local paths.
+They are built from a list of what may be shared, because the organizer's report has more: each
+site's own metrics, comparison, timings and notes, error messages, the job file, and local paths.
 """
 
 from __future__ import annotations
@@ -12,7 +12,15 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import first_names
-from fedcore.protocol.events import RoundClosed, RoundOpened, RunStarted, SiteEvaluated, SpecChanged, UpdateReceived, VersionEvaluated
+from fedcore.protocol.events import (
+    RoundClosed,
+    RoundOpened,
+    RunStarted,
+    SiteEvaluated,
+    SpecChanged,
+    UpdateReceived,
+    VersionEvaluated,
+)
 from fedcore.protocol.reasons import Phase, Result
 from fedcore.protocol.run_files import EVENTS, REPORT, SUMMARY
 from fedcore.reporting.history import RunHistoryBuilder
@@ -30,22 +38,54 @@ if TYPE_CHECKING:
 
     from fedcore.protocol.events import Event
 
-_ENDING = ("schema", "job", "aggregation", "run_id", "phase", "reason", "rounds_completed", "rounds_target", "duration_s")
+_ENDING = (
+    "schema",
+    "job",
+    "aggregation",
+    "run_id",
+    "phase",
+    "reason",
+    "rounds_completed",
+    "rounds_target",
+    "duration_s",
+)
 _SHARED = (
     *_ENDING,
-    *("metrics", "initial_metrics", "main_metric", "mode", "best", "target_round", "evaluators", "updates", "workers_left_out"),
+    *(
+        "metrics",
+        "initial_metrics",
+        "main_metric",
+        "mode",
+        "best",
+        "target_round",
+        "evaluators",
+        "updates",
+        "workers_left_out",
+    ),
     "metrics_intervals",
-    *("metrics_pooled", "metrics_noisy", "metrics_server", "metrics_partial", "metrics_resolution", "sites", "validation_sites"),
+    *(
+        "metrics_pooled",
+        "metrics_noisy",
+        "metrics_server",
+        "metrics_partial",
+        "metrics_resolution",
+        "sites",
+        "validation_sites",
+    ),
 )
 _MAX_FILES, _MAX_FILE_BYTES = 100, 5 * 2**20
 _MAX_PAGE_BYTES = 2 * 2**20
-"""With the files and the summary, this stays below `fedcore.federation.offers.MAX_RESULTS_BYTES`."""
+"""With the files and the summary, this stays below
+`fedcore.federation.offers.MAX_RESULTS_BYTES`."""
 
 
 def pack_results(run_dir: Path) -> bytes:
-    """Return the archive of a run's results for its sites. The report has plots if matplotlib is installed.
+    """Return the archive of a run's results for its sites.
 
-    A run that has not succeeded says only how it has ended. Files beyond a total of 5 MiB are left out, and named in the report.
+    The report has plots if matplotlib is installed.
+
+    A run that has not succeeded says only how it has ended. Files beyond a total of 5 MiB are left
+    out, and named in the report.
 
     Raises
     ------
@@ -57,13 +97,22 @@ def pack_results(run_dir: Path) -> bytes:
     summary = {key: value for key, value in summary.items() if key in _SHARED}
     if (end := read_end(run_dir)) is not None:  # only the supervisor may have recorded it
         summary |= {"phase": str(end.phase), "reason": end.reason}
-    page = Page(f"{summary['job']}: {summary['phase']}", summary["job"], summary["phase"], describe_ending(summary))
+    page = Page(
+        f"{summary['job']}: {summary['phase']}",
+        summary["job"],
+        summary["phase"],
+        describe_ending(summary),
+    )
     files: list[Path] = []
     if summary["phase"] == Phase.SUCCEEDED:
         files, omitted = _select(result_files(run_dir))
         summary |= {"files_omitted": omitted[:_MAX_FILES]} if omitted else {}
         summary |= {"metrics_omitted": sorted(events.omitted)} if events.omitted else {}
-        tested = {one.site for one in events if isinstance(one, SiteEvaluated) and one.evaluator and one.metrics}
+        tested = {
+            one.site
+            for one in events
+            if isinstance(one, SiteEvaluated) and one.evaluator and one.metrics
+        }
         if silent := [site for site in summary.get("validation_sites", ()) if site not in tested]:
             summary["validation_sites_left_out"] = silent
         page = _with_results(page, events, summary, files)
@@ -71,13 +120,19 @@ def pack_results(run_dir: Path) -> bytes:
         summary = {key: summary[key] for key in _ENDING}
     html = render(page).encode()
     if len(html) > _MAX_PAGE_BYTES:
-        html = render(replace(page, sections=[replace(one, pictures=()) for one in page.sections])).encode()
+        html = render(
+            replace(page, sections=[replace(one, pictures=()) for one in page.sections])
+        ).encode()
     text = json.dumps(summary, indent=1, ensure_ascii=False) + "\n"
-    return pack_files({**{path.name: path.read_bytes() for path in files}, REPORT: html, SUMMARY: text.encode()})
+    return pack_files(
+        {**{path.name: path.read_bytes() for path in files}, REPORT: html, SUMMARY: text.encode()}
+    )
 
 
 class _SharedEvents:
-    """The events of a run, without the values of the job's metrics that are in fact those of a single site."""
+    """The events of a run, without the values of the job's metrics that are in fact those of a
+    single site.
+    """
 
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / EVENTS
@@ -91,32 +146,59 @@ class _SharedEvents:
             changes: dict[str, Any] = {}
             match event:
                 case RunStarted() | SpecChanged():
-                    sites = {worker: name.removesuffix(f" ({worker})") for worker, name in (event.sites or {}).items()}
+                    sites = {
+                        worker: name.removesuffix(f" ({worker})")
+                        for worker, name in (event.sites or {}).items()
+                    }
                     sites = sites if len(set(sites.values())) > 1 else {}
                 case RoundOpened():
                     holders = {}
                 case UpdateReceived(result=Result.ACCEPTED):
-                    for name in [*(event.train_metrics or ()), *["loss"] * (event.train_loss is not None)]:
+                    for name in [
+                        *(event.train_metrics or ()),
+                        *["loss"] * (event.train_loss is not None),
+                    ]:
                         holders.setdefault(name, set()).add(sites.get(event.worker, ""))
                 case RoundClosed():
-                    names = [name for name, (site, *others) in holders.items() if site and not others]
+                    names = [
+                        name for name, (site, *others) in holders.items() if site and not others
+                    ]
                     self.omitted.update(f"training {name}" for name in names)
-                    changes = _without(event, names, "train_metrics") | ({"train_loss": None} if "loss" in names else {})
+                    changes = _without(event, names, "train_metrics") | (
+                        {"train_loss": None} if "loss" in names else {}
+                    )
                 case VersionEvaluated():
                     names = event.single_site or []
                     self.omitted.update(names)
-                    changes = _without(event, names, "metrics", "intervals", "details", "resolution", "metric_samples")
+                    changes = _without(
+                        event,
+                        names,
+                        "metrics",
+                        "intervals",
+                        "details",
+                        "resolution",
+                        "metric_samples",
+                    )
                     if event.main_metric in names:
                         unranked.add(event.version)
                     if unranked & {event.version, event.best_version}:
-                        changes |= dict.fromkeys(("main_metric", "mode", "best_version", "reached_target"))
+                        changes |= dict.fromkeys(
+                            ("main_metric", "mode", "best_version", "reached_target")
+                        )
                 case _:
                     pass
             yield event.model_copy(update=changes) if changes else event
 
 
 def _without(event: Event, names: Sequence[str], *fields: str) -> dict[str, Any]:
-    return {field: {name: value for name, value in (getattr(event, field) or {}).items() if name not in names} for field in fields}
+    return {
+        field: {
+            name: value
+            for name, value in (getattr(event, field) or {}).items()
+            if name not in names
+        }
+        for field in fields
+    }
 
 
 def _select(files: Sequence[Path]) -> tuple[list[Path], list[str]]:
@@ -124,14 +206,21 @@ def _select(files: Sequence[Path]) -> tuple[list[Path], list[str]]:
     taken, room = {REPORT, SUMMARY}, _MAX_FILE_BYTES
     chosen: list[Path] = []
     for size, path in sorted((path.stat().st_size, path) for path in files):
-        if size <= room and len(chosen) < _MAX_FILES and path.name.casefold() not in taken and not path.is_symlink():
+        if (
+            size <= room
+            and len(chosen) < _MAX_FILES
+            and path.name.casefold() not in taken
+            and not path.is_symlink()
+        ):
             room -= size
             taken.add(path.name.casefold())
             chosen.append(path)
     return sorted(chosen), [path.name for path in files if path not in chosen]
 
 
-def _with_results(page: Page, events: _SharedEvents, summary: Mapping[str, Any], files: Sequence[Path]) -> Page:
+def _with_results(
+    page: Page, events: _SharedEvents, summary: Mapping[str, Any], files: Sequence[Path]
+) -> Page:
     builder = RunHistoryBuilder()
     for event in events:
         builder.feed(event)
@@ -143,10 +232,23 @@ def _with_results(page: Page, events: _SharedEvents, summary: Mapping[str, Any],
         pictures = draw_models(plots)
     notes = describe_caveats(summary)
     if names := summary.get("validation_sites_left_out"):
-        notes.append(f"The results do not include {first_names(names, 8)}, which sent no metrics for the final model.")
+        notes.append(
+            f"The results do not include {first_names(names, 8)}, which sent no metrics for the "
+            "final model."
+        )
     if names := summary.get("metrics_omitted"):
-        notes.append(f"Values of {first_names(names, 8)} that come from a single site are left out. Only the organizer has them.")
+        notes.append(
+            f"Values of {first_names(names, 8)} that come from a single site are left out. Only "
+            "the organizer has them."
+        )
     if omitted := summary.get("files_omitted"):
         notes.append(f"Not included: {first_names(omitted, 5)}. Ask the organizer for these files.")
-    model = [replace(section, code="") for section in model_sections(summary, history, plots, pictures)]
-    return replace(page, notes=notes, facts=list_sites(summary), sections=[results_section(files, folder=""), *model])
+    model = [
+        replace(section, code="") for section in model_sections(summary, history, plots, pictures)
+    ]
+    return replace(
+        page,
+        notes=notes,
+        facts=list_sites(summary),
+        sections=[results_section(files, folder=""), *model],
+    )

@@ -1,4 +1,6 @@
-"""Read the body of a request and write that of a response, in bounded memory and at a minimum rate."""
+"""Read the body of a request and write that of a response, in bounded memory and at a
+minimum rate.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ _WRITE_BYTES = 64 * 1024
 
 
 class RequestBody:
-    """The body of a POST, PUT or PATCH. A client that has sent ``Expect: 100-continue`` is asked for it at the first read.
+    """The body of a POST, PUT or PATCH.
+
+    A client that has sent ``Expect: 100-continue`` is asked for it at the first read.
 
     Raises
     ------
@@ -37,7 +41,12 @@ class RequestBody:
 
     def __init__(self, request: web.BaseRequest) -> None:
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
-            raise HttpError(415, "compressed bodies are not accepted", reason="gzip", headers={"Accept-Encoding": "identity"})
+            raise HttpError(
+                415,
+                "compressed bodies are not accepted",
+                reason="gzip",
+                headers={"Accept-Encoding": "identity"},
+            )
         if request.content_length is None:
             raise HttpError(411, "Content-Length is required", reason="no_length")
         self.length = request.content_length
@@ -54,7 +63,9 @@ class RequestBody:
         return self.length - self.received
 
     async def read(self, max_bytes: int) -> memoryview:
-        """Wait for more of the body, and return between one and ``max_bytes`` bytes. Call this only while some are `remaining`.
+        """Wait for more of the body, and return between one and ``max_bytes`` bytes.
+
+        Call this only while some are `remaining`.
 
         Raises
         ------
@@ -67,7 +78,9 @@ class RequestBody:
             self._unread = memoryview(await self._wait_for_chunk())
         if not self._unread:
             self._connection.report_refusal("incomplete")
-            raise IncompleteBodyError(f"the body ended after {self.received} of {self.length} bytes")
+            raise IncompleteBodyError(
+                f"the body ended after {self.received} of {self.length} bytes"
+            )
         chunk = self._unread[:max_bytes]
         self._unread = self._unread[max_bytes:]
         self.received += len(chunk)
@@ -85,12 +98,17 @@ class RequestBody:
         Raises
         ------
         HttpError
-            It is longer than ``max_bytes``, or clients that have not authenticated hold too much memory already.
+            It is longer than ``max_bytes``, or clients that have not authenticated hold too much
+            memory already.
         StalledError, IncompleteBodyError
             The client sends too slowly, or has disconnected.
         """
         if self.length > max_bytes:
-            raise HttpError(413, f"the body has {self.length} bytes, at most {max_bytes} are allowed", reason="too_large")
+            raise HttpError(
+                413,
+                f"the body has {self.length} bytes, at most {max_bytes} are allowed",
+                reason="too_large",
+            )
         body = bytearray()
         async for chunk in self.chunks():
             body += chunk
@@ -104,35 +122,51 @@ class RequestBody:
             transport.write(_CONTINUE)
 
     async def _wait_for_chunk(self) -> bytes:
-        """Return the next bytes that have arrived; empty if there are no more, because the connection has closed."""
+        """Return the next bytes that have arrived; empty if there are no more, because the
+        connection has closed.
+        """
         clock = asyncio.get_running_loop().time
         began = clock()
         try:
             async with asyncio.timeout(self._budget.seconds):
                 chunk, _ = await self._request.content.readchunk()
-        except (OSError, RuntimeError) as error:  # aiohttp raises the second if the connection closed before the route began
+        except (OSError, RuntimeError) as error:
+            # Aiohttp raises the second if the connection closed before the route began.
             if self._connection.is_lost:
                 return self._connection.take_salvaged()
             if isinstance(error, TimeoutError):
                 self._connection.report_refusal("stalled")
-                raise StalledError(f"only {self.received} of {self.length} bytes arrived in time") from None
+                raise StalledError(
+                    f"only {self.received} of {self.length} bytes arrived in time"
+                ) from None
             raise
         self._budget.spend(clock() - began)
         return chunk or self._connection.take_salvaged()
 
 
 async def write_body(response: web.StreamResponse, data: bytes | memoryview) -> None:
-    """Send a part of a response's body. Raise ConnectionError if the client has disconnected, or reads too slowly."""
+    """Send a part of a response's body.
+
+    Raise ConnectionError if the client has disconnected, or reads too slowly.
+    """
     view = memoryview(data)
     for start in range(0, len(view), _WRITE_BYTES):
-        await response.write(bytes(view[start : start + _WRITE_BYTES]))  # a copy, so that the caller can reuse its buffer
+        # A copy, so that the caller can reuse its buffer.
+        await response.write(bytes(view[start : start + _WRITE_BYTES]))
 
 
 async def send_response(
-    request: web.BaseRequest, body: bytes, content_type: str, *, status: int = 200, headers: Mapping[str, str] | None = None
+    request: web.BaseRequest,
+    body: bytes,
+    content_type: str,
+    *,
+    status: int = 200,
+    headers: Mapping[str, str] | None = None,
 ) -> web.StreamResponse:
     """Send a response now, for a route that has more to do afterwards. Raises like `write_body`."""
-    response = web.StreamResponse(status=status, headers={"Content-Type": content_type, **(headers or {})})
+    response = web.StreamResponse(
+        status=status, headers={"Content-Type": content_type, **(headers or {})}
+    )
     response.content_length = len(body)
     await response.prepare(request)
     if request.method != "HEAD":

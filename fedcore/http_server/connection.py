@@ -1,9 +1,12 @@
 """The connection to one client: aiohttp's protocol, with limits on time and memory.
 
-aiohttp waits for a client as long as it likes, and reads ahead whatever it sends. This class adds three rules:
+aiohttp waits for a client as long as it likes, and reads ahead whatever it sends. This class adds
+three rules:
 
-1. While the server waits for a request, or for the client to read a response, a deadline is running.
-2. The server reads at most ``head_bytes`` more than a route has asked for. An upload that waits for its turn takes no memory.
+1. While the server waits for a request, or for the client to read a response, a deadline is
+   running.
+2. The server reads at most ``head_bytes`` more than a route has asked for. An upload that waits for
+   its turn takes no memory.
 3. A client that has not authenticated gets one request per connection.
 """
 
@@ -33,12 +36,17 @@ if TYPE_CHECKING:
 _TLS_HANDSHAKE = b"\x16"
 """First byte of every TLS connection. No HTTP request starts with it."""
 _TIMED_OUT = b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-_HEAD_TOO_LONG = b"HTTP/1.1 431 Request Header Fields Too Large\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+_HEAD_TOO_LONG = (
+    b"HTTP/1.1 431 Request Header Fields Too Large\r\nContent-Length: 0\r\nConnection: close\r\n"
+    b"\r\n"
+)
 _RECEIVE_BYTES = 256 * 1024
 _UNSENT_BYTES = 256 * 1024
-"""How much the kernel queues for a client. With its default of megabytes, a slow reader would seem to stand still for a minute."""
+"""How much the kernel queues for a client. With its default of megabytes, a slow reader would seem
+to stand still for a minute."""
 
-# asyncio gives each TLS connection a buffer of this size. Its default of 256 KB would take 500 MB for a thousand workers.
+# asyncio gives each TLS connection a buffer of this size. Its default of 256 KB would take 500 MB
+# for a thousand workers.
 asyncio.sslproto.SSLProtocol.max_size = 64 * 1024
 
 
@@ -51,7 +59,9 @@ class ServerContext:
     strangers: Strangers
     report_refusal: Callable[[str, str], None]
     """Takes the reason and the client's address."""
-    receive_buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(_RECEIVE_BYTES)))
+    receive_buffer: memoryview = field(
+        default_factory=lambda: memoryview(bytearray(_RECEIVE_BYTES))
+    )
 
 
 def connection_of(request: web.BaseRequest) -> ClientConnection:
@@ -109,15 +119,21 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         self._credited_bytes = 0
         """The bytes of the current response that `_send_budget` knows of."""
 
-    # -- for routes ------------------------------------------------------------------------------------------------------------------------
+    # -- for routes --------------------------------------------------------------------------------
 
     def authenticate(self) -> None:
-        """Record that the client has sent a valid credential. It may now keep the connection, which is never closed to make room."""
+        """Record that the client has sent a valid credential.
+
+        It may now keep the connection, which is never closed to make room.
+        """
         self.is_authenticated = True
         self._context.strangers.discard(self)
 
     def reserve_memory(self, size_bytes: int) -> None:
-        """Record that a route keeps this much of the body in memory. Raises like `Strangers.reserve`."""
+        """Record that a route keeps this much of the body in memory.
+
+        Raises like `Strangers.reserve`.
+        """
         self._context.strangers.reserve(self, size_bytes)
 
     def report_refusal(self, reason: str) -> None:
@@ -127,7 +143,10 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
 
     @contextmanager
     def watched(self) -> Iterator[None]:
-        """Cancel the current task if the client disconnects. Outside this context, a route is not interrupted."""
+        """Cancel the current task if the client disconnects.
+
+        Outside this context, a route is not interrupted.
+        """
         self._watched_task = asyncio.current_task()
         if self.is_lost:
             self._cancel_watched_task()
@@ -144,25 +163,33 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
             self.transport.resume_reading()
 
     def take_salvaged(self) -> bytes:
-        """Return, once, the part of a body that had arrived but had not been read when the connection closed."""
+        """Return, once, the part of a body that had arrived but had not been read when the
+        connection closed.
+        """
         salvaged = self._salvaged
         self._salvaged = b""
         return salvaged
 
     def shut_down(self) -> None:
-        """Stop the traffic in both directions. A route can still read the bytes that have arrived."""
+        """Stop the traffic in both directions.
+
+        A route can still read the bytes that have arrived.
+        """
         self._was_shut_down = True
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
-    # -- for the server --------------------------------------------------------------------------------------------------------------------
+    # -- for the server ----------------------------------------------------------------------------
 
     async def serve(self, tls: ssl.SSLContext | None) -> None:
-        """Do the TLS handshake, if any, and let aiohttp handle requests until the connection closes."""
+        """Do the TLS handshake, if any, and let aiohttp handle requests until the connection
+        closes.
+        """
         self._set_deadline(self.limits.head_seconds, self._head_timed_out)
         try:
             if tls is not None:
-                # Set up TLS only after the first byte. A silent connection then costs little, and plain text gets a useful answer.
+                # Set up TLS only after the first byte. A silent connection then costs little, and
+                # plain text gets a useful answer.
                 first_byte = await self._peek()
                 if not first_byte:
                     return
@@ -213,25 +240,31 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         if request.content.is_eof():
             readable_bytes = self.limits.head_bytes
         else:
-            # aiohttp now discards the rest of the body. Closing at once would reset the connection, and lose the response.
+            # aiohttp now discards the rest of the body. Closing at once would reset the connection,
+            # and lose the response.
             readable_bytes = self.limits.linger_bytes
         self.allow_reading(readable_bytes - self._readable_bytes)
-        timeout_seconds = self.limits.idle_seconds if self.is_authenticated else self.limits.head_seconds
+        timeout_seconds = (
+            self.limits.idle_seconds if self.is_authenticated else self.limits.head_seconds
+        )
         self._set_deadline(timeout_seconds, self.abort)
 
-    # -- for asyncio and aiohttp -----------------------------------------------------------------------------------------------------------
+    # -- for asyncio and aiohttp -------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Make every wait for the client visible to `pause_writing`."""
         self._stream = cast("asyncio.Transport", transport)
         self._has_partial_request = False
         self._stream.set_write_buffer_limits(high=1, low=0)
-        with suppress(OSError):  # macOS refuses options if the peer has already reset the connection
+        # macOS refuses options if the peer has already reset the connection
+        with suppress(OSError):
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
         super().connection_made(transport)
 
     def get_buffer(self, _size_hint: int) -> memoryview:
-        """Return the memory for the next bytes from the client. asyncio does not accept an empty buffer."""
+        """Return the memory for the next bytes from the client. asyncio does not accept an empty
+        buffer.
+        """
         return self._context.receive_buffer[: max(self._readable_bytes, 1)]
 
     def buffer_updated(self, size_bytes: int) -> None:
@@ -278,14 +311,18 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer a request that aiohttp cannot parse. aiohttp itself would log a traceback for each."""
+        """Answer a request that aiohttp cannot parse. aiohttp itself would log a traceback for
+        each.
+        """
         if self.lacks_tls:
             refusal = plain_text_refusal()
             self.report_refusal(refusal.reason)
         else:
             log_repeated("request_refused", "", reason="malformed", address=self.address)
             if isinstance(exc, LineTooLong):
-                refusal = HttpError(431, f"the request headers exceed {self.limits.head_bytes} bytes")
+                refusal = HttpError(
+                    431, f"the request headers exceed {self.limits.head_bytes} bytes"
+                )
             else:
                 refusal = HttpError(status, message or "this is not HTTP")
         response = refusal.to_response()
@@ -293,7 +330,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         response.headers["Connection"] = "close"
         return response
 
-    # -- deadlines -------------------------------------------------------------------------------------------------------------------------
+    # -- deadlines ---------------------------------------------------------------------------------
 
     def _set_deadline(self, seconds: float, on_expiry: Callable[[], None]) -> None:
         self._clear_deadline()
@@ -320,10 +357,12 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         self.report_refusal("stalled")
         self.abort()
 
-    # -- the beginning and the end ---------------------------------------------------------------------------------------------------------
+    # -- the beginning and the end -----------------------------------------------------------------
 
     async def _peek(self) -> bytes:
-        """Wait for the client's first byte, and return it without consuming it; empty if the client has disconnected."""
+        """Wait for the client's first byte, and return it without consuming it; empty if the client
+        has disconnected.
+        """
         readable = asyncio.Event()
         self._loop.add_reader(self._socket, readable.set)
         try:
@@ -336,7 +375,10 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
             return b""
 
     def _salvage(self, request: web.BaseRequest) -> None:
-        """Take the unread part of a body from aiohttp, which would drop it. A resumable upload continues after these bytes."""
+        """Take the unread part of a body from aiohttp, which would drop it.
+
+        A resumable upload continues after these bytes.
+        """
         with suppress(RuntimeError):  # the route is waiting for data, so there is none
             while chunk := request.content.read_nowait():
                 self._salvaged += chunk

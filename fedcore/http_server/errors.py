@@ -52,7 +52,9 @@ class HttpError(Exception):
 
     def to_response(self) -> web.Response:
         """Return the response for the client."""
-        return web.Response(status=self.status, body=self.body, content_type=self.content_type, headers=self.headers)
+        return web.Response(
+            status=self.status, body=self.body, content_type=self.content_type, headers=self.headers
+        )
 
 
 class BodyInterruptedError(Exception):
@@ -68,5 +70,8 @@ class StalledError(BodyInterruptedError):
 
 
 def json_refusal(reason: str, message: str) -> bytes:
-    """Return the JSON body of a refusal. It has the fields of the protocol's ``UploadReply``, so that a worker can show it."""
+    """Return the JSON body of a refusal.
+
+    It has the fields of the protocol's ``UploadReply``, so that a worker can show it.
+    """
     return json.dumps({"result": "refused", "reason": f"{reason}: {message}"}).encode()

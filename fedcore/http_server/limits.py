@@ -1,4 +1,7 @@
-"""The limits that every server applies to its clients. The defaults are sized for a thousand workers."""
+"""The limits that every server applies to its clients.
+
+The defaults are sized for a thousand workers.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,8 @@ _MAX_DESCRIPTORS = 65_536
 _MAX_UNAUTHENTICATED = 2048
 """Enough for a thousand workers that all open their two connections at the same moment."""
 _MAX_BYTES_AHEAD = 2**20
-"""How far a transfer can get ahead of the minimum rate. Without this limit, one that was fast at first could stall for hours."""
+"""How far a transfer can get ahead of the minimum rate. Without this limit, one that was fast at
+first could stall for hours."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,7 +30,9 @@ class MinimumRate:
 
 
 class TimeBudget:
-    """How much longer the server will wait for the client of one transfer. Each byte earns time, and waiting spends it.
+    """How much longer the server will wait for the client of one transfer.
+
+    Each byte earns time, and waiting spends it.
 
     Attributes
     ----------
@@ -55,10 +61,12 @@ class HttpLimits:
 
     pace: MinimumRate = MinimumRate()
     head_seconds: float = 10.0
-    """Timeout for the request headers. On a new connection, it starts when the connection opens, and includes the TLS handshake."""
+    """Timeout for the request headers. On a new connection, it starts when the connection opens,
+    and includes the TLS handshake."""
     head_bytes: int = 32 * 1024
     idle_seconds: float = 300.0
-    """Idle timeout between requests. Only a client that has authenticated may send more than one."""
+    """Idle timeout between requests. Only a client that has authenticated may send more than
+    one."""
     anonymous_bytes: int = 32 * 2**20
     """Memory for the bodies of all clients that have not authenticated."""
     linger_seconds: float = 2.0
@@ -85,9 +93,12 @@ class HttpLimits:
 
 
 def raise_file_limit() -> None:
-    """Raise the limit of open files, which is often 1,024: each worker has up to two connections."""
+    """Raise the limit of open files, which is often 1,024: each worker has up to
+    two connections.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for wanted in (_MAX_DESCRIPTORS, 10_240):  # macOS reports no hard limit, but may refuse more than its OPEN_MAX
+    # macOS reports no hard limit, but may refuse more than its OPEN_MAX
+    for wanted in (_MAX_DESCRIPTORS, 10_240):
         limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         with suppress(ValueError, OSError):
             if soft != resource.RLIM_INFINITY and soft < limit:

@@ -1,4 +1,6 @@
-"""Listen on an address, accept connections up to a cap, and turn the failures of routes into responses."""
+"""Listen on an address, accept connections up to a cap, and turn the failures of routes into
+responses.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,12 @@ from aiohttp import web
 
 from fedcore._util.process.addresses import ALL_INTERFACES, host_port, listen_host
 from fedcore._util.process.log import log_failure, log_repeated
-from fedcore.http_server.connection import ClientConnection, ServerContext, connection_of, plain_text_refusal
+from fedcore.http_server.connection import (
+    ClientConnection,
+    ServerContext,
+    connection_of,
+    plain_text_refusal,
+)
 from fedcore.http_server.errors import HttpError, IncompleteBodyError, StalledError, json_refusal
 from fedcore.http_server.limits import HttpLimits
 from fedcore.http_server.strangers import Strangers
@@ -23,7 +30,8 @@ if TYPE_CHECKING:
     from aiohttp.typedefs import Handler, Middleware
 
 AUTHENTICATED_HEADER = "Fedcore-Authenticated"
-"""Response header for a client that has authenticated. From it, a hub learns the verdict of the coordinator behind it."""
+"""Response header for a client that has authenticated. From it, a hub learns the verdict of the
+coordinator behind it."""
 
 _NO_SUCH_ADDRESS = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 _NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
@@ -53,8 +61,9 @@ class HttpServer:
     headers : mapping, optional
         Default headers of every response.
     on_refusal : callable, optional
-        Called with the reason of each refusal, which is also logged: unauthorized, certificate (the TLS handshake failed), too_large,
-        no_length, gzip, stalled, incomplete, busy, or that of a route's own `HttpError`.
+        Called with the reason of each refusal, which is also logged: unauthorized, certificate (the
+        TLS handshake failed), too_large, no_length, gzip, stalled, incomplete, busy, or that of a
+        route's own `HttpError`.
 
     Attributes
     ----------
@@ -91,7 +100,13 @@ class HttpServer:
         application = web.Application(middlewares=[self._handle_request, *middlewares])
         application.on_response_prepare.append(self._finish_headers)
         for route in routes:
-            application.add_routes([web.route(route.method, route.path, route.handler, expect_handler=_postpone_continue)])
+            application.add_routes(
+                [
+                    web.route(
+                        route.method, route.path, route.handler, expect_handler=_postpone_continue
+                    )
+                ]
+            )
         self._runner = web.AppRunner(application)
 
     @property
@@ -118,7 +133,9 @@ class HttpServer:
         self.port = self._listeners[0].getsockname()[1]
         await self._runner.setup()
         assert self._runner.server is not None
-        self._context = ServerContext(self._runner.server, self._limits, self._strangers, self._report_refusal)
+        self._context = ServerContext(
+            self._runner.server, self._limits, self._strangers, self._report_refusal
+        )
         self._start_accepting()
 
     async def close(self) -> None:
@@ -136,7 +153,7 @@ class HttpServer:
                 task.cancel("the server is closing")
         await self._runner.cleanup()
 
-    # -- connections -----------------------------------------------------------------------------------------------------------------------
+    # -- connections -------------------------------------------------------------------------------
 
     def _start_accepting(self) -> None:
         if not self._is_accepting:
@@ -162,12 +179,15 @@ class HttpServer:
                 if error.errno not in _NO_DESCRIPTORS:
                     raise
                 self._wait_for_room()
-                asyncio.get_running_loop().call_later(_RETRY_ACCEPT_SECONDS, self._start_accepting)  # a file may be closed first
+                # A file may be closed first.
+                asyncio.get_running_loop().call_later(_RETRY_ACCEPT_SECONDS, self._start_accepting)
                 return
             self._add_connection(sock, address[0])
 
     def _wait_for_room(self) -> None:
-        """Leave new clients in the backlog until a connection has closed, and close one if possible."""
+        """Leave new clients in the backlog until a connection has closed, and close one if
+        possible.
+        """
         self._stop_accepting()
         if self._strangers:
             self._evict_stranger()
@@ -201,7 +221,7 @@ class HttpServer:
         if self._on_refusal is not None:
             self._on_refusal(reason)
 
-    # -- requests --------------------------------------------------------------------------------------------------------------------------
+    # -- requests ----------------------------------------------------------------------------------
 
     @web.middleware
     async def _handle_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -235,7 +255,9 @@ class HttpServer:
         if refusal.reason:
             connection.report_refusal(refusal.reason)
         if request.writer.output_size:
-            connection.abort()  # a response has begun, and the client would mistake an error message for the rest of it
+            # A response has begun, and the client would mistake an error message for the rest of
+            # it.
+            connection.abort()
         return refusal.to_response()
 
     async def _finish_headers(self, request: web.Request, response: web.StreamResponse) -> None:
@@ -252,7 +274,9 @@ class HttpServer:
 
 
 async def _postpone_continue(_request: web.Request) -> None:
-    """Leave ``100 Continue`` to `RequestBody`. aiohttp would ask for a body before the route has decided whether it wants one."""
+    """Leave ``100 Continue`` to `RequestBody`. aiohttp would ask for a body before the route has
+    decided whether it wants one.
+    """
 
 
 def _check_framing(request: web.Request) -> None:
@@ -260,7 +284,9 @@ def _check_framing(request: web.Request) -> None:
     if connection_of(request).lacks_tls:
         raise plain_text_refusal()
     if "Transfer-Encoding" in request.headers:
-        raise HttpError(411, "Transfer-Encoding is not supported; send Content-Length", reason="no_length")
+        raise HttpError(
+            411, "Transfer-Encoding is not supported; send Content-Length", reason="no_length"
+        )
     if request.headers.get("Expect", "100-continue").lower() != "100-continue":
         raise HttpError(417, "Expect: only 100-continue is supported")
     if request.method in {"GET", "HEAD"} and request.content_length:
@@ -269,22 +295,37 @@ def _check_framing(request: web.Request) -> None:
 
 def _routing_refusal(request: web.Request, error: web.HTTPException) -> HttpError:
     if isinstance(error, web.HTTPMethodNotAllowed):
-        return HttpError(405, f"{request.method[:20]} is not allowed here", headers={"Allow": error.headers["Allow"]})
+        return HttpError(
+            405,
+            f"{request.method[:20]} is not allowed here",
+            headers={"Allow": error.headers["Allow"]},
+        )
     message = f"unknown path {request.raw_path[:80]}"
     return HttpError(404, message, body=json_refusal("not_found", message))
 
 
 def _listen(host: str, port: int, backlog: int) -> list[socket.socket]:
-    """Return a non-blocking listener for each address of ``host``. An empty host and ``::`` mean all interfaces, with IPv4 and IPv6."""
+    """Return a non-blocking listener for each address of ``host``.
+
+    An empty host and ``::`` mean all interfaces, with IPv4 and IPv6.
+    """
     host = listen_host(host or ALL_INTERFACES)
     if host == ALL_INTERFACES:
-        return [_non_blocking(socket.create_server((host, port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True))]
+        return [
+            _non_blocking(
+                socket.create_server(
+                    (host, port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True
+                )
+            )
+        ]
     listeners: list[socket.socket] = []
     infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     missing: OSError | None = None
     for family, address in dict.fromkeys((info[0], str(info[4][0])) for info in infos):
         try:
-            listeners.append(_non_blocking(socket.create_server((address, port), family=family, backlog=backlog)))
+            listeners.append(
+                _non_blocking(socket.create_server((address, port), family=family, backlog=backlog))
+            )
         except OSError as error:
             if error.errno not in _NO_SUCH_ADDRESS:
                 for listener in listeners:

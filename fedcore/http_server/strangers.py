@@ -1,4 +1,7 @@
-"""The connections whose client has not authenticated, and the memory that they hold. Anyone can open them, so both are capped."""
+"""The connections whose client has not authenticated, and the memory that they hold.
+
+Anyone can open them, so both are capped.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ SMALL_BODY_BYTES = 8 * 1024
 
 
 class Strangers:
-    """The unauthenticated connections of one server. ``max_bytes`` is the memory for all their bodies."""
+    """The unauthenticated connections of one server.
+
+    ``max_bytes`` is the memory for all their bodies.
+    """
 
     def __init__(self, max_bytes: int) -> None:
         self._free_bytes = max_bytes
@@ -34,7 +40,9 @@ class Strangers:
         self._free_bytes += self._body_bytes.pop(connection, 0)
 
     def reserve(self, connection: ClientConnection, size_bytes: int) -> None:
-        """Record that this much of a connection's body is now in memory. Do nothing if it has authenticated.
+        """Record that this much of a connection's body is now in memory.
+
+        Do nothing if it has authenticated.
 
         Raises
         ------
@@ -46,11 +54,18 @@ class Strangers:
         self._free_bytes += self._body_bytes[connection]
         self._body_bytes[connection] = 0
         if size_bytes > self._free_bytes:
-            raise HttpError(503, "too many requests without a credential", reason="busy", headers={"Retry-After": "1"})
+            raise HttpError(
+                503,
+                "too many requests without a credential",
+                reason="busy",
+                headers={"Retry-After": "1"},
+            )
         self._free_bytes -= size_bytes
         self._body_bytes[connection] = size_bytes
 
     def next_to_evict(self) -> ClientConnection:
-        """Return the oldest connection of the address that has the most, so that a flood from one address displaces only itself."""
+        """Return the oldest connection of the address that has the most, so that a flood from one
+        address displaces only itself.
+        """
         per_address = Counter(connection.address for connection in self._body_bytes)
         return max(self._body_bytes, key=lambda connection: per_address[connection.address])

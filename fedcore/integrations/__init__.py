@@ -1,4 +1,5 @@
 """Run code that was not written for FedCore.
 
-`scripts` federates a training script or a trainer of Hugging Face, Lightning or Keras, and `flower` runs a Flower app.
+`scripts` federates a training script or a trainer of Hugging Face, Lightning or Keras, and `flower`
+runs a Flower app.
 """

@@ -1,4 +1,7 @@
-"""Turn a finished run into the project of a job that only evaluates its model. Both ``evaluate`` commands use this."""
+"""Turn a finished run into the project of a job that only evaluates its model.
+
+Both ``evaluate`` commands use this.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,16 @@ if TYPE_CHECKING:
 
     from fedcore.spec import FederatedJob
 
-_METRICS = ("roc_auc", "brier_score", "calibration", "calibration_slope", "calibration_intercept", "rmse", "r2", "concordance")
+_METRICS = (
+    "roc_auc",
+    "brier_score",
+    "calibration",
+    "calibration_slope",
+    "calibration_intercept",
+    "rmse",
+    "r2",
+    "concordance",
+)
 """What a validation asks the sites for, in addition to the metrics of the training."""
 _SUFFIX = "-validation"
 _KEPT: dict[str, Any] = {
@@ -50,7 +62,9 @@ class EvaluationProject(NamedTuple):
 
 
 @contextmanager
-def evaluation_project(run: str, project: Path | None, *, best: bool, ships: bool, sites: str = "") -> Iterator[EvaluationProject]:
+def evaluation_project(
+    run: str, project: Path | None, *, best: bool, ships: bool, sites: str = ""
+) -> Iterator[EvaluationProject]:
     """Yield a temporary project.
 
     Parameters
@@ -58,13 +72,15 @@ def evaluation_project(run: str, project: Path | None, *, best: bool, ships: boo
     run : str
         As for `find_run`.
     project : Path or None
-        Folder with the task's code. By default, the code that a hub has kept, or the folder from which a local run was started.
+        Folder with the task's code. By default, the code that a hub has kept, or the folder from
+        which a local run was started.
     best : bool
         Evaluate the best model instead of the last.
     ships : bool
         Whether the job runs elsewhere. Code and model are then copied to the job file's folder.
     sites : str
-        The sites that will evaluate, separated by commas. A warning names those that have trained the model.
+        The sites that will evaluate, separated by commas. A warning names those that have trained
+        the model.
 
     Raises
     ------
@@ -76,14 +92,25 @@ def evaluation_project(run: str, project: Path | None, *, best: bool, ships: boo
         try:
             run_dir = find_run(run, download=True)
             model, job = find_model(run_dir, best=best), load_job(run_dir / JOB)
-            data = evaluation_job(job, MODEL if ships else str(model.absolute()), hash_file(model), ships=ships)
+            data = evaluation_job(
+                job, MODEL if ships else str(model.absolute()), hash_file(model), ships=ships
+            )
             code = _find_code(job, run_dir, project, folder)
         except (NoRunError, InvalidJobError, ProjectError) as error:
             raise ValueError(str(error)) from None
         workers, named = job.spec.workers, {name.strip() for name in sites.split(",")}
-        if trained := [site.name for site in workers.sites if site.name in named and min(site.slots) < workers.trainers]:
-            problem = "so the results are optimistic unless the dataset now contains different rows; this is not an external validation"
-            print(f"warning: {', '.join(trained)} took part in training, {problem}", file=sys.stderr)
+        if trained := [
+            site.name
+            for site in workers.sites
+            if site.name in named and min(site.slots) < workers.trainers
+        ]:
+            problem = (
+                "so the results are optimistic unless the dataset now contains different rows; "
+                "this is not an external validation"
+            )
+            print(
+                f"warning: {', '.join(trained)} took part in training, {problem}", file=sys.stderr
+            )
         folder.mkdir(exist_ok=True)
         if ships:
             _copy_code(code, folder)
@@ -93,24 +120,35 @@ def evaluation_project(run: str, project: Path | None, *, best: bool, ships: boo
 
 
 def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -> dict[str, Any]:
-    """Return a job in which one worker evaluates a model with the task that has trained it. Raise ValueError if that task cannot."""
+    """Return a job in which one worker evaluates a model with the task that has trained it.
+
+    Raise ValueError if that task cannot.
+    """
     entrypoint = job.spec.task.worker_entrypoint
     if entrypoint == BUILT_IN_ANALYSES["statistics"].task:
         raise ValueError(f"{job.name} computed statistics, so it has no model to evaluate")
     if entrypoint.startswith(FLOWER_ENTRYPOINTS):
-        raise ValueError(f"{job.name} is a Flower app, which evaluates only through its own strategy")
+        raise ValueError(
+            f"{job.name} is a Flower app, which evaluates only through its own strategy"
+        )
     spec = job.spec.model_dump(mode="json", by_alias=True, include=_KEPT, exclude_defaults=True)
     spec["task"] |= {"initialWeights": model, "initialWeightsSha256": sha256}
     spec["workers"] |= {"replicas": 1, "evaluators": 1}
-    if not ships or "{index}" in job.spec.task.parameters.get("table", ""):  # it names the training data
+    # It names the training data.
+    if not ships or "{index}" in job.spec.task.parameters.get("table", ""):
         spec["task"].get("parameters", {}).pop("table", None)
     if ships or job.spec.study is not None:
         study = job.spec.study or Study()
-        purpose = f"Measure how well the finished model of {job.name} predicts on this site's data. Nothing is trained."
+        purpose = (
+            f"Measure how well the finished model of {job.name} predicts on this site's data. "
+            "Nothing is trained."
+        )
         main = (job.spec.evaluation.metric or "").removeprefix("test_")
         spec["study"] = study.model_dump(by_alias=True) | {
             "title": f"Validation: {study.title or job.name}"[:200],
-            "purpose": f"{purpose}{study.purpose and f' The purpose of that job was: {study.purpose}'}"[:2000],
+            "purpose": (
+                f"{purpose}{study.purpose and f' The purpose of that job was: {study.purpose}'}"
+            )[:2000],
             "metrics": list(dict.fromkeys(filter(None, [main, *study.metrics, *_METRICS]))),
         }
     metadata = job.metadata.model_dump(include={"namespace", "labels"}, exclude_none=True)
@@ -119,10 +157,15 @@ def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -
 
 
 def _find_code(job: FederatedJob, run_dir: Path, project: Path | None, folder: Path) -> Path:
-    """Return the folder of the task's code. That is ``folder`` if the code had to be unpacked, or is built in or installed."""
+    """Return the folder of the task's code.
+
+    That is ``folder`` if the code had to be unpacked, or is built in or installed.
+    """
     if job.spec.task.worker_entrypoint.startswith(ANALYSES):
         if project is not None:
-            raise ValueError(f"{job.name} is a built-in analysis, which has no code; leave out --project")
+            raise ValueError(
+                f"{job.name} is a built-in analysis, which has no code; leave out --project"
+            )
         return folder
     if project is None and (archive := HubJob(run_dir).archive).exists():
         unpack(archive.read_bytes(), None, folder)
@@ -131,7 +174,10 @@ def _find_code(job: FederatedJob, run_dir: Path, project: Path | None, folder: P
     if found is None and job.spec.project is None:
         return folder
     if found is None or not found.is_dir():
-        raise ValueError(f"cannot find the code of {job.name}{f' in {found}' if found else ''}; name its folder with --project")
+        raise ValueError(
+            f"cannot find the code of {job.name}{f' in {found}' if found else ''}; name its "
+            "folder with --project"
+        )
     return found.resolve()
 
 
@@ -140,5 +186,6 @@ def _copy_code(source: Path, target: Path) -> None:
     for path in project_files(source) if source != target else ():
         if not find_data_files([path.name]):
             (copy := target / path.relative_to(source)).parent.mkdir(parents=True, exist_ok=True)
-            if path.name not in {".gitignore", ".fedcoreignore"}:  # they have been applied, and might exclude the model
+            # They have been applied, and might exclude the model.
+            if path.name not in {".gitignore", ".fedcoreignore"}:
                 shutil.copy(path, copy)

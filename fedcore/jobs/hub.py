@@ -1,4 +1,7 @@
-"""Submit, follow, explain and stop the jobs of a hub. All of this goes through the hub's directory."""
+"""Submit, follow, explain and stop the jobs of a hub.
+
+All of this goes through the hub's directory.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,11 @@ def describe(job: HubJob) -> JobOverview:
 
 
 def submit(
-    hub: HubDirectory, project: Path, overrides: Sequence[tuple[str, str]], sites: Sequence[str], validators: Sequence[str]
+    hub: HubDirectory,
+    project: Path,
+    overrides: Sequence[tuple[str, str]],
+    sites: Sequence[str],
+    validators: Sequence[str],
 ) -> HubJob:
     """Queue a job, and say what its sites get. Raise ValueError if it cannot be submitted."""
     from fedcore.federation.hub.snapshot import add_job
@@ -54,15 +61,23 @@ def submit(
 
     file = project / JOB if project.is_dir() else project
     if not file.is_file() and is_flower_app(project / PYPROJECT):
-        advice = f"save the output of `fedcore validate {project} --set spec.workers.replicas=SITES --resolved` as {file}"
+        advice = (
+            f"save the output of `fedcore validate {project} --set spec.workers.replicas=SITES "
+            f"--resolved` as {file}"
+        )
         raise ValueError(f"a Flower app needs a job file for a hub; {advice}")
     if not file.is_file():
-        raise ValueError(f"{file} does not exist; name a folder with a job.yaml, which `fedcore init` creates, or a job file")
+        raise ValueError(
+            f"{file} does not exist; name a folder with a job.yaml, which `fedcore init` creates, "
+            "or a job file"
+        )
     try:
         job = add_job(hub, file, overrides, sites, validators, _announce)
     except InvalidJobError as error:
         print(*error.problems, sep="\n", file=sys.stderr)
-        raise ValueError(f"{count(len(error.problems), 'problem')} in {file}; nothing was submitted") from None
+        raise ValueError(
+            f"{count(len(error.problems), 'problem')} in {file}; nothing was submitted"
+        ) from None
     except ProjectError as error:
         raise ValueError(f"{error}; nothing was submitted") from None
     _say(f"submitted {job.id} to {', '.join(site.name for site in describe(job).sites)}")
@@ -70,30 +85,51 @@ def submit(
 
 
 def _announce(spec: Spec, archive: ProjectArchive | None) -> None:
-    """List what the sites get. In a terminal, ask before sending data, because that cannot be undone."""
+    """List what the sites get.
+
+    In a terminal, ask before sending data, because that cannot be undone.
+    """
     from fedcore.federation.hub.submission import find_data_files
     from fedcore.federation.offers import Offer
     from fedcore.tasks.disclosure import ANALYSES, job_disclosure
 
     if spec.workers.evaluators or job_disclosure(spec).has_metrics:
         metrics = Offer.of(spec, None, uid="new", name="new", coordinator_key="").metrics
-        _say(f"the sites are asked for these metrics: {', '.join(metrics) or 'none'}; name any others in spec.study.metrics")
+        _say(
+            f"the sites are asked for these metrics: {', '.join(metrics) or 'none'}; name any "
+            "others in spec.study.metrics"
+        )
     if archive is not None:
         _say(f"the sites get {count(len(archive.names), 'file')}: {first_names(archive.names, 50)}")
         if archive.secrets:
-            _say(f"note: left out, because they look like credentials: {', '.join(archive.secrets)}")
+            _say(
+                f"note: left out, because they look like credentials: {', '.join(archive.secrets)}"
+            )
         if data := find_data_files(archive.names):
-            _say(f"warning: these look like data: {first_names(data, 12)}; files listed in .fedcoreignore stay here")
-            if sys.stdin.isatty() and sys.stderr.isatty() and not typer.confirm("Send them to the sites?", err=True):
+            _say(
+                f"warning: these look like data: {first_names(data, 12)}; files listed in "
+                ".fedcoreignore stay here"
+            )
+            if (
+                sys.stdin.isatty()
+                and sys.stderr.isatty()
+                and not typer.confirm("Send them to the sites?", err=True)
+            ):
                 raise ValueError("nothing was submitted")
     elif (entrypoint := spec.task.worker_entrypoint).startswith(ANALYSES):
         _say("the sites get no files, because the analysis is built in")
     else:
-        _say(f"note: the sites get no files, because {entrypoint} is not in the project; each must install it and allow it in its policy")
+        _say(
+            f"note: the sites get no files, because {entrypoint} is not in the project; each must "
+            "install it and allow it in its policy"
+        )
 
 
 def resume(run: str, rounds: int | None, *, detach: bool) -> int:
-    """Continue a job that has ended, and return an exit code. Raise ValueError if it cannot continue."""
+    """Continue a job that has ended, and return an exit code.
+
+    Raise ValueError if it cannot continue.
+    """
     try:
         job = as_hub_job(find_run(run))
     except NoRunError as error:
@@ -121,16 +157,35 @@ def watch(job: HubJob, log_format: Literal["text", "json"] = "text") -> int:
         _say(f"live page: {server.page}")
     try:
         if any(overview.status.phase == "Running" for overview in changes):
-            follow(job.path, log_format=log_format, steps=changes, page=None if server is None else f"{server.page}jobs/{job.id}/")
+            follow(
+                job.path,
+                log_format=log_format,
+                steps=changes,
+                page=None if server is None else f"{server.page}jobs/{job.id}/",
+            )
     except KeyboardInterrupt:
-        _say(f"The job stays on the hub. `fedcore watch {short(job.path)}` follows it, and `fedcore stop {short(job.path)}` ends it.")
+        _say(
+            f"The job stays on the hub. `fedcore watch {short(job.path)}` follows it, and "
+            f"`fedcore stop {short(job.path)}` ends it."
+        )
         return _INTERRUPTED
     summary, page = read_summary(job.path), job.path / REPORT
-    lines = closing(summary, [resume_command(job)] if summary["exit_code"] else [], page if page.exists() else None)
-    notes = [f"  {site.name} says: {site.note}" for site in describe(job).sites if not any(site.note in line for line in lines)]
+    lines = closing(
+        summary,
+        [resume_command(job)] if summary["exit_code"] else [],
+        page if page.exists() else None,
+    )
+    notes = [
+        f"  {site.name} says: {site.note}"
+        for site in describe(job).sites
+        if not any(site.note in line for line in lines)
+    ]
     print(lines[0], *notes, *lines[1:], sep="\n")
     if not page.exists() and not can_draw():
-        _say(f"note: for plots and report.html, {INSTALL_HINT}, then `fedcore report {short(job.path)}`")
+        _say(
+            f"note: for plots and report.html, {INSTALL_HINT}, then `fedcore report "
+            f"{short(job.path)}`"
+        )
     return int(summary["exit_code"])
 
 
@@ -140,7 +195,11 @@ def _show_changes(job: HubJob, log_format: str) -> Iterator[JobOverview]:
     while not (overview := describe(job)).status.has_ended:
         for line in overview.lines:
             if line not in shown:
-                _say(line if log_format == "text" else json.dumps({"event": "hub_status", "job": job.id, "message": line}))
+                _say(
+                    line
+                    if log_format == "text"
+                    else json.dumps({"event": "hub_status", "job": job.id, "message": line})
+                )
         shown = overview.lines
         yield overview
         time.sleep(_LOOK_SECONDS)
@@ -161,17 +220,28 @@ def stop(job: HubJob) -> int:
     deadline = time.monotonic() + _STOP_SECONDS
     while not job.current_status().has_ended and job.hub.read_server() is not None:
         if time.monotonic() > deadline:
-            _say(f"error: the hub has not ended {job.id} after {_STOP_SECONDS:.0f} s, and keeps trying; see its log")
+            _say(
+                f"error: the hub has not ended {job.id} after {_STOP_SECONDS:.0f} s, and keeps "
+                "trying; see its log"
+            )
             return 1
         time.sleep(_LOOK_SECONDS)
     has_succeeded = job.current_status().phase == "Succeeded"
-    print(f"{job.id} has just succeeded." if has_succeeded else f"Stopped {job.id}. `{resume_command(job)}` continues it.")
+    print(
+        f"{job.id} has just succeeded."
+        if has_succeeded
+        else f"Stopped {job.id}. `{resume_command(job)}` continues it."
+    )
     return 0
 
 
 def format_jobs(hub: HubDirectory) -> str:
     """Return a table of a hub's jobs, the newest last."""
-    rows, federation, server = [("JOB", "STATE", "ROUNDS", "METRIC", "SITES", "NOTE")], hub.read(), hub.read_server()
+    rows, federation, server = (
+        [("JOB", "STATE", "ROUNDS", "METRIC", "SITES", "NOTE")],
+        hub.read(),
+        hub.read_server(),
+    )
     for job in list_jobs(hub.jobs):
         try:
             overview, summary = read_overview(job, federation, server), read_summary(job.path)
@@ -179,10 +249,21 @@ def format_jobs(hub: HubDirectory) -> str:
             _say(f"warning: {error}")
             continue
         metric = "".join(describe_metrics(summary["metrics"] or {}, summary.get("main_metric"), 1))
-        rounds, sites = f"{summary['rounds_completed']}/{overview.spec.rounds}", first_names([site.name for site in overview.sites], 5)
-        note = summary["reason"] if overview.status.phase == "Failed" else overview.waiting.partition(":")[0]
+        rounds, sites = (
+            f"{summary['rounds_completed']}/{overview.spec.rounds}",
+            first_names([site.name for site in overview.sites], 5),
+        )
+        note = (
+            summary["reason"]
+            if overview.status.phase == "Failed"
+            else overview.waiting.partition(":")[0]
+        )
         rows.append((job.id, overview.status.phase, rounds, metric, sites, note))
-    return align(rows) if len(rows) > 1 else f"no jobs in {short(hub.path)}/; `fedcore submit` adds one"
+    return (
+        align(rows)
+        if len(rows) > 1
+        else f"no jobs in {short(hub.path)}/; `fedcore submit` adds one"
+    )
 
 
 def _say(text: str) -> None:

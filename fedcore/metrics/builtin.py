@@ -1,8 +1,12 @@
-"""The built-in metrics. Arguments are in scikit-learn's order, and may be arrays, lists or PyTorch tensors.
+"""The built-in metrics.
 
-Whether scores are logits or probabilities is never guessed: a function that needs ``from_logits`` raises an error without it.
+Arguments are in scikit-learn's order, and may be arrays, lists or PyTorch tensors.
 
-A statistic *fails* if the predictions are not numbers. The job then has no value of that metric for this model, whatever other sites find.
+Whether scores are logits or probabilities is never guessed: a function that needs ``from_logits``
+raises an error without it.
+
+A statistic *fails* if the predictions are not numbers. The job then has no value of that metric for
+this model, whatever other sites find.
 """
 
 from __future__ import annotations
@@ -15,7 +19,14 @@ import numpy as np
 
 from fedcore.metrics.bootstrap import with_terms
 from fedcore.metrics.errors import MetricInputError
-from fedcore.metrics.kinds import CALIBRATION_BINS, KINDS, MAX_SQUARES, ONE, find_score_bins, score_bins
+from fedcore.metrics.kinds import (
+    CALIBRATION_BINS,
+    KINDS,
+    MAX_SQUARES,
+    ONE,
+    find_score_bins,
+    score_bins,
+)
 from fedcore.metrics.recalibration import sum_logits
 from fedcore.metrics.statistic import FAILED, Statistic
 
@@ -56,7 +67,8 @@ def mean(values: ArrayLike) -> Statistic:
 
 
 def ratio(numerator: float, denominator: float) -> Statistic:
-    """Compute the sum of all numerators divided by the sum of all denominators, such as errors per word.
+    """Compute the sum of all numerators divided by the sum of all denominators, such as errors per
+    word.
 
     Parameters
     ----------
@@ -110,10 +122,12 @@ def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None =
     y_true : array-like of shape (n,) or (n, d1, ...)
         Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
     y_pred : array-like
-        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
-        class 1 in a binary problem, or the predicted label as an integer or bool.
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the
+        shape of ``y_true``, the float score of class 1 in a binary problem, or the predicted label
+        as an integer or bool.
     from_logits : bool, optional
-        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+        Whether scores are logits or probabilities. Required for a single score per sample, whose
+        threshold is then 0 or 0.5.
 
     Returns
     -------
@@ -123,7 +137,8 @@ def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None =
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is
+        missing.
 
     Examples
     --------
@@ -132,10 +147,20 @@ def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None =
     0.75
     """
     decided = _decide(y_true, y_pred, from_logits=from_logits)
-    return FAILED if decided is None else average("proportion", decided.labels == decided.predicted, decided.labels)
+    return (
+        FAILED
+        if decided is None
+        else average("proportion", decided.labels == decided.predicted, decided.labels)
+    )
 
 
-def precision(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
+def precision(
+    y_true: ArrayLike,
+    y_pred: ArrayLike,
+    *,
+    from_logits: bool | None = None,
+    num_classes: int | None = None,
+) -> Statistic:
     """Compute the precision of class 1, or its macro average if there are more than two classes.
 
     Parameters
@@ -143,22 +168,27 @@ def precision(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None 
     y_true : array-like of shape (n,) or (n, d1, ...)
         Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
     y_pred : array-like
-        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
-        class 1 in a binary problem, or the predicted label as an integer or bool.
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the
+        shape of ``y_true``, the float score of class 1 in a binary problem, or the predicted label
+        as an integer or bool.
     from_logits : bool, optional
-        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+        Whether scores are logits or probabilities. Required for a single score per sample, whose
+        threshold is then 0 or 0.5.
     num_classes : int, optional
-        Required for predicted labels of more than two classes, because a site may lack some of them.
+        Required for predicted labels of more than two classes, because a site may lack some of
+        them.
 
     Returns
     -------
     Statistic
-        The true positives, false positives and false negatives of each class. It fails if a prediction is NaN.
+        The true positives, false positives and false negatives of each class. It fails if a
+        prediction is NaN.
 
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is
+        missing.
 
     Examples
     --------
@@ -166,33 +196,47 @@ def precision(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None 
     >>> precision([0, 1, 0], [1, 1, 0]).value()
     0.5
     """
-    return _count_by_class("precision", _decide(y_true, y_pred, from_logits=from_logits), num_classes)
+    return _count_by_class(
+        "precision", _decide(y_true, y_pred, from_logits=from_logits), num_classes
+    )
 
 
-def recall(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
-    """Compute the recall (sensitivity) of class 1, or its macro average if there are more than two classes.
+def recall(
+    y_true: ArrayLike,
+    y_pred: ArrayLike,
+    *,
+    from_logits: bool | None = None,
+    num_classes: int | None = None,
+) -> Statistic:
+    """Compute the recall (sensitivity) of class 1, or its macro average if there are more than two
+    classes.
 
     Parameters
     ----------
     y_true : array-like of shape (n,) or (n, d1, ...)
         Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
     y_pred : array-like
-        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
-        class 1 in a binary problem, or the predicted label as an integer or bool.
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the
+        shape of ``y_true``, the float score of class 1 in a binary problem, or the predicted label
+        as an integer or bool.
     from_logits : bool, optional
-        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+        Whether scores are logits or probabilities. Required for a single score per sample, whose
+        threshold is then 0 or 0.5.
     num_classes : int, optional
-        Required for predicted labels of more than two classes, because a site may lack some of them.
+        Required for predicted labels of more than two classes, because a site may lack some of
+        them.
 
     Returns
     -------
     Statistic
-        The true positives, false positives and false negatives of each class. It fails if a prediction is NaN.
+        The true positives, false positives and false negatives of each class. It fails if a
+        prediction is NaN.
 
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is
+        missing.
 
     Examples
     --------
@@ -203,7 +247,13 @@ def recall(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = N
     return _count_by_class("recall", _decide(y_true, y_pred, from_logits=from_logits), num_classes)
 
 
-def f1(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
+def f1(
+    y_true: ArrayLike,
+    y_pred: ArrayLike,
+    *,
+    from_logits: bool | None = None,
+    num_classes: int | None = None,
+) -> Statistic:
     """Compute the F1 score of class 1, or its macro average if there are more than two classes.
 
     Parameters
@@ -211,22 +261,27 @@ def f1(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None,
     y_true : array-like of shape (n,) or (n, d1, ...)
         Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
     y_pred : array-like
-        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
-        class 1 in a binary problem, or the predicted label as an integer or bool.
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the
+        shape of ``y_true``, the float score of class 1 in a binary problem, or the predicted label
+        as an integer or bool.
     from_logits : bool, optional
-        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+        Whether scores are logits or probabilities. Required for a single score per sample, whose
+        threshold is then 0 or 0.5.
     num_classes : int, optional
-        Required for predicted labels of more than two classes, because a site may lack some of them.
+        Required for predicted labels of more than two classes, because a site may lack some of
+        them.
 
     Returns
     -------
     Statistic
-        The true positives, false positives and false negatives of each class. It fails if a prediction is NaN.
+        The true positives, false positives and false negatives of each class. It fails if a
+        prediction is NaN.
 
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is
+        missing.
 
     Examples
     --------
@@ -237,7 +292,13 @@ def f1(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None,
     return _count_by_class("f1", _decide(y_true, y_pred, from_logits=from_logits), num_classes)
 
 
-def confusion_matrix(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
+def confusion_matrix(
+    y_true: ArrayLike,
+    y_pred: ArrayLike,
+    *,
+    from_logits: bool | None = None,
+    num_classes: int | None = None,
+) -> Statistic:
     """Compute the confusion matrix of up to 128 classes, with a row for each true class.
 
     Parameters
@@ -245,22 +306,27 @@ def confusion_matrix(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool 
     y_true : array-like of shape (n,) or (n, d1, ...)
         Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
     y_pred : array-like
-        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
-        class 1 in a binary problem, or the predicted label as an integer or bool.
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the
+        shape of ``y_true``, the float score of class 1 in a binary problem, or the predicted label
+        as an integer or bool.
     from_logits : bool, optional
-        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+        Whether scores are logits or probabilities. Required for a single score per sample, whose
+        threshold is then 0 or 0.5.
     num_classes : int, optional
-        Required for predicted labels of more than two classes, because a site may lack some of them.
+        Required for predicted labels of more than two classes, because a site may lack some of
+        them.
 
     Returns
     -------
     Statistic
-        The counts. `Statistic.detail` returns the matrix; there is no single value. It fails if a prediction is NaN.
+        The counts. `Statistic.detail` returns the matrix; there is no single value. It fails if a
+        prediction is NaN.
 
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is
+        missing.
 
     Examples
     --------
@@ -277,17 +343,18 @@ def confusion_matrix(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool 
 def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
     """Compute the area under the ROC curve; for 3 to 64 classes, its one-vs-rest macro average.
 
-    Scores are counted in a histogram of their logits. For two classes, its bins are 0.0012 wide around 0, 0.036 at a logit of 30, and
-    1.5% of the logit from 64 to a million. Coarser ones cover all larger values. Records in one bin count as ties. In a secure job
-    with sites, the bins are much coarser, and suit only real logits or probabilities (docs/reference/evaluation.md).
+    Scores are counted in a histogram of their logits. For two classes, its bins are 0.0012 wide
+    around 0, 0.036 at a logit of 30, and 1.5% of the logit from 64 to a million. Coarser ones cover
+    all larger values. Records in one bin count as ties. In a secure job with sites, the bins are
+    much coarser, and suit only real logits or probabilities (docs/reference/evaluation.md).
 
     Parameters
     ----------
     y_true : array-like of shape (n,) or (n, d1, ...)
         Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
     y_score : array-like
-        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the score of class
-        1 in a binary problem.
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the
+        shape of ``y_true``, the score of class 1 in a binary problem.
     from_logits : bool
         Whether the scores are logits or probabilities. Required.
 
@@ -299,7 +366,8 @@ def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None =
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is
+        missing.
 
     Examples
     --------
@@ -314,16 +382,19 @@ def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None =
     return _histogram("roc_auc", y_true, y_score, from_logits=from_logits)
 
 
-def average_precision(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Compute the average precision without interpolation; for 3 to 64 classes, its one-vs-rest macro average.
+def average_precision(
+    y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None
+) -> Statistic:
+    """Compute the average precision without interpolation; for 3 to 64 classes, its one-vs-rest
+    macro average.
 
     Parameters
     ----------
     y_true : array-like of shape (n,) or (n, d1, ...)
         Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
     y_score : array-like
-        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the score of class
-        1 in a binary problem.
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the
+        shape of ``y_true``, the score of class 1 in a binary problem.
     from_logits : bool
         Whether the scores are logits or probabilities. Required.
 
@@ -335,7 +406,8 @@ def average_precision(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: boo
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is
+        missing.
 
     Examples
     --------
@@ -346,19 +418,22 @@ def average_precision(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: boo
     return _histogram("average_precision", y_true, y_score, from_logits=from_logits)
 
 
-def calibration(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Compute the expected calibration error over ten bins of equal width, and the calibration curve.
+def calibration(
+    y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None
+) -> Statistic:
+    """Compute the expected calibration error over ten bins of equal width, and the calibration
+    curve.
 
-    With more than two classes, it is that of the most probable class (Guo, Pleiss, Sun and Weinberger, On Calibration of Modern Neural
-    Networks, ICML 2017, arXiv:1706.04599).
+    With more than two classes, it is that of the most probable class (Guo, Pleiss, Sun and
+    Weinberger, On Calibration of Modern Neural Networks, ICML 2017, arXiv:1706.04599).
 
     Parameters
     ----------
     y_true : array-like of shape (n,) or (n, d1, ...)
         Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
     y_score : array-like
-        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the score of class
-        1 in a binary problem.
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the
+        shape of ``y_true``, the score of class 1 in a binary problem.
     from_logits : bool
         Whether the scores are logits or probabilities. Required.
 
@@ -370,7 +445,8 @@ def calibration(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | No
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is
+        missing.
 
     Examples
     --------
@@ -386,14 +462,21 @@ def calibration(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | No
     if from_logits:
         probabilities = np.exp(-np.logaddexp(0, -logits.max(1)))
     else:  # as given, because rounding could move a value such as 0.3 into the next bin
-        probabilities = (scores if scores.ndim == 1 else scores[:, 1] if is_binary else scores.max(1)).astype(np.float64)
+        probabilities = (
+            scores if scores.ndim == 1 else scores[:, 1] if is_binary else scores.max(1)
+        ).astype(np.float64)
     bins = np.searchsorted(np.linspace(0, 1, CALIBRATION_BINS + 1)[1:-1], probabilities)
-    sums = [np.bincount(bins, weights, CALIBRATION_BINS) for weights in (None, outcomes, probabilities)]
+    sums = [
+        np.bincount(bins, weights, CALIBRATION_BINS) for weights in (None, outcomes, probabilities)
+    ]
     return from_numbers("calibration", *np.stack(sums, axis=1).ravel())
 
 
-def brier_score(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Compute the mean squared difference between the predicted probability and the label of a binary problem.
+def brier_score(
+    y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None
+) -> Statistic:
+    """Compute the mean squared difference between the predicted probability and the label of a
+    binary problem.
 
     Parameters
     ----------
@@ -407,12 +490,14 @@ def brier_score(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | No
     Returns
     -------
     Statistic
-        The sum of these values, their number and the sum of their squares. It fails if a score is NaN.
+        The sum of these values, their number and the sum of their squares. It fails if a score is
+        NaN.
 
     Raises
     ------
     MetricInputError
-        There are more than two classes, the shapes do not match, a probability is out of range, or ``from_logits`` is missing.
+        There are more than two classes, the shapes do not match, a probability is out of range, or
+        ``from_logits`` is missing.
 
     Examples
     --------
@@ -421,14 +506,22 @@ def brier_score(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | No
     0.1
     """
     labels, logits = _binary_logits("brier_score", y_true, y_score, from_logits=from_logits)
-    return FAILED if logits is None else average("bounded_mean", np.square(np.exp(-np.logaddexp(0, -logits)) - labels), labels)
+    return (
+        FAILED
+        if logits is None
+        else average("bounded_mean", np.square(np.exp(-np.logaddexp(0, -logits)) - labels), labels)
+    )
 
 
-def calibration_slope(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Compute the slope of a logistic regression of the labels on the logits. 1 is ideal; below it, predictions are too extreme.
+def calibration_slope(
+    y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None
+) -> Statistic:
+    """Compute the slope of a logistic regression of the labels on the logits. 1 is ideal; below it,
+    predictions are too extreme.
 
-    Logits are clipped to ±64 and rounded to about 0.001. The slope is undefined if they hardly vary or separate the classes. See Van
-    Calster et al., A Calibration Hierarchy for Risk Models Was Defined, Journal of Clinical Epidemiology 74, 2016.
+    Logits are clipped to ±64 and rounded to about 0.001. The slope is undefined if they hardly vary
+    or separate the classes. See Van Calster et al., A Calibration Hierarchy for Risk Models Was
+    Defined, Journal of Clinical Epidemiology 74, 2016.
 
     Parameters
     ----------
@@ -442,25 +535,33 @@ def calibration_slope(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: boo
     Returns
     -------
     Statistic
-        A histogram of the logits without labels, the number of positives and the sum of their logits. It fails if a score is NaN.
+        A histogram of the logits without labels, the number of positives and the sum of their
+        logits. It fails if a score is NaN.
 
     Raises
     ------
     MetricInputError
-        There are more than two classes, the shapes do not match, a probability is out of range, or ``from_logits`` is missing.
+        There are more than two classes, the shapes do not match, a probability is out of range, or
+        ``from_logits`` is missing.
 
     Examples
     --------
     >>> from fedcore.metrics import calibration_slope
-    >>> round(calibration_slope([0, 0, 0, 1, 0, 1, 1, 1], [0.1] * 4 + [0.9] * 4, from_logits=False).value(), 2)
+    >>> labels = [0, 0, 0, 1, 0, 1, 1, 1]
+    >>> round(calibration_slope(labels, [0.1] * 4 + [0.9] * 4, from_logits=False).value(), 2)
     0.5
     """
     labels, logits = _binary_logits("calibration_slope", y_true, y_score, from_logits=from_logits)
-    return FAILED if logits is None else from_numbers("calibration_slope", *sum_logits(labels, logits))
+    return (
+        FAILED if logits is None else from_numbers("calibration_slope", *sum_logits(labels, logits))
+    )
 
 
-def calibration_intercept(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Compute the calibration-in-the-large, in log-odds. 0 is ideal; above it, predicted risks are too low.
+def calibration_intercept(
+    y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None
+) -> Statistic:
+    """Compute the calibration-in-the-large, in log-odds. 0 is ideal; above it, predicted risks are
+    too low.
 
     It is the intercept of the regression of `calibration_slope` with the slope fixed at 1.
 
@@ -476,12 +577,14 @@ def calibration_intercept(y_true: ArrayLike, y_score: ArrayLike, *, from_logits:
     Returns
     -------
     Statistic
-        A histogram of the logits without labels, and the number of positives. It fails if a score is NaN.
+        A histogram of the logits without labels, and the number of positives. It fails if a score
+        is NaN.
 
     Raises
     ------
     MetricInputError
-        There are more than two classes, the shapes do not match, a probability is out of range, or ``from_logits`` is missing.
+        There are more than two classes, the shapes do not match, a probability is out of range, or
+        ``from_logits`` is missing.
 
     Examples
     --------
@@ -489,14 +592,24 @@ def calibration_intercept(y_true: ArrayLike, y_score: ArrayLike, *, from_logits:
     >>> round(calibration_intercept([0, 1, 1, 1], [0.5] * 4, from_logits=False).value(), 2)
     1.1
     """
-    labels, logits = _binary_logits("calibration_intercept", y_true, y_score, from_logits=from_logits)
-    return FAILED if logits is None else from_numbers("calibration_intercept", *sum_logits(labels, logits)[:-1])
+    labels, logits = _binary_logits(
+        "calibration_intercept", y_true, y_score, from_logits=from_logits
+    )
+    return (
+        FAILED
+        if logits is None
+        else from_numbers("calibration_intercept", *sum_logits(labels, logits)[:-1])
+    )
 
 
-def labeled_logits(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> NDArray[np.float64]:
-    """Return the label and the logit of each sample of a binary problem, as float64 of shape (n, 2); no rows if a score is NaN.
+def labeled_logits(
+    y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None
+) -> NDArray[np.float64]:
+    """Return the label and the logit of each sample of a binary problem, as float64 of shape (n,
+    2); no rows if a score is NaN.
 
-    A private task returns this as ``roc_auc`` from ``evaluate_records``. Arguments and errors are those of `roc_auc`.
+    A private task returns this as ``roc_auc`` from ``evaluate_records``. Arguments and errors are
+    those of `roc_auc`.
     """
     labels, scores = _flatten(y_true, y_score)
     if (logits := _class_logits(labels, scores, from_logits=from_logits)) is None:
@@ -507,27 +620,34 @@ def labeled_logits(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool |
 
 
 def dice(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Compute the mean Dice score over all images and foreground classes. Empty true masks are left out, as in MONAI.
+    """Compute the mean Dice score over all images and foreground classes.
+
+    Empty true masks are left out, as in MONAI.
 
     Parameters
     ----------
     y_true : array-like of shape (n, d1, ...)
-        The class of each pixel as an integer, with 0 for the background. Labels of -100 are ignored.
+        The class of each pixel as an integer, with 0 for the background. Labels of -100 are
+        ignored.
     y_pred : array-like
-        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
-        class 1 in a binary problem, or the predicted label as an integer or bool.
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the
+        shape of ``y_true``, the float score of class 1 in a binary problem, or the predicted label
+        as an integer or bool.
     from_logits : bool, optional
-        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+        Whether scores are logits or probabilities. Required for a single score per sample, whose
+        threshold is then 0 or 0.5.
 
     Returns
     -------
     Statistic
-        The sum of the scores, their number and the sum of their squares. It fails if a prediction is NaN.
+        The sum of the scores, their number and the sum of their squares. It fails if a prediction
+        is NaN.
 
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is
+        missing.
 
     Examples
     --------
@@ -541,8 +661,14 @@ def dice(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = Non
     images = np.flatnonzero(truth != IGNORED_LABEL) // max(math.prod(truth.shape[1:]), 1)
     classes = int(max(decided.labels.max(initial=0), decided.predicted.max(initial=0))) + 1
     true, predicted, both = (
-        np.bincount(images * classes + labels, minlength=len(truth) * classes).reshape(-1, classes)[:, 1:]
-        for labels in (decided.labels, decided.predicted, np.where(decided.labels == decided.predicted, decided.labels, 0))
+        np.bincount(images * classes + labels, minlength=len(truth) * classes).reshape(-1, classes)[
+            :, 1:
+        ]
+        for labels in (
+            decided.labels,
+            decided.predicted,
+            np.where(decided.labels == decided.predicted, decided.labels, 0),
+        )
     )
     return average("bounded_mean", 2 * both[true > 0] / (true + predicted)[true > 0])
 
@@ -581,7 +707,11 @@ def perplexity(y_true: ArrayLike, logits: ArrayLike) -> Statistic:
     labels, scores = _flatten(truth.reshape(-1), scores.reshape(-1, scores.shape[-1]))
     _check_labels(labels, scores.shape[-1])
     scores = scores.astype(np.float64)
-    return from_numbers("perplexity", (_logsumexp(scores) - scores[np.arange(len(labels)), labels]).sum(), len(labels))
+    return from_numbers(
+        "perplexity",
+        (_logsumexp(scores) - scores[np.arange(len(labels)), labels]).sum(),
+        len(labels),
+    )
 
 
 # Regression
@@ -598,7 +728,8 @@ def rmse(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
     Returns
     -------
     Statistic
-        The sum of the squared errors, their number and the sum of their squares. It fails if a value is not finite.
+        The sum of the squared errors, their number and the sum of their squares. It fails if a
+        value is not finite.
 
     Raises
     ------
@@ -626,7 +757,8 @@ def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
     Returns
     -------
     Statistic
-        The first and second moments of the targets and the errors. It fails if a value is not finite.
+        The first and second moments of the targets and the errors. It fails if a value is not
+        finite.
 
     Raises
     ------
@@ -641,19 +773,33 @@ def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
     """
     truth, predicted = _pair(y_true, y_pred)
     if truth.size != len(truth):
-        raise MetricInputError(f"r2 takes one output, not the shape {truth.shape}; call it for each column")
+        raise MetricInputError(
+            f"r2 takes one output, not the shape {truth.shape}; call it for each column"
+        )
     if not np.isfinite(truth).all():
         return FAILED
-    origin = truth.flat[0] if truth.size else 0.0  # sums of deviations stay accurate if the values are far from 0
+    # Sums of deviations stay accurate if the values are far from 0.
+    origin = truth.flat[0] if truth.size else 0.0
     shift, first, second = Fraction(origin), (truth - origin).sum(), np.square(truth - origin).sum()
     errors = truth - predicted
     if not math.isfinite(second + np.square(errors).sum()):
         return FAILED
     squares = Fraction(second) + 2 * shift * Fraction(first) + truth.size * shift**2
     products = Fraction((errors * (truth - origin)).sum()) + shift * Fraction(errors.sum())
-    sums = np.square(errors).sum(), truth.size, Fraction(first) + truth.size * shift, squares, errors.sum(), products
+    sums = (
+        np.square(errors).sum(),
+        truth.size,
+        Fraction(first) + truth.size * shift,
+        squares,
+        errors.sum(),
+        products,
+    )
     statistic, errors, truth = from_numbers("r2", *sums), errors.ravel(), truth.ravel()
-    return with_terms(statistic, lambda: (range(4), np.column_stack([errors**2, np.ones_like(truth), truth, truth**2])), truth)
+    return with_terms(
+        statistic,
+        lambda: (range(4), np.column_stack([errors**2, np.ones_like(truth), truth, truth**2])),
+        truth,
+    )
 
 
 # Inputs
@@ -667,38 +813,56 @@ class _Decisions(NamedTuple):
 
 
 def _array(values: Any) -> NDArray[Any]:
-    if hasattr(values, "detach"):  # a PyTorch tensor, which may be on a GPU or have a dtype that numpy lacks
+    # A PyTorch tensor, which may be on a GPU or have a dtype that numpy lacks.
+    if hasattr(values, "detach"):
         values = values.detach().cpu()
-        values = (values.float() if values.is_floating_point() and values.element_size() < 4 else values).numpy()
+        values = (
+            values.float() if values.is_floating_point() and values.element_size() < 4 else values
+        ).numpy()
     array = np.asarray(values)
     if array.dtype.kind not in "biuf":
-        raise MetricInputError(f"metrics need numbers, not values of dtype {array.dtype}; encode classes as 0, 1, ...")
+        raise MetricInputError(
+            f"metrics need numbers, not values of dtype {array.dtype}; encode classes as 0, 1, ..."
+        )
     return array
 
 
 def _mismatch(truth: NDArray[Any], predicted: NDArray[Any]) -> MetricInputError:
-    return MetricInputError(f"predictions of shape {predicted.shape} do not match targets of shape {truth.shape}")
+    return MetricInputError(
+        f"predictions of shape {predicted.shape} do not match targets of shape {truth.shape}"
+    )
 
 
 def _pair(y_true: ArrayLike, y_pred: ArrayLike) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    truth, predicted = (np.atleast_1d(_array(values)).astype(np.float64) for values in (y_true, y_pred))
+    truth, predicted = (
+        np.atleast_1d(_array(values)).astype(np.float64) for values in (y_true, y_pred)
+    )
     if truth.squeeze().shape != predicted.squeeze().shape:
         raise _mismatch(truth, predicted)
     return truth, predicted.reshape(truth.shape)
 
 
 def _flatten(y_true: ArrayLike, y_pred: ArrayLike) -> tuple[NDArray[np.int64], NDArray[Any]]:
-    """Return labels of shape (m,), without the ignored ones, and predictions of shape (m,) or (m, classes)."""
+    """Return labels of shape (m,), without the ignored ones, and predictions of shape (m,) or (m,
+    classes).
+    """
     given = truth, predicted = np.atleast_1d(_array(y_true)), np.atleast_1d(_array(y_pred))
-    truth, predicted = (array[:, 0] if array.ndim > 1 and array.shape[1] == 1 else array for array in given)
+    truth, predicted = (
+        array[:, 0] if array.ndim > 1 and array.shape[1] == 1 else array for array in given
+    )
     if predicted.shape == truth.shape:
         if truth.ndim == given[0].ndim == 2 and predicted.dtype.kind == "f":
-            raise MetricInputError(f"targets of shape {truth.shape} are one-hot or multilabel; pass class labels, or one column at a time")
+            raise MetricInputError(
+                f"targets of shape {truth.shape} are one-hot or multilabel; pass class labels, or "
+                "one column at a time"
+            )
         predicted = predicted.reshape(-1)
     elif predicted.ndim > 1 and (predicted.shape[0], *predicted.shape[2:]) == truth.shape:
         predicted = np.moveaxis(predicted, 1, -1).reshape(-1, predicted.shape[1])
     elif predicted.shape[:-1] == truth.shape:
-        predicted = predicted.reshape(-1, *(predicted.shape[-1:] if predicted.shape[-1] > 1 else ()))
+        predicted = predicted.reshape(
+            -1, *(predicted.shape[-1:] if predicted.shape[-1] > 1 else ())
+        )
     else:
         raise _mismatch(*given)
     truth = truth.reshape(-1)
@@ -716,9 +880,14 @@ def _check_labels(labels: NDArray[np.int64], classes: int, advice: str = "") -> 
 
 def _check_scores(scores: NDArray[Any], *, from_logits: bool | None) -> None:
     if from_logits is None:
-        raise MetricInputError("pass from_logits=True if the scores are logits, or from_logits=False if they are probabilities")
+        raise MetricInputError(
+            "pass from_logits=True if the scores are logits, or from_logits=False if they are "
+            "probabilities"
+        )
     if not from_logits and ((scores < 0) | (scores > 1)).any():
-        raise MetricInputError("probabilities must be from 0 to 1; pass from_logits=True for logits")
+        raise MetricInputError(
+            "probabilities must be from 0 to 1; pass from_logits=True for logits"
+        )
 
 
 def _decide(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None) -> _Decisions | None:
@@ -742,8 +911,12 @@ def _logsumexp(scores: NDArray[np.float64]) -> NDArray[np.float64]:
         return largest + np.log(np.exp(scores - largest[:, None]).sum(1))  # type: ignore[no-any-return]
 
 
-def _class_logits(labels: NDArray[np.int64], scores: NDArray[Any], *, from_logits: bool | None) -> NDArray[np.float64] | None:
-    """Return the log-odds of each class, with a single column if there are two classes; None if one is NaN."""
+def _class_logits(
+    labels: NDArray[np.int64], scores: NDArray[Any], *, from_logits: bool | None
+) -> NDArray[np.float64] | None:
+    """Return the log-odds of each class, with a single column if there are two classes; None if one
+    is NaN.
+    """
     _check_scores(scores, from_logits=from_logits)
     _check_labels(labels, scores.shape[1] if scores.ndim == 2 else 2)
     scores = scores.astype(np.float64)
@@ -753,7 +926,13 @@ def _class_logits(labels: NDArray[np.int64], scores: NDArray[Any], *, from_logit
         else:
             scores = scores if from_logits else np.log(scores)
             columns = [1] if scores.shape[1] == 2 else range(scores.shape[1])
-            logits = np.stack([scores[:, column] - _logsumexp(np.delete(scores, column, 1)) for column in columns], axis=1)
+            logits = np.stack(
+                [
+                    scores[:, column] - _logsumexp(np.delete(scores, column, 1))
+                    for column in columns
+                ],
+                axis=1,
+            )
     return None if np.isnan(logits).any() else logits
 
 
@@ -762,7 +941,10 @@ def _binary_logits(
 ) -> tuple[NDArray[np.int64], NDArray[np.float64] | None]:
     labels, scores = _flatten(y_true, y_score)
     if scores.ndim == 2 and scores.shape[1] > 2:
-        raise MetricInputError(f"{name} needs two classes, not {scores.shape[1]}; call it for one class against the rest")
+        raise MetricInputError(
+            f"{name} needs two classes, not {scores.shape[1]}; call it for one class against the "
+            "rest"
+        )
     logits = _class_logits(labels, scores, from_logits=from_logits)
     return labels, None if logits is None else logits[:, 0]
 
@@ -771,21 +953,34 @@ def _binary_logits(
 
 
 def average(kind: str, values: ArrayLike, targets: NDArray[Any] | None = None) -> Statistic:
-    """Return the sum and the number of values, and the sum of their squares unless they form a proportion.
+    """Return the sum and the number of values, and the sum of their squares unless they form a
+    proportion.
 
-    ``values`` are float or bool, of any shape. ``targets`` have that shape and any dtype, and serve only to pair samples in a bootstrap.
+    ``values`` are float or bool, of any shape. ``targets`` have that shape and any dtype, and serve
+    only to pair samples in a bootstrap.
     """
     array = _array(values).ravel()
     with np.errstate(over="ignore"):
-        squares = [] if kind == "proportion" else [min(float(np.square(array, dtype=np.float64).sum()), MAX_SQUARES)]
+        squares = (
+            []
+            if kind == "proportion"
+            else [min(float(np.square(array, dtype=np.float64).sum()), MAX_SQUARES)]
+        )
     statistic = from_numbers(kind, array.sum(dtype=np.float64), array.size, *squares)
-    return with_terms(statistic, lambda: (range(2), np.column_stack([array, np.ones(array.size)])), targets)
+    return with_terms(
+        statistic, lambda: (range(2), np.column_stack([array, np.ones(array.size)])), targets
+    )
 
 
 def from_numbers(kind: str, *numbers: float | Fraction) -> Statistic:
-    """Return a statistic whose entries are these real numbers; a failed one if any is not finite."""
+    """Return a statistic whose entries are these real numbers; a failed one if any is
+    not finite.
+    """
     try:
-        entries = [round(number * ONE) if isinstance(number, Fraction) else round(math.ldexp(number, 192)) for number in numbers]
+        entries = [
+            round(number * ONE) if isinstance(number, Fraction) else round(math.ldexp(number, 192))
+            for number in numbers
+        ]
     except (OverflowError, ValueError):  # infinity or NaN
         return FAILED
     return Statistic(kind, 0, {index: entry for index, entry in enumerate(entries) if entry})
@@ -793,14 +988,18 @@ def from_numbers(kind: str, *numbers: float | Fraction) -> Statistic:
 
 def _counts(kind: str, classes: int, indexes: NDArray[np.int64]) -> Statistic:
     if not 2 <= classes <= KINDS[kind].max_classes:
-        raise MetricInputError(f"{kind} supports 2 to {KINDS[kind].max_classes} classes, not {classes}")
+        raise MetricInputError(
+            f"{kind} supports 2 to {KINDS[kind].max_classes} classes, not {classes}"
+        )
     found, counts = np.unique(indexes, return_counts=True)
     return Statistic(kind, classes, dict(zip(found.tolist(), counts.tolist(), strict=True)))
 
 
 def _count_classes(kind: str, decided: _Decisions, given: int | None) -> int:
     if given is not None and decided.classes not in {None, given}:
-        raise MetricInputError(f"{kind} got scores for {decided.classes} classes, but num_classes={given}")
+        raise MetricInputError(
+            f"{kind} got scores for {decided.classes} classes, but num_classes={given}"
+        )
     classes = decided.classes or given or 2
     for labels in (decided.labels, decided.predicted):
         _check_labels(labels, classes, "; pass num_classes if there are more")
@@ -816,13 +1015,21 @@ def _count_by_class(kind: str, decided: _Decisions | None, num_classes: int | No
     indexes = np.concatenate([3 * labels[~wrong], 3 * predicted[wrong] + 1, 3 * labels[wrong] + 2])
     return with_terms(
         _counts(kind, _count_classes(kind, decided, num_classes), indexes),
-        lambda: (np.column_stack([3 * labels, 3 * predicted + 1, 3 * labels + 2]), np.column_stack([~wrong, wrong, wrong])),
+        lambda: (
+            np.column_stack([3 * labels, 3 * predicted + 1, 3 * labels + 2]),
+            np.column_stack([~wrong, wrong, wrong]),
+        ),
         labels,
     )
 
 
-def _histogram(kind: str, y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None) -> Statistic:
-    """Count negatives and positives in bins that widen with the size of the logit. Bins of probabilities would tie confident scores."""
+def _histogram(
+    kind: str, y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None
+) -> Statistic:
+    """Count negatives and positives in bins that widen with the size of the logit.
+
+    Bins of probabilities would tie confident scores.
+    """
     labels, scores = _flatten(y_true, y_score)
     if (logits := _class_logits(labels, scores, from_logits=from_logits)) is None:
         return FAILED

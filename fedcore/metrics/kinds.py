@@ -1,6 +1,8 @@
-"""The kinds of statistic: what each entry holds, and how the entries become a value. docs/reference/protocol.md has the same table.
+"""The kinds of statistic: what each entry holds, and how the entries become a value.
+docs/reference/protocol.md has the same table.
 
-Entries are integers, so their sum does not depend on the order of batches or sites. Real numbers are multiples of ``1 / ONE``.
+Entries are integers, so their sum does not depend on the order of batches or sites. Real numbers
+are multiples of ``1 / ONE``.
 """
 
 from __future__ import annotations
@@ -39,7 +41,9 @@ _BIN_RANGES = np.arcsinh([0.0, 64.0, 2.0**20, np.finfo(np.float64).max])
 
 
 def tail_bins(classes: int) -> int:
-    """Return the number of bins at each end of a class's histogram that are for logits beyond ±64."""
+    """Return the number of bins at each end of a class's histogram that are for logits
+    beyond ±64.
+    """
     return 1536 // classes
 
 
@@ -51,8 +55,12 @@ def score_bins(classes: int) -> int:
 def find_score_bins(logits: _Floats, classes: int) -> NDArray[np.int64]:
     """Return the bins of float64 logits of any shape, as int64 of the same shape."""
     size, tail = score_bins(classes), tail_bins(classes)
-    distances = np.interp(np.arcsinh(np.abs(logits)), _BIN_RANGES, [0, size / 2 - tail, size / 2 - tail / 8, size / 2])
-    bins: NDArray[np.int64] = np.minimum(size / 2 + np.copysign(distances, logits), size - 1).astype(np.int64)
+    distances = np.interp(
+        np.arcsinh(np.abs(logits)), _BIN_RANGES, [0, size / 2 - tail, size / 2 - tail / 8, size / 2]
+    )
+    bins: NDArray[np.int64] = np.minimum(
+        size / 2 + np.copysign(distances, logits), size - 1
+    ).astype(np.int64)
     return bins
 
 
@@ -63,11 +71,14 @@ def _quotient(entries: Entries, _classes: int) -> float:
 def _r2(entries: Entries, _classes: int) -> float:
     errors, count, total, squares = (entries.get(index, 0) for index in range(4))
     variation = squares - Fraction(total * total, count)
-    return float(1 - errors / variation) if variation > 2**32 else math.nan  # anything less is the rounding of the entries
+    # Anything less is the rounding of the entries.
+    return float(1 - errors / variation) if variation > 2**32 else math.nan
 
 
 def _per_class(false_positives: int, false_negatives: int, entries: Entries, classes: int) -> float:
-    """Return tp / (tp + errors) with the errors weighted as given: of class 1 if there are two, otherwise the mean of those that occur."""
+    """Return tp / (tp + errors) with the errors weighted as given: of class 1 if there are two,
+    otherwise the mean of those that occur.
+    """
     scores = []
     for label in [1] if classes == 2 else range(classes):
         tp, fp, fn = (entries.get(3 * label + offset, 0) for offset in range(3))
@@ -80,7 +91,9 @@ def _per_class(false_positives: int, false_negatives: int, entries: Entries, cla
 
 
 def _histograms(entries: Entries, classes: int) -> Iterator[tuple[_Floats, _Floats]]:
-    """Yield the negatives and positives in the occupied bins of each class, highest scores first."""
+    """Yield the negatives and positives in the occupied bins of each class, highest
+    scores first.
+    """
     indexes = np.fromiter(entries, np.int64, len(entries))
     bins, position = np.unique(indexes // 2, return_inverse=True)
     counts = np.zeros((len(bins), 2))
@@ -91,21 +104,26 @@ def _histograms(entries: Entries, classes: int) -> Iterator[tuple[_Floats, _Floa
 
 
 def roc_area(negatives: _Floats, positives: _Floats) -> float:
-    """Return the AUC of float64 counts of shape (bins,), highest scores first; NaN if a class is absent."""
+    """Return the AUC of float64 counts of shape (bins,), highest scores first; NaN if a class is
+    absent.
+    """
     pairs = float(negatives.sum() * positives.sum())
     return float(negatives @ (positives.cumsum() - positives / 2)) / pairs if pairs else math.nan
 
 
 def _roc_auc(entries: Entries, classes: int) -> float:
     areas = [
-        roc_area(negatives, positives) for negatives, positives in _histograms(entries, classes) if negatives.any() and positives.any()
+        roc_area(negatives, positives)
+        for negatives, positives in _histograms(entries, classes)
+        if negatives.any() and positives.any()
     ]
     return math.fsum(areas) / len(areas)
 
 
 def _average_precision(entries: Entries, classes: int) -> float:
     areas = [
-        float(positives @ (np.cumsum(positives) / np.cumsum(positives + negatives))) / float(positives.sum())
+        float(positives @ (np.cumsum(positives) / np.cumsum(positives + negatives)))
+        / float(positives.sum())
         for negatives, positives in _histograms(entries, classes)
         if negatives.any() and positives.any()
     ]
@@ -118,32 +136,53 @@ def _tied_area(negatives: _Floats, positives: _Floats) -> float:
 
 
 def _tied_precision(negatives: _Floats, positives: _Floats) -> float:
-    """Bound the error of the average precision. At best, a bin's positives all precede its negatives; at worst, they follow one by one."""
-    true, false, own, tied = (counts[positives > 0] for counts in (np.cumsum(positives), np.cumsum(negatives), positives, negatives))
+    """Bound the error of the average precision.
+
+    At best, a bin's positives all precede its negatives; at worst, they follow one by one.
+    """
+    true, false, own, tied = (
+        counts[positives > 0]
+        for counts in (np.cumsum(positives), np.cumsum(negatives), positives, negatives)
+    )
     last = true + false
     first = last - own + 1
     value, best = own @ (true / last), own @ (true / (last - tied))
-    worst = (own - false * (1 / first + np.log(last / first))).sum()  # the integral bounds the sum of 1 / rank
+    # The integral bounds the sum of 1 / rank.
+    worst = (own - false * (1 / first + np.log(last / first))).sum()
     return float(max(best - value, value - worst) / own.sum())
 
 
-def _resolution(error: Callable[[_Floats, _Floats], float], entries: Entries, classes: int) -> float:
-    errors = [error(negatives, positives) for negatives, positives in _histograms(entries, classes) if negatives.any() and positives.any()]
+def _resolution(
+    error: Callable[[_Floats, _Floats], float], entries: Entries, classes: int
+) -> float:
+    errors = [
+        error(negatives, positives)
+        for negatives, positives in _histograms(entries, classes)
+        if negatives.any() and positives.any()
+    ]
     return math.fsum(errors) / len(errors)
 
 
 def _noisy_roc_auc(entries: Entries, _classes: int) -> float:
-    """Return the AUC of noisy counts, unless the size of a class is mostly noise. The last entry is the variance of each count."""
+    """Return the AUC of noisy counts, unless the size of a class is mostly noise.
+
+    The last entry is the variance of each count.
+    """
     *counts, variance = (entries.get(index, 0) / ONE for index in range(2 * NOISY_BINS + 1))
     negatives, positives = np.array(counts[0::2]), np.array(counts[1::2])
     if min(negatives.sum(), positives.sum()) <= _MIN_DEVIATIONS * math.sqrt(NOISY_BINS * variance):
         return math.nan
-    return float(positives @ (np.cumsum(negatives) - negatives / 2)) / float(negatives.sum() * positives.sum())
+    return float(positives @ (np.cumsum(negatives) - negatives / 2)) / float(
+        negatives.sum() * positives.sum()
+    )
 
 
 def _rarest_class(entries: Entries, classes: int) -> float:
     """Return the size of the smaller side of the best-supported class."""
-    return max(min(negatives.sum(), positives.sum()) for negatives, positives in _histograms(entries, classes))  # type: ignore[no-any-return]
+    return max(
+        min(negatives.sum(), positives.sum())
+        for negatives, positives in _histograms(entries, classes)
+    )  # type: ignore[no-any-return]
 
 
 def _curve(kind: str, entries: Entries, classes: int) -> dict[str, Any] | None:
@@ -153,33 +192,53 @@ def _curve(kind: str, entries: Entries, classes: int) -> dict[str, Any] | None:
     false, true = np.cumsum(negatives), np.cumsum(positives)
     fpr, tpr = false / false[-1], true / true[-1]
     kept = np.unique(np.searchsorted(fpr + tpr, np.linspace(0, 2, _CURVE_POINTS)))
-    x, y = (np.append(0, fpr[kept]), np.append(0, tpr[kept])) if kind == "roc" else (tpr[kept], (true / (true + false))[kept])
+    x, y = (
+        (np.append(0, fpr[kept]), np.append(0, tpr[kept]))
+        if kind == "roc"
+        else (tpr[kept], (true / (true + false))[kept])
+    )
     return {"kind": kind, "x": x.round(4).tolist(), "y": y.round(4).tolist()}
 
 
 def _calibration_bins(entries: Entries) -> list[tuple[int, ...]]:
     """Return the count, the positives and the sum of the probabilities of each occupied bin."""
-    rows = (tuple(entries.get(3 * index + offset, 0) for offset in range(3)) for index in range(CALIBRATION_BINS))
+    rows = (
+        tuple(entries.get(3 * index + offset, 0) for offset in range(3))
+        for index in range(CALIBRATION_BINS)
+    )
     return [row for row in rows if row[0]]
 
 
 def _calibration_error(entries: Entries, _classes: int) -> float:
     rows = _calibration_bins(entries)
-    return sum(abs(positives - predicted) for _, positives, predicted in rows) / sum(count for count, _, _ in rows)
+    return sum(abs(positives - predicted) for _, positives, predicted in rows) / sum(
+        count for count, _, _ in rows
+    )
 
 
 def _calibration_curve(entries: Entries, _classes: int) -> dict[str, Any] | None:
     rows = _calibration_bins(entries)
     x, y = ([round(row[column] / row[0], 4) for row in rows] for column in (2, 1))
-    return {"kind": "calibration", "x": x, "y": y, "counts": [row[0] // ONE for row in rows]} if rows else None
+    return (
+        {"kind": "calibration", "x": x, "y": y, "counts": [row[0] // ONE for row in rows]}
+        if rows
+        else None
+    )
 
 
 def _confusion_matrix(entries: Entries, classes: int) -> dict[str, Any]:
-    return {"kind": "confusion_matrix", "matrix": [[entries.get(row * classes + i, 0) for i in range(classes)] for row in range(classes)]}
+    return {
+        "kind": "confusion_matrix",
+        "matrix": [
+            [entries.get(row * classes + i, 0) for i in range(classes)] for row in range(classes)
+        ],
+    }
 
 
 def _recalibrate(parameters: int, entries: Entries) -> recalibration.Recalibration:
-    return recalibration.recalibrate(np.array([entries.get(index, 0) / ONE for index in range(recalibration.SIZE)]), parameters)
+    return recalibration.recalibrate(
+        np.array([entries.get(index, 0) / ONE for index in range(recalibration.SIZE)]), parameters
+    )
 
 
 def _recalibration_support(entries: Entries, classes: int) -> float:
@@ -212,7 +271,8 @@ def _count_logits(entries: Entries, _classes: int) -> float:
 def _mean_and_error(entries: Entries) -> tuple[float, float]:
     total, count, squares = (Fraction(entries.get(index, 0), ONE) for index in range(3))
     variation = squares - total**2 / count
-    if count < intervals.MIN_SAMPLES or squares >= MAX_SQUARES or variation < 1e-12 * squares:  # the last is rounding
+    # The last is rounding.
+    if count < intervals.MIN_SAMPLES or squares >= MAX_SQUARES or variation < 1e-12 * squares:
         raise ArithmeticError("the variance is unknown")
     return float(total / count), math.sqrt(variation / (count * (count - 1)))
 
@@ -232,34 +292,55 @@ def _bounded_mean_interval(entries: Entries, _classes: int) -> Uncertainty:
 
 def _rmse_interval(entries: Entries, _classes: int) -> Uncertainty:
     mean, error = _mean_and_error(entries)
-    return intervals.transform(intervals.wald(math.log(mean), error / mean, "delta method"), lambda log: math.exp(log / 2))
+    return intervals.transform(
+        intervals.wald(math.log(mean), error / mean, "delta method"), lambda log: math.exp(log / 2)
+    )
 
 
 def _r2_interval(entries: Entries, classes: int) -> Uncertainty:
-    """Apply the delta method to log(1 - R²), assuming normal targets and errors: their fourth moments would reveal extreme targets."""
+    """Apply the delta method to log(1 - R²), assuming normal targets and errors: their fourth
+    moments would reveal extreme targets.
+    """
     if (count := _count_terms(entries, classes)) < intervals.MIN_SAMPLES:
         return NoInterval.TOO_FEW
-    mse, _, mean, square, bias, product = (Fraction(entries.get(index, 0), entries[1]) for index in range(6))
+    mse, _, mean, square, bias, product = (
+        Fraction(entries.get(index, 0), entries[1]) for index in range(6)
+    )
     variance, covariance = square - mean**2, product - bias * mean
     error = math.sqrt((4 - 2 * (bias**2 / mse) ** 2 - 4 * covariance**2 / (mse * variance)) / count)
-    return intervals.transform(intervals.wald(math.log(mse / variance), error, "delta method"), lambda log: 1 - math.exp(log))
+    return intervals.transform(
+        intervals.wald(math.log(mse / variance), error, "delta method"),
+        lambda log: 1 - math.exp(log),
+    )
 
 
-def _per_class_interval(false_positives: int, false_negatives: int, entries: Entries, classes: int) -> Uncertainty:
+def _per_class_interval(
+    false_positives: int, false_negatives: int, entries: Entries, classes: int
+) -> Uncertainty:
     """Return Wilson's interval of tp / (tp + errors), of which F1 is a monotonic function."""
     if classes > 2:
         return NoInterval.MACRO_AVERAGE
     tp, fp, fn = (entries.get(index, 0) for index in (3, 4, 5))
     interval = intervals.wilson(tp, tp + false_positives * fp + false_negatives * fn)
-    return intervals.transform(interval, lambda share: 2 * share / (1 + share)) if false_positives and false_negatives else interval
+    return (
+        intervals.transform(interval, lambda share: 2 * share / (1 + share))
+        if false_positives and false_negatives
+        else interval
+    )
 
 
 def _roc_auc_interval(entries: Entries, classes: int) -> Uncertainty:
-    return NoInterval.MACRO_AVERAGE if classes > 2 else intervals.delong(*next(_histograms(entries, classes)))
+    return (
+        NoInterval.MACRO_AVERAGE
+        if classes > 2
+        else intervals.delong(*next(_histograms(entries, classes)))
+    )
 
 
 def _average_precision_interval(entries: Entries, classes: int) -> Uncertainty:
-    """Return the logit interval of Boyd, Eng and Page (Area Under the Precision-Recall Curve, ECML PKDD 2013)."""
+    """Return the logit interval of Boyd, Eng and Page (Area Under the Precision-Recall Curve, ECML
+    PKDD 2013).
+    """
     if classes > 2:
         return NoInterval.MACRO_AVERAGE
     area, (_, positives) = _average_precision(entries, classes), next(_histograms(entries, classes))
@@ -268,7 +349,11 @@ def _average_precision_interval(entries: Entries, classes: int) -> Uncertainty:
 
 @dataclass(frozen=True, slots=True)
 class StatisticKind:
-    """A kind of statistic. Its functions take the entries and the number of classes, and may raise `ArithmeticError` or `ValueError`."""
+    """A kind of statistic.
+
+    Its functions take the entries and the number of classes, and may raise `ArithmeticError` or
+    `ValueError`.
+    """
 
     size: Callable[[int], int]
     """Number of entries, given the number of classes."""
@@ -284,7 +369,8 @@ class StatisticKind:
     reveals_scores: bool = False
     """Whether an entry may describe the score and label of a single record."""
     interval: Callable[[Entries, int], Uncertainty] | NoInterval = NoInterval.ONLY_VALUE
-    """The 95% confidence interval if the observations are independent, or why this kind has none."""
+    """The 95% confidence interval if the observations are independent, or why this kind has
+    none."""
     observations: Callable[[Entries, int], float] | None = None
     """Number of observations that the interval takes to be independent."""
 
@@ -322,7 +408,14 @@ def _recalibrated(parameters: int) -> StatisticKind:
 
 _real = partial(StatisticKind, is_real=True)
 _averaged = partial(StatisticKind, is_real=True, observations=_count_terms)
-_ranked = partial(StatisticKind, _histogram_size, max_classes=64, support=_rarest_class, reveals_scores=True, observations=_count_scores)
+_ranked = partial(
+    StatisticKind,
+    _histogram_size,
+    max_classes=64,
+    support=_rarest_class,
+    reveals_scores=True,
+    observations=_count_scores,
+)
 MEANS = ("ratio", "proportion", "mean", "bounded_mean")
 """The kinds whose value is a sum divided by a count."""
 KINDS = {
@@ -331,11 +424,21 @@ KINDS = {
     "mean": _averaged(lambda _: 3, _quotient, interval=_mean_interval),
     "bounded_mean": _averaged(lambda _: 3, _quotient, interval=_bounded_mean_interval),
     "total": _real(lambda _: 1, lambda entries, _: entries.get(0, 0) / ONE),
-    "rmse": _averaged(lambda _: 3, lambda *arguments: math.sqrt(_quotient(*arguments)), interval=_rmse_interval),
-    "perplexity": _real(lambda _: 2, lambda *arguments: math.exp(_quotient(*arguments)), interval=NoInterval.DEPENDENT),
+    "rmse": _averaged(
+        lambda _: 3, lambda *arguments: math.sqrt(_quotient(*arguments)), interval=_rmse_interval
+    ),
+    "perplexity": _real(
+        lambda _: 2,
+        lambda *arguments: math.exp(_quotient(*arguments)),
+        interval=NoInterval.DEPENDENT,
+    ),
     "r2": _averaged(lambda _: 6, _r2, interval=_r2_interval),
     "calibration": _real(
-        lambda _: 3 * CALIBRATION_BINS, _calibration_error, detail=_calibration_curve, reveals_scores=True, interval=NoInterval.BIASED
+        lambda _: 3 * CALIBRATION_BINS,
+        _calibration_error,
+        detail=_calibration_curve,
+        reveals_scores=True,
+        interval=NoInterval.BIASED,
     ),
     "calibration_intercept": _recalibrated(1),
     "calibration_slope": _recalibrated(2),
@@ -343,8 +446,15 @@ KINDS = {
     "precision": _by_class(1, 0),
     "recall": _by_class(0, 1),
     "f1": _by_class(1, 1),
-    "confusion_matrix": StatisticKind(lambda classes: classes**2, None, max_classes=128, detail=_confusion_matrix),
-    "roc_auc": _ranked(_roc_auc, detail=partial(_curve, "roc"), resolution=partial(_resolution, _tied_area), interval=_roc_auc_interval),
+    "confusion_matrix": StatisticKind(
+        lambda classes: classes**2, None, max_classes=128, detail=_confusion_matrix
+    ),
+    "roc_auc": _ranked(
+        _roc_auc,
+        detail=partial(_curve, "roc"),
+        resolution=partial(_resolution, _tied_area),
+        interval=_roc_auc_interval,
+    ),
     "average_precision": _ranked(
         _average_precision,
         detail=partial(_curve, "precision_recall"),
@@ -353,4 +463,5 @@ KINDS = {
     ),
     "failed": StatisticKind(lambda _: 0, None),
 }
-"""``failed`` stands for predictions that are not numbers. Any sum that includes it is ``failed`` too."""
+"""``failed`` stands for predictions that are not numbers. Any sum that includes it is ``failed``
+too."""

@@ -1,4 +1,7 @@
-"""Combine the metrics of several clients. The coordinator and simulation processes both do it here."""
+"""Combine the metrics of several clients.
+
+The coordinator and simulation processes both do it here.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,8 @@ class ClientMetrics(NamedTuple):
     clients: int = 0
     """Number of simulated clients."""
     failed: tuple[str, ...] = ()
-    """Names of the metrics that were NaN or infinite at some client. They have neither a value nor a statistic."""
+    """Names of the metrics that were NaN or infinite at some client. They have neither a value nor
+    a statistic."""
     intervals: dict[str, Uncertainty] | None = None
     """The confidence intervals of values that have no statistic."""
 
@@ -39,7 +43,13 @@ class ClientMetrics(NamedTuple):
     def of_evaluation(cls, report: UpdateReport) -> ClientMetrics:
         """Return the evaluation in a report."""
         parts = dict(report.metrics), dict(report.metric_samples), dict(report.statistics)
-        return cls(report.eval_samples, *parts, report.eval_clients, report.failed_metrics, dict(report.intervals) or None)
+        return cls(
+            report.eval_samples,
+            *parts,
+            report.eval_clients,
+            report.failed_metrics,
+            dict(report.intervals) or None,
+        )
 
     @classmethod
     def of_training(cls, report: UpdateReport) -> ClientMetrics:
@@ -47,7 +57,10 @@ class ClientMetrics(NamedTuple):
         loss = {} if report.train_loss is None else {LOSS: report.train_loss}
         loss_samples = {LOSS: report.loss_samples} if report.loss_samples else {}
         return cls(
-            report.samples, report.train_metrics | loss, report.train_metric_samples | loss_samples, failed=report.train_failed_metrics
+            report.samples,
+            report.train_metrics | loss,
+            report.train_metric_samples | loss_samples,
+            failed=report.train_failed_metrics,
         )
 
     @property
@@ -57,8 +70,17 @@ class ClientMetrics(NamedTuple):
 
     def evaluation_fields(self) -> dict[str, Any]:
         """Return the members of a report that has this evaluation."""
-        means = {"metrics": self.metrics, "metric_samples": self.metric_samples or {}, "failed_metrics": self.failed}
-        return {"eval_samples": self.samples, **means, "statistics": self.statistics or {}, "eval_clients": self.clients}
+        means = {
+            "metrics": self.metrics,
+            "metric_samples": self.metric_samples or {},
+            "failed_metrics": self.failed,
+        }
+        return {
+            "eval_samples": self.samples,
+            **means,
+            "statistics": self.statistics or {},
+            "eval_clients": self.clients,
+        }
 
     def training_fields(self) -> dict[str, Any]:
         """Return the members of a report that has these training metrics."""
@@ -77,27 +99,44 @@ class ClientMetrics(NamedTuple):
         """The values, with NaN for each metric that has failed."""
         return self.metrics | dict.fromkeys(self.failed, math.nan)
 
-    def find_intervals(self, names: Iterable[str], *, noisy: bool = False) -> dict[str, Uncertainty]:
+    def find_intervals(
+        self, names: Iterable[str], *, noisy: bool = False
+    ) -> dict[str, Uncertainty]:
         """Return the 95% confidence interval of each of these metrics, or why it has none."""
         if noisy:
             return dict.fromkeys(names, NoInterval.NOISY)
         texts, given = self.statistics or {}, self.intervals or {}
         return {
-            name: Statistic.from_text(texts[name]).interval() if name in texts else given.get(name, NoInterval.ONLY_VALUE) for name in names
+            name: Statistic.from_text(texts[name]).interval()
+            if name in texts
+            else given.get(name, NoInterval.ONLY_VALUE)
+            for name in names
         }
 
     def pool(self) -> PooledMetrics:
         """Turn each statistic into a value. Other metrics keep their means."""
-        statistics = {name: Statistic.from_text(text) for name, text in (self.statistics or {}).items()}
-        pooled = {name: value for name, statistic in statistics.items() if (value := statistic.value()) is not None}
+        statistics = {
+            name: Statistic.from_text(text) for name, text in (self.statistics or {}).items()
+        }
+        pooled = {
+            name: value
+            for name, statistic in statistics.items()
+            if (value := statistic.value()) is not None
+        }
         means = {name: value for name, value in self.metrics.items() if name not in statistics}
-        details = {name: detail for name, statistic in statistics.items() if (detail := statistic.detail()) is not None}
+        details = {
+            name: detail
+            for name, statistic in statistics.items()
+            if (detail := statistic.detail()) is not None
+        }
         resolution = {
             name: bound(one.entries, one.classes)
             for name, one in statistics.items()
             if name in pooled and (bound := KINDS[one.kind].resolution)
         }
-        return PooledMetrics(dict(sorted((means | pooled).items())), sorted(pooled), details, resolution)
+        return PooledMetrics(
+            dict(sorted((means | pooled).items())), sorted(pooled), details, resolution
+        )
 
 
 class PooledMetrics(NamedTuple):
@@ -105,18 +144,22 @@ class PooledMetrics(NamedTuple):
 
     values: dict[str, float]
     pooled: list[str]
-    """Names of the values that come from statistics. The others are means of the clients' values."""
+    """Names of the values that come from statistics. The others are means of the clients'
+    values."""
     details: dict[str, dict[str, Any]]
     resolution: dict[str, float]
-    """For each AUC and average precision: an upper bound on the error that ties within bins cause."""
+    """For each AUC and average precision: an upper bound on the error that ties within bins
+    cause."""
 
 
 def combine(given: Iterable[ClientMetrics]) -> ClientMetrics:
-    """Add the statistics of several clients, and average their values, weighted by the samples behind each.
+    """Add the statistics of several clients, and average their values, weighted by the samples
+    behind each.
 
-    A metric keeps its statistic only if all clients that report it have sent one of the same shape. A metric that has failed at
-    one client fails for all, because the others' value would flatter the model. Pass the clients in a fixed order, so that rounding does
-    not depend on the order of arrival.
+    A metric keeps its statistic only if all clients that report it have sent one of the same shape.
+    A metric that has failed at one client fails for all, because the others' value would flatter
+    the model. Pass the clients in a fixed order, so that rounding does not depend on the order of
+    arrival.
     """
     total = clients = 0
     weights: dict[str, int] = {}
@@ -129,7 +172,11 @@ def combine(given: Iterable[ClientMetrics]) -> ClientMetrics:
         total, clients = total + one.samples, clients + one.clients
         for name, value in one.metrics.items() if one.samples else ():
             weight = min((one.metric_samples or {}).get(name, one.samples), one.samples)
-            if interval := NoInterval.MEAN_OF_SITES if name in weights else (one.intervals or {}).get(name):
+            if (
+                interval := NoInterval.MEAN_OF_SITES
+                if name in weights
+                else (one.intervals or {}).get(name)
+            ):
                 intervals[name] = interval
             weights[name] = weights.get(name, 0) + weight
             sums[name] = sums.get(name, 0.0) + weight * value
@@ -145,31 +192,57 @@ def combine(given: Iterable[ClientMetrics]) -> ClientMetrics:
         if name not in only_value | failed and len({text.rpartition("/")[0] for text in own}) == 1
     }
     partial = {name: weights[name] for name in means if weights[name] < total}
-    return ClientMetrics(total, means, partial, statistics, clients, tuple(sorted(failed)), intervals or None)
+    return ClientMetrics(
+        total, means, partial, statistics, clients, tuple(sorted(failed)), intervals or None
+    )
 
 
 def without_histograms(report: UpdateReport) -> UpdateReport:
-    """Return a report that has confidence intervals in place of its histograms of scores. A suppressed value gets none."""
+    """Return a report that has confidence intervals in place of its histograms of scores.
+
+    A suppressed value gets none.
+    """
     kept = {name: text for name, text in report.statistics.items() if not reveals_scores(text)}
     names = [name for name in report.statistics if name in report.metrics and name not in kept]
-    return report.model_copy(update={"statistics": kept, "intervals": ClientMetrics.of_evaluation(report).find_intervals(names)})
+    return report.model_copy(
+        update={
+            "statistics": kept,
+            "intervals": ClientMetrics.of_evaluation(report).find_intervals(names),
+        }
+    )
 
 
-def find_partial(given: Collection[ClientMetrics], names: Iterable[str], pooled: Collection[str]) -> dict[str, int]:
-    """Return the samples behind each of these metrics that does not cover all samples. ``pooled`` names those from statistics."""
+def find_partial(
+    given: Collection[ClientMetrics], names: Iterable[str], pooled: Collection[str]
+) -> dict[str, int]:
+    """Return the samples behind each of these metrics that does not cover all samples.
+
+    ``pooled`` names those from statistics.
+    """
 
     def covered(one: ClientMetrics, name: str) -> int:
         if name in pooled:  # a statistic counts even where it has no value
             return one.samples if name in (one.statistics or ()) else 0
-        return min((one.metric_samples or {}).get(name, one.samples), one.samples) if name in one.metrics else 0
+        return (
+            min((one.metric_samples or {}).get(name, one.samples), one.samples)
+            if name in one.metrics
+            else 0
+        )
 
     total = sum(one.samples for one in given)
-    return {name: samples for name in names if (samples := sum(covered(one, name) for one in given)) < total}
+    return {
+        name: samples
+        for name in names
+        if (samples := sum(covered(one, name) for one in given)) < total
+    }
 
 
 def find_problem(report: UpdateReport) -> str:
     """Return why the metrics of a report cannot be accepted, or an empty string."""
-    names = {*report.metrics, *report.statistics, *report.failed_metrics}, {*report.train_metrics, *report.train_failed_metrics}
+    names = (
+        {*report.metrics, *report.statistics, *report.failed_metrics},
+        {*report.train_metrics, *report.train_failed_metrics},
+    )
     if max(map(len, names)) > MAX_METRICS:
         return f"more than {MAX_METRICS} metrics"
     if not all(map(math.isfinite, (*report.metrics.values(), *report.train_metrics.values()))):
@@ -179,5 +252,10 @@ def find_problem(report: UpdateReport) -> str:
     except ValueError:
         return "a statistic is malformed"
     if sum(statistic.size for statistic in statistics) > MAX_ENTRIES:
-        return f"the statistics have more than {MAX_ENTRIES} entries; report fewer histograms of scores"
-    return "" if all(statistic.is_valid for statistic in statistics) else "a statistic is out of range"
+        return (
+            f"the statistics have more than {MAX_ENTRIES} entries; report fewer histograms of "
+            "scores"
+        )
+    return (
+        "" if all(statistic.is_valid for statistic in statistics) else "a statistic is out of range"
+    )

@@ -1,11 +1,13 @@
 """Calibration slope and intercept from sums: a logistic regression of the labels on the logits.
 
-Its likelihood depends on the labels only through the number of positives and the sum of their logits. The rest is a smooth function of the
-logits, so two points can stand for each bin of a histogram without labels, if they have the bin's mean and variance.
+Its likelihood depends on the labels only through the number of positives and the sum of their
+logits. The rest is a smooth function of the logits, so two points can stand for each bin of a
+histogram without labels, if they have the bin's mean and variance.
 
 References
 ----------
-Van Calster et al., A Calibration Hierarchy for Risk Models Was Defined, Journal of Clinical Epidemiology 74, 2016.
+Van Calster et al., A Calibration Hierarchy for Risk Models Was Defined, Journal of Clinical
+Epidemiology 74, 2016.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 _TEMPERATURE = 1.5
-"""Bins have equal width in sigmoid(logit / temperature). With 1, all risks of a rare outcome would fall into a few bins."""
+"""Bins have equal width in sigmoid(logit / temperature). With 1, all risks of a rare outcome would
+fall into a few bins."""
 _MAX_LOGIT = 64
 _STEP = 2.0**-10
 """Logits are rounded to this, so that a bin with one record does not give its exact score."""
@@ -46,7 +49,11 @@ class Recalibration(NamedTuple):
 
 
 def sum_logits(labels: NDArray[np.int64], logits: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the sums of int64 labels and float64 logits of shape (n,), as float64 of shape (SIZE,). See docs/reference/protocol.md."""
+    """Return the sums of int64 labels and float64 logits of shape (n,), as float64 of shape
+    (SIZE,).
+
+    See docs/reference/protocol.md.
+    """
     logits = np.rint(np.clip(logits, -_MAX_LOGIT, _MAX_LOGIT) / _STEP) * _STEP
     bins = np.searchsorted(EDGES, logits, side="right")
     moments = np.column_stack([np.bincount(bins, logits**power, BINS) for power in range(3)])
@@ -54,9 +61,11 @@ def sum_logits(labels: NDArray[np.int64], logits: NDArray[np.float64]) -> NDArra
 
 
 def recalibrate(sums: NDArray[np.float64], parameters: int) -> Recalibration:
-    """Fit the intercept at a slope of 1 (one parameter) or the slope (two) to `sum_logits`, which is float64 of shape (SIZE,).
+    """Fit the intercept at a slope of 1 (one parameter) or the slope (two) to `sum_logits`, which
+    is float64 of shape (SIZE,).
 
-    Raise `ArithmeticError` or `ValueError` if there is no finite estimate, or if the bins are too wide to determine it.
+    Raise `ArithmeticError` or `ValueError` if there is no finite estimate, or if the bins are too
+    wide to determine it.
     """
     moments = sums[:-2].reshape(-1, 3)
     counts, totals, squares = moments[moments[:, 0] > 0].T
@@ -68,18 +77,26 @@ def recalibrate(sums: NDArray[np.float64], parameters: int) -> Recalibration:
     def fit(upper: NDArray[np.float64]) -> Recalibration:
         """Put this share of each bin above its mean."""
         odds = np.sqrt(upper / (1 - upper))
-        logits, weights = np.append(means - spreads * odds, means + spreads / odds), np.append(counts * (1 - upper), counts * upper)
+        logits, weights = (
+            np.append(means - spreads * odds, means + spreads / odds),
+            np.append(counts * (1 - upper), counts * upper),
+        )
         return _fit(logits, weights, sums[-2:][:parameters])
 
     with np.errstate(all="raise", under="ignore"):
         symmetric = fit(np.full_like(means, 0.5))
-        skewed = fit(np.where(means > 0, 0.2, 0.5)), fit(np.where(means > 0, 0.5, 0.8))  # one tail at a time, since errors can cancel
-    if sum(abs(one.estimate - symmetric.estimate) for one in skewed) > max(symmetric.error / 4, 0.005):
+        # One tail at a time, since errors can cancel.
+        skewed = fit(np.where(means > 0, 0.2, 0.5)), fit(np.where(means > 0, 0.5, 0.8))
+    if sum(abs(one.estimate - symmetric.estimate) for one in skewed) > max(
+        symmetric.error / 4, 0.005
+    ):
         raise ArithmeticError("the estimate depends on the distribution within the bins")
     return symmetric
 
 
-def _fit(logits: NDArray[np.float64], weights: NDArray[np.float64], observed: NDArray[np.float64]) -> Recalibration:
+def _fit(
+    logits: NDArray[np.float64], weights: NDArray[np.float64], observed: NDArray[np.float64]
+) -> Recalibration:
     """Maximize the likelihood by Newton's method, and return the last coefficient."""
     design = np.vander(logits, len(observed), increasing=True)
     offset = logits if len(observed) == 1 else 0.0
@@ -87,7 +104,9 @@ def _fit(logits: NDArray[np.float64], weights: NDArray[np.float64], observed: ND
         raise ArithmeticError("the logits hardly vary")
 
     def likelihood(coefficients: NDArray[np.float64]) -> float:
-        return float(observed @ coefficients - weights @ np.logaddexp(0, design @ coefficients + offset))
+        return float(
+            observed @ coefficients - weights @ np.logaddexp(0, design @ coefficients + offset)
+        )
 
     coefficients = np.zeros(len(observed))
     for _ in range(_MAX_ITERATIONS):
@@ -97,7 +116,9 @@ def _fit(logits: NDArray[np.float64], weights: NDArray[np.float64], observed: ND
         step = covariance @ (observed - design.T @ (weights * risks))
         if np.abs(step).max() < 1e-7 and variances.sum() > 1e-6:
             return Recalibration(float(coefficients[-1] + step[-1]), math.sqrt(covariance[-1, -1]))
-        while np.abs(step).max() > 1e-3 and likelihood(coefficients + step) < likelihood(coefficients):
+        while np.abs(step).max() > 1e-3 and likelihood(coefficients + step) < likelihood(
+            coefficients
+        ):
             step /= 2
         coefficients += step
     raise ArithmeticError("the logits separate the classes")

@@ -1,7 +1,9 @@
-"""A dataset's privacy ledger: one JSON line per round of private training or evaluation on it, across all jobs.
+"""A dataset's privacy ledger: one JSON line per round of private training or evaluation on it,
+across all jobs.
 
-Training is charged before it starts, so a crash still spends the budget. Reading, checking and charging happen under one lock, so two jobs
-cannot both spend the remaining budget. Each line has a checksum, so that a damaged digit cannot lower what is spent.
+Training is charged before it starts, so a crash still spends the budget. Reading, checking and
+charging happen under one lock, so two jobs cannot both spend the remaining budget. Each line has a
+checksum, so that a damaged digit cannot lower what is spent.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ if TYPE_CHECKING:
     from fedcore._util.files.guarded_path import GuardedPath
 
 _LOCK_SECONDS = 300.0
-"""Lock timeout. Each worker holds the lock while it computes an epsilon, which takes up to a few seconds."""
+"""Lock timeout. Each worker holds the lock while it computes an epsilon, which takes up to a few
+seconds."""
 
 
 class Charge(GaussianSteps):
@@ -69,7 +72,8 @@ class Ledger:
 def open_ledger(path: Path) -> Iterator[Ledger]:
     """Lock and read a ledger, creating the file if necessary.
 
-    Its folder is never created, so that a volume that is not mounted cannot pass for a dataset with an unspent budget.
+    Its folder is never created, so that a volume that is not mounted cannot pass for a dataset with
+    an unspent budget.
 
     Raises
     ------
@@ -80,7 +84,8 @@ def open_ledger(path: Path) -> Iterator[Ledger]:
         descriptor = lock_file(path, _LOCK_SECONDS)
         if descriptor is None:
             raise AccountingError(
-                f"another process has held the lock on the privacy ledger {path} for {_LOCK_SECONDS:.0f} s; stop that process"
+                f"another process has held the lock on the privacy ledger {path} for "
+                f"{_LOCK_SECONDS:.0f} s; stop that process"
             )
         with os.fdopen(descriptor, "r+b") as file:
             sync_directory(path.parent)
@@ -100,7 +105,10 @@ def read_ledger(path: Path | GuardedPath) -> list[Charge]:
 
 
 def _parse(path: Path | GuardedPath, content: bytes) -> tuple[list[Charge], int]:
-    """Return the charges and their length in bytes. A truncated charge is ignored, because its training never started."""
+    """Return the charges and their length in bytes.
+
+    A truncated charge is ignored, because its training never started.
+    """
     *lines, rest = content.split(b"\n")
     start, torn = b'{"sampling_rate":', rest.rstrip(b"\0")
     charges = []
@@ -110,10 +118,14 @@ def _parse(path: Path | GuardedPath, content: bytes) -> tuple[list[Charge], int]
     except ValueError:
         pass
     else:
-        # A complete charge without a trailing newline may have been spent, and the file then saved by an editor.
+        # A complete charge without a trailing newline may have been spent, and the file then saved
+        # by an editor.
         if start.startswith(torn[: len(start)]) and not torn.rstrip().endswith(b"}"):
             return charges, len(content) - len(rest)
-    raise AccountingError(f"{path}:{len(charges) + 1}: this line of the privacy ledger is damaged; restore the file from a backup")
+    raise AccountingError(
+        f"{path}:{len(charges) + 1}: this line of the privacy ledger is damaged; restore the file "
+        "from a backup"
+    )
 
 
 @lru_cache(maxsize=4096)  # the whole ledger is read for each round

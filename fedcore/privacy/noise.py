@@ -1,18 +1,22 @@
 """The Gaussian mechanism on a lattice, without the leaks of floating-point noise.
 
-Adding a floating-point sample to a sum is not private: the set of possible results depends on the sum, so the last bits of a result can
-rule out a dataset (Mironov 2012). `add_noise` therefore rounds the sum to multiples of a power of two, and adds an integer number of them.
+Adding a floating-point sample to a sum is not private: the set of possible results depends on the
+sum, so the last bits of a result can rule out a dataset (Mironov 2012). `add_noise` therefore
+rounds the sum to multiples of a power of two, and adds an integer number of them.
 
-The integer is distributed exactly as ``round(s * Z)`` for a real-valued standard normal ``Z``. For an integer ``n``, ``n + round(s * Z)``
-equals ``round(n + s * Z)``, so the result is post-processing of the ordinary Gaussian mechanism, applied to the rounded sum. Every bound
-for that mechanism holds as it stands, with or without Poisson sampling, once `sensitivity` includes the rounding. This is not the discrete
-Gaussian distribution, which would need an accountant of its own. Scaling the result or storing it in any dtype is post-processing too.
+The integer is distributed exactly as ``round(s * Z)`` for a real-valued standard normal ``Z``. For
+an integer ``n``, ``n + round(s * Z)`` equals ``round(n + s * Z)``, so the result is post-processing
+of the ordinary Gaussian mechanism, applied to the rounded sum. Every bound for that mechanism holds
+as it stands, with or without Poisson sampling, once `sensitivity` includes the rounding. This is
+not the discrete Gaussian distribution, which would need an accountant of its own. Scaling the
+result or storing it in any dtype is post-processing too.
 
 References
 ----------
 Mironov, On Significance of the Least Significant Bits for Differential Privacy, CCS 2012.
 
-Kinderman and Monahan, Computer Generation of Random Variables Using the Ratio of Uniform Deviates, ACM TOMS 3(3), 1977.
+Kinderman and Monahan, Computer Generation of Random Variables Using the Ratio of Uniform Deviates,
+ACM TOMS 3(3), 1977.
 """
 
 from __future__ import annotations
@@ -36,33 +40,46 @@ RandomBytes: TypeAlias = Callable[[int], bytes]
 _ROUNDING_SHARE = 2.0**-10
 """Maximum sensitivity that rounding to the lattice adds, relative to the clipping norm."""
 _ARITHMETIC_SHARE = 2.0**-11
-"""Allowance for the rounding errors of clipping and summing in float64, relative to the clipping norm.
+"""Allowance for the rounding errors of clipping and summing in float64, relative to the clipping
+norm.
 
-A sum of n terms is off by less than n^2 * 2^-53 clipping norms, so this covers two neighboring sums of a million terms each.
-That leaves another 2^-14 clipping norms for each sum, which ghost clipping uses for terms that cancel within a gradient.
+A sum of n terms is off by less than n^2 * 2^-53 clipping norms, so this covers two neighboring sums
+of a million terms each. That leaves another 2^-14 clipping norms for each sum, which ghost clipping
+uses for terms that cancel within a gradient.
 """
 _WIDTH = 0.875
-"""Half the width of the rectangle that the sampler draws from. It must be at least sqrt(2 / e) = 0.858."""
+"""Half the width of the rectangle that the sampler draws from. It must be at least sqrt(2 / e) =
+0.858."""
 _BLOCK = 8192
-"""Number of candidates drawn at once, so that all temporary arrays fit into the processor's cache."""
+"""Number of candidates drawn at once, so that all temporary arrays fit into the processor's
+cache."""
 _VALUES_AT_ONCE = 2**16
 """Number of values that get their noise at once, for the same reason."""
 
 
 def secure_bytes(count: int) -> bytes:
-    """Return cryptographically secure random bytes: AES-256 in counter mode, with a new key from the operating system."""
-    return Cipher(algorithms.AES(os.urandom(32)), modes.CTR(bytes(16))).encryptor().update(bytes(count))
+    """Return cryptographically secure random bytes: AES-256 in counter mode, with a new key from
+    the operating system.
+    """
+    return (
+        Cipher(algorithms.AES(os.urandom(32)), modes.CTR(bytes(16)))
+        .encryptor()
+        .update(bytes(count))
+    )
 
 
 def lattice_spacing(clip: float, size: int) -> float:
-    """Return the power of two to whose multiples `add_noise` rounds a sum of ``size`` values with the L2 clipping norm ``clip``."""
+    """Return the power of two to whose multiples `add_noise` rounds a sum of ``size`` values with
+    the L2 clipping norm ``clip``.
+    """
     if not 1e-100 <= clip <= 1e100:
         raise ValueError(f"the clipping norm must be between 1e-100 and 1e100, not {clip}")
     return math.ldexp(0.5, math.frexp(clip * _ROUNDING_SHARE / math.sqrt(max(size, 1)))[1])
 
 
 def sensitivity(clip: float, size: int) -> float:
-    """Return how far one term with an L2 norm of at most ``clip`` can move a rounded sum of ``size`` values: at most 1.0015 ``clip``.
+    """Return how far one term with an L2 norm of at most ``clip`` can move a rounded sum of
+    ``size`` values: at most 1.0015 ``clip``.
 
     Rounding moves each value of each of the two neighboring sums by at most half the spacing.
     """
@@ -70,19 +87,27 @@ def sensitivity(clip: float, size: int) -> float:
 
 
 def add_noise(
-    total: NDArray[Any], clip: float, noise_multiplier: float, *, size: int | None = None, source: RandomBytes = secure_bytes
+    total: NDArray[Any],
+    clip: float,
+    noise_multiplier: float,
+    *,
+    size: int | None = None,
+    source: RandomBytes = secure_bytes,
 ) -> NDArray[np.float64]:
     """Round a sum of clipped terms to the lattice, and add Gaussian noise on that lattice.
 
     Parameters
     ----------
     total : float64 ndarray of any shape
-        A sum of at most a million terms, each clipped to the L2 norm ``clip``. Clip and add in float64.
+        A sum of at most a million terms, each clipped to the L2 norm ``clip``. Clip and add in
+        float64.
     clip : float
     noise_multiplier : float
-        Standard deviation of the noise, divided by `sensitivity`. Give the accountant this same number.
+        Standard deviation of the noise, divided by `sensitivity`. Give the accountant this same
+        number.
     size : int, optional
-        Number of values that were clipped together, if ``total`` is only a part of them. By default, ``total.size``.
+        Number of values that were clipped together, if ``total`` is only a part of them. By
+        default, ``total.size``.
     source : RandomBytes
 
     Returns
@@ -104,22 +129,28 @@ def add_noise(
     values, result = total.reshape(-1), np.empty(total.size)
     for start in range(0, total.size, _VALUES_AT_ONCE):
         points = result[start : start + _VALUES_AT_ONCE]
-        np.multiply(values[start : start + _VALUES_AT_ONCE], 1 / spacing, out=points)  # exact, because it is a power of two
+        # Exact, because it is a power of two.
+        np.multiply(values[start : start + _VALUES_AT_ONCE], 1 / spacing, out=points)
         if not np.isfinite(points).all():
             raise ValueError(refusal)
         np.rint(points, out=points)
-        # Integer noise has no negative zero, so the sum has none either: its sign would be that of the unrounded value.
+        # Integer noise has no negative zero, so the sum has none either: its sign would be that of
+        # the unrounded value.
         points += rounded_gaussian(scale, len(points), source) if scale else 0
         points *= spacing
     return result.reshape(total.shape)
 
 
-def rounded_gaussian(scale: float, count: int, source: RandomBytes = secure_bytes) -> NDArray[np.int64]:
-    """Return independent samples of ``round(scale * Z)`` for a standard normal ``Z``, as an int64 array of shape (count,).
+def rounded_gaussian(
+    scale: float, count: int, source: RandomBytes = secure_bytes
+) -> NDArray[np.int64]:
+    """Return independent samples of ``round(scale * Z)`` for a standard normal ``Z``, as an int64
+    array of shape (count,).
 
-    The distribution is exact, tails included. If u is uniform in (0, 1) and v in (-0.875, 0.875), then z = v / u is standard normal given
-    that z^2 <= -4 ln u. The first 53 bits of u and v almost always settle both this test and the rounding, with a wide margin for
-    floating-point errors. Where they do not, `_resolve` draws further bits.
+    The distribution is exact, tails included. If u is uniform in (0, 1) and v in (-0.875, 0.875),
+    then z = v / u is standard normal given that z^2 <= -4 ln u. The first 53 bits of u and v almost
+    always settle both this test and the rounding, with a wide margin for floating-point errors.
+    Where they do not, `_resolve` draws further bits.
 
     Raises
     ------
@@ -127,7 +158,9 @@ def rounded_gaussian(scale: float, count: int, source: RandomBytes = secure_byte
         ``scale`` is negative or above 2^44.
     """
     if not 0 <= scale <= 2.0**44:
-        raise ValueError(f"the standard deviation must be between 0 and 2^44 lattice points, not {scale}")
+        raise ValueError(
+            f"the standard deviation must be between 0 and 2^44 lattice points, not {scale}"
+        )
     samples, filled = np.empty(count, np.int64), 0
     while filled < count:
         candidates = min(_BLOCK, (count - filled) * 3 // 2 + 8)  # 72 % are accepted
@@ -136,13 +169,18 @@ def rounded_gaussian(scale: float, count: int, source: RandomBytes = secure_byte
         u = np.maximum(u_bits * 2.0**-53, 2.0**-53)
         z = v_bits * (_WIDTH * 2.0**-52) / u
         excess = z * z + 4 * np.log(u)
-        # For u >= 2^-30 and |z| <= 15, the undrawn bits and all rounding move z by less than `error`, and `excess` by less than 32 times
-        # that; the rest of its margin is for the logarithm. A larger |z| is rejected in any case.
+        # For u >= 2^-30 and |z| <= 15, the undrawn bits and all rounding move z by less than
+        # `error`, and `excess` by less than 32 times that; the rest of its margin is for the
+        # logarithm. A larger |z| is rejected in any case.
         error = 2.0**-46 / u
         scaled = z * scale
         rounded = np.rint(scaled)
         accepted = excess < 0
-        unsettled = (np.abs(excess) <= 256 * error) | (u < 2.0**-30) | (accepted & (np.abs(scaled - rounded) >= 0.5 - scale * error))
+        unsettled = (
+            (np.abs(excess) <= 256 * error)
+            | (u < 2.0**-30)
+            | (accepted & (np.abs(scaled - rounded) >= 0.5 - scale * error))
+        )
         for index in np.flatnonzero(unsettled):
             sample = _resolve(int(u_bits[index]), int(v_bits[index]), scale, source)
             accepted[index], rounded[index] = sample is not None, sample or 0
@@ -153,17 +191,32 @@ def rounded_gaussian(scale: float, count: int, source: RandomBytes = secure_byte
 
 
 def _resolve(u_bits: int, v_bits: int, scale: float, source: RandomBytes) -> int | None:
-    """Return the sample of a candidate, or None if it is rejected. Draws bits until all their continuations give the same answer."""
+    """Return the sample of a candidate, or None if it is rejected.
+
+    Draws bits until all their continuations give the same answer.
+    """
     bits = 53
     while True:
-        u_bits, v_bits, bits = (u_bits << 64) + int.from_bytes(source(8)), (v_bits << 64) + int.from_bytes(source(8)), bits + 64
+        u_bits, v_bits, bits = (
+            (u_bits << 64) + int.from_bytes(source(8)),
+            (v_bits << 64) + int.from_bytes(source(8)),
+            bits + 64,
+        )
         if not u_bits:
             continue
-        corners = [Fraction(2 * _WIDTH) * Fraction(v, u) for v in (v_bits, v_bits + 1) for u in (u_bits, u_bits + 1)]
+        corners = [
+            Fraction(2 * _WIDTH) * Fraction(v, u)
+            for v in (v_bits, v_bits + 1)
+            for u in (u_bits, u_bits + 1)
+        ]
         squares = [z * z for z in corners]
-        # The logarithm of `decimal` is correctly rounded. With this many digits, its error is far below the width of u's interval.
+        # The logarithm of `decimal` is correctly rounded. With this many digits, its error is far
+        # below the width of u's interval.
         context = decimal.Context(prec=bits // 3 + 10)
-        limit, margin = -4 * Fraction(context.ln(context.divide(u_bits, 2**bits))), Fraction(8, u_bits)
+        limit, margin = (
+            -4 * Fraction(context.ln(context.divide(u_bits, 2**bits))),
+            Fraction(8, u_bits),
+        )
         if min(squares) > limit + margin:
             return None
         samples = {round(z * Fraction(scale)) for z in corners}

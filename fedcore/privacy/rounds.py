@@ -1,4 +1,6 @@
-"""The coordinator's side of differential privacy: track the reported epsilon, and stop training when the budget is spent."""
+"""The coordinator's side of differential privacy: track the reported epsilon, and stop training
+when the budget is spent.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +25,15 @@ if TYPE_CHECKING:
 
 
 def out_of_budget(state: SharedState, message: str) -> EndRequest:
-    """Return the end request for a job that has no budget for its open round. It is a success unless no round has been trained."""
+    """Return the end request for a job that has no budget for its open round.
+
+    It is a success unless no round has been trained.
+    """
     if not state.version:
-        return EndRequest(EndReason.QUORUM_UNREACHABLE, f"{message}; `fedcore privacy` shows what a ledger has spent")
+        return EndRequest(
+            EndReason.QUORUM_UNREACHABLE,
+            f"{message}; `fedcore privacy` shows what a ledger has spent",
+        )
     return EndRequest(EndReason.PRIVACY_BUDGET_SPENT, message)
 
 
@@ -42,7 +50,11 @@ class PrivateRounds(Feature):
     def check_worker(self, hello: Hello) -> Fault | None:
         """Refuse a worker that adds no noise."""
         is_ready = hello.samples or hello.eval_samples
-        return refuse("the job needs differential privacy, which this worker cannot do") if is_ready and not hello.private else None
+        return (
+            refuse("the job needs differential privacy, which this worker cannot do")
+            if is_ready and not hello.private
+            else None
+        )
 
     def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:  # noqa: ARG002 - the signature of the hook
         """Skip the evaluation of the initial model, for which no budget is reserved."""
@@ -54,22 +66,40 @@ class PrivateRounds(Feature):
             self.epsilon = max(self.epsilon or 0.0, report.epsilon)
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Stop training if so many workers have spent their budget that the round cannot reach its quorum."""
+        """Stop training if so many workers have spent their budget that the round cannot reach its
+        quorum.
+        """
         state, replicas = self.state, self.state.spec.workers.trainers
-        declined = {index: one.reason for index, one in current.participants.items() if one.answered is Answered.DECLINED}
-        spent = {index for index, reason in declined.items() if reason == BUDGET_SPENT and index < replicas}
+        declined = {
+            index: one.reason
+            for index, one in current.participants.items()
+            if one.answered is Answered.DECLINED
+        }
+        spent = {
+            index
+            for index, reason in declined.items()
+            if reason == BUDGET_SPENT and index < replicas
+        }
         absent = {worker.index for worker in state.gone}
         if current.deadlines_missed:  # a restarted coordinator does not know who has left for good
             absent = set(range(replicas)) - {worker.index for worker in state.members.live()}
         unable = spent | absent.difference(current.counted)
-        if not spent or self._protocol.count_usable(set(range(replicas)) - unable) >= state.required:
+        if (
+            not spent
+            or self._protocol.count_usable(set(range(replicas)) - unable) >= state.required
+        ):
             return None
         names = first_names([state.members.names[index] for index in sorted(spent)], 5)
         message = (
-            f"round {current.number} would exceed the privacy budget of {names}, and needs {state.required} of {count(replicas, 'worker')}"
+            f"round {current.number} would exceed the privacy budget of {names}, and needs "
+            f"{state.required} of {count(replicas, 'worker')}"
         )
-        if (failure := state.failures.repeated_by(spent)) is not None:  # the budget went into repeating this round
-            return EndRequest(failure.reason, f"{failure.describe(state.failures.alike(failure), replicas)}; {message}")
+        # The budget went into repeating this round.
+        if (failure := state.failures.repeated_by(spent)) is not None:
+            return EndRequest(
+                failure.reason,
+                f"{failure.describe(state.failures.alike(failure), replicas)}; {message}",
+            )
         return out_of_budget(state, message)
 
     def summary(self) -> dict[str, Any]:

@@ -1,7 +1,9 @@
-"""The vocabulary that the coordinator and the workers share: messages, events, end reasons and seeds.
+"""The vocabulary that the coordinator and the workers share: messages, events, end reasons and
+seeds.
 
-Read `messages` first, together with docs/reference/protocol.md. `events` defines the lines of a run's events.jsonl. This package imports no
-other FedCore package.
+Read `messages` first, together with docs/reference/protocol.md. `events` defines the lines of a
+run's events.jsonl. This package imports no other FedCore package.
 
-The subpackage `auth` has tokens, keys and certificates, and `run_files` names the files of a run directory.
+The subpackage `auth` has tokens, keys and certificates, and `run_files` names the files of a run
+directory.
 """

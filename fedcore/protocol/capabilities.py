@@ -1,4 +1,7 @@
-"""Declare which capabilities a job option needs and which it removes. `fedcore.protocol.conflicts` derives all refusals from these."""
+"""Declare which capabilities a job option needs and which it removes.
+
+`fedcore.protocol.conflicts` derives all refusals from these.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ if TYPE_CHECKING:
 
 
 class Capability(Enum):
-    """Something that a plain FedAvg job provides. The value completes the sentence "The option needs ..."."""
+    """Something that a plain FedAvg job provides.
+
+    The value completes the sentence "The option needs ...".
+    """
 
     EACH_UPDATE = "the weights of each update"
     OWN_WORKER = "a worker for each client"
@@ -33,7 +39,8 @@ class Capability(Enum):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Option:
-    """A field of the job or some of its values, a kind of request of a strategy, or a setting of one worker.
+    """A field of the job or some of its values, a kind of request of a strategy, or a setting of
+    one worker.
 
     Attributes
     ----------

@@ -1,8 +1,10 @@
-"""The checksum of an upload: the sum of its little-endian 64-bit words modulo 2**64, the last word padded with zeros.
+"""The checksum of an upload: the sum of its little-endian 64-bit words modulo 2**64, the last word
+padded with zeros.
 
-It detects damage that TCP's 16-bit checksum misses, and bugs at either end; TLS protects against attackers. A CRC-32 costs as much as
-receiving the bytes (25 ms per 100 MB at each end), this sum a tenth of it, because its additions do not depend on one another. It detects
-every change of a single word, and other changes with a probability of 1 - 2**-64; it does not detect reordered words.
+It detects damage that TCP's 16-bit checksum misses, and bugs at either end; TLS protects against
+attackers. A CRC-32 costs as much as receiving the bytes (25 ms per 100 MB at each end), this sum a
+tenth of it, because its additions do not depend on one another. It detects every change of a single
+word, and other changes with a probability of 1 - 2**-64; it does not detect reordered words.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ def sum64(body: memoryview) -> str:
 
 
 class Sum64:
-    """Computes the checksum incrementally. Every chunk except the last must consist of whole 64-bit words."""
+    """Computes the checksum incrementally.
+
+    Every chunk except the last must consist of whole 64-bit words.
+    """
 
     def __init__(self) -> None:
         self._total = 0

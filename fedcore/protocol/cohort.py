@@ -1,4 +1,6 @@
-"""The values that all participants in a secure sum must agree on: its members, their keys, and what is being aggregated."""
+"""The values that all participants in a secure sum must agree on: its members, their keys, and what
+is being aggregated.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +18,19 @@ if TYPE_CHECKING:
 Hex = Annotated[str, StringConstraints(pattern="^[0-9a-f]{64}$")]
 """32 bytes in hex."""
 SUM_FORMAT = 3
-"""Version of the messages and the encoding of secure aggregation. Peers with different versions refuse each other."""
+"""Version of the messages and the encoding of secure aggregation. Peers with different versions
+refuse each other."""
 ORGANIZER, NOBODY = "organizer", "nobody"
-"""Placeholders that a roster may have instead of a key. Any key may fill the organizer's slots, but together they count as one
-organization.
+"""Placeholders that a roster may have instead of a key. Any key may fill the organizer's slots, but
+together they count as one organization.
 """
 NO_CHANGE = -1100
 """The exponent of a tensor that has not changed. It is below that of the smallest float64."""
 MAX_EXPONENT = 1056
 """The exponent of the largest float64 times the largest weight."""
 Exponent = Annotated[int, Field(ge=NO_CHANGE, le=MAX_EXPONENT)]
-"""Base-2 logarithm of a bound on the weighted deltas of a tensor (`fedcore.privacy.secure_aggregation.encoding`)."""
+"""Base-2 logarithm of a bound on the weighted deltas of a tensor
+(`fedcore.privacy.secure_aggregation.encoding`)."""
 
 
 def pack_exponents(exponents: Sequence[int]) -> bytes:
@@ -35,10 +39,14 @@ def pack_exponents(exponents: Sequence[int]) -> bytes:
 
 
 def hash_terms(value: Any) -> str:
-    """Return the hex SHA-256 of an XML-RPC struct or one of its members, in a form that is easy to reproduce in any language."""
+    """Return the hex SHA-256 of an XML-RPC struct or one of its members, in a form that is easy to
+    reproduce in any language.
+    """
     match value:
         case dict():
-            text = "struct " + "".join(hash_terms(name) + hash_terms(value[name]) for name in sorted(value))
+            text = "struct " + "".join(
+                hash_terms(name) + hash_terms(value[name]) for name in sorted(value)
+            )
         case list():
             text = "array " + "".join(map(hash_terms, value))
         case bool():
@@ -57,14 +65,17 @@ class _Agreed(BaseModel):
 
 
 class SumContext(_Agreed):
-    """Identifies what a sum aggregates: the updates of one round, trained from one global model, under the same terms."""
+    """Identifies what a sum aggregates: the updates of one round, trained from one global model,
+    under the same terms.
+    """
 
     run: Annotated[str, StringConstraints(pattern="^[!-~]{1,128}$")]
     round: int
     base: Hex
     """SHA-256 of the global model's file."""
     terms: Hex
-    """Hash of everything that the coordinator has said about the job, see `fedcore.protocol.messages.Welcome.signed_terms`."""
+    """Hash of everything that the coordinator has said about the job, see
+    `fedcore.protocol.messages.Welcome.signed_terms`."""
 
     @property
     def text(self) -> str:
@@ -84,9 +95,11 @@ class KeyOffer(_Agreed):
     encryption: Hex
     """Key for the encrypted shares that other members send to it."""
     scales: Hex
-    """A commitment to the member's exponents, so that it cannot announce different ones to different members."""
+    """A commitment to the member's exponents, so that it cannot announce different ones to
+    different members."""
     code: str = Field("", pattern="^([0-9a-f]{64})?$")
-    """Checksum of the code of its task, if it has one. It is not signed, because members may use different languages."""
+    """Checksum of the code of its task, if it has one. It is not signed, because members may use
+    different languages."""
     signer: str
     """Public key of its organization, as in `fedcore.protocol.auth.keys`."""
     signature: str = ""
@@ -94,7 +107,10 @@ class KeyOffer(_Agreed):
 
     def text(self, context: SumContext) -> bytes:
         """Return the text to sign: the keys and their purpose."""
-        return f"fedcore keys\n{context.text}\n{self.index}\n{self.pair}\n{self.own}\n{self.encryption}\n{self.scales}".encode()
+        return (
+            f"fedcore keys\n{context.text}\n{self.index}\n{self.pair}\n{self.own}\n"
+            f"{self.encryption}\n{self.scales}"
+        ).encode()
 
 
 class SumCohort(_Agreed):
@@ -108,9 +124,17 @@ class SumCohort(_Agreed):
 
     @cached_property
     def digest(self) -> str:
-        """Hex SHA-256 of the whole list. Every key is derived from it, so members that received different lists share no secrets."""
-        members = (f"{one.index} {one.pair} {one.own} {one.encryption} {one.scales} {one.signer}" for one in self.members)
-        return hashlib.sha256("\n".join(["fedcore cohort", self.context.text, str(self.threshold), *members]).encode()).hexdigest()
+        """Hex SHA-256 of the whole list.
+
+        Every key is derived from it, so members that received different lists share no secrets.
+        """
+        members = (
+            f"{one.index} {one.pair} {one.own} {one.encryption} {one.scales} {one.signer}"
+            for one in self.members
+        )
+        return hashlib.sha256(
+            "\n".join(["fedcore cohort", self.context.text, str(self.threshold), *members]).encode()
+        ).hexdigest()
 
     @cached_property
     def by_index(self) -> dict[int, KeyOffer]:
@@ -122,12 +146,17 @@ class SumCohort(_Agreed):
         return f"fedcore sum\n{self.digest}\n{','.join(map(str, sorted(counted)))}".encode()
 
     def shares_text(self, sender: int, encrypted_shares: Mapping[int, str]) -> bytes:
-        """Return the text that a member signs along with its encrypted shares, which are given by the index of the receiver."""
+        """Return the text that a member signs along with its encrypted shares, which are given by
+        the index of the receiver.
+        """
         lines = (f"{receiver} {share}" for receiver, share in sorted(encrypted_shares.items()))
         return "\n".join(["fedcore shares", self.digest, str(sender), *lines]).encode()
 
     def mask_purpose(self, exponents: Sequence[int]) -> str:
-        """Return the label from which mask keys are derived. It includes the exponents, so masks cancel only if members agree on them."""
+        """Return the label from which mask keys are derived.
+
+        It includes the exponents, so masks cancel only if members agree on them.
+        """
         return f"mask {self.digest} {hashlib.sha256(pack_exponents(exponents)).hexdigest()}"
 
 

@@ -1,7 +1,8 @@
 """The options that rule out other options, and how to find two that conflict.
 
-Algorithms and codecs declare their own `Option`; all others are declared here. Both sides use these declarations: the job's
-validation (`fedcore.spec.compatibility`), and each worker, which does not trust the coordinator to have validated anything.
+Algorithms and codecs declare their own `Option`; all others are declared here. Both sides use these
+declarations: the job's validation (`fedcore.spec.compatibility`), and each worker, which does not
+trust the coordinator to have validated anything.
 """
 
 from __future__ import annotations
@@ -26,9 +27,15 @@ SIMULATION = Option(
     "simulation",
     removes={Capability.OWN_WORKER: "a worker trains many clients and sends only their sum"},
 )
-OTHER_ALGORITHM = Option("aggregation.algorithm", name="aggregation.algorithm other than fedavg", needs={Capability.BUILT_IN_AGGREGATION})
+OTHER_ALGORITHM = Option(
+    "aggregation.algorithm",
+    name="aggregation.algorithm other than fedavg",
+    needs={Capability.BUILT_IN_AGGREGATION},
+)
 SERVER_OPTIMIZER = Option("aggregation.serverOptimizer", needs={Capability.BUILT_IN_AGGREGATION})
-DOWNLOAD_COMPRESSION = Option("transport.download", needs={Capability.DELTA}, needs_for_now={Capability.ROUNDED_MODEL})
+DOWNLOAD_COMPRESSION = Option(
+    "transport.download", needs={Capability.DELTA}, needs_for_now={Capability.ROUNDED_MODEL}
+)
 CLIP_NORM = Option("aggregation.clipNorm", needs={Capability.DELTA})
 MAX_NORM = Option("aggregation.maxNorm", needs={Capability.DELTA, Capability.PUBLIC_NORMS})
 COMPARE_UPDATES = Option(
@@ -55,11 +62,18 @@ CLIENT_PRIVACY = Option(
     removes={
         Capability.SAMPLE_WEIGHTS: "client-level privacy gives all clients the same weight",
         Capability.PUBLIC_SAMPLE: "client-level privacy needs a secret sample of random size",
-        Capability.PUBLIC_NORMS: "client-level privacy publishes only the noisy mean, for which privacy.clip limits each update",
+        Capability.PUBLIC_NORMS: (
+            "client-level privacy publishes only the noisy mean, for which privacy.clip limits "
+            "each update"
+        ),
         Capability.LOCAL_NOISE: "with client-level privacy, only the coordinator adds noise",
     },
 )
-NOISY_METRICS = Option("privacy.metrics", needs={Capability.LOCAL_NOISE}, advice="remove it, or use privacy.revealMetrics for public data")
+NOISY_METRICS = Option(
+    "privacy.metrics",
+    needs={Capability.LOCAL_NOISE},
+    advice="remove it, or use privacy.revealMetrics for public data",
+)
 REVEAL_METRICS = Option(
     "privacy.revealMetrics",
     needs={Capability.EXACT_METRICS},
@@ -82,12 +96,17 @@ OTHER_REPLIES = Option(
     name="a strategy that does more than train",
     removes={Capability.DELTA: "such a strategy's replies may be anything"},
 )
-"""Other methods show this in the job's spec. A request can also show it: by asking ``train`` for anything but the mean of the models."""
+"""Other methods show this in the job's spec. A request can also show it: by asking ``train`` for
+anything but the mean of the models."""
 BASELINES = Option(
     "evaluation.baselines",
     needs={Capability.DELTA, Capability.EXACT_TRAINING, Capability.REPEATABLE},
 )
-FINAL_EVALUATION_ONLY = Option("evaluation.everyRounds", (0,), removes={Capability.EARLY_STOP: "only the final model is evaluated"})
+FINAL_EVALUATION_ONLY = Option(
+    "evaluation.everyRounds",
+    (0,),
+    removes={Capability.EARLY_STOP: "only the final model is evaluated"},
+)
 TARGET = Option("evaluation.target", needs={Capability.EARLY_STOP})
 PATIENCE = Option("evaluation.patience", needs={Capability.EARLY_STOP})
 WORKERS_PER_ROUND = Option(
@@ -112,7 +131,11 @@ EACH_REPLY = Option(
 )
 EXTRA_ARRAYS = Option(
     name="a request with extra",
-    removes={Capability.REPEATABLE: "extra arrays, such as control variates, belong to the federated model and its clients"},
+    removes={
+        Capability.REPEATABLE: (
+            "extra arrays, such as control variates, belong to the federated model and its clients"
+        )
+    },
 )
 
 # Flower apps
@@ -162,7 +185,11 @@ def find_conflicts(options: Sequence[Option]) -> Iterator[Conflict]:
     """Yield each pair of these options that cannot be combined."""
     for other in options:
         for option in options:
-            lacking = [capability for capability in other.removes if capability in option.needs or capability in option.needs_for_now]
+            lacking = [
+                capability
+                for capability in other.removes
+                if capability in option.needs or capability in option.needs_for_now
+            ]
             if lacking and option is not other:
                 yield Conflict(option, other, lacking[0])
 

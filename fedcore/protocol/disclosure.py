@@ -1,4 +1,7 @@
-"""Disclosure levels: how much the outputs of a job can show about single records. See docs/explanation/disclosure.md."""
+"""Disclosure levels: how much the outputs of a job can show about single records.
+
+See docs/explanation/disclosure.md.
+"""
 
 from __future__ import annotations
 
@@ -23,5 +26,10 @@ def exceeds(level: Level, allowed: Level) -> bool:
 
 
 def declared_level(declared: Level | None, methods: Iterable[str], *, private: bool) -> Level:
-    """Return the level of a job that runs its author's code. Methods other than ``train`` can return anything, unless declared."""
-    return declared or ("noisy" if private else "detailed" if set(methods) - {"train"} else "aggregate")
+    """Return the level of a job that runs its author's code.
+
+    Methods other than ``train`` can return anything, unless declared.
+    """
+    return declared or (
+        "noisy" if private else "detailed" if set(methods) - {"train"} else "aggregate"
+    )

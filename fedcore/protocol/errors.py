@@ -12,7 +12,8 @@ from fedcore.protocol.messages import FaultCode
 
 
 class RpcFaultError(Exception):
-    """An XML-RPC call is refused: raised by the server's handlers, and by the client that receives the fault.
+    """An XML-RPC call is refused: raised by the server's handlers, and by the client that receives
+    the fault.
 
     Attributes
     ----------
@@ -31,7 +32,9 @@ class RpcFaultError(Exception):
 
 
 class InvalidXmlError(ValueError):
-    """The bytes are not an XML-RPC call or response that the protocol allows; ``reason`` says what is wrong."""
+    """The bytes are not an XML-RPC call or response that the protocol allows; ``reason`` says what
+    is wrong.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)

@@ -1,8 +1,9 @@
-"""Events of a job: one frozen class for each kind of line in events.jsonl, and for the notices that only views show.
+"""Events of a job: one frozen class for each kind of line in events.jsonl, and for the notices that
+only views show.
 
-The engine and the coordinator create events, `fedcore.runs.event_log` writes them, and tables, summary, metrics, report
-and views are folds over them. The names, the keys and their order are API; docs/reference/events.md is generated from this module (``make
-events``).
+The engine and the coordinator create events, `fedcore.runs.event_log` writes them, and tables,
+summary, metrics, report and views are folds over them. The names, the keys and their order are API;
+docs/reference/events.md is generated from this module (``make events``).
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from fedcore.protocol.reasons import Outcome, Phase, Result  # noqa: TC001 - as 
 
 
 def current_time() -> datetime:
-    """Return the UTC time at the millisecond precision of events, so that values derived from an event survive a round trip to disk."""
+    """Return the UTC time at the millisecond precision of events, so that values derived from an
+    event survive a round trip to disk.
+    """
     now = datetime.now(UTC)
     return now.replace(microsecond=now.microsecond // 1000 * 1000)
 
@@ -35,9 +38,12 @@ _NO_TIME = datetime.fromtimestamp(0, UTC)
 
 
 class Event(BaseModel):
-    """What all events have in common. An event receives its time, number and resume count when it is written or shown."""
+    """What all events have in common. An event receives its time, number and resume count when it
+    is written or shown.
+    """
 
-    model_config = ConfigDict(frozen=True, extra="ignore", defer_build=True)  # a process uses few of the events, and should start quickly
+    # A process uses few of the events, and should start quickly.
+    model_config = ConfigDict(frozen=True, extra="ignore", defer_build=True)
 
     omitted_if_none: ClassVar[frozenset[str]] = frozenset()
     """Keys that are omitted when their value is None, rather than written as null."""
@@ -52,10 +58,13 @@ class Event(BaseModel):
     """Name of the event."""
 
     def to_json(self) -> dict[str, Any]:
-        """Return the event as a JSON object with ordered keys. For an event that is not from events.jsonl, unknown keys are omitted."""
+        """Return the event as a JSON object with ordered keys. For an event that is not from
+        events.jsonl, unknown keys are omitted.
+        """
         shown = {"event", *self.model_fields_set} - {"time"} if self.seq < 0 else None
         hidden = None if self.seq < 0 else {"time", *self._unknown()}
-        # The time is formatted here, because pydantic turns a Ctrl-C inside a serializer function into an ordinary error.
+        # The time is formatted here, because pydantic turns a Ctrl-C inside a serializer function
+        # into an ordinary error.
         return {"time": format_time(self.time), **self.model_dump(include=shown, exclude=hidden)}
 
     def to_line(self) -> bytes:
@@ -71,7 +80,7 @@ class Event(BaseModel):
         return {key for key in self.omitted_if_none if getattr(self, key) is None}
 
 
-# -- lines of events.jsonl ----------------------------------------------------------------------------------------------------------------
+# -- lines of events.jsonl -------------------------------------------------------------------------
 
 
 class RunStarted(Event):
@@ -95,14 +104,16 @@ class RunStarted(Event):
     seed: int = 0
     """``spec.seed``."""
     aggregation: str = "fedavg"
-    """``spec.aggregation.algorithm`` with any server optimizer, as in ``fedavg + fedadam``, or ``strategy``."""
+    """``spec.aggregation.algorithm`` with any server optimizer, as in ``fedavg + fedadam``, or
+    ``strategy``."""
     evaluators: int | None = None
     """How many of the declared workers only evaluate, if any do."""
     sites: dict[str, str] | None = None
     """The name to show for each worker that belongs to a site."""
     code: str | None = None
-    """On a cluster: the project's short digest and the workers' image or profile, such as ``project=3fa9c2d81b07 profile=default``.
-    With ``fedcore run``: a digest of the modules of the task and the strategy, such as ``modules=81b073fa9c2d``."""
+    """On a cluster: the project's short digest and the workers' image or profile, such as
+    ``project=3fa9c2d81b07 profile=default``. With ``fedcore run``: a digest of the modules of the
+    task and the strategy, such as ``modules=81b073fa9c2d``."""
 
 
 class CoordinatorResumed(Event):
@@ -146,7 +157,9 @@ class CodeChanged(Event):
 
 
 class RolledBack(Event):
-    """Finished work is lost, so the run goes back to an earlier global model. With secure aggregation, each site has to approve that."""
+    """Finished work is lost, so the run goes back to an earlier global model. With secure
+    aggregation, each site has to approve that.
+    """
 
     event: Literal["rolled_back"] = "rolled_back"
     version: int | None
@@ -156,7 +169,9 @@ class RolledBack(Event):
 
 
 class FileDamaged(Event):
-    """An earlier global model that was retained, such as the best one, does not match its checksum. Training goes on without it."""
+    """An earlier global model that was retained, such as the best one, does not match its checksum.
+    Training goes on without it.
+    """
 
     event: Literal["file_damaged"] = "file_damaged"
     version: int
@@ -164,7 +179,9 @@ class FileDamaged(Event):
 
 
 class ClockJumped(Event):
-    """The system clock was set, or the machine was suspended, since the previous event. That does not count as running time."""
+    """The system clock was set, or the machine was suspended, since the previous event. That does
+    not count as running time.
+    """
 
     event: Literal["clock_jumped"] = "clock_jumped"
     seconds: float
@@ -202,7 +219,8 @@ class WorkerRegistered(Event):
     attempt: int
     """The worker's attempt number, from 1."""
     kind: Literal["new", "restart", "reconnect"]
-    """``restart``: a higher attempt; ``reconnect``: the same attempt with a new session, or back after silence."""
+    """``restart``: a higher attempt; ``reconnect``: the same attempt with a new session, or back
+    after silence."""
     samples: int = 0
     """Size of its dataset."""
 
@@ -226,12 +244,15 @@ class WorkerLeft(Event):
 
 
 class SiteReported(Event):
-    """A site has said why it does not take part, that it no longer has such a reason, or something else."""
+    """A site has said why it does not take part, that it no longer has such a reason, or something
+    else.
+    """
 
     event: Literal["site_reported"] = "site_reported"
     site: str
     reason: str
-    """For example, that it is waiting for approval, or that its disk is full. Empty when that is over."""
+    """For example, that it is waiting for approval, or that its disk is full. Empty when that is
+    over."""
     note: str = ""
     """Which metrics it will not share, and what its steward tells the organizer."""
 
@@ -265,7 +286,9 @@ class RoundOpened(Event):
 
 
 class RoundProgressed(Event):
-    """Some of a round's simulated clients have been trained. Written every few seconds, because such a round may be long."""
+    """Some of a round's simulated clients have been trained. Written every few seconds, because
+    such a round may be long.
+    """
 
     event: Literal["round_progressed"] = "round_progressed"
     round: int
@@ -384,7 +407,9 @@ class QuorumRegained(Event):
 
 
 class UpdateCompared(Event):
-    """An accepted update was compared with the others of its round (``aggregation.compareUpdates``)."""
+    """An accepted update was compared with the others of its round
+    (``aggregation.compareUpdates``).
+    """
 
     omitted_if_none = frozenset({"group"})
 
@@ -394,7 +419,8 @@ class UpdateCompared(Event):
     norm: float | None = None
     """L2 norm of its delta from the global model, over all trained tensors."""
     cosine: float | None = None
-    """Cosine similarity between that delta and the mean of the others, from -1 to 1. Null if either is zero."""
+    """Cosine similarity between that delta and the mean of the others, from -1 to 1. Null if either
+    is zero."""
     group: int | None = None
     """With secure aggregation: the worker's group. Both numbers then describe the group's mean."""
 
@@ -408,9 +434,11 @@ class SumBlocked(Event):
 
 
 class PrecisionLost(Event):
-    """Secure aggregation has rounded the change of large tensors to fewer than four digits, or to zero.
+    """Secure aggregation has rounded the change of large tensors to fewer than four digits, or to
+    zero.
 
-    Their scale fits the largest update in a group. Either that update did not arrive, or the updates nearly cancel.
+    Their scale fits the largest update in a group. Either that update did not arrive, or the
+    updates nearly cancel.
     """
 
     event: Literal["precision_lost"] = "precision_lost"
@@ -420,7 +448,9 @@ class PrecisionLost(Event):
 
 
 class ClientsUnbatched(Event):
-    """Simulated clients have trained in turn although the job has ``simulation.batched``. Written once for each reason."""
+    """Simulated clients have trained in turn although the job has ``simulation.batched``. Written
+    once for each reason.
+    """
 
     event: Literal["clients_unbatched"] = "clients_unbatched"
     round: int
@@ -431,7 +461,16 @@ class RoundClosed(Event):
     """A round has ended. Written once the new global model is durable."""
 
     omitted_if_none = frozenset(
-        {"opened_at", "clients", "clients_empty", "clients_rejected", "clients_spent", "epsilon", "train_metrics", "workers_with_state"}
+        {
+            "opened_at",
+            "clients",
+            "clients_empty",
+            "clients_rejected",
+            "clients_spent",
+            "epsilon",
+            "train_metrics",
+            "workers_with_state",
+        }
     )
 
     event: Literal["round_closed"] = "round_closed"
@@ -464,7 +503,8 @@ class RoundClosed(Event):
     clients_rejected: int | None = None
     """Simulated clients whose updates were rejected, if there were any."""
     clients_spent: int | None = None
-    """Simulated clients that declined the round because their privacy budget is spent, if there were any."""
+    """Simulated clients that declined the round because their privacy budget is spent, if there
+    were any."""
     workers_with_state: int | None = None
     """Number of workers that have saved a client state so far, if any have."""
     opened_at: Time | None = None
@@ -475,8 +515,27 @@ class VersionEvaluated(Event):
     """A global model has been evaluated. Version 0 is the initial model."""
 
     omitted_if_none = frozenset(
-        {"clients", "test_samples", "metric_samples", "failed", "pooled", "noisy", "server", "details", "resolution"}
-        | {"main_metric", "mode", "best_version", "reached_target", "not_compared", "final", "single_site", "intervals"}
+        {
+            "clients",
+            "test_samples",
+            "metric_samples",
+            "failed",
+            "pooled",
+            "noisy",
+            "server",
+            "details",
+            "resolution",
+        }
+        | {
+            "main_metric",
+            "mode",
+            "best_version",
+            "reached_target",
+            "not_compared",
+            "final",
+            "single_site",
+            "intervals",
+        }
     )
 
     event: Literal["evaluated"] = "evaluated"
@@ -488,15 +547,19 @@ class VersionEvaluated(Event):
     clients: int | None = None
     """Simulated clients behind the metrics, in a simulation."""
     test_samples: int | None = None
-    """Number of samples behind the metrics with the prefix ``test_``, which come from workers that only evaluate."""
+    """Number of samples behind the metrics with the prefix ``test_``, which come from workers that
+    only evaluate."""
     metrics: Mapping[str, float]
-    """The metrics by name. Those that are not in ``pooled`` or ``server`` are means of the workers' values, weighted by samples."""
+    """The metrics by name. Those that are not in ``pooled`` or ``server`` are means of the workers'
+    values, weighted by samples."""
     intervals: Mapping[str, Uncertainty] | None = None
-    """By metric: its 95% confidence interval, with ``low``, ``high`` and ``method``, or a string that says why it has none."""
+    """By metric: its 95% confidence interval, with ``low``, ``high`` and ``method``, or a string
+    that says why it has none."""
     metric_samples: Mapping[str, int] | None = None
     """Number of samples behind each metric that only some of the workers have reported."""
     single_site: list[str] | None = None
-    """Names of the metrics that only one of several sites has reported. They are left out of the results that the sites get."""
+    """Names of the metrics that only one of several sites has reported. They are left out of the
+    results that the sites get."""
     failed: list[str] | None = None
     """Names of the metrics that have no value, because they were NaN or infinite at some worker."""
     pooled: list[str] | None = None
@@ -506,9 +569,11 @@ class VersionEvaluated(Event):
     server: list[str] | None = None
     """Names of the metrics that the job's strategy has computed."""
     details: Mapping[str, Mapping[str, Any]] | None = None
-    """Curves and confusion matrices by name of the metric. Each has a ``kind``, and the lists ``x`` and ``y``, or ``matrix``."""
+    """Curves and confusion matrices by name of the metric. Each has a ``kind``, and the lists ``x``
+    and ``y``, or ``matrix``."""
     resolution: Mapping[str, float] | None = None
-    """For each pooled AUC and average precision: an upper bound on its error, because the scores in one bin count as ties."""
+    """For each pooled AUC and average precision: an upper bound on its error, because the scores in
+    one bin count as ties."""
     main_metric: str | None = None
     """The metric that selects the best model."""
     mode: Literal["max", "min"] | None = None
@@ -518,13 +583,17 @@ class VersionEvaluated(Event):
     reached_target: bool | None = None
     """True if this version has reached ``evaluation.target``."""
     not_compared: bool | None = None
-    """True if the main metric covers so much less data than in an earlier evaluation that selection and early stopping ignore it."""
+    """True if the main metric covers so much less data than in an earlier evaluation that selection
+    and early stopping ignore it."""
     final: bool | None = None
-    """True for the evaluation after the last round. It replaces an earlier one of the same version, which may cover fewer workers."""
+    """True for the evaluation after the last round. It replaces an earlier one of the same version,
+    which may cover fewer workers."""
 
 
 class SiteEvaluated(Event):
-    """A model has been evaluated on the data of one site or simulated client. Written after the last round."""
+    """A model has been evaluated on the data of one site or simulated client. Written after the
+    last round.
+    """
 
     omitted_if_none = frozenset({"trained_on", "noisy", "evaluator", "intervals", "differences"})
 
@@ -532,7 +601,8 @@ class SiteEvaluated(Event):
     version: int
     """Number of rounds for which the model was trained."""
     model: Literal["federated", "alone", "pooled"]
-    """The global model, or with ``evaluation.baselines`` one that was trained by one site alone, or on the pooled data."""
+    """The global model, or with ``evaluation.baselines`` one that was trained by one site alone, or
+    on the pooled data."""
     trained_on: str | None = None
     """For ``alone``: the site that trained it."""
     site: str | None
@@ -544,7 +614,8 @@ class SiteEvaluated(Event):
     intervals: Mapping[str, Uncertainty] | None = None
     """As in ``evaluated``."""
     differences: Mapping[str, Uncertainty] | None = None
-    """For a site's own model on its own data: the intervals of the global model's value minus this one."""
+    """For a site's own model on its own data: the intervals of the global model's value minus this
+    one."""
     noisy: bool | None = None
     """True if the metrics have the noise of differential privacy."""
     evaluator: bool | None = None
@@ -588,7 +659,9 @@ class ClientStateLost(Event):
 
 
 class FinishFailed(Event):
-    """A worker could not finish with the final model: its task's ``finish`` failed, or took too long. The job still succeeds."""
+    """A worker could not finish with the final model: its task's ``finish`` failed, or took too
+    long. The job still succeeds.
+    """
 
     event: Literal["finish_failed"] = "finish_failed"
     worker: str
@@ -599,7 +672,9 @@ class FinishFailed(Event):
 class RunFinished(Event):
     """The job has ended. If the run is continued, ``run_continued`` replaces this line."""
 
-    omitted_if_none = frozenset({"exit_code", "bytes_sent", "bytes_received", "linger_s", "undelivered"})
+    omitted_if_none = frozenset(
+        {"exit_code", "bytes_sent", "bytes_received", "linger_s", "undelivered"}
+    )
 
     event: Literal["run_finished"] = "run_finished"
     phase: Phase
@@ -617,7 +692,8 @@ class RunFinished(Event):
 
 
 class ModelDelivered(Event):
-    """A site that was away at the end has confirmed the final model. This line comes after ``run_finished``.
+    """A site that was away at the end has confirmed the final model. This line comes after
+    ``run_finished``.
 
     The site does not say whether its task's ``finish`` has succeeded.
     """
@@ -628,7 +704,9 @@ class ModelDelivered(Event):
 
 
 class ResultsDelivered(Event):
-    """A site has confirmed the results, or no longer wants them. This line comes after ``run_finished``."""
+    """A site has confirmed the results, or no longer wants them. This line comes after
+    ``run_finished``.
+    """
 
     event: Literal["results_delivered"] = "results_delivered"
     site: str
@@ -676,8 +754,16 @@ LogEvent: TypeAlias = (
 )
 """Everything that events.jsonl may hold."""
 
-_LOG_EVENT: TypeAdapter[LogEvent] = TypeAdapter(Annotated[LogEvent, Field(discriminator="event")], config=ConfigDict(defer_build=True))
-_NOT_AN_EVENT = {"json_invalid", "union_tag_invalid", "union_tag_not_found", "dict_type", "model_attributes_type"}
+_LOG_EVENT: TypeAdapter[LogEvent] = TypeAdapter(
+    Annotated[LogEvent, Field(discriminator="event")], config=ConfigDict(defer_build=True)
+)
+_NOT_AN_EVENT = {
+    "json_invalid",
+    "union_tag_invalid",
+    "union_tag_not_found",
+    "dict_type",
+    "model_attributes_type",
+}
 
 
 def parse_event(line: bytes | str | Mapping[str, Any]) -> Event | None:
@@ -694,14 +780,18 @@ def parse_event(line: bytes | str | Mapping[str, Any]) -> Event | None:
         A known event lacks a key or has a value of another type.
     """
     try:
-        return _LOG_EVENT.validate_json(line) if isinstance(line, (bytes, str)) else _LOG_EVENT.validate_python(line)
+        return (
+            _LOG_EVENT.validate_json(line)
+            if isinstance(line, (bytes, str))
+            else _LOG_EVENT.validate_python(line)
+        )
     except ValidationError as error:
         if error.errors()[0]["type"] in _NOT_AN_EVENT:
             return None
         raise
 
 
-# -- notices: shown by views, never written to events.jsonl -------------------------------------------------------------------------------
+# -- notices: shown by views, never written to events.jsonl ----------------------------------------
 
 
 class Notice(Event):
@@ -739,7 +829,9 @@ class CoordinatorGaveUp(ProcessExited):
 
 
 class WorkerNotice(Notice):
-    """A notice about a worker. List it as the last base class, so that ``worker`` is the first field."""
+    """A notice about a worker. List it as the last base class, so that ``worker`` is the first
+    field.
+    """
 
     worker: str
 

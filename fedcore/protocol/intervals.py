@@ -1,4 +1,7 @@
-"""The 95% confidence interval of a metric, or the reason why it has none. Methods and reasons are fixed words, because they leave sites."""
+"""The 95% confidence interval of a metric, or the reason why it has none.
+
+Methods and reasons are fixed words, because they leave sites.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,9 @@ from typing import Literal, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, FiniteFloat
 
-IntervalMethod: TypeAlias = Literal["DeLong", "Wilson", "Wald", "logit", "Student's t", "delta method", "paired bootstrap"]
+IntervalMethod: TypeAlias = Literal[
+    "DeLong", "Wilson", "Wald", "logit", "Student's t", "delta method", "paired bootstrap"
+]
 
 
 class ConfidenceInterval(BaseModel):

@@ -1,7 +1,8 @@
 """The messages of protocol version 1 as typed models, shared by coordinator and worker.
 
-``message.to_wire()`` returns the XML-RPC struct, ``Message.model_validate(struct)`` parses it. Integers of XML-RPC have 32 bits, so larger
-ones are sent as decimal strings, which the models convert back.
+``message.to_wire()`` returns the XML-RPC struct, ``Message.model_validate(struct)`` parses it.
+Integers of XML-RPC have 32 bits, so larger ones are sent as decimal strings, which the models
+convert back.
 """
 
 from __future__ import annotations
@@ -11,7 +12,15 @@ import operator
 from enum import IntEnum, StrEnum
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, StringConstraints, ValidationError, model_validator
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    StringConstraints,
+    ValidationError,
+    model_validator,
+)
 
 from fedcore.protocol.cohort import Exponent, Hex, KeyOffer, SumCohort, hash_terms
 from fedcore.protocol.intervals import Uncertainty
@@ -26,46 +35,58 @@ if TYPE_CHECKING:
 PROTOCOL = "1"
 RPC_PATH = "/RPC2"
 HUB_PATH = "/site"
-"""Path of a hub's calls, relative to its URL (`fedcore.federation.offers`). Behind a gateway, a bare ``/RPC2`` would be ambiguous."""
+"""Path of a hub's calls, relative to its URL (`fedcore.federation.offers`). Behind a gateway, a
+bare ``/RPC2`` would be ambiguous."""
 REPORT_HEADER = "Fedcore-Report"
-"""Upload header that carries the `UpdateReport` as JSON, which makes a separate ``fedcore.submit`` call unnecessary."""
+"""Upload header that carries the `UpdateReport` as JSON, which makes a separate ``fedcore.submit``
+call unnecessary."""
 COMPRESSION_HEADER = "Fedcore-Compression"
 """Upload header that names the `Compression` of the body, if it has one."""
 NEXT_HEADER = "Fedcore-Next"
-"""Upload header that asks for the next task: a `NextRequest` as JSON, or ``1`` for the defaults. It requires `REPORT_HEADER`."""
+"""Upload header that asks for the next task: a `NextRequest` as JSON, or ``1`` for the defaults. It
+requires `REPORT_HEADER`."""
 SUM64_HEADER = "Fedcore-Sum64"
-"""Upload header with the checksum of the body (`fedcore.protocol.checksum`). The coordinator refuses a body that does not match."""
+"""Upload header with the checksum of the body (`fedcore.protocol.checksum`). The coordinator
+refuses a body that does not match."""
 DIGEST_HEADER = "Fedcore-Digest"
-"""Upload header with the hex XXH3-128 of the body. It replaces `SUM64_HEADER`, and makes the upload resumable."""
+"""Upload header with the hex XXH3-128 of the body. It replaces `SUM64_HEADER`, and makes the upload
+resumable."""
 OFFSET_HEADER = "Upload-Offset"
-"""As in tus 1.0: in a request, the offset at which a part begins; in a response, the number of bytes received so far."""
+"""As in tus 1.0: in a request, the offset at which a part begins; in a response, the number of
+bytes received so far."""
 LENGTH_HEADER = "Upload-Length"
 """As in tus 1.0: the length of the whole body."""
 _MAX_HEADER_BYTES = 8000
 """Maximum length of a header value. nginx and Apache allow 8 KiB including the name."""
 MAX_WAIT_SECONDS = 60.0
-"""Maximum duration of a long poll. Proxies and load balancers often close a connection that is idle for a minute."""
+"""Maximum duration of a long poll. Proxies and load balancers often close a connection that is idle
+for a minute."""
 SLOWEST_BYTES_PER_SECOND = 64 * 1024
 """Minimum average transfer rate of a body."""
 INLINE_LIMIT_BYTES = 8 * 2**20
 """Largest model that XML-RPC calls carry as base64; larger ones go through the HTTP paths below."""
 MAX_SAMPLES = 2**29 - 1
-"""Maximum sample count of one update. Up to this limit, ``samples * value`` is exact in float64 for a float32 value (29 + 24 bits)."""
+"""Maximum sample count of one update. Up to this limit, ``samples * value`` is exact in float64 for
+a float32 value (29 + 24 bits)."""
 MAX_WORKERS = 100_000
 MAX_TRAIN_SECONDS = 366 * 86_400.0
-"""Maximum training time that a report may claim: one year. Dividing it by the smallest number of epochs cannot overflow."""
+"""Maximum training time that a report may claim: one year. Dividing it by the smallest number of
+epochs cannot overflow."""
 MAX_METRICS = 32
 """Maximum number of metrics in one report."""
 MAX_ANSWER_BYTES = 2 * 2**20
-"""Maximum size of a response to a worker. The largest is the welcome, with up to 256 Ki characters of parameters."""
+"""Maximum size of a response to a worker. The largest is the welcome, with up to 256 Ki characters
+of parameters."""
 MAX_ATTACHED_BYTES = 2**20
-"""Largest global model that is sent along with its task. For a larger one, a request costs little next to the transfer."""
+"""Largest global model that is sent along with its task. For a larger one, a request costs little
+next to the transfer."""
 MAX_MODEL_BYTES = 2**40
 """Largest model that a worker downloads."""
 DEFAULT_MAX_INITIAL_BYTES = 2 * 2**30
 """Largest initial weights that a worker may upload by default: about 500 million float32 values."""
 MAX_UNBATCHED = 8
-"""Maximum number of distinct reasons that a run reports for simulated clients that could not be batched."""
+"""Maximum number of distinct reasons that a run reports for simulated clients that could not be
+batched."""
 MAX_REASON_CHARS = 512
 """Maximum length of a reason for declining a task."""
 BUDGET_SPENT = "privacy_budget_spent"
@@ -84,12 +105,18 @@ STEP_SUFFIX = "/step"
 
 
 def uploads_path(round_number: int, digest: str = "") -> str:
-    """Return the upload path for a round. With ``digest``, return the path for resuming that upload."""
+    """Return the upload path for a round.
+
+    With ``digest``, return the path for resuming that upload.
+    """
     return f"/v1/uploads/{round_number}{digest and f'/{digest}'}"
 
 
 class FaultCode(IntEnum):
-    """XML-RPC fault numbers. The fault string starts with the name in lower case, a colon, and the reason."""
+    """XML-RPC fault numbers.
+
+    The fault string starts with the name in lower case, a colon, and the reason.
+    """
 
     UNKNOWN_SESSION = 1  # register again, then resubmit the last update
     REPLACED = 2  # a later attempt of this worker has registered: exit 0
@@ -102,7 +129,10 @@ class FaultCode(IntEnum):
 
 
 class TaskKind(StrEnum):
-    """Kind of a task. A worker declares which of the first five it can do; every worker understands the last two."""
+    """Kind of a task.
+
+    A worker declares which of the first five it can do; every worker understands the last two.
+    """
 
     INIT = "init"
     TRAIN = "train"
@@ -117,17 +147,24 @@ Name = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9]([A-Za-z0-9._-]{0,
 
 
 def accept_empty_array(value: Any) -> Any:
-    """Return an empty dict for an empty list: PHP has one type for both, and its clients send an empty struct as an array."""
+    """Return an empty dict for an empty list: PHP has one type for both, and its clients send an
+    empty struct as an array.
+    """
     return {} if value == [] else value
 
 
 class Message(BaseModel):
-    """Base of the messages. Unknown members are ignored, so that either side may be newer than the other.
+    """Base of the messages.
 
-    A number is accepted for a string, because some clients choose the type by how a value looks (Perl's send ``"1"`` as an int).
+    Unknown members are ignored, so that either side may be newer than the other.
+
+    A number is accepted for a string, because some clients choose the type by how a value looks
+    (Perl's send ``"1"`` as an int).
     """
 
-    model_config = ConfigDict(frozen=True, extra="ignore", allow_inf_nan=False, coerce_numbers_to_str=True)
+    model_config = ConfigDict(
+        frozen=True, extra="ignore", allow_inf_nan=False, coerce_numbers_to_str=True
+    )
 
     def to_wire(self) -> dict[str, Any]:
         """Return the message as an XML-RPC struct, see `to_struct`."""
@@ -135,8 +172,12 @@ class Message(BaseModel):
 
 
 def to_struct(model: BaseModel, *, defaults: bool = True) -> dict[str, Any]:
-    """Return a model as an XML-RPC struct: without members that are None, and with integers beyond 32 bits as strings."""
-    struct: dict[str, Any] = _to_xmlrpc(model.model_dump(mode="json", by_alias=True, exclude_defaults=not defaults))
+    """Return a model as an XML-RPC struct: without members that are None, and with integers beyond
+    32 bits as strings.
+    """
+    struct: dict[str, Any] = _to_xmlrpc(
+        model.model_dump(mode="json", by_alias=True, exclude_defaults=not defaults)
+    )
     return struct
 
 
@@ -158,43 +199,54 @@ class Hello(Message):
     index: int | None = Field(None, ge=0, lt=MAX_WORKERS)
     attempt: int = Field(1, ge=1)
     instance: str = Field(min_length=1, max_length=128)
-    """Random id of the process. It distinguishes a restart with the same attempt number from a reconnect."""
+    """Random id of the process. It distinguishes a restart with the same attempt number from a
+    reconnect."""
     samples: int = Field(ge=0, le=MAX_SAMPLES)
-    """Number of local training samples. 0: not known yet, because loading the data needs the job's parameters; the worker takes part
-    after it has registered again with the number. A worker that only evaluates registers again with ``eval_samples`` instead."""
+    """Number of local training samples. 0: not known yet, because loading the data needs the job's
+    parameters; the worker takes part after it has registered again with the number. A worker that
+    only evaluates registers again with ``eval_samples`` instead."""
     eval_samples: int = Field(0, ge=0, le=MAX_SAMPLES)
     samples_unknown: bool = False
-    """Whether the worker learns its number of samples only by training. It then registers with 1, and each report has the true number."""
+    """Whether the worker learns its number of samples only by training. It then registers with 1,
+    and each report has the true number."""
     eval_samples_unknown: bool = False
     """The same for ``eval_samples``."""
     whole_epochs: bool = False
-    """Whether the worker cannot train a fraction of an epoch. The workload policy then gives it whole numbers."""
+    """Whether the worker cannot train a fraction of an epoch. The workload policy then gives it
+    whole numbers."""
     client: str = Field("", max_length=128)
     token: str = Field("", max_length=4096, repr=False)
     tasks: frozenset[TaskKind] = frozenset({TaskKind.TRAIN})
     fingerprint: str = Field("", max_length=128)
-    """Hash of the parts of the model that are never sent but must be the same on all workers, such as a frozen backbone under trained
-    adapters. If it is empty, it is not compared.
+    """Hash of the parts of the model that are never sent but must be the same on all workers, such
+    as a frozen backbone under trained adapters. If it is empty, it is not compared.
     """
     private: bool = False
-    """Whether the worker follows `Welcome.privacy`. A job with a privacy plan refuses workers that do not."""
+    """Whether the worker follows `Welcome.privacy`. A job with a privacy plan refuses workers that
+    do not."""
     sum_format: int = 1
-    """The version of secure aggregation that the worker implements (`fedcore.protocol.cohort.SUM_FORMAT`)."""
+    """The version of secure aggregation that the worker implements
+    (`fedcore.protocol.cohort.SUM_FORMAT`)."""
     stalled: str | None = Field(None, max_length=MAX_REASON_CHARS)
-    """What made no progress, if this process replaces one whose task had stalled. It is set only in the first registration."""
+    """What made no progress, if this process replaces one whose task had stalled. It is set only in
+    the first registration."""
 
 
 Compression: TypeAlias = Literal["bfloat16", "int8"]
-"""Compression of an update; see `fedcore.aggregation.codecs.quantization`. ``bfloat16`` uses two bytes per value and ``int8`` one."""
+"""Compression of an update; see `fedcore.aggregation.codecs.quantization`. ``bfloat16`` uses two
+bytes per value and ``int8`` one."""
 
 
 class FixedPointEncoding(Message):
-    """How updates become integers for secure aggregation (`fedcore.privacy.secure_aggregation.encoding`)."""
+    """How updates become integers for secure aggregation
+    (`fedcore.privacy.secure_aggregation.encoding`).
+    """
 
     width: Literal[32, 40, 64] = 40
     """Bits per value of a scaled tensor."""
     exact_bytes: int = Field(4 * 2**20, ge=0, le=2**30)
-    """Budget in bytes for the float tensors of an upload that are encoded exactly. The others are scaled and rounded."""
+    """Budget in bytes for the float tensors of an upload that are encoded exactly. The others are
+    scaled and rounded."""
     max_norm: float | None = None
     """Maximum L2 norm of the delta across all trained tensors."""
 
@@ -207,19 +259,22 @@ class SecureAggregationTerms(Message):
     entrypoint: str = ""
     min_epochs: float = Field(0.0, ge=0)
     max_epochs: float = Field(0.0, ge=0)
-    """Workers refuse any amount of work outside this range. Otherwise the coordinator could order tiny updates from all but one worker, and
-    the sum would reveal that worker's update.
+    """Workers refuse any amount of work outside this range. Otherwise the coordinator could order
+    tiny updates from all but one worker, and the sum would reveal that worker's update.
     """
     minimum_cohort: int
     """Minimum number of organizations in a sum."""
     colluding: int
     """Number of organizations that may collude with the coordinator."""
     per_round: int | None = Field(None, ge=1)
-    """Set if a round samples only this many workers. Groups are then formed at random (`fedcore.protocol.groups`)."""
+    """Set if a round samples only this many workers. Groups are then formed at random
+    (`fedcore.protocol.groups`)."""
 
 
 class MetricBounds(Message):
-    """A validation metric that workers send with noise, and the range to which they clip its value for each record."""
+    """A validation metric that workers send with noise, and the range to which they clip its value
+    for each record.
+    """
 
     name: str = Field(min_length=1, max_length=64)
     min: float = Field(ge=-1e12, le=1e12)
@@ -251,20 +306,34 @@ class ClientSums(Message):
     max_norm: float | None = None
     """``spec.aggregation.maxNorm``."""
     clients: str = ""
-    """The clients of this worker, such as ``0-49``. A client stays with one worker throughout a run, and so does its state."""
+    """The clients of this worker, such as ``0-49``. A client stays with one worker throughout a
+    run, and so does its state."""
     max_samples: int | None = None
-    """``spec.workers.maxSamples``: the worker rejects a client that has more training or validation samples."""
+    """``spec.workers.maxSamples``: the worker rejects a client that has more training or validation
+    samples."""
     clip: float | None = Field(None, gt=0)
-    """With client-level privacy: the worker sends the sum of deltas instead, each clipped to this L2 norm (docs/reference/protocol.md)."""
+    """With client-level privacy: the worker sends the sum of deltas instead, each clipped to this
+    L2 norm (docs/reference/protocol.md)."""
     batched: bool | None = None
     """True with ``spec.simulation.batched``."""
 
 
-_UNSIGNED = frozenset({"session", "index", "heartbeat_seconds", "inline_limit_bytes", "resumable_uploads", "planned_epochs"})
+_UNSIGNED = frozenset(
+    {
+        "session",
+        "index",
+        "heartbeat_seconds",
+        "inline_limit_bytes",
+        "resumable_uploads",
+        "planned_epochs",
+    }
+)
 
 
 class Welcome(Message):
-    """Result of ``fedcore.register``: the session, and what the worker needs to know about the job."""
+    """Result of ``fedcore.register``: the session, and what the worker needs to know about
+    the job.
+    """
 
     session: str = Field(repr=False)
     run_id: str
@@ -289,64 +358,86 @@ class Welcome(Message):
     encoding: FixedPointEncoding | None = None
     """With secure aggregation: the encoding of the updates."""
     masking: SecureAggregationTerms | None = None
-    """Set if the job uses secure aggregation: the coordinator learns only the sum of updates (docs/explanation/secure-aggregation.md)."""
+    """Set if the job uses secure aggregation: the coordinator learns only the sum of updates
+    (docs/explanation/secure-aggregation.md)."""
     privacy: PrivacyPlan | None = None
     """Set if workers train with differential privacy (docs/guides/differential-privacy.md)."""
     client_sums: ClientSums | None = None
-    """Set if the worker trains simulated clients. It then sends the exact sum of their updates, see docs/reference/protocol.md."""
+    """Set if the worker trains simulated clients. It then sends the exact sum of their updates, see
+    docs/reference/protocol.md."""
     evaluator: int | None = Field(None, ge=0)
-    """Set if the worker only evaluates: its position among the evaluators, from 0. ``replicas`` then counts only the workers that train."""
+    """Set if the worker only evaluates: its position among the evaluators, from 0. ``replicas``
+    then counts only the workers that train."""
     trained_privately: bool | None = None
-    """For a worker that only evaluates: True if the others get ``privacy``, so that its task can build the same model as theirs."""
+    """For a worker that only evaluates: True if the others get ``privacy``, so that its task can
+    build the same model as theirs."""
     baselines: bool | None = None
     """True if the last order asks the worker to train alone; see `TaskOrder.baseline`."""
     methods: list[str] | None = Field(None, min_length=1, max_length=16)
-    """Set if the job has a strategy: the task's methods that its requests may name (`fedcore.aggregation.tensors.request`)."""
+    """Set if the job has a strategy: the task's methods that its requests may name
+    (`fedcore.aggregation.tensors.request`)."""
     planned_epochs: float | None = Field(None, gt=0)
-    """Set if the task is a script: the rounds times the maximum number of epochs per round, for learning rate schedules."""
+    """Set if the task is a script: the rounds times the maximum number of epochs per round, for
+    learning rate schedules."""
 
     @property
     def terms(self) -> dict[str, Any]:
-        """The members that define the job. A worker refuses a later welcome in which one of them differs."""
+        """The members that define the job.
+
+        A worker refuses a later welcome in which one of them differs.
+        """
         changeable: dict[str, Any] = dict.fromkeys(_UNSIGNED - {"index"}, True)
-        if self.masking is None:  # a plain job can be scaled, and begins a new run if its coordinator has no checkpoints
+        # A plain job can be scaled, and begins a new run if its coordinator has no checkpoints.
+        if self.masking is None:
             changeable |= {"replicas": True, "run_id": True}
         return self.model_dump(exclude={**changeable, "privacy": {"rounds"}})
 
     @property
     def signed_terms(self) -> str:
-        """Hash of the terms that all members of a secure sum must have been told. Their keys are signed together with it."""
+        """Hash of the terms that all members of a secure sum must have been told.
+
+        Their keys are signed together with it.
+        """
         struct = self.to_wire()
         struct.get("privacy", {}).pop("rounds", None)
         return hash_terms({name: value for name, value in struct.items() if name not in _UNSIGNED})
 
 
 class Base(Message):
-    """The global model that a task starts from. ``id`` is the hex XXH3-128 of its file, and ``href`` its download path."""
+    """The global model that a task starts from.
+
+    ``id`` is the hex XXH3-128 of its file, and ``href`` its download path.
+    """
 
     id: str
     version: int
     href: str
     bytes: int = Field(ge=0, le=MAX_MODEL_BYTES)
     step: Compression | None = None
-    """Set if a worker that has the previous version may download just the delta (docs/reference/protocol.md)."""
+    """Set if a worker that has the previous version may download just the delta
+    (docs/reference/protocol.md)."""
 
 
 class WorkOrder(Message):
-    """Amount of work in a task: ``epochs`` over the local data, within ``deadline_seconds`` of the response."""
+    """Amount of work in a task: ``epochs`` over the local data, within ``deadline_seconds`` of the
+    response.
+    """
 
     epochs: float = Field(ge=0, le=1000)
     deadline_seconds: float
 
 
 class BaselineOrder(Message):
-    """The part of a ``finish`` task that asks a worker to train alone from the initial model, and to compare the result."""
+    """The part of a ``finish`` task that asks a worker to train alone from the initial model, and
+    to compare the result.
+    """
 
     start: Base
     rounds: int = Field(ge=0, le=100_000)
     epochs: float = Field(gt=0, le=1000)
     configs: dict[str, str] | None = None
-    """The config of a strategy's requests as JSON, for each round in which it has changed. The keys are the numbers of these rounds."""
+    """The config of a strategy's requests as JSON, for each round in which it has changed. The keys
+    are the numbers of these rounds."""
     metric: str | None = None
     """The job's main metric, for the site's own report."""
     mode: str | None = None
@@ -373,15 +464,18 @@ class SumOrder(Message):
     cohort: SumCohort | None = None
     """For ``share``: the members. A worker keeps this list for the later steps."""
     encrypted_shares: dict[int, str] = Field(default_factory=dict, exclude_if=operator.not_)
-    """For ``upload``, ``open``, and ``agree`` if all members are counted: the encrypted shares for this member, by sender."""
+    """For ``upload``, ``open``, and ``agree`` if all members are counted: the encrypted shares for
+    this member, by sender."""
     counted: tuple[int, ...] = Field((), exclude_if=operator.not_)
     """For ``agree`` and ``open``: members whose updates are in the sum."""
     signatures: dict[int, str] = Field(default_factory=dict, exclude_if=operator.not_)
     """For ``open``: signatures of this list, by index."""
     holders: dict[str, tuple[int, ...]] = Field(default_factory=dict, exclude_if=operator.not_)
-    """For ``share``: the members that add up each metric (`fedcore.privacy.secure_aggregation.metrics`)."""
+    """For ``share``: the members that add up each metric
+    (`fedcore.privacy.secure_aggregation.metrics`)."""
     bins: dict[str, int] = Field(default_factory=dict, exclude_if=operator.not_)
-    """For ``share``: the number of coarse bins of each histogram of scores (`fedcore.metrics.coarse`). Others keep their fine bins."""
+    """For ``share``: the number of coarse bins of each histogram of scores
+    (`fedcore.metrics.coarse`). Others keep their fine bins."""
     eval_samples: dict[int, _Count] = Field(default_factory=dict, exclude_if=operator.not_)
     """With ``bins``: the validation samples from which they were chosen, by index."""
 
@@ -390,11 +484,16 @@ class SumAnswer(Message):
     """The secure aggregation part of an `UpdateReport`."""
 
     offer: KeyOffer | None = None
-    """Sent when the worker has trained, instead of weights, or has evaluated, instead of metrics."""
-    metric_weights: dict[_MetricName, _Count] = Field(default_factory=dict, max_length=2 * MAX_METRICS + 1)
-    """Sent with the offer: the samples behind each metric that the worker has, and behind its loss."""
+    """Sent when the worker has trained, instead of weights, or has evaluated, instead of
+    metrics."""
+    metric_weights: dict[_MetricName, _Count] = Field(
+        default_factory=dict, max_length=2 * MAX_METRICS + 1
+    )
+    """Sent with the offer: the samples behind each metric that the worker has, and behind its
+    loss."""
     members: tuple[int, ...] = Field((), max_length=32)
-    """Sent with the offer if the worker joins only a sum of exactly these members, all of which are then needed to unmask it."""
+    """Sent with the offer if the worker joins only a sum of exactly these members, all of which are
+    then needed to unmask it."""
     coarse: bool | None = None
     """Sent with the offer: True if the worker adds up histograms of scores only in coarse bins."""
     metrics: dict[_MetricName, Hex] = Field(default_factory=dict, max_length=2 * MAX_METRICS + 1)
@@ -406,7 +505,8 @@ class SumAnswer(Message):
     exponents: tuple[Exponent, ...] = ()
     """Sent with a masked upload: the largest exponent among the members, for each scaled tensor."""
     complaints: dict[int, Hex] = Field(default_factory=dict, max_length=32)
-    """Sent instead of a masked upload: the hashes of the encrypted shares that are invalid, by the index of their sender."""
+    """Sent instead of a masked upload: the hashes of the encrypted shares that are invalid, by the
+    index of their sender."""
     encrypted_shares: dict[int, str] | None = None
     shares_signature: str = ""
     signature: str | None = None
@@ -433,25 +533,31 @@ class TaskOrder(Message):
     clients: str = ""
     """The simulated clients that the task is for, such as ``3,17-19``; empty if there are none."""
     evaluators: str | None = None
-    """For train, if the sample in ``clients`` is secret: a separate, public sample of simulated clients, which evaluate the global model.
+    """For train, if the sample in ``clients`` is secret: a separate, public sample of simulated
+    clients, which evaluate the global model.
     """
     counted: int | None = None
-    """For train, evaluate and finish: which of this worker's updates are in the global model. Its last update up to this round was
-    aggregated, and none from a later round was. The worker commits or discards its client state accordingly. If None, it assumes that all
-    updates of earlier rounds were aggregated.
+    """For train, evaluate and finish: which of this worker's updates are in the global model. Its
+    last update up to this round was aggregated, and none from a later round was. The worker commits
+    or discards its client state accordingly. If None, it assumes that all updates of earlier rounds
+    were aggregated.
     """
     has_state: bool | None = None
-    """True if the worker has stored a client state with its update of the round ``counted``; see `UpdateReport.has_state`."""
+    """True if the worker has stored a client state with its update of the round ``counted``; see
+    `UpdateReport.has_state`."""
     stall_seconds: int | None = Field(None, ge=1, lt=2**31)
     """For train, evaluate and finish: ``task.stallSeconds``, if the job sets it."""
     layout_only: bool = False
-    """For init: the values come from ``task.initialWeights``. Only names, order and roles are needed, so the tensors may be empty."""
+    """For init: the values come from ``task.initialWeights``. Only names, order and roles are
+    needed, so the tensors may be empty."""
     baseline: BaselineOrder | None = None
     """For finish, with ``evaluation.baselines``."""
     rollbacks: int | None = None
-    """With secure aggregation: how often the run has gone back to an earlier global model, if ever. Rounds are then repeated."""
+    """With secure aggregation: how often the run has gone back to an earlier global model, if ever.
+    Rounds are then repeated."""
     reason: str = ""
-    """For stop: an ``EndReason`` if the job has ended, ``Retired`` if the job continues with fewer workers."""
+    """For stop: an ``EndReason`` if the job has ended, ``Retired`` if the job continues with fewer
+    workers."""
 
 
 class HeartbeatReply(Message):
@@ -461,7 +567,9 @@ class HeartbeatReply(Message):
     deadline_seconds: float
 
 
-_Intervals: TypeAlias = Annotated[dict[str, Uncertainty], Field(max_length=MAX_METRICS), BeforeValidator(accept_empty_array)]
+_Intervals: TypeAlias = Annotated[
+    dict[str, Uncertainty], Field(max_length=MAX_METRICS), BeforeValidator(accept_empty_array)
+]
 
 
 class ModelScore(Message):
@@ -471,60 +579,74 @@ class ModelScore(Message):
     trained_on: int | None = Field(None, ge=0)
     """For ``alone``: the index of the client that trained it."""
     evaluated_on: int | None = Field(None, ge=0)
-    """The index of the client whose validation data was used; None for that of all simulated clients."""
+    """The index of the client whose validation data was used; None for that of all simulated
+    clients."""
     samples: int = Field(ge=0, lt=2**53)
     metrics: _Values = Field(default_factory=dict, max_length=MAX_METRICS)
     intervals: _Intervals = Field(default_factory=dict)
     """The 95% confidence interval of each metric, or why it has none."""
     differences: _Intervals = Field(default_factory=dict)
-    """For a client's own model on its own data: the same for the global model's value minus this one."""
+    """For a client's own model on its own data: the same for the global model's value minus this
+    one."""
 
 
 class UpdateReport(Message):
     """Parameter of ``fedcore.submit``: an update, or the result of an evaluate or finish task.
 
-    The weights of an update are named by ``upload``, or sent inline as the struct's member ``weights``. With ``declined``, the worker skips
-    the round, or could not finish, and gives the reason.
+    The weights of an update are named by ``upload``, or sent inline as the struct's member
+    ``weights``. With ``declined``, the worker skips the round, or could not finish, and gives the
+    reason.
     """
 
     base: str
     samples: int = Field(0, ge=-(2**63), lt=2**63)
-    """Weight of the update. The coordinator rejects an update with less than 1 or more than the registered number of samples."""
+    """Weight of the update. The coordinator rejects an update with less than 1 or more than the
+    registered number of samples."""
     metrics: _Values = Field(default_factory=dict)
     """Metrics of the global model on the worker's validation data, by name."""
-    statistics: Annotated[dict[str, str], BeforeValidator(accept_empty_array)] = Field(default_factory=dict)
-    """Additive statistics of the metrics that can be pooled (`fedcore.metrics.Statistic.to_text`), including those without a value in
-    ``metrics``.
+    statistics: Annotated[dict[str, str], BeforeValidator(accept_empty_array)] = Field(
+        default_factory=dict
+    )
+    """Additive statistics of the metrics that can be pooled (`fedcore.metrics.Statistic.to_text`),
+    including those without a value in ``metrics``.
     """
     intervals: _Intervals = Field(default_factory=dict)
-    """For each metric whose histogram of scores stays at the site: its 95% confidence interval, or why it has none."""
+    """For each metric whose histogram of scores stays at the site: its 95% confidence interval, or
+    why it has none."""
     failed_metrics: tuple[str, ...] = ()
-    """Names of the metrics that were NaN or infinite. Unlike a metric that is left out, these get no value from other workers either."""
+    """Names of the metrics that were NaN or infinite. Unlike a metric that is left out, these get
+    no value from other workers either."""
     eval_samples: int = Field(0, ge=0, lt=2**53)
-    """Number of validation samples, up to the registered number. It is the weight of the metrics."""
+    """Number of validation samples, up to the registered number. It is the weight of the
+    metrics."""
     train_loss: float | None = None
     train_metrics: _Values = Field(default_factory=dict)
     """Other metrics of the training, as means over ``samples``."""
     train_failed_metrics: tuple[str, ...] = ()
     """Names of the metrics of the training that were NaN or infinite."""
     epsilon: float | None = Field(None, ge=0, le=MAX_EPSILON)
-    """With a `PrivacyPlan`: how much of the job's budget this worker has spent, including this update and the reserve for metrics."""
+    """With a `PrivacyPlan`: how much of the job's budget this worker has spent, including this
+    update and the reserve for metrics."""
     seconds: float = Field(0.0, ge=0, le=MAX_TRAIN_SECONDS)
     """Duration of the training by the worker's clock, without transfers and evaluation."""
     clients: int = Field(0, ge=0, lt=2**31)
-    """Number of simulated clients behind this report, in a job that has some. If it is 0, the worker uploads an empty sum."""
+    """Number of simulated clients behind this report, in a job that has some. If it is 0, the
+    worker uploads an empty sum."""
     clients_empty: int = Field(0, ge=0, lt=2**31)
     """Simulated clients that were sampled, but have no training samples."""
     clients_rejected: int = Field(0, ge=0, lt=2**31)
     """Simulated clients whose updates were rejected."""
     clients_spent: int = Field(0, ge=0, lt=2**31)
     """Simulated clients that declined the round because their privacy budget is spent."""
-    unbatched: tuple[Annotated[str, Field(max_length=MAX_REASON_CHARS)], ...] = Field((), max_length=MAX_UNBATCHED)
+    unbatched: tuple[Annotated[str, Field(max_length=MAX_REASON_CHARS)], ...] = Field(
+        (), max_length=MAX_UNBATCHED
+    )
     """With `ClientSums.batched`: the reasons why some simulated clients could not be batched."""
     eval_clients: int = Field(0, ge=0, lt=2**31)
     """Simulated clients behind ``metrics``."""
     metric_samples: dict[str, _Count] = Field(default_factory=dict, max_length=MAX_METRICS)
-    """From a worker that combines several clients: the samples behind each metric that only some of them reported."""
+    """From a worker that combines several clients: the samples behind each metric that only some of
+    them reported."""
     loss_samples: int | None = Field(None, ge=1, lt=2**53)
     """Likewise, the samples behind ``train_loss``, if fewer than ``samples``."""
     train_metric_samples: dict[str, _Count] = Field(default_factory=dict, max_length=MAX_METRICS)
@@ -534,26 +656,36 @@ class UpdateReport(Message):
     baseline_problem: str = Field("", max_length=MAX_REASON_CHARS)
     """Why ``scores`` lacks a model."""
     has_state: bool = False
-    """Whether the worker has stored a client state with this update, which it will need in later rounds."""
+    """Whether the worker has stored a client state with this update, which it will need in later
+    rounds."""
     lost_state: bool = False
-    """Whether the worker had lost the client state that the order refers to, and used its initial state instead."""
+    """Whether the worker had lost the client state that the order refers to, and used its initial
+    state instead."""
     upload: str = ""
     declined: str = Field("", max_length=MAX_REASON_CHARS)
     rejection: Rejection | None = None
-    """With secure aggregation: the check that the update has failed at the worker, which then sends no weights."""
+    """With secure aggregation: the check that the update has failed at the worker, which then sends
+    no weights."""
     detail: str = Field("", max_length=MAX_REASON_CHARS)
     """Details of ``rejection``."""
     sum: SumAnswer | None = None
     """Set for every secure aggregation step except the upload."""
 
     def to_header(self) -> str:
-        """Return the value of `REPORT_HEADER`, or an empty string if it would be too long for a header."""
-        text = json.dumps(self.model_dump(mode="json", exclude_defaults=True), separators=(",", ":"))
+        """Return the value of `REPORT_HEADER`, or an empty string if it would be too long for a
+        header.
+        """
+        text = json.dumps(
+            self.model_dump(mode="json", exclude_defaults=True), separators=(",", ":")
+        )
         return text if len(text) <= _MAX_HEADER_BYTES else ""
 
 
 class StatusReply(Message):
-    """Result of ``fedcore.status``: counts only. Messages, metrics and sums of samples would leak other workers' data."""
+    """Result of ``fedcore.status``: counts only.
+
+    Messages, metrics and sums of samples would leak other workers' data.
+    """
 
     phase: str
     reason: str
@@ -569,20 +701,32 @@ class StatusReply(Message):
 
 
 class NextRequest(Message):
-    """Asks for the worker's next task in the response to an upload or to ``fedcore.submit``, which saves a request."""
+    """Asks for the worker's next task in the response to an upload or to ``fedcore.submit``, which
+    saves a request.
+    """
 
     wait_seconds: float = Field(0.1, ge=0)
-    """How long the coordinator may hold the response while it waits for a task; at most one heartbeat interval."""
+    """How long the coordinator may hold the response while it waits for a task; at most one
+    heartbeat interval."""
     model: bool = False
-    """Whether to attach the task's global model if it is small, which saves the request for the download."""
+    """Whether to attach the task's global model if it is small, which saves the request for the
+    download."""
     kept: int | None = None
     """The version that the worker has kept, if the job sends deltas."""
 
     @classmethod
     def parse(cls, value: Any) -> Self:
-        """Parse a struct or its JSON. Fall back to the defaults for invalid input, because the update has already been accepted by then."""
+        """Parse a struct or its JSON.
+
+        Fall back to the defaults for invalid input, because the update has already been accepted by
+        then.
+        """
         try:
-            return cls.model_validate_json(value) if isinstance(value, str) else cls.model_validate(value)
+            return (
+                cls.model_validate_json(value)
+                if isinstance(value, str)
+                else cls.model_validate(value)
+            )
         except ValidationError:
             return cls()
 
@@ -596,11 +740,14 @@ class NextReply(Message):
     attached: str | None = None
     """The path from which ``weights`` would otherwise be downloaded."""
     weights: bytes = Field(b"", exclude=True, repr=False)
-    """The global model or its delta. In XML-RPC it is a base64 member; in an upload's response it follows the JSON and a line feed."""
+    """The global model or its delta. In XML-RPC it is a base64 member; in an upload's response it
+    follows the JSON and a line feed."""
 
 
 class SubmitReply(NextReply):
-    """Result of ``fedcore.submit``: accepted, duplicate, stale or rejected, with the reason if the update does not count."""
+    """Result of ``fedcore.submit``: accepted, duplicate, stale or rejected, with the reason if the
+    update does not count.
+    """
 
     result: str
     reason: str = ""
@@ -610,7 +757,8 @@ class UploadReply(NextReply):
     """JSON body of the responses to ``PUT /v1/uploads/{round}``."""
 
     upload: str = ""
-    """Id for the report in ``fedcore.submit``. Empty if the upload was refused or had its report in `REPORT_HEADER`."""
+    """Id for the report in ``fedcore.submit``. Empty if the upload was refused or had its report in
+    `REPORT_HEADER`."""
     bytes: int = 0
     sum64: str | None = None
     """Checksum of the received body (`fedcore.protocol.checksum`), for the sender to compare."""

@@ -27,51 +27,92 @@ METHODS: dict[str, Method] = {
     "fedcore.register": Method(
         "struct",
         {"hello": "struct"},
-        "Join the job: a struct with protocol, name, attempt, instance, samples and token; returns the session.",
+        (
+            "Join the job: a struct with protocol, name, attempt, instance, samples and token; "
+            "returns the session."
+        ),
     ),
     "fedcore.challenge": Method(
         "struct",
         {"question": "string"},
-        "Return the nonce that a site signs to register. The coordinator signs it together with question, a random string.",
+        (
+            "Return the nonce that a site signs to register. The coordinator signs it together "
+            "with question, a random string."
+        ),
     ),
     "fedcore.jobs": Method(
         "struct",
         {"token": "string", "report": "struct"},
-        "Return the jobs that include a site as JSON, signed by the hub; the token answers a challenge, for index and attempt 0.",
+        (
+            "Return the jobs that include a site as JSON, signed by the hub; the token answers a "
+            "challenge, for index and attempt 0."
+        ),
     ),
-    "fedcore.project": Method("base64", {"token": "string"}, "Return the archive of the code that a job offers to its sites."),
-    "fedcore.results": Method("struct", {"token": "string"}, "Return the signed results of a job to a site that has taken part."),
+    "fedcore.project": Method(
+        "base64",
+        {"token": "string"},
+        "Return the archive of the code that a job offers to its sites.",
+    ),
+    "fedcore.results": Method(
+        "struct",
+        {"token": "string"},
+        "Return the signed results of a job to a site that has taken part.",
+    ),
     "fedcore.model": Method(
         "struct",
         {"token": "string", "index": "int", "part": "int"},
-        "Return a signed part of the final model to a site that was away at the end of the job; index is one of its slots.",
+        (
+            "Return a signed part of the final model to a site that was away at the end of the "
+            "job; index is one of its slots."
+        ),
     ),
     "fedcore.next_task": Method(
-        "struct", {"session": "string", "wait_seconds": "double"}, "Return the next task; wait up to wait_seconds for one."
+        "struct",
+        {"session": "string", "wait_seconds": "double"},
+        "Return the next task; wait up to wait_seconds for one.",
     ),
     "fedcore.heartbeat": Method(
         "struct",
         {"session": "string", "round": "int", "done": "double", "wait_seconds": "double"},
-        "Report the fraction (0 to 1) of this round's work that is done; waits up to wait_seconds, and returns at once when the round is "
-        "over.",
+        (
+            "Report the fraction (0 to 1) of this round's work that is done; waits up to "
+            "wait_seconds, and returns at once when the round is over."
+        ),
     ),
     "fedcore.submit": Method(
         "struct",
         {"session": "string", "round": "int", "update": "struct"},
-        "Report an update of this round: base, samples, and upload or weights as base64. With next, also return the next task.",
+        (
+            "Report an update of this round: base, samples, and upload or weights as base64. With "
+            "next, also return the next task."
+        ),
     ),
     "fedcore.weights": Method(
-        "base64", {"session": "string", "version": "int"}, "Return the safetensors bytes of a global model, up to inline_limit_bytes."
+        "base64",
+        {"session": "string", "version": "int"},
+        "Return the safetensors bytes of a global model, up to inline_limit_bytes.",
     ),
-    "fedcore.leave": Method("struct", {"session": "string", "reason": "string"}, "Leave the job, with a reason."),
+    "fedcore.leave": Method(
+        "struct", {"session": "string", "reason": "string"}, "Leave the job, with a reason."
+    ),
     "fedcore.status": Method("struct", {"session": "string"}, "Return the job's progress."),
     "system.listMethods": Method("array", {}, "Return the names of all methods."),
     "system.methodHelp": Method("string", {"name": "string"}, "Return a method's help text."),
-    "system.methodSignature": Method("array", {"name": "string"}, "Return the types of a method: its result, then its parameters."),
+    "system.methodSignature": Method(
+        "array",
+        {"name": "string"},
+        "Return the types of a method: its result, then its parameters.",
+    ),
 }
 
-_PYTHON_TYPES: Mapping[str, tuple[type, ...]] = {"string": (str,), "int": (int,), "double": (float, int), "struct": (dict,)}
-"""Accepted Python types by XML-RPC type. An int is accepted for a double, since many clients send 60 for 60.0."""
+_PYTHON_TYPES: Mapping[str, tuple[type, ...]] = {
+    "string": (str,),
+    "int": (int,),
+    "double": (float, int),
+    "struct": (dict,),
+}
+"""Accepted Python types by XML-RPC type. An int is accepted for a double, since many clients send
+60 for 60.0."""
 
 
 def check_params(name: str, params: Sequence[Any]) -> str:
@@ -83,14 +124,29 @@ def check_params(name: str, params: Sequence[Any]) -> str:
             return f"{name}: parameter {parameter} must be of type {wanted}"
     if len(params) < len(expected):
         return f"{name}: parameter {list(expected)[len(params)]} is missing"
-    return f"{name}: too many parameters; expected {', '.join(expected)}" if len(params) > len(expected) else ""
+    return (
+        f"{name}: too many parameters; expected {', '.join(expected)}"
+        if len(params) > len(expected)
+        else ""
+    )
 
 
 _LABEL_OF = {name: name.removeprefix("fedcore.") for name in METHODS if name.startswith("fedcore.")}
 METHOD_LABELS = (*_LABEL_OF.values(), "get_weights", "put_upload", "other")
-"""Values of the metrics' label ``method``: the XML-RPC methods, the two HTTP endpoints for weights, and everything else."""
-RPC_CODES = ("ok", "unknown_session", "unauthorized", "bad_request", "too_large", "busy", "finished", "error")
-"""Values of the metrics' label ``code``: the name of a fault, or ``error`` for a failure of the coordinator and for faults not listed."""
+"""Values of the metrics' label ``method``: the XML-RPC methods, the two HTTP endpoints for weights,
+and everything else."""
+RPC_CODES = (
+    "ok",
+    "unknown_session",
+    "unauthorized",
+    "bad_request",
+    "too_large",
+    "busy",
+    "finished",
+    "error",
+)
+"""Values of the metrics' label ``code``: the name of a fault, or ``error`` for a failure of the
+coordinator and for faults not listed."""
 
 
 def method_label(name: str) -> str:

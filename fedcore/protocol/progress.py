@@ -12,7 +12,8 @@ MAX_SITE_REPORTS = 32
 NOTE_CHARS = 300
 """How much of a site's note the progress has. The event log has all of it."""
 BUCKET_UNAVAILABLE = "BucketUnavailable"
-"""Reason of a coordinator that cannot reach its bucket. While it is starting, its `Progress` then has only a message, and no figures."""
+"""Reason of a coordinator that cannot reach its bucket. While it is starting, its `Progress` then
+has only a message, and no figures."""
 
 
 class Missing(BaseModel):
@@ -30,7 +31,10 @@ class Missing(BaseModel):
         is_plural = ", " in self.workers and self.reason.startswith("it ")
         if is_plural and self.reason.startswith("it has not "):
             return f"Missing {self.workers}: none has {self.reason.removeprefix('it has not ')}"
-        return f"Missing {self.workers}: {self.reason.replace('it', 'each', 1) if is_plural else self.reason}"
+        return (
+            f"Missing {self.workers}: "
+            f"{self.reason.replace('it', 'each', 1) if is_plural else self.reason}"
+        )
 
 
 class SiteStatement(BaseModel):

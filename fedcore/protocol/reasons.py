@@ -1,4 +1,7 @@
-"""Phases, end reasons and results. Their values are API: status, events, logs, metrics and tables use the same words."""
+"""Phases, end reasons and results.
+
+Their values are API: status, events, logs, metrics and tables use the same words.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,10 @@ from enum import StrEnum
 
 
 class Phase(StrEnum):
-    """Phase of a job. ``INTERRUPTED`` occurs only in summaries, because such a run can be resumed."""
+    """Phase of a job.
+
+    ``INTERRUPTED`` occurs only in summaries, because such a run can be resumed.
+    """
 
     STARTING = "Starting"
     RUNNING = "Running"
@@ -17,7 +23,11 @@ class Phase(StrEnum):
 
 
 class EndReason(StrEnum):
-    """Why a job ended. ``COORDINATOR_FAILED`` and ``INTERRUPTED`` are set by the supervisor, the others by the coordinator."""
+    """Why a job ended.
+
+    ``COORDINATOR_FAILED`` and ``INTERRUPTED`` are set by the supervisor, the others by the
+    coordinator.
+    """
 
     COMPLETED = "Completed"
     TARGET_REACHED = "TargetReached"
@@ -37,7 +47,10 @@ class EndReason(StrEnum):
     INTERRUPTED = "Interrupted"
 
 
-EARLY_STOPS: dict[str, tuple[str, ...]] = {EndReason.TARGET_REACHED: ("target",), EndReason.NO_IMPROVEMENT: ("patience", "min_delta")}
+EARLY_STOPS: dict[str, tuple[str, ...]] = {
+    EndReason.TARGET_REACHED: ("target",),
+    EndReason.NO_IMPROVEMENT: ("patience", "min_delta"),
+}
 """The fields of ``spec.evaluation`` that cause each early stop."""
 
 EXIT_CODE: dict[EndReason, int] = {
@@ -58,11 +71,13 @@ EXIT_CODE: dict[EndReason, int] = {
     EndReason.QUORUM_UNREACHABLE: 3,
     EndReason.INTERRUPTED: 130,
 }
-"""Exit code of ``fedcore run`` by reason. Others: 2 for a wrong option or job, 4 if the coordinator or cluster cannot be reached."""
+"""Exit code of ``fedcore run`` by reason. Others: 2 for a wrong option or job, 4 if the coordinator
+or cluster cannot be reached."""
 SUCCESSES = frozenset(reason for reason, code in EXIT_CODE.items() if code == 0)
 """Reasons with which a job has succeeded."""
 PREFIX_IN_USE = "PrefixInUse"
-"""Reason of a coordinator that exits because it cannot continue what it finds in its bucket. Its job fails with ``NonRetryableExit``."""
+"""Reason of a coordinator that exits because it cannot continue what it finds in its bucket. Its
+job fails with ``NonRetryableExit``."""
 
 
 class Outcome(StrEnum):
@@ -83,7 +98,10 @@ class Result(StrEnum):
 
 
 class Rejection(StrEnum):
-    """The check that a rejected update failed. The values are listed in the order in which the checks run."""
+    """The check that a rejected update failed.
+
+    The values are listed in the order in which the checks run.
+    """
 
     LENGTH = "length"
     HEADER = "header"

@@ -2,7 +2,8 @@
 
 JOB = "job.yaml"
 JOB_INPUT = "job-input.json"
-"""Input for a running coordinator: the spec, workers that will not return, and a request to end the job."""
+"""Input for a running coordinator: the spec, workers that will not return, and a request to end the
+job."""
 COMMAND_LINE = "command.json"
 """Arguments and working directory of ``fedcore run``."""
 TASK_CHECKSUM = "task.sha256"
@@ -32,5 +33,7 @@ HUB_JOBS = "jobs"
 
 
 def worker_name(index: int) -> str:
-    """Return the name of the local worker at an index, which is also that of its log and its state folder."""
+    """Return the name of the local worker at an index, which is also that of its log and its state
+    folder.
+    """
     return f"worker-{index}"

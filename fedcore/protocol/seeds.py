@@ -1,4 +1,7 @@
-"""Seeds of tasks. They depend only on the job, the worker's index and the round, so that runs are reproducible."""
+"""Seeds of tasks.
+
+They depend only on the job, the worker's index and the round, so that runs are reproducible.
+"""
 
 from __future__ import annotations
 

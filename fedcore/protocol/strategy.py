@@ -1,4 +1,7 @@
-"""Messages between a coordinator and its strategy's process. Tensors travel separately, as files."""
+"""Messages between a coordinator and its strategy's process.
+
+Tensors travel separately, as files.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +9,23 @@ import re
 from dataclasses import dataclass, field
 
 ORDER, NOTES = "strategy_order", "strategy"
-"""Checkpoint keys. The engine passes a `StepOrder` under the first; the stored checkpoint has the resulting `RoundNotes` under the second.
+"""Checkpoint keys. The engine passes a `StepOrder` under the first; the stored checkpoint has the
+resulting `RoundNotes` under the second.
 """
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,99}")
 """Names of result files."""
 DECLINED = "declined"
-"""Prefix of a worker's reason for declining if the task itself refused the request, so that asking again would not help."""
+"""Prefix of a worker's reason for declining if the task itself refused the request, so that asking
+again would not help."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepOrder:
-    """The input of one step of a strategy: the job's settings, and a summary of the round's replies. Round 0 starts the strategy."""
+    """The input of one step of a strategy: the job's settings, and a summary of the round's
+    replies.
+
+    Round 0 starts the strategy.
+    """
 
     entrypoint: str = ""
     parameters: dict[str, str] = field(default_factory=dict)
@@ -26,15 +35,18 @@ class StepOrder:
     rounds: int = 1
     client_count: int = 1
     refused_requests: dict[str, str] = field(default_factory=dict)
-    """The error message for each kind of request that the job's options rule out, by its name in `fedcore.protocol.conflicts`."""
+    """The error message for each kind of request that the job's options rule out, by its name in
+    `fedcore.protocol.conflicts`."""
     timeout_seconds: float = 600.0
     has_sites: bool = False
     has_baselines: bool = False
     seed_secret: str = field(default="", repr=False)
-    """For secret seeds (`fedcore.tasks.seeds`). The coordinator adds it to each message, and never stores it with a checkpoint."""
+    """For secret seeds (`fedcore.tasks.seeds`). The coordinator adds it to each message, and never
+    stores it with a checkpoint."""
     round: int = 0
     renews_request: bool = False
-    """Whether the round's update is already done, and only the next request is to be made again. ``metrics`` are then the strategy's."""
+    """Whether the round's update is already done, and only the next request is to be made again.
+    ``metrics`` are then the strategy's."""
     samples: int = 0
     count: int = 0
     clients: tuple[int, ...] = ()
@@ -45,7 +57,9 @@ class StepOrder:
 
 @dataclass(frozen=True, slots=True)
 class RoundNotes:
-    """What a strategy tells the engine about the version that it has produced, and about the round that starts from it."""
+    """What a strategy tells the engine about the version that it has produced, and about the round
+    that starts from it.
+    """
 
     method: str = ""
     evaluate: bool = False
@@ -53,6 +67,7 @@ class RoundNotes:
     needs_all: bool = False
     metrics: dict[str, float] = field(default_factory=dict)
     config: str = "{}"
-    """The request's config as JSON. It is reported only in a job with baselines, which repeat it."""
+    """The request's config as JSON. It is reported only in a job with baselines, which repeat
+    it."""
     done: str | None = None
     """The strategy's message, if this is the final model."""

@@ -1,11 +1,12 @@
 """Encode and decode XML-RPC documents, for coordinator and workers.
 
-A call is parsed while it arrives, so that an unauthorized caller is refused after a few hundred bytes. A document takes about as much
-memory as it is long: sizes and depth are limited, base64 is decoded on arrival, and parsing stops at the first element that the protocol
-does not allow.
+A call is parsed while it arrives, so that an unauthorized caller is refused after a few hundred
+bytes. A document takes about as much memory as it is long: sizes and depth are limited, base64 is
+decoded on arrival, and parsing stops at the first element that the protocol does not allow.
 
-Python's ``xmlrpc.client`` is not used, because its parser resolves entities, has no limits and skips unknown elements. Its encoder sends
-nil, and breaks base64 into lines, which takes four times as long.
+Python's ``xmlrpc.client`` is not used, because its parser resolves entities, has no limits and
+skips unknown elements. Its encoder sends nil, and breaks base64 into lines, which takes four times
+as long.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _INVALID_CHARACTERS = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe
 """Characters that XML 1.0 cannot contain, not even escaped."""
 
 
-# -- encoding -----------------------------------------------------------------------------------------------------------------------------
+# -- encoding --------------------------------------------------------------------------------------
 
 
 def encode_call(method: str, params: Sequence[Any]) -> bytes:
@@ -42,9 +43,15 @@ def encode_call(method: str, params: Sequence[Any]) -> bytes:
     Raises
     ------
     TypeError, ValueError
-        XML-RPC has no representation for a value: None, an integer beyond 32 bits, a float that is not finite.
+        XML-RPC has no representation for a value: None, an integer beyond 32 bits, a float that is
+        not finite.
     """
-    parts = [_XML_DECLARATION, b"<methodCall><methodName>", _escape(method), b"</methodName><params>"]
+    parts = [
+        _XML_DECLARATION,
+        b"<methodCall><methodName>",
+        _escape(method),
+        b"</methodName><params>",
+    ]
     for param in params:
         parts.append(b"<param>")
         _encode(param, parts)
@@ -62,7 +69,10 @@ def encode_response(value: Any) -> bytes:
 
 
 def encode_fault(code: FaultCode | int, message: str) -> bytes:
-    """Return a ``methodResponse`` with a fault. Its string starts with the code's name, because some clients show nothing else."""
+    """Return a ``methodResponse`` with a fault.
+
+    Its string starts with the code's name, because some clients show nothing else.
+    """
     parts = [_XML_DECLARATION, b"<methodResponse><fault>"]
     _encode({"faultCode": int(code), "faultString": str(RpcFaultError(code, message))}, parts)
     parts.append(b"</fault></methodResponse>")
@@ -78,7 +88,9 @@ def _encode(value: Any, parts: list[bytes]) -> None:
             parts += (b"<string>", _escape(value), b"</string>")
         case int():
             if not -(2**31) <= value < 2**31:
-                raise ValueError(f"{value} does not fit into the 32 bits of an XML-RPC int; send it as a string")
+                raise ValueError(
+                    f"{value} does not fit into the 32 bits of an XML-RPC int; send it as a string"
+                )
             parts.append(b"<int>%d</int>" % value)
         case float():
             if not math.isfinite(value):
@@ -104,13 +116,26 @@ def _encode(value: Any, parts: list[bytes]) -> None:
 
 
 def _escape(text: str) -> bytes:
-    if text.isascii() and text.isprintable() and "&" not in text and "<" not in text and ">" not in text:  # nearly all, and much faster
+    # Nearly all, and much faster.
+    if (
+        text.isascii()
+        and text.isprintable()
+        and "&" not in text
+        and "<" not in text
+        and ">" not in text
+    ):
         return text.encode()
     valid = _INVALID_CHARACTERS.sub("\ufffd", text)
-    return valid.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace("\r", "&#13;").encode()
+    return (
+        valid.replace("&", "&amp;")
+        .replace("<", "&lt;")
+        .replace(">", "&gt;")
+        .replace("\r", "&#13;")
+        .encode()
+    )
 
 
-# -- decoding -----------------------------------------------------------------------------------------------------------------------------
+# -- decoding --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +148,9 @@ class MethodCall:
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """The secret that a caller has sent: the job's token to register, its session for all other methods."""
+    """The secret that a caller has sent: the job's token to register, its session for all other
+    methods.
+    """
 
     method: str
     secret: str = field(repr=False)
@@ -169,7 +196,8 @@ class CallParser:
     Examples
     --------
     >>> parser = CallParser()
-    >>> parser.feed(b"<methodCall><methodName>fedcore.status</methodName><params><param><value>s3cret</value></param>")
+    >>> parser.feed(b"<methodCall><methodName>fedcore.status</methodName>")
+    >>> parser.feed(b"<params><param><value>s3cret</value></param>")
     >>> parser.credential().method
     'fedcore.status'
     """
@@ -195,15 +223,18 @@ class CallParser:
     def credential(self) -> Credential | None:
         """Return the caller's credential, or None if it has not arrived yet.
 
-        It is the first parameter or, for ``fedcore.register``, the member ``token`` of the struct, available before the struct ends. A
-        first parameter that is not a string counts as an empty session, which is never valid.
+        It is the first parameter or, for ``fedcore.register``, the member ``token`` of the struct,
+        available before the struct ends. A first parameter that is not a string counts as an empty
+        session, which is never valid.
         """
         reader = self._document.reader
         if reader.method == _REGISTER:
             return None if reader.token is None else Credential(_REGISTER, reader.token)
         if not reader.params:
             return None
-        return Credential(reader.method, reader.params[0] if isinstance(reader.params[0], str) else "")
+        return Credential(
+            reader.method, reader.params[0] if isinstance(reader.params[0], str) else ""
+        )
 
     def close(self) -> MethodCall:
         """Return the call, now that all bytes have arrived.
@@ -230,7 +261,11 @@ def _parse(body: bytes, root: str) -> _DocumentReader:
 
 
 def _feed_first_base64(document: _Document, body: bytes) -> int:
-    """Parse the body up to the end of its first base64 value, which bypasses Expat if it has no spaces. Return where to continue."""
+    """Parse the body up to the end of its first base64 value, which bypasses Expat if it has no
+    spaces.
+
+    Return where to continue.
+    """
     start = body.find(b"<base64>", 0, _PIECE_BYTES) + len(b"<base64>")
     if start < len(b"<base64>") or (end := body.find(b"<", start)) < 0:
         return 0
@@ -239,7 +274,9 @@ def _feed_first_base64(document: _Document, body: bytes) -> int:
 
 
 class _Document:
-    """An Expat parser and its `_DocumentReader`; everything that goes wrong is raised as `InvalidXmlError`."""
+    """An Expat parser and its `_DocumentReader`; everything that goes wrong is raised as
+    `InvalidXmlError`.
+    """
 
     def __init__(self, root: str) -> None:
         self.reader = _DocumentReader()
@@ -274,13 +311,23 @@ class _Document:
 
 
 MAX_ELEMENTS = 20_000
-"""Maximum number of elements in a document. Each number in a list takes two, so weights as lists are refused: they cost 40 times as much as
-base64.
+"""Maximum number of elements in a document. Each number in a list takes two, so weights as lists
+are refused: they cost 40 times as much as base64.
 """
 _MAX_DEPTH = 40
-"""Maximum nesting depth of elements. An array or struct takes three or four, so values nest about ten levels deep."""
-_MAX_TEXT = {"methodName": 128, "name": 128, "i4": 400, "i8": 400, "int": 400, "boolean": 8, "double": 400}
-"""Maximum length of an element's text. Clients that print doubles without an exponent need up to 330."""
+"""Maximum nesting depth of elements. An array or struct takes three or four, so values nest about
+ten levels deep."""
+_MAX_TEXT = {
+    "methodName": 128,
+    "name": 128,
+    "i4": 400,
+    "i8": 400,
+    "int": 400,
+    "boolean": 8,
+    "double": 400,
+}
+"""Maximum length of an element's text. Clients that print doubles without an exponent need up to
+330."""
 _TYPES = frozenset({"i4", "i8", "int", "boolean", "double", "string", "base64", "array", "struct"})
 _WITH_TEXT = frozenset({*_MAX_TEXT, "string", "base64", "value"})
 _ALLOWED_CHILDREN: Mapping[tuple[str, str], frozenset[str]] = {
@@ -301,7 +348,8 @@ _ALLOWED_CHILDREN: Mapping[tuple[str, str], frozenset[str]] = {
     ("member", ""): frozenset({"name"}),
     ("member", "name"): frozenset({"value"}),
 }
-"""The elements allowed next, by parent and previous sibling. nil, dateTime and all extensions except i8 are not listed, and so are refused.
+"""The elements allowed next, by parent and previous sibling. nil, dateTime and all extensions
+except i8 are not listed, and so are refused.
 """
 _REQUIRED_LAST_CHILD: Mapping[str, frozenset[str]] = {
     "methodCall": frozenset({"methodName", "params"}),
@@ -369,7 +417,10 @@ class _DocumentReader:
     def start(self, tag: str, attributes: Mapping[str, str]) -> None:  # noqa: ARG002 - XML-RPC has no attributes
         self._elements += 1
         if self._elements > MAX_ELEMENTS:
-            raise InvalidXmlError(f"more than {MAX_ELEMENTS} elements; send weights as base64 or as an upload, not as lists")
+            raise InvalidXmlError(
+                f"more than {MAX_ELEMENTS} elements; send weights as base64 or as an upload, not "
+                "as lists"
+            )
         parent = self._open[-1]
         if tag not in _ALLOWED_CHILDREN.get((parent.tag, parent.last), ()):
             raise InvalidXmlError(f"unexpected <{tag[:40]}> inside <{parent.tag or 'document'}>")
@@ -389,13 +440,17 @@ class _DocumentReader:
         elif element.tag in _WITH_TEXT and not (element.tag == "value" and element.last):
             element.size += len(text)
             if element.size > _MAX_TEXT.get(element.tag, element.size):
-                raise InvalidXmlError(f"<{element.tag}> is longer than {_MAX_TEXT[element.tag]} characters")
+                raise InvalidXmlError(
+                    f"<{element.tag}> is longer than {_MAX_TEXT[element.tag]} characters"
+                )
             element.text.append(text)
         elif text.strip():
             raise InvalidXmlError(f"text inside <{element.tag or 'document'}>")
 
     def take_base64(self, text: memoryview) -> bool:
-        """Decode the complete content of a base64 element that has just begun, and return whether that was possible."""
+        """Decode the complete content of a base64 element that has just begun, and return whether
+        that was possible.
+        """
         element = self._open[-1]
         if element.decoded is None or element.text or len(text) % 4:
             return False
@@ -426,7 +481,11 @@ class _DocumentReader:
                 if element.name in parent.value:
                     raise InvalidXmlError(f"duplicate struct member {element.name!r}")
                 parent.value[element.name] = element.value
-                if element.name == "token" and len(self._open) == _TOKEN_DEPTH and isinstance(element.value, str):
+                if (
+                    element.name == "token"
+                    and len(self._open) == _TOKEN_DEPTH
+                    and isinstance(element.value, str)
+                ):
                     self.token = element.value
             case "param":
                 self.params.append(element.value)
@@ -477,7 +536,8 @@ def _scalar(element: _Element) -> object:
         raise InvalidXmlError(f"<{element.tag}> must be a finite number")
     if element.tag == "double":
         return number
-    # JavaScript's clients send every whole number as an int: 1e20 as 100000000000000000000, and 1e21 as 1e+21.
+    # JavaScript's clients send every whole number as an int: 1e20 as 100000000000000000000, and
+    # 1e21 as 1e+21.
     if _INT.fullmatch(text):
         return int(text)
     if not number.is_integer():

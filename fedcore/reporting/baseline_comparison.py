@@ -1,4 +1,7 @@
-"""A site's own report: the global model beside the one that the site trained alone. It does not depend on what the site reveals."""
+"""A site's own report: the global model beside the one that the site trained alone.
+
+It does not depend on what the site reveals.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +36,17 @@ class SiteComparison(BaseModel):
 
     def tables(self) -> list[Table]:
         """Return the comparison of each metric."""
-        from fedcore.reporting.results_by_site import comparison_tables  # slow to import, and needed only once
+        # Slow to import, and needed only once.
+        from fedcore.reporting.results_by_site import comparison_tables
 
         events = [
             SiteEvaluated(
                 version=self.rounds,
                 site=self.site,
                 trained_on=self.site if score.model == "alone" else None,
-                **score.model_dump(include={"model", "samples", "metrics", "intervals", "differences"}),
+                **score.model_dump(
+                    include={"model", "samples", "metrics", "intervals", "differences"}
+                ),
             )
             for score in self.scores
         ]
@@ -53,7 +59,10 @@ class SiteComparison(BaseModel):
         return missing + ([] if self.scores else ["This site has no validation data."])
 
     def write(self, state_dir: Path) -> None:
-        """Write the file and the page. An error is only logged, because the job's result does not depend on it."""
+        """Write the file and the page.
+
+        An error is only logged, because the job's result does not depend on it.
+        """
         from fedcore.reporting.html_page import Page, render
 
         path = state_dir / COMPARISON

@@ -1,6 +1,7 @@
 """Compare runs: their results, and the differences between their jobs.
 
-Runs whose jobs differ only in their seeds are one *setting*. It is shown as the mean and standard deviation of those that succeeded.
+Runs whose jobs differ only in their seeds are one *setting*. It is shown as the mean and standard
+deviation of those that succeeded.
 """
 
 from __future__ import annotations
@@ -32,7 +33,16 @@ if TYPE_CHECKING:
 _SEED = "spec.seed"
 _TO_TARGET = "rounds to target"
 _MAX_FIELDS_IN_TITLE = 3
-_NOT_AS_ROWS = {"run", "run_dir", "accuracy", "loss", "main_metric", "metrics", "metrics_pooled", "best_value"}
+_NOT_AS_ROWS = {
+    "run",
+    "run_dir",
+    "accuracy",
+    "loss",
+    "main_metric",
+    "metrics",
+    "metrics_pooled",
+    "best_value",
+}
 _CAPTIONS = {
     "in_time": "The main metric of the global model by time since the start of the run.",
     "round_duration": "Duration of each round.",
@@ -60,7 +70,10 @@ class ComparedSetting:
 
     @property
     def job(self) -> dict[str, Any]:
-        """Values of the job by field path. With several runs, the seed is the list of their seeds."""
+        """Values of the job by field path.
+
+        With several runs, the seed is the list of their seeds.
+        """
         job = dict(self.runs[0].job)
         if len(self.runs) > 1:
             job[_SEED] = sorted(run.job[_SEED] for run in self.runs)
@@ -73,17 +86,24 @@ class ComparedSetting:
 
     @property
     def shown(self) -> list[ComparedRun]:
-        """The runs behind the numbers and the curves. A single run is shown however it has ended."""
+        """The runs behind the numbers and the curves.
+
+        A single run is shown however it has ended.
+        """
         if len(self.runs) == 1:
             return self.runs
         return self.succeeded
 
 
 def read_settings(paths: Sequence[Path]) -> list[ComparedSetting]:
-    """Read run directories without changing them, and group them by setting, in the order of their first runs."""
+    """Read run directories without changing them, and group them by setting, in the order of their
+    first runs.
+    """
     settings: list[ComparedSetting] = []
     for name, path in zip(_names(paths), paths, strict=True):
-        run = ComparedRun(name, path, read_summary(path), read_history(path), _flat(_job(path / JOB)))
+        run = ComparedRun(
+            name, path, read_summary(path), read_history(path), _flat(_job(path / JOB))
+        )
         for setting in settings:
             if all(_is_another_seed(run, member) for member in setting.runs):
                 setting.runs.append(run)
@@ -94,25 +114,41 @@ def read_settings(paths: Sequence[Path]) -> list[ComparedSetting]:
 
 
 def _is_another_seed(run: ComparedRun, other: ComparedRun) -> bool:
-    # The same job with the same seed is no repetition: it was run again with other code or data, which the user wants to compare.
+    # The same job with the same seed is no repetition: it was run again with other code or data,
+    # which the user wants to compare.
     if _SEED not in run.job or _SEED not in other.job or run.job[_SEED] == other.job[_SEED]:
         return False
     changed = {path for path in {*run.job, *other.job} if run.job.get(path) != other.job.get(path)}
     if run.job.get("spec.simulation.clients"):
-        changed.discard("spec.workers.replicas")  # the number of processes, which follows the machine's cores
-    return {path for path in changed if path.startswith("spec.") or path == "metadata.name"} == {_SEED}
+        # The number of processes, which follows the machine's cores.
+        changed.discard("spec.workers.replicas")
+    return {path for path in changed if path.startswith("spec.") or path == "metadata.name"} == {
+        _SEED
+    }
 
 
 def figures(run: ComparedRun) -> dict[str, Any]:
-    """Return the values to compare, None if unknown. The keys are public: new ones may be added, but existing ones never change."""
+    """Return the values to compare, None if unknown.
+
+    The keys are public: new ones may be added, but existing ones never change.
+    """
     summary, history = run.summary, run.history
-    metrics = summary["metrics"] or (history.measured[max(history.measured)] if history.measured else {})
-    durations = [row["duration_s"] for row in history.rounds if row["duration_s"] is not None and row["outcome"] != "aborted"]
+    metrics = summary["metrics"] or (
+        history.measured[max(history.measured)] if history.measured else {}
+    )
+    durations = [
+        row["duration_s"]
+        for row in history.rounds
+        if row["duration_s"] is not None and row["outcome"] != "aborted"
+    ]
     trips = history.trips()
     parts = history.parts()
     return {
         "run": run.name,
-        **{key: summary[key] for key in ("job", "phase", "reason", "rounds_completed", "rounds_target")},
+        **{
+            key: summary[key]
+            for key in ("job", "phase", "reason", "rounds_completed", "rounds_target")
+        },
         "workers": history.declared,
         "required": summary["quorum"]["required"],
         **{name: metrics.get(name) for name in ("accuracy", "loss")},
@@ -120,11 +156,16 @@ def figures(run: ComparedRun) -> dict[str, Any]:
         "metrics": dict(metrics),
         "metrics_pooled": sorted(metrics.keys() & (history.pooled or ())),
         "best_round": history.best_round,
-        "best_value": None if history.best_round is None else history.curve(history.main_metric or "").get(history.best_round),
+        "best_value": None
+        if history.best_round is None
+        else history.curve(history.main_metric or "").get(history.best_round),
         "duration_s": summary["duration_s"],
         "round_p50_s": round(median(durations), 3) if durations else None,
         "round_max_s": max(durations, default=None),
-        **{f"round_trip_{name}_s": quantile(trips, share) for name, share in (("p10", 0.1), ("p50", 0.5), ("p90", 0.9))},
+        **{
+            f"round_trip_{name}_s": quantile(trips, share)
+            for name, share in (("p10", 0.1), ("p50", 0.5), ("p90", 0.9))
+        },
         **{f"updates_{key}": count for key, count in summary["updates"].items()},
         "updates_missing": sum(part.missing for part in parts),
         **{key: summary[key] for key in ("worker_restarts", "coordinator_restarts")},
@@ -137,13 +178,16 @@ def figures(run: ComparedRun) -> dict[str, Any]:
 def results(run: ComparedRun) -> dict[str, float]:
     """Return what a run has achieved, by label.
 
-    The label of a metric says how it was computed, so that a mean of sites is neither compared nor averaged with a pooled value.
+    The label of a metric says how it was computed, so that a mean of sites is neither compared nor
+    averaged with a pooled value.
     """
     history = run.history
     run_figures = figures(run)
     values = {}
     for name in main_first(run_figures["metrics"], history.main_metric):
-        source = metric_source(name, history.pooled, history.evaluators, history.noisy, history.server)
+        source = metric_source(
+            name, history.pooled, history.evaluators, history.noisy, history.server
+        )
         values[f"{name} ({source})"] = run_figures["metrics"][name]
     values[f"best {history.main_metric}"] = run_figures["best_value"]
     values[_TO_TARGET] = run.summary.get("target_round")
@@ -154,7 +198,9 @@ def results(run: ComparedRun) -> dict[str, float]:
     return {label: value for label, value in values.items() if value is not None}
 
 
-def _collect(runs: Sequence[ComparedRun], read: Callable[[ComparedRun], Mapping[str, Any]]) -> dict[str, list[Any]]:
+def _collect(
+    runs: Sequence[ComparedRun], read: Callable[[ComparedRun], Mapping[str, Any]]
+) -> dict[str, list[Any]]:
     """Return the values that ``read`` finds in the runs, by key, without those that are None."""
     collected: dict[str, list[Any]] = {}
     for run in runs:
@@ -166,20 +212,29 @@ def _collect(runs: Sequence[ComparedRun], read: Callable[[ComparedRun], Mapping[
 
 
 def differences(settings: Sequence[ComparedSetting]) -> dict[str, list[Any]]:
-    """Return the fields that differ between the jobs, with the value in each setting. None means not set."""
+    """Return the fields that differ between the jobs, with the value in each setting.
+
+    None means not set.
+    """
     jobs = [setting.job for setting in settings]
-    paths = dict.fromkeys(path for job in jobs for path in job)  # in the order of the job file, which begins with what matters most
+    # In the order of the job file, which begins with what matters most.
+    paths = dict.fromkeys(path for job in jobs for path in job)
     values = {path: [job.get(path) for job in jobs] for path in paths}
     return {path: row for path, row in values.items() if any(value != row[0] for value in row)}
 
 
 def _describe_changes(settings: Sequence[ComparedSetting]) -> list[str]:
-    """Return up to three fields in which each setting differs from others, for example ``percent 75, replicas 4``."""
+    """Return up to three fields in which each setting differs from others, for example
+    ``percent 75, replicas 4``.
+    """
     changed = differences(settings)
     paths = [path for path in changed if path.startswith("spec.")]
     paths.sort(key=lambda path: path == _SEED)  # the seed says least
     return [
-        ", ".join(f"{path.rpartition('.')[2]} {_setting(changed[path][position])}" for path in paths[:_MAX_FIELDS_IN_TITLE])
+        ", ".join(
+            f"{path.rpartition('.')[2]} {_setting(changed[path][position])}"
+            for path in paths[:_MAX_FIELDS_IN_TITLE]
+        )
         for position in range(len(settings))
     ]
 
@@ -187,7 +242,9 @@ def _describe_changes(settings: Sequence[ComparedSetting]) -> list[str]:
 def headings(settings: Sequence[ComparedSetting]) -> list[str]:
     """Return a distinct name for each setting: that of its only run, or else what sets it apart."""
     names: list[str] = []
-    for position, (setting, changes) in enumerate(zip(settings, _describe_changes(settings), strict=True), 1):
+    for position, (setting, changes) in enumerate(
+        zip(settings, _describe_changes(settings), strict=True), 1
+    ):
         name = setting.runs[0].name
         if len(setting.runs) > 1:
             name = one_line(changes or str(setting.runs[0].summary["job"]))
@@ -198,9 +255,13 @@ def headings(settings: Sequence[ComparedSetting]) -> list[str]:
 
 
 def titles(settings: Sequence[ComparedSetting]) -> list[str]:
-    """Return the `headings` for a legend, where the name of a single run is followed by what sets it apart."""
+    """Return the `headings` for a legend, where the name of a single run is followed by what sets
+    it apart.
+    """
     texts = []
-    for setting, heading, changes in zip(settings, headings(settings), _describe_changes(settings), strict=True):
+    for setting, heading, changes in zip(
+        settings, headings(settings), _describe_changes(settings), strict=True
+    ):
         if len(setting.runs) == 1 and changes:
             texts.append(f"{heading}: {changes}")
         else:
@@ -209,17 +270,28 @@ def titles(settings: Sequence[ComparedSetting]) -> list[str]:
 
 
 def find_warnings(settings: Sequence[ComparedSetting]) -> list[str]:
-    """Return a sentence for each run that is left out of a mean or whose result has a flaw, and for seeds that have no effect."""
+    """Return a sentence for each run that is left out of a mean or whose result has a flaw, and for
+    seeds that have no effect.
+    """
     sentences = []
     for setting in settings:
         for run in setting.runs:
             if run.summary["phase"] == Phase.SUCCEEDED:
                 sentences += [f"{run.name}: {caveat}" for caveat in describe_caveats(run.summary)]
             elif len(setting.runs) > 1:
-                sentences.append(f"{run.name} has not succeeded, and is left out of the mean; see `fedcore why {run.path}`")
+                sentences.append(
+                    f"{run.name} has not succeeded, and is left out of the mean; see `fedcore why "
+                    f"{run.path}`"
+                )
         if twins := _runs_with_identical_models(setting.succeeded):
-            problem = f"{first_names(twins, 8)} gave identical models, so they are not independent repetitions"
-            sentences.append(f"{problem}; if your code sets its own seed, derive it from spec.seed, or pass {{seed}} in task.script.args")
+            problem = (
+                f"{first_names(twins, 8)} gave identical models, so they are not independent "
+                "repetitions"
+            )
+            sentences.append(
+                f"{problem}; if your code sets its own seed, derive it from spec.seed, or pass "
+                "{seed} in task.script.args"
+            )
     return [one_line(sentence) for sentence in sentences]
 
 
@@ -232,13 +304,22 @@ def _runs_with_identical_models(runs: Sequence[ComparedRun]) -> list[str]:
 
 
 def as_json(settings: Sequence[ComparedSetting]) -> dict[str, Any]:
-    """Return the comparison for JSON. A setting's ``results`` cover only its runs that have succeeded."""
+    """Return the comparison for JSON.
+
+    A setting's ``results`` cover only its runs that have succeeded.
+    """
     summaries = []
     for setting, name in zip(settings, headings(settings), strict=True):
         spreads = {}
         for label, values in _collect(setting.succeeded, results).items():
-            spreads[label] = {"mean": fmean(values), "std": stdev(values) if len(values) > 1 else None, "n": len(values)}
-        summaries.append({"name": name, "runs": [run.name for run in setting.runs], "results": spreads})
+            spreads[label] = {
+                "mean": fmean(values),
+                "std": stdev(values) if len(values) > 1 else None,
+                "n": len(values),
+            }
+        summaries.append(
+            {"name": name, "runs": [run.name for run in setting.runs], "results": spreads}
+        )
     runs = [figures(run) for setting in settings for run in setting.runs]
     return {"schema": 1, "runs": runs, "settings": summaries, "differences": differences(settings)}
 
@@ -252,8 +333,13 @@ def compare_tables(settings: Sequence[ComparedSetting]) -> list[Table]:
         tables.append(Table("Differences between the jobs", ("field", *names), rows))
     note = ""
     if any(len(setting.runs) > 1 for setting in settings):
-        note = "Mean ± standard deviation over the seeds that succeeded. (2 of 3) means that only two of them have a value."
-    tables.append(Table("Results", ("", *names), _result_rows(settings) + _figure_rows(settings), note))
+        note = (
+            "Mean ± standard deviation over the seeds that succeeded. (2 of 3) means that only "
+            "two of them have a value."
+        )
+    tables.append(
+        Table("Results", ("", *names), _result_rows(settings) + _figure_rows(settings), note)
+    )
     return tables
 
 
@@ -284,11 +370,17 @@ def _figure_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
         if key in _NOT_AS_ROWS:
             continue
         cells = []
-        for setting, all_values, shown_values in zip(settings, of_all_runs, of_shown_runs, strict=True):
+        for setting, all_values, shown_values in zip(
+            settings, of_all_runs, of_shown_runs, strict=True
+        ):
             if key in {"job", "phase", "reason"}:
-                cells.append(_format_words(all_values[key], counted=key == "phase" and len(setting.runs) > 1))
+                cells.append(
+                    _format_words(all_values[key], counted=key == "phase" and len(setting.runs) > 1)
+                )
             else:
-                cells.append(_format_mean(shown_values.get(key, []), len(setting.shown), _formatter(key)))
+                cells.append(
+                    _format_mean(shown_values.get(key, []), len(setting.shown), _formatter(key))
+                )
         if any(cells):
             rows.append((_label(key), *cells))
     return rows
@@ -313,7 +405,9 @@ def _format_words(words: Sequence[str], *, counted: bool) -> str:
     return ", ".join(counts)
 
 
-def compare_page(settings: Sequence[ComparedSetting], pictures: Mapping[str, Mapping[str, bytes]]) -> Page:
+def compare_page(
+    settings: Sequence[ComparedSetting], pictures: Mapping[str, Mapping[str, bytes]]
+) -> Page:
     """Return the comparison as a page."""
     runs = sum(len(setting.runs) for setting in settings)
     return Page(
@@ -321,7 +415,10 @@ def compare_page(settings: Sequence[ComparedSetting], pictures: Mapping[str, Map
         heading=f"Comparison of {runs} runs",
         notes=find_warnings(settings),
         lead=compare_tables(settings),
-        pictures=[picture(name, files, _CAPTIONS.get(name, "The global model after each round.")) for name, files in pictures.items()],
+        pictures=[
+            picture(name, files, _CAPTIONS.get(name, "The global model after each round."))
+            for name, files in pictures.items()
+        ],
     )
 
 
@@ -348,7 +445,8 @@ def _names(paths: Sequence[Path]) -> list[str]:
         names = [os.path.join(*each[-length:]) for each in parts]  # noqa: PTH118 - names, not paths
         if len(set(names)) == len(names):
             return names
-    return [f"{each[-1]} ({position})" for position, each in enumerate(parts, 1)]  # the same run more than once
+    # The same run more than once.
+    return [f"{each[-1]} ({position})" for position, each in enumerate(parts, 1)]
 
 
 def _job(path: Path) -> Mapping[str, Any]:
@@ -362,4 +460,8 @@ def _job(path: Path) -> Mapping[str, Any]:
 def _flat(value: Any, path: str = "") -> dict[str, Any]:
     if not isinstance(value, dict):
         return {path: value}
-    return {inner: one for key, below in value.items() for inner, one in _flat(below, f"{path}.{key}" if path else str(key)).items()}
+    return {
+        inner: one
+        for key, below in value.items()
+        for inner, one in _flat(below, f"{path}.{key}" if path else str(key)).items()
+    }

@@ -1,4 +1,6 @@
-"""The history of a run for its report, built from events: rounds, each worker's participation, and incidents."""
+"""The history of a run for its report, built from events: rounds, each worker's participation, and
+incidents.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +122,10 @@ class WorkerTotals:
 
 @dataclass(frozen=True)
 class RunHistory:
-    """The history of a run. ``rounds`` also has incomplete rows of rounds.csv, whose outcome may be None."""
+    """The history of a run.
+
+    ``rounds`` also has incomplete rows of rounds.csv, whose outcome may be None.
+    """
 
     rounds: Sequence[Mapping[str, Any]] = ()
     entries: Mapping[str, Mapping[int, WorkerRound]] = field(default_factory=dict)
@@ -133,7 +138,8 @@ class RunHistory:
     """Seconds from the start of the run to each version."""
     incidents: Sequence[Incident] = ()
     outages: Mapping[int, float] = field(default_factory=dict)
-    """Seconds lost to coordinator restarts: the time between the first and the last opening of a round."""
+    """Seconds lost to coordinator restarts: the time between the first and the last opening of a
+    round."""
     declared: int | None = None
     restarts: Mapping[str, int] = field(default_factory=dict)
     """By worker."""
@@ -162,7 +168,9 @@ class RunHistory:
     @property
     def metric_names(self) -> list[str]:
         """Names of the metrics of the global model, the main metric first."""
-        return main_first({name for metrics in self.measured.values() for name in metrics}, self.main_metric)
+        return main_first(
+            {name for metrics in self.measured.values() for name in metrics}, self.main_metric
+        )
 
     @property
     def best_round(self) -> int | None:
@@ -171,12 +179,17 @@ class RunHistory:
 
     def curve(self, metric: str) -> dict[int, float]:
         """Return the values of a metric of the global model by version, in ascending order."""
-        return {version: metrics[metric] for version, metrics in sorted(self.measured.items()) if metric in metrics}
+        return {
+            version: metrics[metric]
+            for version, metrics in sorted(self.measured.items())
+            if metric in metrics
+        }
 
     def parts(self) -> list[WorkerTotals]:
         """Return the totals of each worker, worst first."""
         parts = [self._part(worker, entries) for worker, entries in self.entries.items()]
-        return sorted(parts, key=lambda part: part.badness, reverse=True)  # stable, so equal workers stay sorted by index
+        # Stable, so equal workers stay sorted by index.
+        return sorted(parts, key=lambda part: part.badness, reverse=True)
 
     def _part(self, worker: str, entries: Mapping[int, WorkerRound]) -> WorkerTotals:
         trips = sorted(one.trip_s for one in entries.values() if one.trip_s is not None)
@@ -209,22 +222,51 @@ class RunHistory:
 
 
 def describe_incident(event: Event) -> tuple[str, str] | None:
-    """Return the kind and description of an event that is an incident, otherwise None; see `Incident`."""
+    """Return the kind and description of an event that is an incident, otherwise None; see
+    `Incident`.
+    """
     match event:
         case CoordinatorResumed():
-            return "coordinator_resumed", f"the coordinator was restarted after round {event.version}"
+            return (
+                "coordinator_resumed",
+                f"the coordinator was restarted after round {event.version}",
+            )
         case RunContinued():
-            return "run_continued", f"the run was continued{f' after it ended ({event.reason})' if event.reason else ''}"
+            return (
+                "run_continued",
+                (
+                    "the run was "
+                    f"continued{f' after it ended ({event.reason})' if event.reason else ''}"
+                ),
+            )
         case CodeChanged():
-            return "code_changed", f"the run has used different code since round {event.round}{f' ({event.code})' if event.code else ''}"
+            return (
+                "code_changed",
+                (
+                    "the run has used different code since round "
+                    f"{event.round}{f' ({event.code})' if event.code else ''}"
+                ),
+            )
         case RolledBack():
-            return "rolled_back", f"the run went back to the model of round {event.version or 0}: {event.problem}"
+            return (
+                "rolled_back",
+                f"the run went back to the model of round {event.version or 0}: {event.problem}",
+            )
         case ClientStateLost():
-            return "client_state_lost", f"{event.worker} lost its client state of round {event.round}"
+            return (
+                "client_state_lost",
+                f"{event.worker} lost its client state of round {event.round}",
+            )
         case FileDamaged():
             return "file_damaged", event.problem
         case SpecChanged():
-            return "spec_changed", f"the job was changed, and now has {count(event.workers, 'worker')} and {count(event.rounds, 'round')}"
+            return (
+                "spec_changed",
+                (
+                    f"the job was changed, and now has {count(event.workers, 'worker')} and "
+                    f"{count(event.rounds, 'round')}"
+                ),
+            )
         case WorkerRegistered(kind="restart"):
             return "worker_restarted", f"{event.worker} was restarted (attempt {event.attempt})"
         case WorkerLost():
@@ -232,19 +274,40 @@ def describe_incident(event: Event) -> tuple[str, str] | None:
         case WorkerLeft() if event.reason not in _EXPECTED:
             return "worker_left", f"{event.worker} left: {event.reason or 'no reason given'}"
         case UpdateReceived(result=Result.REJECTED):
-            return "update_rejected", f"{event.worker}: an update was rejected{f' ({event.reason})' if event.reason else ''}"
+            return (
+                "update_rejected",
+                (
+                    f"{event.worker}: an update was "
+                    f"rejected{f' ({event.reason})' if event.reason else ''}"
+                ),
+            )
         case UpdateDeclined():
             return "update_declined", f"{event.worker} declined its task: {event.reason}"
         case FinishFailed():
-            return "finish_failed", f"{event.worker} could not finish with the final model: {event.reason}"
+            return (
+                "finish_failed",
+                f"{event.worker} could not finish with the final model: {event.reason}",
+            )
         case SumBlocked():
             return "sum_blocked", event.reason
         case PrecisionLost():
-            return "precision_lost", f"secure aggregation lost precision in {first_names(event.tensors, 5)}"
+            return (
+                "precision_lost",
+                f"secure aggregation lost precision in {first_names(event.tensors, 5)}",
+            )
         case RoundDeadlineMissed():
-            return "deadline_missed", f"the deadline passed with {event.accepted} of {count(event.required, 'update')}"
+            return (
+                "deadline_missed",
+                f"the deadline passed with {event.accepted} of {count(event.required, 'update')}",
+            )
         case QuorumLost():
-            return "quorum_lost", f"the quorum was lost: {count(event.live, 'worker')} live, {event.required} required"
+            return (
+                "quorum_lost",
+                (
+                    f"the quorum was lost: {count(event.live, 'worker')} live, {event.required} "
+                    "required"
+                ),
+            )
         case QuorumRegained():
             return "quorum_regained", f"the quorum was regained after {event.lost_s:.1f} s"
         case RunFinished() if event.phase is not Phase.SUCCEEDED:
@@ -284,7 +347,8 @@ class RunHistoryBuilder:
             case RunStarted():
                 self._measured_at[0] = 0.0
             case RunContinued():
-                self._sites, self._missing_baselines = [], []  # they are about a model that is no longer the final one
+                # They are about a model that is no longer the final one.
+                self._sites, self._missing_baselines = [], []
             case WorkerRegistered(kind="restart") if not is_continuing:
                 self._restarts[event.worker] = self._restarts.get(event.worker, 0) + 1
             case RoundOpened():
@@ -315,7 +379,9 @@ class RunHistoryBuilder:
         last_with = {name: event for event in state.evaluations for name in event.metrics}
         return RunHistory(
             rounds=rows,
-            entries={worker: self._entries[worker] for worker in sorted(self._entries, key=natural_order)},
+            entries={
+                worker: self._entries[worker] for worker in sorted(self._entries, key=natural_order)
+            },
             measured=state.measured,
             intervals={event.version: event.intervals or {} for event in state.evaluations},
             measured_at=self._measured_at,
@@ -326,9 +392,13 @@ class RunHistoryBuilder:
             trained=self._trained,
             latest=state.evaluations[-1] if state.evaluations else None,
             detailed=next((event for event in reversed(state.evaluations) if event.details), None),
-            pooled=frozenset(name for name, event in last_with.items() if name in (event.pooled or ())),
+            pooled=frozenset(
+                name for name, event in last_with.items() if name in (event.pooled or ())
+            ),
             noisy=frozenset(name for event in state.evaluations for name in event.noisy or ()),
-            server=frozenset(name for name, event in last_with.items() if name in (event.server or ())),
+            server=frozenset(
+                name for name, event in last_with.items() if name in (event.server or ())
+            ),
             evaluators=state.evaluators,
             sites=self._sites,
             missing_baselines=self._missing_baselines,

@@ -29,7 +29,11 @@ class Table:
     def without_empty_columns(self) -> Table:
         """Return the table without the columns in which no row has a value."""
         kept = [column for column in range(len(self.head)) if any(row[column] for row in self.rows)]
-        return replace(self, head=[self.head[column] for column in kept], rows=[[row[column] for column in kept] for row in self.rows])
+        return replace(
+            self,
+            head=[self.head[column] for column in kept],
+            rows=[[row[column] for column in kept] for row in self.rows],
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +56,10 @@ class Headline:
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A part of a page with its own heading. The fields are in their order on the page; a section without content is left out."""
+    """A part of a page with its own heading.
+
+    The fields are in their order on the page; a section without content is left out.
+    """
 
     title: str
     notes: Sequence[str] = ()
@@ -91,7 +98,9 @@ class Page:
 
 def picture(name: str, files: Mapping[str, bytes], caption: str) -> Picture:
     """Embed a plot as SVG, or as PNG if that would be too large."""
-    kind, mime = ("svg", "image/svg+xml") if len(files["svg"]) <= _MAX_SVG_BYTES else ("png", "image/png")
+    kind, mime = (
+        ("svg", "image/svg+xml") if len(files["svg"]) <= _MAX_SVG_BYTES else ("png", "image/png")
+    )
     return Picture(name, f"data:{mime};base64,{base64.b64encode(files[kind]).decode()}", caption)
 
 
@@ -99,7 +108,13 @@ def number(value: float | None, digits: int = 4) -> str:
     """Format a number, or return an empty string if it is unknown."""
     if value is None:
         return ""
-    return str(value) if isinstance(value, int) else f"{value:.{digits}g}" if abs(value) < 10**digits else f"{value:.0f}"
+    return (
+        str(value)
+        if isinstance(value, int)
+        else f"{value:.{digits}g}"
+        if abs(value) < 10**digits
+        else f"{value:.0f}"
+    )
 
 
 def size(octets: float | None) -> str:
@@ -125,6 +140,10 @@ def render(page: Page) -> str:
     from jinja2 import Environment, PackageLoader, StrictUndefined
 
     environment = Environment(
-        loader=PackageLoader("fedcore.reporting"), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True
+        loader=PackageLoader("fedcore.reporting"),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
     )
     return environment.get_template("page.html.j2").render(page=page, version=build_version())

@@ -15,7 +15,11 @@ if TYPE_CHECKING:
 
 def limits(interval: Uncertainty | None) -> str:
     """Return ``0.751 to 0.862``, or an empty string if there is no interval."""
-    return f"{metric_value(interval.low)} to {metric_value(interval.high)}" if isinstance(interval, ConfidenceInterval) else ""
+    return (
+        f"{metric_value(interval.low)} to {metric_value(interval.high)}"
+        if isinstance(interval, ConfidenceInterval)
+        else ""
+    )
 
 
 def with_interval(value: float, interval: Uncertainty | None) -> str:
@@ -25,11 +29,18 @@ def with_interval(value: float, interval: Uncertainty | None) -> str:
 
 def name_method(interval: Uncertainty | None) -> str:
     """Return the method of an interval, or why there is none."""
-    return interval.method if isinstance(interval, ConfidenceInterval) else f"none: {interval or NoInterval.ONLY_VALUE}"
+    return (
+        interval.method
+        if isinstance(interval, ConfidenceInterval)
+        else f"none: {interval or NoInterval.ONLY_VALUE}"
+    )
 
 
 def describe_intervals(intervals: Iterable[tuple[str, Uncertainty | None]]) -> str:
-    """Return a table's note on the methods of its intervals, and on the reasons for missing ones. Each is given with its metric's name."""
+    """Return a table's note on the methods of its intervals, and on the reasons for missing ones.
+
+    Each is given with its metric's name.
+    """
     methods: dict[str, list[str]] = {}
     reasons: dict[str, list[str]] = {}
     for name, interval in intervals:
@@ -38,7 +49,8 @@ def describe_intervals(intervals: Iterable[tuple[str, Uncertainty | None]]) -> s
         else:
             reasons.setdefault(interval or NoInterval.ONLY_VALUE, []).append(name)
     return " ".join(
-        f"{opening} {'; '.join(f'{first_names([*dict.fromkeys(names)], 8)} ({word})' for word, names in groups.items())}."
+        f"{opening} "
+        f"{'; '.join(f'{first_names([*dict.fromkeys(names)], 8)} ({word})' for word, names in groups.items())}."  # noqa: E501
         for opening, groups in (("95% confidence intervals:", methods), ("No interval:", reasons))
         if groups
     )
@@ -47,4 +59,7 @@ def describe_intervals(intervals: Iterable[tuple[str, Uncertainty | None]]) -> s
 def read_intervals(summary: Mapping[str, Any]) -> dict[str, Uncertainty]:
     """Return the intervals of a summary's final metrics."""
     given = summary.get("metrics_intervals", {})
-    return {name: NoInterval(one) if isinstance(one, str) else ConfidenceInterval(**one) for name, one in given.items()}
+    return {
+        name: NoInterval(one) if isinstance(one, str) else ConfidenceInterval(**one)
+        for name, one in given.items()
+    }

@@ -1,4 +1,7 @@
-"""Show the workers of sites under the sites' names. The event log and the CSV files keep ``worker-INDEX``."""
+"""Show the workers of sites under the sites' names.
+
+The event log and the CSV files keep ``worker-INDEX``.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The files that a strategy has written to ``results/``, as tables and pictures.
 
-They come from users' code, so their size is limited, and pictures are embedded as images, in which an SVG's scripts and links do not work.
+They come from users' code, so their size is limited, and pictures are embedded as images, in which
+an SVG's scripts and links do not work.
 """
 
 from __future__ import annotations
@@ -41,26 +42,44 @@ def result_tables(run_dir: Path) -> list[Table]:
 
 def shown_tables(paths: Sequence[Path]) -> dict[Path, Table]:
     """Return those of the files that can be shown as tables."""
-    return {path: table for path in _small(paths, ".csv") if (table := parse_table(path, path.read_bytes()))}
+    return {
+        path: table
+        for path in _small(paths, ".csv")
+        if (table := parse_table(path, path.read_bytes()))
+    }
 
 
 def result_pictures(paths: Sequence[Path]) -> dict[Path, Picture]:
     """Return those of the files that can be shown as pictures."""
-    encoded = {path: base64.b64encode(path.read_bytes()).decode() for path in _small(paths, *_PICTURES)}
+    encoded = {
+        path: base64.b64encode(path.read_bytes()).decode() for path in _small(paths, *_PICTURES)
+    }
     return {
-        path: Picture(f"result-{path.name}", f"data:{_PICTURES[path.suffix]};base64,{data}", _title(path)) for path, data in encoded.items()
+        path: Picture(
+            f"result-{path.name}", f"data:{_PICTURES[path.suffix]};base64,{data}", _title(path)
+        )
+        for path, data in encoded.items()
     }
 
 
 def results_section(paths: Sequence[Path], folder: str = f"{RESULTS}/") -> Section:
-    """Return the report's section on result files: pictures, tables, and their list. ``folder`` is their path from the report."""
+    """Return the report's section on result files: pictures, tables, and their list.
+
+    ``folder`` is their path from the report.
+    """
     files = [(folder + path.name, size(path.stat().st_size)) for path in paths]
     listing = [Table("Files", ("file", "size"), files)] if files else []
-    return Section("Results", pictures=[*result_pictures(paths).values()], tables=[*shown_tables(paths).values(), *listing])
+    return Section(
+        "Results",
+        pictures=[*result_pictures(paths).values()],
+        tables=[*shown_tables(paths).values(), *listing],
+    )
 
 
 def _small(paths: Sequence[Path], *suffixes: str) -> list[Path]:
-    return [path for path in paths if path.suffix in suffixes and path.stat().st_size <= _MAX_BYTES][:_MAX_SHOWN]
+    return [
+        path for path in paths if path.suffix in suffixes and path.stat().st_size <= _MAX_BYTES
+    ][:_MAX_SHOWN]
 
 
 def _title(path: Path) -> str:
@@ -68,13 +87,19 @@ def _title(path: Path) -> str:
 
 
 def parse_table(path: Path, content: bytes) -> Table | None:
-    """Return a CSV file as a table that is named after its path, or None if it is malformed or too large to show."""
+    """Return a CSV file as a table that is named after its path, or None if it is malformed or too
+    large to show.
+    """
     try:
         file = io.StringIO(content.decode("utf-8-sig", "replace"), newline="")
         lines = list(islice(filter(None, csv.reader(file)), _MAX_ROWS + 2))
     except csv.Error:
         return None
-    if not 1 < len(lines) <= _MAX_ROWS + 1 or len(lines[0]) > _MAX_COLUMNS or any(len(line) != len(lines[0]) for line in lines):
+    if (
+        not 1 < len(lines) <= _MAX_ROWS + 1
+        or len(lines[0]) > _MAX_COLUMNS
+        or any(len(line) != len(lines[0]) for line in lines)
+    ):
         return None
     if path.name in _PREFORMATTED:
         head, *rows = ([printable(text[:_MAX_SENTENCE]) for text in line] for line in lines)

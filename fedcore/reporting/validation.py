@@ -17,14 +17,29 @@ if TYPE_CHECKING:
 
 
 def validation_table(events: Iterable[Event]) -> Table | None:
-    """Return a table with a row for each metric and a column for each site, or None if no site has a result."""
-    if not (sites := {printable(one.site or ""): one for one in events if isinstance(one, SiteEvaluated) and one.evaluator}):
+    """Return a table with a row for each metric and a column for each site, or None if no site has
+    a result.
+    """
+    if not (
+        sites := {
+            printable(one.site or ""): one
+            for one in events
+            if isinstance(one, SiteEvaluated) and one.evaluator
+        }
+    ):
         return None
     rows = [["samples", *(str(one.samples) for one in sites.values())]]
     for name in main_first({name for one in sites.values() for name in one.metrics}, "roc_auc"):
         cells = [
-            with_interval(one.metrics[name], (one.intervals or {}).get(name)) if name in one.metrics else "-" for one in sites.values()
+            with_interval(one.metrics[name], (one.intervals or {}).get(name))
+            if name in one.metrics
+            else "-"
+            for one in sites.values()
         ]
         rows.append([printable(name), *cells])
-    note = describe_intervals((printable(name), (one.intervals or {}).get(name)) for one in sites.values() for name in one.metrics)
+    note = describe_intervals(
+        (printable(name), (one.intervals or {}).get(name))
+        for one in sites.values()
+        for name in one.metrics
+    )
     return Table("Validation", ["metric", *sites], rows, note=note)

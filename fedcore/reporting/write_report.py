@@ -15,7 +15,14 @@ from fedcore._util.extras import install_hint
 from fedcore._util.files.sync import write_atomically
 from fedcore.protocol.run_files import EVENTS, JOB, PLOTS, REPORT, SUMMARY
 from fedcore.reporting.history import RunHistoryBuilder
-from fedcore.runs.directory import COORDINATOR_LOCK, RUNNER_LOCK, lock_run_dir, read_events, rebuild_tables, write_json
+from fedcore.runs.directory import (
+    COORDINATOR_LOCK,
+    RUNNER_LOCK,
+    lock_run_dir,
+    read_events,
+    rebuild_tables,
+    write_json,
+)
 from fedcore.runs.summary import summarize
 
 if TYPE_CHECKING:
@@ -27,7 +34,14 @@ if TYPE_CHECKING:
 
 INSTALL_HINT = install_hint("report")
 _FROM_EVENTS = ("run_id", "rounds_completed", "duration_s", "updates", "bytes")
-_FROM_SUPERVISOR = ("phase", "reason", "message", "exit_code", "worker_restarts", "coordinator_restarts")
+_FROM_SUPERVISOR = (
+    "phase",
+    "reason",
+    "message",
+    "exit_code",
+    "worker_restarts",
+    "coordinator_restarts",
+)
 
 
 class NoRunError(Exception):
@@ -72,24 +86,35 @@ def read_history(run_dir: Path) -> RunHistory:
 
 
 def read_summary(run_dir: Path, end: End | None = None) -> dict[str, Any]:
-    """Return a run's summary from its events. ``end`` is the result, if the events do not contain it.
+    """Return a run's summary from its events.
 
-    Values that only the supervisor knew, such as restarts of processes that never registered, are taken from summary.json if that belongs
-    to the same state of the run.
+    ``end`` is the result, if the events do not contain it.
+
+    Values that only the supervisor knew, such as restarts of processes that never registered, are
+    taken from summary.json if that belongs to the same state of the run.
     """
     try:
         before = json.loads((run_dir / SUMMARY).read_text("utf-8"))
     except (OSError, ValueError):
         before = {}
     before = before if isinstance(before, dict) else {}
-    summary = summarize(read_events(run_dir / EVENTS), run_dir=run_dir, job=before.get("job", run_dir.name), end=end)
-    if end is None and all(key in before for key in _FROM_SUPERVISOR) and all(before.get(key) == summary[key] for key in _FROM_EVENTS):
+    summary = summarize(
+        read_events(run_dir / EVENTS), run_dir=run_dir, job=before.get("job", run_dir.name), end=end
+    )
+    if (
+        end is None
+        and all(key in before for key in _FROM_SUPERVISOR)
+        and all(before.get(key) == summary[key] for key in _FROM_EVENTS)
+    ):
         summary |= {key: before[key] for key in _FROM_SUPERVISOR}
     return summary
 
 
 def rebuild(run_dir: Path, end: End | None = None) -> dict[str, Any]:
-    """Rewrite tables and summary from events.jsonl, and return the summary. ``end`` is passed to `read_summary`."""
+    """Rewrite tables and summary from events.jsonl, and return the summary.
+
+    ``end`` is passed to `read_summary`.
+    """
     summary = read_summary(run_dir, end)
     rebuild_tables(run_dir)
     write_json(run_dir / SUMMARY, summary)
@@ -113,7 +138,14 @@ def write_report(run_dir: Path, summary: Mapping[str, Any], notes: Sequence[str]
     return write_pages(run_dir, summary, read_history(run_dir), job=job, notes=notes)
 
 
-def write_pages(run_dir: Path, summary: Mapping[str, Any], history: RunHistory, *, job: str = "", notes: Sequence[str] = ()) -> Path:
+def write_pages(
+    run_dir: Path,
+    summary: Mapping[str, Any],
+    history: RunHistory,
+    *,
+    job: str = "",
+    notes: Sequence[str] = (),
+) -> Path:
     """Write the plots and the page from a history."""
     from fedcore.reporting.html_page import render
     from fedcore.reporting.plots import draw
@@ -123,11 +155,21 @@ def write_pages(run_dir: Path, summary: Mapping[str, Any], history: RunHistory, 
     pictures = draw(history)
     results = [results_section(result_files(run_dir))]
     disclosure = _read_disclosure(run_dir, summary.get("epsilon"))
-    page = render(run_page(summary, history, pictures, job=job, notes=notes, results=results, disclosure=disclosure))
+    page = render(
+        run_page(
+            summary, history, pictures, job=job, notes=notes, results=results, disclosure=disclosure
+        )
+    )
     folder = run_dir / PLOTS
     folder.mkdir(exist_ok=True)
-    files = {f"{name}.{kind}": content for name, kinds in pictures.items() for kind, content in kinds.items()}
-    for stale in {path.name for path in folder.iterdir() if path.suffix in {".png", ".svg"}} - set(files):
+    files = {
+        f"{name}.{kind}": content
+        for name, kinds in pictures.items()
+        for kind, content in kinds.items()
+    }
+    for stale in {path.name for path in folder.iterdir() if path.suffix in {".png", ".svg"}} - set(
+        files
+    ):
         (folder / stale).unlink()
     for name, content in files.items():
         write_atomically(folder / name, content)
@@ -136,14 +178,20 @@ def write_pages(run_dir: Path, summary: Mapping[str, Any], history: RunHistory, 
 
 
 def _read_disclosure(run_dir: Path, epsilon: float | None) -> list[str]:
-    """Describe the disclosure level and protections of a run's job, unless its job file is missing or invalid."""
+    """Describe the disclosure level and protections of a run's job, unless its job file is missing
+    or invalid.
+    """
     from fedcore.reporting.disclosure import describe_disclosure, list_protections
     from fedcore.spec.loading import InvalidJobError, load_job
     from fedcore.tasks.errors import InvalidParameterError
 
     with suppress(InvalidJobError, InvalidParameterError):
         spec = load_job(run_dir / JOB).spec
-        applied = [f"{name.capitalize()}: {text}." for name, text in list_protections(spec, epsilon).items() if name != "disclosure level"]
+        applied = [
+            f"{name.capitalize()}: {text}."
+            for name, text in list_protections(spec, epsilon).items()
+            if name != "disclosure level"
+        ]
         return [*describe_disclosure(spec), " ".join(applied)]
     return []
 

@@ -1,7 +1,9 @@
-"""Build the rows of rounds.csv and updates.csv from events, deterministically, so that a resumed run and ``fedcore report`` agree.
+"""Build the rows of rounds.csv and updates.csv from events, deterministically, so that a resumed
+run and ``fedcore report`` agree.
 
-A row of rounds.csv is complete when the *next* round ends or the job ends, because the new global model is evaluated one round later. A row
-of updates.csv is complete at once. Both tables have fixed columns, followed by a column for each further metric that has appeared so far.
+A row of rounds.csv is complete when the *next* round ends or the job ends, because the new global
+model is evaluated one round later. A row of updates.csv is complete at once. Both tables have fixed
+columns, followed by a column for each further metric that has appeared so far.
 """
 
 from __future__ import annotations
@@ -34,13 +36,56 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
 ROUND_COLUMNS = (
-    *("round", "resume", "outcome", "opened_at", "duration_s", "overhead_s", "participants", "required", "accepted", "late", "duplicate"),
-    *("rejected", "stragglers", "lost", "deadlines_missed", "quorum_wait_s", "round_trip_p50_s", "round_trip_p95_s", "round_trip_max_s"),
-    *("slowest_worker", "aggregation_s", "checkpoint_s", "samples", "epochs_min", "epochs_median", "epochs_max", "bytes_sent"),
+    *(
+        "round",
+        "resume",
+        "outcome",
+        "opened_at",
+        "duration_s",
+        "overhead_s",
+        "participants",
+        "required",
+        "accepted",
+        "late",
+        "duplicate",
+    ),
+    *(
+        "rejected",
+        "stragglers",
+        "lost",
+        "deadlines_missed",
+        "quorum_wait_s",
+        "round_trip_p50_s",
+        "round_trip_p95_s",
+        "round_trip_max_s",
+    ),
+    *(
+        "slowest_worker",
+        "aggregation_s",
+        "checkpoint_s",
+        "samples",
+        "epochs_min",
+        "epochs_median",
+        "epochs_max",
+        "bytes_sent",
+    ),
     *("bytes_received", "train_loss", "accuracy", "loss", "epsilon"),
 )
 UPDATE_COLUMNS = (
-    *("time", "resume", "round", "worker", "attempt", "result", "reason", "round_trip_s", "train_s", "epochs", "samples", "bytes"),
+    *(
+        "time",
+        "resume",
+        "round",
+        "worker",
+        "attempt",
+        "result",
+        "reason",
+        "round_trip_s",
+        "train_s",
+        "epochs",
+        "samples",
+        "bytes",
+    ),
     *("staleness_rounds", "base_version", "train_loss", "eval_accuracy", "eval_loss", "epsilon"),
 )
 _COUNTED = {Result.STALE: "late", Result.DUPLICATE: "duplicate", Result.REJECTED: "rejected"}
@@ -60,8 +105,9 @@ class TableRow:
 class _MetricColumns:
     """Assigns a column to each metric of a table, in the order of their appearance.
 
-    Workers choose the names, so their number and length are limited, and no name can replace another column or start a formula in a
-    spreadsheet. Metrics without a column are still in events.jsonl.
+    Workers choose the names, so their number and length are limited, and no name can replace
+    another column or start a formula in a spreadsheet. Metrics without a column are still in
+    events.jsonl.
 
     Parameters
     ----------
@@ -80,19 +126,34 @@ class _MetricColumns:
 
     def add(self, names: Iterable[str], *, training: bool = False, main: str | None = None) -> None:
         """Add columns for new names. The main metric gets one even if the table is full."""
-        for name in main_first([name for name in names if (training, name) not in self._columns], main):
-            if not (0 < len(name) <= _MAX_NAME_CHARS and name.isprintable()) or (len(self._taken) >= self._limit and name != main):
+        for name in main_first(
+            [name for name in names if (training, name) not in self._columns], main
+        ):
+            if not (0 < len(name) <= _MAX_NAME_CHARS and name.isprintable()) or (
+                len(self._taken) >= self._limit and name != main
+            ):
                 continue
-            is_plain = name[0].isalnum() and name not in self._taken and not name.startswith((TRAIN_PREFIX, _EVAL_PREFIX))
-            column = (TRAIN_PREFIX if training else self._prefix if is_plain else _EVAL_PREFIX) + name
+            is_plain = (
+                name[0].isalnum()
+                and name not in self._taken
+                and not name.startswith((TRAIN_PREFIX, _EVAL_PREFIX))
+            )
+            column = (
+                TRAIN_PREFIX if training else self._prefix if is_plain else _EVAL_PREFIX
+            ) + name
             while column in self._taken:
                 column += "_"
             self._taken.add(column)
             self._columns[training, name] = column
 
-    def values(self, evaluated: Mapping[str, float], trained: Mapping[str, float] | None) -> dict[str, float | None]:
+    def values(
+        self, evaluated: Mapping[str, float], trained: Mapping[str, float] | None
+    ) -> dict[str, float | None]:
         """Return the value of each column."""
-        return {column: ((trained or {}) if training else evaluated).get(name) for (training, name), column in self._columns.items()}
+        return {
+            column: ((trained or {}) if training else evaluated).get(name)
+            for (training, name), column in self._columns.items()
+        }
 
 
 @dataclass(slots=True)
@@ -115,7 +176,11 @@ class _Round:
     next_opened_at: datetime | None = None
     skipped_s: float = 0.0
     """Seconds since the last opening in which the run had ended, or that the clock has skipped."""
-    counts: dict[str, int] = field(default_factory=lambda: dict.fromkeys(("late", "duplicate", "rejected", "lost", "deadlines_missed"), 0))
+    counts: dict[str, int] = field(
+        default_factory=lambda: dict.fromkeys(
+            ("late", "duplicate", "rejected", "lost", "deadlines_missed"), 0
+        )
+    )
     bytes_sent: int | None = None
     bytes_received: int | None = None
     checkpoint: CheckpointWritten | None = None
@@ -123,7 +188,13 @@ class _Round:
 
     def reopen(self, event: RoundOpened) -> None:
         """Reset the updates, which are collected again, and keep the counts."""
-        self.resume, self.opened_at, self.skipped_s, self.outcome, self.closed = event.resume, event.time, 0.0, None, None
+        self.resume, self.opened_at, self.skipped_s, self.outcome, self.closed = (
+            event.resume,
+            event.time,
+            0.0,
+            None,
+            None,
+        )
         self.participants, self.required = event.participants, event.required
         self.accepted, self.round_trips, self.longest_train_s, self.epochs = 0, [], None, {}
 
@@ -139,7 +210,12 @@ class _Round:
         closed, checkpoint = self.closed, self.checkpoint
         overhead = None
         if self.next_opened_at is not None and self.longest_train_s is not None:
-            overhead = round((self.next_opened_at - self.opened_at).total_seconds() - self.skipped_s - self.longest_train_s, 6)
+            overhead = round(
+                (self.next_opened_at - self.opened_at).total_seconds()
+                - self.skipped_s
+                - self.longest_train_s,
+                6,
+            )
         trips = sorted(seconds for seconds, _ in self.round_trips)
         epochs = sorted(self.epochs.values())
         values = {
@@ -149,7 +225,9 @@ class _Round:
             "opened_at": self.opened_at,
             "duration_s": self.duration_s,
             "overhead_s": overhead,
-            "participants": self.participants if closed is None or closed.participants is None else closed.participants,
+            "participants": self.participants
+            if closed is None or closed.participants is None
+            else closed.participants,
             "required": self.required if closed is None else closed.required,
             "accepted": self.accepted if closed is None else closed.accepted,
             "late": self.counts["late"],
@@ -176,7 +254,10 @@ class _Round:
             "loss": None,
             "epsilon": None if closed is None else closed.epsilon,
         }
-        return TableRow("rounds", values | columns.values(self.metrics, None if closed is None else closed.train_metrics))
+        return TableRow(
+            "rounds",
+            values | columns.values(self.metrics, None if closed is None else closed.train_metrics),
+        )
 
 
 class Tables:
@@ -251,13 +332,20 @@ class Tables:
         self._rounds[event.round] = self._latest = current
         if previous is None:
             first = self._before_first
-            current.counts, current.bytes_sent, current.bytes_received = first.counts, first.bytes_sent, first.bytes_received
+            current.counts, current.bytes_sent, current.bytes_received = (
+                first.counts,
+                first.bytes_sent,
+                first.bytes_received,
+            )
             return []
         previous.next_opened_at = current.opened_at
         if previous.outcome is not None:
             return []
-        # The coordinator was killed after writing the checkpoint and before logging the end of the round.
-        previous.outcome = Outcome.FULL if previous.accepted == previous.participants else Outcome.QUORUM
+        # The coordinator was killed after writing the checkpoint and before logging the end of the
+        # round.
+        previous.outcome = (
+            Outcome.FULL if previous.accepted == previous.participants else Outcome.QUORUM
+        )
         return self._take_rows_before(previous.number)
 
     def _receive_update(self, event: UpdateReceived) -> TableRow:
@@ -275,7 +363,9 @@ class Tables:
         if event.result is not Result.REJECTED:
             self._update_columns.add(event.metrics, main=self._main_metric)
             self._update_columns.add(event.train_metrics or (), training=True)
-        return TableRow("updates", values | self._update_columns.values(event.metrics, event.train_metrics))
+        return TableRow(
+            "updates", values | self._update_columns.values(event.metrics, event.train_metrics)
+        )
 
     def _close_round(self, event: RoundClosed) -> list[TableRow]:
         current = self._rounds.get(event.round)
@@ -286,7 +376,11 @@ class Tables:
         return [] if event.outcome is Outcome.ABORTED else self._take_rows_before(event.round)
 
     def _take_rows_before(self, closed: int) -> list[TableRow]:
-        return [self._rounds.pop(number).row(self._round_columns) for number in sorted(self._rounds) if number < closed]
+        return [
+            self._rounds.pop(number).row(self._round_columns)
+            for number in sorted(self._rounds)
+            if number < closed
+        ]
 
     def _finish(self, event: RunFinished) -> list[TableRow]:
         for current in self._rounds.values():
@@ -304,14 +398,25 @@ def with_all_columns(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
 
 
 def metric_columns(rows: Sequence[Mapping[str, Any]], main: str | None) -> list[str]:
-    """Return the columns of rounds.csv that have values of a metric: those of evaluation, the main metric first, then those of training."""
-    names = ["accuracy", "loss", "train_loss", *(name for name in (rows[-1] if rows else ()) if name not in ROUND_COLUMNS)]
-    filled = main_first([name for name in names if any(row.get(name) is not None for row in rows)], main)
+    """Return the columns of rounds.csv that have values of a metric: those of evaluation, the main
+    metric first, then those of training.
+    """
+    names = [
+        "accuracy",
+        "loss",
+        "train_loss",
+        *(name for name in (rows[-1] if rows else ()) if name not in ROUND_COLUMNS),
+    ]
+    filled = main_first(
+        [name for name in names if any(row.get(name) is not None for row in rows)], main
+    )
     return sorted(filled, key=lambda name: name.startswith(TRAIN_PREFIX))
 
 
 def quantile(ordered: Sequence[float], share: float) -> float | None:
-    """Return a quantile of an ascending sequence, linearly interpolated, or None if the sequence is empty."""
+    """Return a quantile of an ascending sequence, linearly interpolated, or None if the sequence is
+    empty.
+    """
     if not ordered:
         return None
     position = share * (len(ordered) - 1)

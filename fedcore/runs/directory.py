@@ -1,7 +1,7 @@
 """Run directories: atomic writes, locks, and which directory a job may use.
 
-A directory has one writer at a time. Locks are released when their process exits, even after a crash. A run can only be
-continued by the same job.
+A directory has one writer at a time. Locks are released when their process exits, even after a
+crash. A run can only be continued by the same job.
 """
 
 from __future__ import annotations
@@ -90,14 +90,18 @@ def lock_run_dir(run_dir: Path, name: str = COORDINATOR_LOCK) -> int:
 
 
 def name_process(run_dir: Path, lock: str = COORDINATOR_LOCK) -> None:
-    """Write the PID of this process, which runs the job, into a lock file that it holds. `find_process` reads it."""
+    """Write the PID of this process, which runs the job, into a lock file that it holds.
+
+    `find_process` reads it.
+    """
     (run_dir / lock).write_text(str(os.getpid()), "ascii")
 
 
 def find_process(run_dir: Path) -> int | None:
     """Return the ID of the process that runs a job in this directory, or None if the run has ended.
 
-    That process is ``fedcore run`` or a standalone coordinator. The lock is not probed, because that could disturb a starting run.
+    That process is ``fedcore run`` or a standalone coordinator. The lock is not probed, because
+    that could disturb a starting run.
     """
     import psutil  # coordinators and workers do not need it
 
@@ -113,7 +117,9 @@ def find_process(run_dir: Path) -> int | None:
 
 
 def new_run_dir(base: Path, job_name: str, now: datetime) -> Path:
-    """Create ``<base>/<UTC yyyymmdd-hhmmss>-<job>``, with a number appended if it already exists."""
+    """Create ``<base>/<UTC yyyymmdd-hhmmss>-<job>``, with a number appended if it
+    already exists.
+    """
     stem = f"{now.astimezone(UTC):%Y%m%d-%H%M%S}-{job_name}"
     base.mkdir(parents=True, exist_ok=True)
     number = 1
@@ -128,15 +134,26 @@ def new_run_dir(base: Path, job_name: str, now: datetime) -> Path:
 
 
 @overload
-def read_events(path: Path, kind: type[_EventT], /, *, size_bytes: int | None = None) -> Iterator[_EventT]: ...
+def read_events(
+    path: Path, kind: type[_EventT], /, *, size_bytes: int | None = None
+) -> Iterator[_EventT]: ...
 @overload
-def read_events(path: Path, /, *kinds: type[Event], size_bytes: int | None = None) -> Iterator[Event]: ...
-def read_events(path: Path, /, *kinds: type[Event], size_bytes: int | None = None) -> Iterator[Event]:
-    """Yield the events of an events.jsonl, without incomplete or damaged lines. A missing file has no events.
+def read_events(
+    path: Path, /, *kinds: type[Event], size_bytes: int | None = None
+) -> Iterator[Event]: ...
+def read_events(
+    path: Path, /, *kinds: type[Event], size_bytes: int | None = None
+) -> Iterator[Event]:
+    """Yield the events of an events.jsonl, without incomplete or damaged lines.
 
-    With ``kinds``, only those are read, which is much faster. ``size_bytes`` limits the reading to the start of the file.
+    A missing file has no events.
+
+    With ``kinds``, only those are read, which is much faster. ``size_bytes`` limits the reading to
+    the start of the file.
     """
-    wanted = re.compile("|".join(f'"{kind.model_fields["event"].default}"' for kind in kinds).encode())
+    wanted = re.compile(
+        "|".join(f'"{kind.model_fields["event"].default}"' for kind in kinds).encode()
+    )
     try:
         file = path.open("rb")
     except FileNotFoundError:
@@ -176,32 +193,48 @@ def read_end(run_dir: Path) -> RunFinished | None:
 
 
 def find_undelivered(run_dir: Path) -> set[str]:
-    """Return the sites that were away when the run succeeded, and have not received its final model since."""
+    """Return the sites that were away when the run succeeded, and have not received its final model
+    since.
+    """
     end = read_end(run_dir)
     if end is None or end.phase is not Phase.SUCCEEDED or not end.undelivered:
         return set()
-    return set(end.undelivered) - {event.site for event in read_events(run_dir / EVENTS, ModelDelivered)}
+    return set(end.undelivered) - {
+        event.site for event in read_events(run_dir / EVENTS, ModelDelivered)
+    }
 
 
 def find_without_results(run_dir: Path) -> set[str]:
-    """Return the sites that have taken part with ``fedcore site run``, and have not confirmed the results."""
-    return RunState.of(read_events(run_dir / EVENTS, ResultsPromised, ResultsDelivered, WorkerRegistered)).without_results
+    """Return the sites that have taken part with ``fedcore site run``, and have not confirmed the
+    results.
+    """
+    return RunState.of(
+        read_events(run_dir / EVENTS, ResultsPromised, ResultsDelivered, WorkerRegistered)
+    ).without_results
 
 
 def count_continuations(run_dir: Path) -> int:
-    """Return the last request of the operator to continue the run that has been carried out, or 0."""
-    return max((event.continuations for event in read_events(run_dir / EVENTS, RunContinued)), default=0)
+    """Return the last request of the operator to continue the run that has been carried out,
+    or 0.
+    """
+    return max(
+        (event.continuations for event in read_events(run_dir / EVENTS, RunContinued)), default=0
+    )
 
 
 def reopen_run(run_dir: Path, continuations: int = 0) -> None:
-    """Replace the end of a run by ``run_continued``, so that it looks like an interrupted one. The caller holds its lock.
+    """Replace the end of a run by ``run_continued``, so that it looks like an interrupted one.
 
-    A run without an end is left as it is, unless ``continuations`` is a new request; see `count_continuations`.
+    The caller holds its lock.
+
+    A run without an end is left as it is, unless ``continuations`` is a new request; see
+    `count_continuations`.
     """
     end, seen = read_end(run_dir), count_continuations(run_dir)
     if end is None and continuations <= seen:
         return
-    resume = max((event.resume for event in read_events(run_dir / EVENTS)), default=0)  # sites compare it, so it must not go back
+    # Sites compare it, so it must not go back.
+    resume = max((event.resume for event in read_events(run_dir / EVENTS)), default=0)
     (run_dir / SUMMARY).unlink(missing_ok=True)
     with open(os.open(run_dir / EVENTS, os.O_RDWR | os.O_CREAT, 0o666), "rb+") as file:  # noqa: PTH123 - no mode creates it and seeks
         last, kept_bytes = None, 0
@@ -211,8 +244,13 @@ def reopen_run(run_dir: Path, continuations: int = 0) -> None:
                 break
             last, kept_bytes = event or last, file.tell()
         now = current_time()
-        # These count from the start of one process, so they would be wrong for a later one that only delivered the model.
-        totals = end.model_dump(include={"bytes_sent", "bytes_received"}) if end is not None and end.resume == resume else {}
+        # These count from the start of one process, so they would be wrong for a later one that
+        # only delivered the model.
+        totals = (
+            end.model_dump(include={"bytes_sent", "bytes_received"})
+            if end is not None and end.resume == resume
+            else {}
+        )
         continued = RunContinued(
             time=now,
             seq=0 if last is None else last.seq + 1,
@@ -235,9 +273,18 @@ def write_json(path: Path, value: Mapping[str, Any]) -> None:
 
 
 def publish_newest_version(run_dir: Path) -> None:
-    """Publish the latest global model as model.safetensors, in case the coordinator was killed before it could, unless it is damaged."""
+    """Publish the latest global model as model.safetensors, in case the coordinator was killed
+    before it could, unless it is damaged.
+    """
     numbers = sorted((path.stem for path in (run_dir / VERSIONS).glob("*.json")), reverse=True)
-    newest = next((run_dir / VERSIONS / f"{n}.safetensors" for n in numbers if (run_dir / VERSIONS / f"{n}.safetensors").is_file()), None)
+    newest = next(
+        (
+            run_dir / VERSIONS / f"{n}.safetensors"
+            for n in numbers
+            if (run_dir / VERSIONS / f"{n}.safetensors").is_file()
+        ),
+        None,
+    )
     if newest is not None and not _is_damaged(newest):
         _publish(newest, run_dir / MODEL)
 
@@ -263,9 +310,19 @@ def _is_damaged(checkpoint: Path) -> bool:
 
 
 def publish_best_version(run_dir: Path, summary: Mapping[str, Any]) -> None:
-    """Publish the global model that a summary names as the best one, as best.safetensors. Remove an outdated file."""
+    """Publish the global model that a summary names as the best one, as best.safetensors.
+
+    Remove an outdated file.
+    """
     name = f"{summary['best']['round']:06d}.safetensors" if "best" in summary else ""
-    found = next((path for path in (run_dir / VERSIONS / RETAINED / name, run_dir / VERSIONS / name) if path.is_file()), None)
+    found = next(
+        (
+            path
+            for path in (run_dir / VERSIONS / RETAINED / name, run_dir / VERSIONS / name)
+            if path.is_file()
+        ),
+        None,
+    )
     if found is None:
         (run_dir / BEST_MODEL).unlink(missing_ok=True)
     else:
@@ -285,7 +342,7 @@ def _publish(checkpoint: Path, target: Path) -> None:
             link_or_copy(checkpoint, target)
 
 
-# -- CSV ------------------------------------------------------------------------------------------------------------------------------
+# -- CSV -------------------------------------------------------------------------------------------
 
 
 def _cell(value: Any) -> str:
@@ -295,14 +352,17 @@ def _cell(value: Any) -> str:
 
 
 class TableFiles:
-    """Writes rounds.csv and updates.csv of a run, row by row. A file is rewritten when a new metric adds a column.
+    """Writes rounds.csv and updates.csv of a run, row by row.
+
+    A file is rewritten when a new metric adds a column.
 
     Parameters
     ----------
     run_dir : Path
         Run directory.
     events : Iterable
-        Earlier events of the run. Both files are first rewritten from them, so that a resumed run has each row exactly once.
+        Earlier events of the run. Both files are first rewritten from them, so that a resumed run
+        has each row exactly once.
     """
 
     def __init__(self, run_dir: Path, events: Iterable[Event] = ()) -> None:
@@ -313,7 +373,8 @@ class TableFiles:
         try:
             self._rewrite(run_dir, events)
         except OSError:
-            with suppress(OSError):  # otherwise the garbage collector closes them, and Python 3.13 prints that error
+            # Otherwise the garbage collector closes them, and Python 3.13 prints that error.
+            with suppress(OSError):
                 self.close()
             raise
 
@@ -347,7 +408,12 @@ class TableFiles:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         self.close()
 
     def _write(self, rows: Iterable[TableRow]) -> None:
@@ -361,14 +427,20 @@ class TableFiles:
         path = self._paths[table]
         part = path.with_name(f".{path.name.lstrip('.')}.wider")
         self._files[table].flush()
-        with path.open(encoding="utf-8", newline="") as old, part.open("w", encoding="utf-8", newline="") as new:
+        with (
+            path.open(encoding="utf-8", newline="") as old,
+            part.open("w", encoding="utf-8", newline="") as new,
+        ):
             rows = csv.reader(old)
             next(rows)
             _write_rows(new, [columns])
             _write_rows(new, (row + [""] * (len(columns) - len(row)) for row in rows))
         part.replace(path)
         self._files[table].close()
-        self._files[table], self._widths[table] = path.open("a", encoding="utf-8", newline=""), len(columns)
+        self._files[table], self._widths[table] = (
+            path.open("a", encoding="utf-8", newline=""),
+            len(columns),
+        )
 
 
 def _write_rows(file: TextIO, rows: Iterable[Sequence[str]]) -> None:
@@ -385,7 +457,9 @@ class RunMismatchError(Exception):
 
 
 class RunCompleteError(RunMismatchError):
-    """The directory contains a run of this job that has succeeded, and would not train any further."""
+    """The directory contains a run of this job that has succeeded, and would not train
+    any further.
+    """
 
 
 def check_same_run(job: FederatedJob, path: Path) -> None:
@@ -400,12 +474,18 @@ def check_same_run(job: FederatedJob, path: Path) -> None:
     if end is None and not (path / JOB).exists():
         return
     before = check_same_job(job, path)
-    if end is not None and end.phase is Phase.SUCCEEDED and (problem := _find_obstacle(before.spec, job.spec, end, path)):
+    if (
+        end is not None
+        and end.phase is Phase.SUCCEEDED
+        and (problem := _find_obstacle(before.spec, job.spec, end, path))
+    ):
         raise RunCompleteError(f"{path} contains a run that {problem}")
 
 
 def _find_obstacle(before: Spec, spec: Spec, end: RunFinished, path: Path) -> str:
-    """Return why a run that has succeeded would not train any further, and what to do; an empty string if it would."""
+    """Return why a run that has succeeded would not train any further, and what to do; an empty
+    string if it would.
+    """
     other = "choose another directory"
     if spec.privacy is not None:
         return f"has used the privacy budget that was planned for it; {other}"
@@ -414,9 +494,23 @@ def _find_obstacle(before: Spec, spec: Spec, end: RunFinished, path: Path) -> st
     stops = EARLY_STOPS.get(end.reason)
     if stops is None:
         is_longer = spec.rounds > before.rounds
-        return "" if is_longer else f"has completed its {count(before.rounds, 'round')}; raise spec.rounds to continue it, or {other}"
+        return (
+            ""
+            if is_longer
+            else (
+                f"has completed its {count(before.rounds, 'round')}; raise spec.rounds to "
+                f"continue it, or {other}"
+            )
+        )
     is_changed = attrgetter(*stops)(spec.evaluation) != attrgetter(*stops)(before.evaluation)
-    return "" if is_changed else f"has stopped early ({end.reason}); change evaluation.{stops[0]} to continue it, or {other}"
+    return (
+        ""
+        if is_changed
+        else (
+            f"has stopped early ({end.reason}); change evaluation.{stops[0]} to continue it, or "
+            f"{other}"
+        )
+    )
 
 
 def _read_latest_state(path: Path) -> dict[str, Any]:
@@ -428,7 +522,8 @@ def _read_latest_state(path: Path) -> dict[str, Any]:
 
 
 def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
-    """Check that the run in a directory belongs to this job, and return the job as of the run's last start.
+    """Check that the run in a directory belongs to this job, and return the job as of the run's
+    last start.
 
     Raises
     ------
@@ -441,16 +536,26 @@ def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
         state = _read_latest_state(path)
         if state and (writer := state["fedcore"]) != build_version():
             raise RunMismatchError(
-                f"{path} was written by FedCore {writer}, and FedCore {build_version()} cannot read its job: {error}\n"
-                "Continue it with the former, or start a new run with its latest model as task.initialWeights"
+                f"{path} was written by FedCore {writer}, and FedCore {build_version()} cannot "
+                f"read its job: {error}\nContinue it with the former, or start a new run with its "
+                "latest model as task.initialWeights"
             ) from error
-        raise RunMismatchError(f"{path / JOB} is invalid, so this run cannot be resumed: {error}") from error
+        raise RunMismatchError(
+            f"{path / JOB} is invalid, so this run cannot be resumed: {error}"
+        ) from error
     if before.metadata.name != job.metadata.name:
-        raise RunMismatchError(f'{path} contains a run of "{before.metadata.name}", not of "{job.metadata.name}"; choose another directory')
-    changed = [f"spec.{part}" for part in DEFINING_PARTS if _defining(before, part) != _defining(job, part)]
+        raise RunMismatchError(
+            f'{path} contains a run of "{before.metadata.name}", not of "{job.metadata.name}"; '
+            "choose another directory"
+        )
+    changed = [
+        f"spec.{part}" for part in DEFINING_PARTS if _defining(before, part) != _defining(job, part)
+    ]
     if job.spec.strategy is not None and job.spec.clients != before.spec.clients:
         changed.append("spec.workers.replicas (the strategy knows the number of clients)")
-    changed += [path for path in FIXED_EVALUATION if attrgetter(path)(before) != attrgetter(path)(job)]
+    changed += [
+        path for path in FIXED_EVALUATION if attrgetter(path)(before) != attrgetter(path)(job)
+    ]
     if job.spec.workers.evaluators and job.spec.workers.replicas != before.spec.workers.replicas:
         changed.append("spec.workers.replicas (it defines the indexes of the evaluators)")
     if job.spec.masking != before.spec.masking:
@@ -461,7 +566,8 @@ def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
         changed.append(f"spec.rounds (can only be increased, from {before.spec.rounds})")
     if changed:
         raise RunMismatchError(
-            f"{path} contains a run of this job with a different {' and '.join(changed)}; undo the change, or choose another directory"
+            f"{path} contains a run of this job with a different {' and '.join(changed)}; undo "
+            "the change, or choose another directory"
         )
     return before
 
@@ -511,27 +617,38 @@ class RunDirectory:
 
 
 def open_run_directory(
-    job: FederatedJob, requested: Path | None, base: Path, restore: Callable[[Path], None] = lambda _path: None
+    job: FederatedJob,
+    requested: Path | None,
+    base: Path,
+    restore: Callable[[Path], None] = lambda _path: None,
 ) -> RunDirectory:
-    """Lock the run directory ``requested``, or a new one in ``base``. ``restore`` may replace its content before it is checked.
+    """Lock the run directory ``requested``, or a new one in ``base``.
+
+    ``restore`` may replace its content before it is checked.
 
     Raises
     ------
     RunDirectoryError
         The directory is in use, contains other files or another run, or cannot be written.
     """
-    path = new_run_dir(base, job.metadata.name, datetime.now(UTC)) if requested is None else requested
+    path = (
+        new_run_dir(base, job.metadata.name, datetime.now(UTC)) if requested is None else requested
+    )
     path = path.absolute()
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         names = {entry.name for entry in path.iterdir()}
         if names and not names & {JOB, EVENTS, RUNNER_LOCK}:
-            raise RunDirectoryError(f"{path} is not empty and is not a run directory; choose another directory")
+            raise RunDirectoryError(
+                f"{path} is not empty and is not a run directory; choose another directory"
+            )
         lock = lock_run_dir(path, RUNNER_LOCK)
     except RunDirectoryLockedError as error:
         raise RunDirectoryError(str(error)) from None
     except OSError as error:
-        raise RunDirectoryError(f"{path} cannot be a run directory: {error.strerror or error}") from error
+        raise RunDirectoryError(
+            f"{path} cannot be a run directory: {error.strerror or error}"
+        ) from error
     try:
         _wait_for_predecessor(path)
         restore(path)
@@ -548,7 +665,9 @@ def open_run_directory(
         raise RunDirectoryError(str(error)) from None
     except OSError as error:
         os.close(lock)
-        raise RunDirectoryError(f"{path} cannot be a run directory: {error.strerror or error}") from error
+        raise RunDirectoryError(
+            f"{path} cannot be a run directory: {error.strerror or error}"
+        ) from error
     except BaseException:
         os.close(lock)
         raise
@@ -556,7 +675,10 @@ def open_run_directory(
 
 
 def _wait_for_predecessor(path: Path) -> None:
-    """Wait for the coordinator of a killed runner to exit. If it keeps running, it belongs to another run."""
+    """Wait for the coordinator of a killed runner to exit.
+
+    If it keeps running, it belongs to another run.
+    """
     if not (path / EVENTS).exists():
         return
     descriptor = lock_file(path / COORDINATOR_LOCK, _PREDECESSOR_SECONDS)

@@ -1,4 +1,6 @@
-"""events.jsonl: append events in order, keep the tables up to date, and read the log back after a restart."""
+"""events.jsonl: append events in order, keep the tables up to date, and read the log back after a
+restart.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,8 @@ if TYPE_CHECKING:
 
 
 _NOT_LOGGED = (TaskSent, TaskSuperseded, UpdateCompared, CheckpointWritten)
-"""Events that go to the file but not to stderr, because they occur for every worker in every round, or duplicate another event."""
+"""Events that go to the file but not to stderr, because they occur for every worker in every round,
+or duplicate another event."""
 _MIN_JUMP_SECONDS = 10.0
 
 
@@ -43,9 +46,11 @@ class EventLog:
     Parameters
     ----------
     run_dir : Path
-        Directory of the run. An existing log is continued: an incomplete last line is removed, and ``resume`` is one higher.
+        Directory of the run. An existing log is continued: an incomplete last line is removed, and
+        ``resume`` is one higher.
     mirror : int or None
-        File descriptor that each line is also written to, for a supervisor. It is dropped once its reader has gone.
+        File descriptor that each line is also written to, for a supervisor. It is dropped once its
+        reader has gone.
 
     Attributes
     ----------
@@ -74,16 +79,28 @@ class EventLog:
         self._seq = 0 if self.last is None else self.last.seq + 1
 
     def past(self, *kinds: type[Event]) -> Iterator[Event]:
-        """Yield the events of earlier coordinators, or only those of some kinds. They are read from disk, so that memory stays flat."""
+        """Yield the events of earlier coordinators, or only those of some kinds.
+
+        They are read from disk, so that memory stays flat.
+        """
         return read_events(self._path, *kinds, size_bytes=self._past_bytes)
 
-    def append(self, event: Event, *, resume: int | None = None, time: datetime | None = None, more: bool = False) -> Event:
+    def append(
+        self,
+        event: Event,
+        *,
+        resume: int | None = None,
+        time: datetime | None = None,
+        more: bool = False,
+    ) -> Event:
         """Append an event and return it with its time and number.
 
-        ``resume`` and ``time`` are given only for events that the previous coordinator could not write before it crashed.
+        ``resume`` and ``time`` are given only for events that the previous coordinator could not
+        write before it crashed.
 
-        ``more`` says that further events follow, and defers work until the caller calls `mirror` and `follow`. The supervisor then wakes
-        once for several lines, and routine per-worker events reach the tables and watchers in one batch.
+        ``more`` says that further events follow, and defers work until the caller calls `mirror`
+        and `follow`. The supervisor then wakes once for several lines, and routine per-worker
+        events reach the tables and watchers in one batch.
 
         Raises
         ------
@@ -92,21 +109,37 @@ class EventLog:
         """
         if time is None:
             time = self._read_clock()
-        event = event.model_copy(update={"time": time, "seq": self._seq, "resume": self.resume if resume is None else resume})
+        event = event.model_copy(
+            update={
+                "time": time,
+                "seq": self._seq,
+                "resume": self.resume if resume is None else resume,
+            }
+        )
         line = event.to_line()
         self._write(line)
         self._seq += 1
-        is_routine = isinstance(event, TaskSent) or (isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED)
+        is_routine = isinstance(event, TaskSent) or (
+            isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED
+        )
         self._unfollowed.append(event)
         if not (more and is_routine):
             self.follow()
-        if len(self._unmirrored) + len(line) > select.PIPE_BUF:  # pipe writes up to this size are atomic
+        # Pipe writes up to this size are atomic.
+        if len(self._unmirrored) + len(line) > select.PIPE_BUF:
             self.mirror()
         self._unmirrored += line
         if not more:
             self.mirror()
         if not (is_routine or isinstance(event, _NOT_LOGGED)):
-            log_event(event.event, **{key: value for key, value in event.fields().items() if not isinstance(value, dict)})
+            log_event(
+                event.event,
+                **{
+                    key: value
+                    for key, value in event.fields().items()
+                    if not isinstance(value, dict)
+                },
+            )
         return event
 
     def follow(self) -> None:
@@ -128,10 +161,16 @@ class EventLog:
                     self.on_round(row.values)
 
     def _read_clock(self) -> datetime:
-        """Return the time of the next event. If the clock has jumped since the last one, log that first."""
+        """Return the time of the next event.
+
+        If the clock has jumped since the last one, log that first.
+        """
         now = current_time()
         offset = now.timestamp() - monotonic()
-        if self._clock_offset is not None and abs(jump := offset - self._clock_offset) > _MIN_JUMP_SECONDS:
+        if (
+            self._clock_offset is not None
+            and abs(jump := offset - self._clock_offset) > _MIN_JUMP_SECONDS
+        ):
             self.append(ClockJumped(seconds=round(jump, 3)), time=now, more=True)
         self._clock_offset = offset
         return now
@@ -151,7 +190,10 @@ class EventLog:
         self._file.close()
 
     def _write(self, line: bytes) -> None:
-        """Append the whole line or nothing. A full disk may accept the first part of a line, which is then removed."""
+        """Append the whole line or nothing.
+
+        A full disk may accept the first part of a line, which is then removed.
+        """
         rest = memoryview(line)
         try:
             while rest:
@@ -159,7 +201,9 @@ class EventLog:
         except OSError:
             if len(rest) < len(line):
                 with suppress(OSError):
-                    self._file.truncate(os.fstat(self._file.fileno()).st_size - len(line) + len(rest))
+                    self._file.truncate(
+                        os.fstat(self._file.fileno()).st_size - len(line) + len(rest)
+                    )
             raise
 
     def mirror(self) -> None:

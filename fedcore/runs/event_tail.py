@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 class EventTail:
     """Reads events that are added after its creation, or all with ``from_start``.
 
-    An incomplete last line is ignored, because the next coordinator removes it. That coordinator may also drop the last events, if it
-    restores the log from a bucket.
+    An incomplete last line is ignored, because the next coordinator removes it. That coordinator
+    may also drop the last events, if it restores the log from a bucket.
     """
 
     def __init__(self, run_dir: Path, *, from_start: bool = False) -> None:
@@ -43,7 +43,11 @@ class EventTail:
         seen = read_event(self._last_line) if is_replaced else None
         self._at += sum(map(len, lines))
         self._last_line = lines[-1] if lines else b"" if is_replaced else self._last_line
-        return [event for event in map(read_event, lines) if event is not None and (seen is None or event.time > seen.time)]
+        return [
+            event
+            for event in map(read_event, lines)
+            if event is not None and (seen is None or event.time > seen.time)
+        ]
 
     def append_after(self, line: bytes) -> None:
         """Append a line, or nothing if that fails. Only allowed while no coordinator is running.

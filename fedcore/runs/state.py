@@ -1,7 +1,8 @@
 """The state of a run, folded from its event log in one pass.
 
-Recovery, the summary, the report and comparisons read it, so they agree on what a restart, a rollback or a continuation has changed. Rows
-per round and per worker are not part of it: `fedcore.runs.csv_tables` streams those, so that a coordinator's memory does not grow.
+Recovery, the summary, the report and comparisons read it, so they agree on what a restart, a
+rollback or a continuation has changed. Rows per round and per worker are not part of it:
+`fedcore.runs.csv_tables` streams those, so that a coordinator's memory does not grow.
 """
 
 from __future__ import annotations
@@ -43,24 +44,35 @@ from fedcore.protocol.run_files import worker_name
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-_RESULT_NAMES = {Result.ACCEPTED: "accepted", Result.STALE: "late", Result.DUPLICATE: "duplicate", Result.REJECTED: "rejected"}
+_RESULT_NAMES = {
+    Result.ACCEPTED: "accepted",
+    Result.STALE: "late",
+    Result.DUPLICATE: "duplicate",
+    Result.REJECTED: "rejected",
+}
 _MIN_LOST_SECONDS = 0.001
 """Lower bound for the time without a quorum, because 0 would mean that the quorum is met."""
 
 
 class Traffic:
-    """Bytes sent and received in a run, added up from the totals that each coordinator process logs."""
+    """Bytes sent and received in a run, added up from the totals that each coordinator process
+    logs.
+    """
 
     def __init__(self) -> None:
         self.sent = self.received = 0
         self._resume = self._process_sent = self._process_received = 0
 
     def add(self, event: RoundOpened | RunContinued | RunFinished) -> tuple[int | None, int | None]:
-        """Return the bytes sent and received since the previous event; None where the event has no total."""
+        """Return the bytes sent and received since the previous event; None where the event has no
+        total.
+        """
         if event.resume != self._resume:
             self._resume, self._process_sent, self._process_received = event.resume, 0, 0
         sent = None if event.bytes_sent is None else event.bytes_sent - self._process_sent
-        received = None if event.bytes_received is None else event.bytes_received - self._process_received
+        received = (
+            None if event.bytes_received is None else event.bytes_received - self._process_received
+        )
         self._process_sent += sent or 0
         self._process_received += received or 0
         self.sent += sent or 0
@@ -89,11 +101,14 @@ class RunState:
     evaluations: list[VersionEvaluated] = field(default_factory=list)
     """All evaluations that no rollback has undone, oldest first. A version may have several."""
     selectable: dict[int, VersionEvaluated] = field(default_factory=dict)
-    """The last one of each version, without the final evaluation of a run that has trained on, which model selection forgets."""
+    """The last one of each version, without the final evaluation of a run that has trained on,
+    which model selection forgets."""
     evaluated: VersionEvaluated | None = None
     """The latest of those."""
     epsilon: float | None = None
-    updates: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_RESULT_NAMES.values(), 0))
+    updates: dict[str, int] = field(
+        default_factory=lambda: dict.fromkeys(_RESULT_NAMES.values(), 0)
+    )
     """Number of updates by their result."""
     attempts: dict[str, int] = field(default_factory=dict)
     """Highest attempt of each worker."""
@@ -151,36 +166,60 @@ class RunState:
 
     @property
     def continued_workers(self) -> int:
-        """Number of worker starts that continued the run, including those that failed before registering."""
+        """Number of worker starts that continued the run, including those that failed before
+        registering.
+        """
         declared = range(0 if self.size is None else self.size.workers)
         return self._returned_workers + len(self._stopped.intersection(map(worker_name, declared)))
 
     @property
     def without_results(self) -> set[str]:
         """The sites that have taken part, and are still owed the results."""
-        return {site for site, workers in self.promised.items() if not self.attempts.keys().isdisjoint(workers)}
+        return {
+            site
+            for site, workers in self.promised.items()
+            if not self.attempts.keys().isdisjoint(workers)
+        }
 
     @property
     def measured(self) -> dict[int, dict[str, float]]:
-        """Metrics of the global model by version. Version *n* is the global model after *n* rounds."""
+        """Metrics of the global model by version.
+
+        Version *n* is the global model after *n* rounds.
+        """
         return {event.version: dict(event.metrics) for event in self.evaluations}
 
     @property
     def active_seconds(self) -> float:
-        """How long the job has run since it was started or continued. The time between two coordinators does not count."""
+        """How long the job has run since it was started or continued.
+
+        The time between two coordinators does not count.
+        """
         return max(self._active_seconds, 0.0)
 
     @property
     def lost_seconds(self) -> float:
         """For how many of the `active_seconds` it has lacked a quorum by now; 0 if it has one."""
-        return 0.0 if self._quorum_lost_at is None else max(self._active_seconds - self._quorum_lost_at, _MIN_LOST_SECONDS)
+        return (
+            0.0
+            if self._quorum_lost_at is None
+            else max(self._active_seconds - self._quorum_lost_at, _MIN_LOST_SECONDS)
+        )
 
     def seconds_until(self, event: Event) -> float:
-        """Return the time from the start to a recent event, without jumps of the clock and the pauses before continuations."""
-        return 0.0 if self.started is None else (event.time - self.started.time).total_seconds() - self._skipped_seconds
+        """Return the time from the start to a recent event, without jumps of the clock and the
+        pauses before continuations.
+        """
+        return (
+            0.0
+            if self.started is None
+            else (event.time - self.started.time).total_seconds() - self._skipped_seconds
+        )
 
     def is_continuing(self, event: Event) -> bool:
-        """Return whether the next event reports the first start of a process after a continuation, rather than a restart."""
+        """Return whether the next event reports the first start of a process after a continuation,
+        rather than a restart.
+        """
         if isinstance(event, WorkerRegistered):
             return event.worker in self._stopped
         return isinstance(event, CoordinatorResumed) and self._is_coordinator_stopped
@@ -225,7 +264,9 @@ class RunState:
                 self.unfinished[event.worker] = event.reason
             case ModelDelivered():
                 self.delivered.add(event.site)
-                self.unfinished = {name: why for name, why in self.unfinished.items() if name not in event.workers}
+                self.unfinished = {
+                    name: why for name, why in self.unfinished.items() if name not in event.workers
+                }
             case ResultsPromised():
                 self.promised[event.site] = event.workers
             case ResultsDelivered():
@@ -272,27 +313,40 @@ class RunState:
 
     def _open_round(self, event: RoundOpened) -> None:
         before = self._opened
-        if before is not None and before.round < event.round and before.round not in self.with_quorum:
-            self.with_quorum[before.round] = len(self._accepted) >= before.required  # the coordinator was killed before it logged the end
+        if (
+            before is not None
+            and before.round < event.round
+            and before.round not in self.with_quorum
+        ):
+            # The coordinator was killed before it logged the end.
+            self.with_quorum[before.round] = len(self._accepted) >= before.required
             self.contributors |= self._accepted
         self._opened, self._accepted = event, set()
         self.traffic.add(event)
 
     def _receive_update(self, event: UpdateReceived) -> None:
         self.updates[_RESULT_NAMES[event.result]] += 1
-        if event.result is Result.ACCEPTED and self._opened is not None and event.round == self._opened.round:
+        if (
+            event.result is Result.ACCEPTED
+            and self._opened is not None
+            and event.round == self._opened.round
+        ):
             self._accepted.add(event.worker)
 
     def _close_round(self, event: RoundClosed) -> None:
         self.epsilon = event.epsilon
         self.workers_with_state = event.workers_with_state or 0
         self.updates["rejected"] += event.clients_rejected or 0
-        for name, clients in (("empty", event.clients_empty), ("budget_spent", event.clients_spent)):
+        for name, clients in (
+            ("empty", event.clients_empty),
+            ("budget_spent", event.clients_spent),
+        ):
             if clients:
                 self.updates[name] = self.updates.get(name, 0) + clients
         if event.outcome is not Outcome.ABORTED:
             self.with_quorum[event.round] = event.accepted >= event.required
-            if len(self.with_quorum) < event.round:  # the log lacks rounds, because files were lost or restored
+            # The log lacks rounds, because files were lost or restored.
+            if len(self.with_quorum) < event.round:
                 self.with_quorum = dict.fromkeys(range(1, event.round), True) | self.with_quorum
             self.contributors |= self._accepted
             if self.evaluated is not None and self.evaluated.final:
@@ -302,7 +356,9 @@ class RunState:
         kept = -1 if event.version is None else event.version
         self.rollbacks.append(event)
         self.checkpointed, self.stopped_early, self._opened = event.version, False, None
-        self.with_quorum = {number: met for number, met in self.with_quorum.items() if number <= kept}
+        self.with_quorum = {
+            number: met for number, met in self.with_quorum.items() if number <= kept
+        }
         self.evaluations = [one for one in self.evaluations if one.version <= kept]
         self._select_from(version for version in self.selectable if version <= kept)
 

@@ -6,4 +6,7 @@ class ProjectError(Exception):
 
 
 class InstallError(ProjectError):
-    """pip could not install the requirements. This may be temporary, because the index may be down."""
+    """pip could not install the requirements.
+
+    This may be temporary, because the index may be down.
+    """

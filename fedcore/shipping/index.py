@@ -1,8 +1,9 @@
 """The administrator's package index, and how its credentials get from a Secret to pip.
 
-The kubelet puts them into the container's environment. They are removed from it before the project's code runs, and pip reads them from a
-temporary netrc file, so they are in no URL, command line or message. This prevents accidents. It does not stop code that looks for them:
-every process that the kubelet starts in the container, such as a probe, gets them again.
+The kubelet puts them into the container's environment. They are removed from it before the
+project's code runs, and pip reads them from a temporary netrc file, so they are in no URL, command
+line or message. This prevents accidents. It does not stop code that looks for them: every process
+that the kubelet starts in the container, such as a probe, gets them again.
 """
 
 from __future__ import annotations
@@ -11,13 +12,19 @@ import os
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
-CREDENTIAL_VARIABLES = {"username": "FEDCORE_PACKAGE_INDEX_USERNAME", "password": "FEDCORE_PACKAGE_INDEX_PASSWORD"}
+CREDENTIAL_VARIABLES = {
+    "username": "FEDCORE_PACKAGE_INDEX_USERNAME",
+    "password": "FEDCORE_PACKAGE_INDEX_PASSWORD",
+}
 """By their key in a Secret of the type ``kubernetes.io/basic-auth``."""
 
 
 @dataclass(frozen=True, slots=True)
 class PackageIndex:
-    """An index. Its URL is empty if the cluster allows none, and its credentials are if it needs none."""
+    """An index.
+
+    Its URL is empty if the cluster allows none, and its credentials are if it needs none.
+    """
 
     url: str
     username: str = field(default="", repr=False)
@@ -25,15 +32,29 @@ class PackageIndex:
 
     @property
     def netrc(self) -> str:
-        """Content of a netrc file with the credentials, for the index's host only. Empty if there are none."""
+        """Content of a netrc file with the credentials, for the index's host only.
+
+        Empty if there are none.
+        """
         if not (self.username or self.password):
             return ""
-        return f"machine {urlsplit(self.url).hostname} login {_quoted(self.username)} password {_quoted(self.password)}\n"
+        return (
+            f"machine {urlsplit(self.url).hostname} login {_quoted(self.username)} password "
+            f"{_quoted(self.password)}\n"
+        )
 
 
 def take_index(url: str) -> PackageIndex:
-    """Return the index at a URL with the credentials in the environment, and remove them from there."""
-    return PackageIndex(url, **{key: os.environ.pop(variable, "").strip() for key, variable in CREDENTIAL_VARIABLES.items()})
+    """Return the index at a URL with the credentials in the environment, and remove them from
+    there.
+    """
+    return PackageIndex(
+        url,
+        **{
+            key: os.environ.pop(variable, "").strip()
+            for key, variable in CREDENTIAL_VARIABLES.items()
+        },
+    )
 
 
 def _quoted(text: str) -> str:

@@ -1,4 +1,6 @@
-"""The packages that a project needs: read them from its folder, find those that an image lacks, and install these."""
+"""The packages that a project needs: read them from its folder, find those that an image lacks, and
+install these.
+"""
 
 from __future__ import annotations
 
@@ -32,15 +34,19 @@ _INCLUDE = re.compile(r"(?:-r|--requirement[=\s])\s*(.+)")
 
 
 def read_requirements(folder: Path) -> list[str]:
-    """Return the requirements in a folder's requirements.txt, or else the dependencies in its pyproject.toml.
+    """Return the requirements in a folder's requirements.txt, or else the dependencies in its
+    pyproject.toml.
 
     Raises
     ------
     ProjectError
-        A file cannot be read, or has something other than names and versions, such as a URL or an option of pip.
+        A file cannot be read, or has something other than names and versions, such as a URL or an
+        option of pip.
     """
     text, project = folder / "requirements.txt", folder / "pyproject.toml"
-    lines = _lines(text, ()) if text.exists() else _dependencies(project) if project.exists() else ()
+    lines = (
+        _lines(text, ()) if text.exists() else _dependencies(project) if project.exists() else ()
+    )
     return list(dict.fromkeys(_checked(where, line) for where, line in lines))
 
 
@@ -63,9 +69,13 @@ def _dependencies(path: Path) -> Iterator[tuple[Path, str]]:
         raise ProjectError(f"{path} is not TOML: {error}") from error
     project = described.get("project", {})
     if "dependencies" not in project and (
-        "dependencies" in project.get("dynamic", ()) or "dependencies" in described.get("tool", {}).get("poetry", {})
+        "dependencies" in project.get("dynamic", ())
+        or "dependencies" in described.get("tool", {}).get("poetry", {})
     ):
-        raise ProjectError(f"{path} does not list its dependencies in project.dependencies; list them there or in requirements.txt")
+        raise ProjectError(
+            f"{path} does not list its dependencies in project.dependencies; list them there or "
+            "in requirements.txt"
+        )
     return ((path, str(line)) for line in project.get("dependencies", ()))
 
 
@@ -84,7 +94,8 @@ def _checked(where: Path, line: str) -> str:
     if not re.fullmatch(REQUIREMENT, text):
         shown = re.sub(r"//[^/\s]*@", "//...@", " ".join(line.split()))  # without a password
         raise ProjectError(
-            f'{where}: cannot install "{shown}" on a cluster; allowed: names with versions, such as scikit-learn>=1.5, which come from the '
+            f'{where}: cannot install "{shown}" on a cluster; allowed: names with versions, such '
+            "as scikit-learn>=1.5, which come from the "
             "administrator's index. For URLs, paths, hashes and other pip options, build an image"
         )
     return text
@@ -105,7 +116,9 @@ def missing_requirements(requirements: Sequence[str]) -> list[str]:
 
 
 def _is_satisfied(requirement: Requirement, extra: str, seen: set[tuple[str, str]]) -> bool:
-    """Return whether a requirement of an extra, "" for none, is installed with the packages of its own extras."""
+    """Return whether a requirement of an extra, "" for none, is installed with the packages of its
+    own extras.
+    """
     if requirement.marker is not None and not requirement.marker.evaluate({"extra": extra}):
         return True
     try:
@@ -115,12 +128,15 @@ def _is_satisfied(requirement: Requirement, extra: str, seen: set[tuple[str, str
     extras = [name for name in requirement.extras if (requirement.name, name) not in seen]
     seen.update((requirement.name, name) for name in extras)
     return requirement.specifier.contains(installed.version, prereleases=True) and all(
-        _is_satisfied(Requirement(text), name, seen) for name in extras for text in installed.requires or ()
+        _is_satisfied(Requirement(text), name, seen)
+        for name in extras
+        for text in installed.requires or ()
     )
 
 
 def install(requirements: Sequence[str], index: PackageIndex, environment: Path) -> Path:
-    """Create a virtual environment on top of the installed packages, install what it lacks from an index, and return its Python.
+    """Create a virtual environment on top of the installed packages, install what it lacks from an
+    index, and return its Python.
 
     Only wheels are installed, because images have no compiler. pip's output goes to stderr.
 
@@ -131,11 +147,18 @@ def install(requirements: Sequence[str], index: PackageIndex, environment: Path)
     """
     try:
         venv.create(environment, symlinks=True, with_pip=find_spec("pip") is None)
-    except (subprocess.CalledProcessError, SystemExit) as error:  # without ensurepip, Debian's venv exits
-        raise InstallError("the image has neither pip nor ensurepip; build an image with the requirements") from error
-    # Unlike `pip install --target`, this lets pip see the image's packages, so it does not download PyTorch again.
+    except (subprocess.CalledProcessError, SystemExit) as error:
+        # Without ensurepip, Debian's venv exits.
+        raise InstallError(
+            "the image has neither pip nor ensurepip; build an image with the requirements"
+        ) from error
+    # Unlike `pip install --target`, this lets pip see the image's packages, so it does not download
+    # PyTorch again.
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)}))
-    (packages / "image.pth").write_text("".join(f"import site; site.addsitedir({path!r})\n" for path in site.getsitepackages()), "utf-8")
+    (packages / "image.pth").write_text(
+        "".join(f"import site; site.addsitedir({path!r})\n" for path in site.getsitepackages()),
+        "utf-8",
+    )
     python = environment / "bin/python"
     options = [
         "--isolated",
@@ -147,14 +170,26 @@ def install(requirements: Sequence[str], index: PackageIndex, environment: Path)
     ]
     if index.url.startswith("http://"):
         options.append(f"--trusted-host={index.url.split('/')[2]}")
-    # With FedCore among the requirements, pip neither replaces it nor installs versions that it cannot work with.
+    # With FedCore among the requirements, pip neither replaces it nor installs versions that it
+    # cannot work with.
     own = f"{_DISTRIBUTION}=={metadata.version(_DISTRIBUTION)}"
     with TemporaryDirectory(dir=environment) as private:
         netrc, log = Path(private, "netrc"), Path(private, "log")
         netrc.write_text(index.netrc, "utf-8")
         log.touch()
         done = subprocess.run(
-            [str(python), "-I", "-m", "pip", "install", *options, f"--log={log}", "--", own, *requirements],
+            [
+                str(python),
+                "-I",
+                "-m",
+                "pip",
+                "install",
+                *options,
+                f"--log={log}",
+                "--",
+                own,
+                *requirements,
+            ],
             cwd=environment,
             env={**os.environ, "NETRC": str(netrc)},
             stdout=sys.stderr,
@@ -165,17 +200,30 @@ def install(requirements: Sequence[str], index: PackageIndex, environment: Path)
         )
         print(done.stderr, end="", file=sys.stderr)
         if done.returncode != 0:
-            raise InstallError(f"pip cannot install the requirements: {_explain(done, log.read_text('utf-8', 'replace'), index)}")
+            raise InstallError(
+                "pip cannot install the requirements: "
+                f"{_explain(done, log.read_text('utf-8', 'replace'), index)}"
+            )
     return python
 
 
 def _explain(done: subprocess.CompletedProcess[str], log: str, index: PackageIndex) -> str:
-    """Return why pip has failed. If the index denies access, pip says that a package was not found, and only its log has the cause."""
+    """Return why pip has failed.
+
+    If the index denies access, pip says that a package was not found, and only its log has the
+    cause.
+    """
     if denied := re.search(r"\b(40[13]) Client Error", log):
         source = "the Secret that the chart's jobs.projects.index.secret names"
         if index.netrc:
-            return f"the package index refuses the credentials (HTTP {denied[1]}); they may have expired, so renew {source}"
-        return f"the package index needs credentials (HTTP {denied[1]}); this namespace must have {source}"
+            return (
+                f"the package index refuses the credentials (HTTP {denied[1]}); they may have "
+                f"expired, so renew {source}"
+            )
+        return (
+            f"the package index needs credentials (HTTP {denied[1]}); this namespace must have "
+            f"{source}"
+        )
     if "Retrying (" in done.stderr:
         return "the package index does not answer"
     error = re.search(r"^ERROR: (.*)", done.stderr, re.MULTILINE)

@@ -1,7 +1,11 @@
-"""Simulation: a few worker processes train many clients, one after another or in batches. See docs/guides/simulation.md.
+"""Simulation: a few worker processes train many clients, one after another or in batches.
 
-Read `runner` first: it trains the clients of one process, and uploads the exact sum of their updates. `assignment` distributes the clients
-over the processes, and `rounds` is the coordinator's side.
+See docs/guides/simulation.md.
 
-The subpackage `batched` trains many clients at once, and `baselines` trains each site alone and on pooled data, for comparison.
+Read `runner` first: it trains the clients of one process, and uploads the exact sum of their
+updates. `assignment` distributes the clients over the processes, and `rounds` is the coordinator's
+side.
+
+The subpackage `batched` trains many clients at once, and `baselines` trains each site alone and on
+pooled data, for comparison.
 """

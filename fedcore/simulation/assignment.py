@@ -1,4 +1,6 @@
-"""Assign simulated clients to worker processes, and sample the clients of a round as if each were a worker."""
+"""Assign simulated clients to worker processes, and sample the clients of a round as if each were a
+worker.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,10 @@ if TYPE_CHECKING:
 
 
 def assigned_clients(spec: Spec, index: int) -> range:
-    """Return the clients of a worker process. They stay with it for the whole run, and so does their state."""
+    """Return the clients of a worker process.
+
+    They stay with it for the whole run, and so does their state.
+    """
     clients, replicas = spec.clients, spec.workers.trainers
     return range(clients * index // replicas, clients * (index + 1) // replicas)
 
@@ -24,7 +29,11 @@ def sample_clients(spec: Spec, round_number: int) -> Sequence[int]:
     """Return the clients of a round in ascending order."""
     assert spec.simulation is not None
     count, clients = spec.simulation.sample_size, spec.simulation.clients
-    return range(clients) if count == clients else sorted(islice(shuffled_indexes(spec.seed, round_number, clients), count))
+    return (
+        range(clients)
+        if count == clients
+        else sorted(islice(shuffled_indexes(spec.seed, round_number, clients), count))
+    )
 
 
 def among(sampled: Sequence[int], assigned: range) -> Sequence[int]:

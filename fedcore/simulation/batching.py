@@ -1,7 +1,8 @@
 """Train simulated clients in batches (``simulation.batched``).
 
-`fedcore.simulation.batched` computes the training of a whole batch in advance. Each client then goes through its usual lifecycle, in which
-its task returns the precomputed result instead of training.
+`fedcore.simulation.batched` computes the training of a whole batch in advance. Each client then
+goes through its usual lifecycle, in which its task returns the precomputed result instead of
+training.
 """
 
 from __future__ import annotations
@@ -41,25 +42,38 @@ class Batching:
         """Raise `WorkerExitError` unless a new client's task is a `TorchTask`."""
         module = sys.modules.get("fedcore.tasks.torch.task")  # other tasks may not have PyTorch
         if module is None or not isinstance(client.task, module.TorchTask):
-            message = f"simulation.batched needs a TorchTask, not {type(client.task).__name__}; remove simulation.batched"
+            message = (
+                f"simulation.batched needs a TorchTask, not {type(client.task).__name__}; remove "
+                "simulation.batched"
+            )
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
         if self._trainer is None:
             if not hasattr(module.Tensor, "nbytes"):
-                raise WorkerExitError(ExitStatus(ExitReason.INVALID, "simulation.batched needs PyTorch 2.1 or later"))
+                raise WorkerExitError(
+                    ExitStatus(ExitReason.INVALID, "simulation.batched needs PyTorch 2.1 or later")
+                )
             from fedcore.simulation.batched.trainer import BatchTrainer
 
             self._trainer = BatchTrainer(self._fall_back)
 
     def train_ahead(
-        self, clients: Iterator[tuple[int, Client]], order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None
+        self,
+        clients: Iterator[tuple[int, Client]],
+        order: TaskOrder,
+        file: WeightsFile,
+        activity: Activity,
+        request: RequestFile | None,
     ) -> Iterator[tuple[int, Client]]:
-        """Train the clients in batches, and yield each (index, client) once its result is ready for `Client.train`.
+        """Train the clients in batches, and yield each (index, client) once its result is ready for
+        `Client.train`.
 
         The other arguments are the same as for that method.
         """
         weights, extra = (file.tensors(), {}) if request is None else request.arguments()
         if request is not None and (extra or request.call.method != "train"):
-            self._fall_back("the strategy sends extra arrays, or calls a method other than train()", None)
+            self._fall_back(
+                "the strategy sends extra arrays, or calls a method other than train()", None
+            )
             yield from clients
             return
         epochs, first = 1.0 if order.work is None else order.work.epochs, list(islice(clients, 1))
@@ -69,25 +83,44 @@ class Batching:
         def prepared() -> Iterator[tuple[tuple[int, Client], Any, Work]]:
             for index, client in chain(first, clients):
                 client.prepare(order)
-                work = Work(epochs, task_seed(self._seed, index, order.round), order.round, activity.superseded.is_set)
+                work = Work(
+                    epochs,
+                    task_seed(self._seed, index, order.round),
+                    order.round,
+                    activity.superseded.is_set,
+                )
                 yield (index, client), client.task, work
 
         try:
             yield from self._trainer.train(prepared(), weights)
         except MemoryError as error:
             log_failure("task_failed", error, doing="training a batch")
-            message = "there is too little memory to train a batch of clients; free some, or remove simulation.batched"
-            raise WorkerExitError(ExitStatus(ExitReason.CRASHED, message, detail=str(error))) from error
+            message = (
+                "there is too little memory to train a batch of clients; free some, or remove "
+                "simulation.batched"
+            )
+            raise WorkerExitError(
+                ExitStatus(ExitReason.CRASHED, message, detail=str(error))
+            ) from error
 
     def complete(self, report: UpdateReport) -> UpdateReport:
-        """Add the time spent on this round's batches to the report, and the reasons why clients could not be batched."""
+        """Add the time spent on this round's batches to the report, and the reasons why clients
+        could not be batched.
+        """
         seconds = 0.0
         if self._trainer is not None:
             seconds, self._trainer.seconds = self._trainer.seconds, 0.0
-        return report.model_copy(update={"seconds": report.seconds + seconds, "unbatched": tuple(self._reasons)})
+        return report.model_copy(
+            update={"seconds": report.seconds + seconds, "unbatched": tuple(self._reasons)}
+        )
 
     def _fall_back(self, reason: str, error: Exception | None) -> None:
         reason = reason[:MAX_REASON_CHARS]
         if reason not in self._reasons and len(self._reasons) < MAX_UNBATCHED:
             self._reasons.append(reason)
-            log_event("clients_unbatched", at="warning", reason=reason, **({} if error is None else {"error": str(error)}))
+            log_event(
+                "clients_unbatched",
+                at="warning",
+                reason=reason,
+                **({} if error is None else {"error": str(error)}),
+            )

@@ -1,4 +1,6 @@
-"""The coordinator's side of a simulation: each worker is a process that trains many clients and reports their sum."""
+"""The coordinator's side of a simulation: each worker is a process that trains many clients and
+reports their sum.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,8 @@ _PROGRESS_SECONDS = 5.0
 
 
 class SimulatedRounds(Feature):
-    """Samples the clients of each round, tells each process which are its own, and counts those that contributed.
+    """Samples the clients of each round, tells each process which are its own, and counts those
+    that contributed.
 
     ``workers.maxSamples`` applies to clients, so the processes enforce it.
     """
@@ -60,15 +63,25 @@ class SimulatedRounds(Feature):
     def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:  # noqa: ARG002 - the signature of the hook
         """Sample the round's clients."""
         spec = self.state.spec
-        self._sampled = sample_clients(spec, current.number) if self.state.needed is None else range(spec.clients)
+        self._sampled = (
+            sample_clients(spec, current.number)
+            if self.state.needed is None
+            else range(spec.clients)
+        )
         self._counts, self._progress_at, self._round = Counter(), current.opened_at, current.number
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
-        """Name the sampled clients of the process for training, and all of its clients for the final tasks."""
+        """Name the sampled clients of the process for training, and all of its clients for the
+        final tasks.
+        """
         own = assigned_clients(self.state.spec, worker.index)
         if order.kind is TaskKind.TRAIN:
             return order.model_copy(update={"clients": format_indexes(among(self._sampled, own))})
-        return order.model_copy(update={"clients": format_indexes(own)}) if order.kind in {TaskKind.EVALUATE, TaskKind.FINISH} else order
+        return (
+            order.model_copy(update={"clients": format_indexes(own)})
+            if order.kind in {TaskKind.EVALUATE, TaskKind.FINISH}
+            else order
+        )
 
     def sample_range(self, report: UpdateReport, allowed: range) -> range:  # noqa: ARG002 - the signature of the hook
         """Allow the total sample count of any number of clients, including none."""
@@ -81,27 +94,44 @@ class SimulatedRounds(Feature):
             self.state.record(RoundProgressed(round=current.number, done=rounded(current.done)))
 
     def on_accept(self, report: UpdateReport) -> None:
-        """Count the clients behind an update, and record each new reason why some could not be batched."""
+        """Count the clients behind an update, and record each new reason why some could not be
+        batched.
+        """
         for reason in report.unbatched:
             if reason not in self._unbatched and len(self._unbatched) < MAX_UNBATCHED:
                 self._unbatched.append(reason)
                 self.state.record(ClientsUnbatched(round=self._round, reason=reason))
-        self._counts.update(report.model_dump(include={"clients", "clients_empty", "clients_rejected", "clients_spent"}))
+        self._counts.update(
+            report.model_dump(
+                include={"clients", "clients_empty", "clients_rejected", "clients_spent"}
+            )
+        )
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Stop training if no client has contributed to the round, and at least one declined because its privacy budget is spent."""
+        """Stop training if no client has contributed to the round, and at least one declined
+        because its privacy budget is spent.
+        """
         spent = self._counts["clients_spent"]
         if not spent or current.samples or current.accepted < self.state.spec.workers.trainers:
             return None
-        message = f"round {current.number} would exceed the privacy budget of {count(spent, 'simulated client')}, and no other contributes"
+        message = (
+            f"round {current.number} would exceed the privacy budget of "
+            f"{count(spent, 'simulated client')}, and no other contributes"
+        )
         return out_of_budget(self.state, message)
 
     def check_close(self, current: Round) -> EndRequest | None:
         """Fail a round to which no client has contributed."""
         if current.samples:
             return None
-        clients = f"{self._counts['clients_rejected']} were rejected and {self._counts['clients_empty']} have no training samples"
-        return EndRequest(EndReason.UPDATES_REJECTED, f"no simulated client contributed to round {current.number}: {clients}")
+        clients = (
+            f"{self._counts['clients_rejected']} were rejected and "
+            f"{self._counts['clients_empty']} have no training samples"
+        )
+        return EndRequest(
+            EndReason.UPDATES_REJECTED,
+            f"no simulated client contributed to round {current.number}: {clients}",
+        )
 
     def summary(self) -> dict[str, Any]:
         """Return the client counts that are not zero."""
@@ -112,11 +142,16 @@ class SimulatedRounds(Feature):
         return changed.model_copy(update={"workers": self.state.spec.workers})
 
     def save(self) -> dict[str, Any]:
-        """Save the number of processes, and the reasons for not batching that have been recorded."""
+        """Save the number of processes, and the reasons for not batching that have
+        been recorded.
+        """
         return {"replicas": self.state.spec.workers.trainers, "unbatched": list(self._unbatched)}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Restore the reasons. If the number of processes has changed, so have their clients: forget which updates counted."""
+        """Restore the reasons.
+
+        If the number of processes has changed, so have their clients: forget which updates counted.
+        """
         if saved.get("replicas") != self.state.spec.workers.trainers:
             self.state.counted = {}
         self._unbatched = list(saved.get("unbatched", ()))
@@ -125,7 +160,8 @@ class SimulatedRounds(Feature):
 class SecretlySampledRounds(SimulatedRounds):
     """A simulation with client-level privacy, in which a secret sample of clients trains.
 
-    A separate, public sample evaluates, because the metrics of the secret one would reveal who is in it.
+    A separate, public sample evaluates, because the metrics of the secret one would reveal who is
+    in it.
     """
 
     def __init__(self, state: SharedState, curator: Curator) -> None:
@@ -144,7 +180,9 @@ class SecretlySampledRounds(SimulatedRounds):
         if order.kind is not TaskKind.TRAIN:
             return order
         own = among(self._secret_sample, assigned_clients(self.state.spec, worker.index))
-        return order.model_copy(update={"clients": format_indexes(own), "evaluators": order.clients})
+        return order.model_copy(
+            update={"clients": format_indexes(own), "evaluators": order.clients}
+        )
 
     def on_progress(self, current: Round, now: float) -> None:
         """Record nothing, because the fraction of clients that are done reveals their number."""

@@ -1,8 +1,10 @@
-"""Train simulated clients one after another in one process (``spec.simulation``), and upload the exact sum of their updates.
+"""Train simulated clients one after another in one process (``spec.simulation``), and upload the
+exact sum of their updates.
 
-Each one is a `Client` with the index, seeds, data, state and privacy ledger that it would have as a worker. This process then treats each
-update as the coordinator would: it decodes, validates, clips and adds it. The global model is therefore bit-identical to that of a job
-with one worker per client.
+Each one is a `Client` with the index, seeds, data, state and privacy ledger that it would have as a
+worker. This process then treats each update as the coordinator would: it decodes, validates, clips
+and adds it. The global model is therefore bit-identical to that of a job with one worker per
+client.
 """
 
 from __future__ import annotations
@@ -35,7 +37,13 @@ from fedcore.client.state import StateStore
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
 from fedcore.privacy.task_runner import runner_class
-from fedcore.protocol.messages import BUDGET_SPENT, MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
+from fedcore.protocol.messages import (
+    BUDGET_SPENT,
+    MAX_REASON_CHARS,
+    MAX_SAMPLES,
+    TaskKind,
+    UpdateReport,
+)
 from fedcore.protocol.seeds import task_seed
 from fedcore.protocol.strategy import DECLINED
 from fedcore.simulation.batching import Batching
@@ -55,10 +63,11 @@ if TYPE_CHECKING:
 _KEPT_BYTES = 256 * 2**20
 """Memory budget for caching tasks, in case their clients are sampled again."""
 _GARBAGE_BYTES = 64 * 2**20
-"""Growth beyond that budget that triggers the garbage collector. Only it can free an evicted task that has reference cycles."""
+"""Growth beyond that budget that triggers the garbage collector. Only it can free an evicted task
+that has reference cycles."""
 _GROUP_CLIENTS, _GROUP_BYTES = 16, 4 * 2**20
-"""Maximum number and total size of the updates that are added together. Adding each one right after its training is slower, because the CPU
-caches are cold.
+"""Maximum number and total size of the updates that are added together. Adding each one right after
+its training is slower, because the CPU caches are cold.
 """
 
 
@@ -81,7 +90,12 @@ class SimulatedClients:
     """
 
     def __init__(
-        self, create_task: Callable[[Context], Task], welcome: Welcome, options: WorkerOptions, pipeline: Pipeline, sums: ClientSums
+        self,
+        create_task: Callable[[Context], Task],
+        welcome: Welcome,
+        options: WorkerOptions,
+        pipeline: Pipeline,
+        sums: ClientSums,
     ) -> None:
         self._create_task = create_task
         self._welcome = welcome
@@ -89,7 +103,9 @@ class SimulatedClients:
         self._pipeline = pipeline
         self._sums = sums
         self._own = _parse(sums.clients)
-        self._folder = temporary_state_dir() if options.state_dir is None else options.state_dir.absolute()
+        self._folder = (
+            temporary_state_dir() if options.state_dir is None else options.state_dir.absolute()
+        )
         self._workspace = Workspace()
         self._clients: OrderedDict[int, Client] = OrderedDict()
         """The cache of clients, least recently used first."""
@@ -101,9 +117,12 @@ class SimulatedClients:
         self._process = psutil.Process()
         self._max_bytes = self._process.memory_info().rss + _KEPT_BYTES
         self._collect_at = self._max_bytes + _GARBAGE_BYTES
-        first = next((client.abilities for _, client in self._each(self._own)), Abilities(samples=1))
+        first = next(
+            (client.abilities for _, client in self._each(self._own)), Abilities(samples=1)
+        )
         tasks = first.tasks | {TaskKind.EVALUATE}  # any other client may have validation data
-        tasks |= {TaskKind.FINISH} if welcome.baselines else set()  # even without any data, the first process trains the pooled model
+        # Even without any data, the first process trains the pooled model.
+        tasks |= {TaskKind.FINISH} if welcome.baselines else set()
         self.abilities = replace(first, tasks=tasks, private=welcome.privacy is not None)
 
     def initialize(self, order: TaskOrder) -> Contribution:
@@ -111,18 +130,38 @@ class SimulatedClients:
         for index, client in self._each(self._own):
             with _naming(index):
                 return client.initialize(order)
-        return Contribution(UpdateReport(base="", declined="none of its clients has training samples"))
+        return Contribution(
+            UpdateReport(base="", declined="none of its clients has training samples")
+        )
 
-    def train(self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None = None) -> Contribution | None:
-        """Train the sampled clients from the global model in ``file``. Return None if the activity was superseded meanwhile."""
+    def train(
+        self,
+        order: TaskOrder,
+        file: WeightsFile,
+        activity: Activity,
+        request: RequestFile | None = None,
+    ) -> Contribution | None:
+        """Train the sampled clients from the global model in ``file``.
+
+        Return None if the activity was superseded meanwhile.
+        """
         metrics = {}
         if order.evaluate and order.evaluators is not None:
-            before = order.model_copy(update={"kind": TaskKind.EVALUATE, "round": order.round - 1, "clients": order.evaluators})
+            before = order.model_copy(
+                update={
+                    "kind": TaskKind.EVALUATE,
+                    "round": order.round - 1,
+                    "clients": order.evaluators,
+                }
+            )
             metrics = ClientMetrics.of_evaluation(self.evaluate(before, file)).evaluation_fields()
             order = order.model_copy(update={"evaluate": False})
         self._discard_uncounted(order)
         self._trained_round = order.round
-        sampled, partial = _parse(order.clients), _PartialSum(file, self._pipeline, self._sums, self._workspace)
+        sampled, partial = (
+            _parse(order.clients),
+            _PartialSum(file, self._pipeline, self._sums, self._workspace),
+        )
         reports: list[UpdateReport] = []
         epsilons: list[float] = []
         spent = 0
@@ -138,7 +177,13 @@ class SimulatedClients:
                 if (problem := partial.accept(index, contribution, max_samples)) is None:
                     reports.append(contribution.report)
                 else:
-                    log_event("update_rejected", at="warning", round=order.round, client=index, reason=problem)
+                    log_event(
+                        "update_rejected",
+                        at="warning",
+                        round=order.round,
+                        client=index,
+                        reason=problem,
+                    )
                     problems[index] = problem
                     StateStore(self._folder / f"client-{index}").discard_after(order.round - 1)
                 del contribution  # its view would keep the buffer from being reused
@@ -151,17 +196,26 @@ class SimulatedClients:
         done = 0
         for index, client in clients:
             own = partial.file.copy(buffers.pop() if buffers else None)
-            own_order = order.model_copy(update={"seed": task_seed(self._welcome.seed, index, order.round)})
+            own_order = order.model_copy(
+                update={"seed": task_seed(self._welcome.seed, index, order.round)}
+            )
             with _naming(index):
-                contribution = client.train(own_order, own, Activity(order.round, superseded=activity.superseded), request)
+                contribution = client.train(
+                    own_order, own, Activity(order.round, superseded=activity.superseded), request
+                )
             if contribution is None:
                 return None
             if contribution.report.declined == BUDGET_SPENT:
                 spent += 1
             else:
-                bound = (self._sums.max_samples or MAX_SAMPLES) if client.abilities.samples_unknown else client.abilities.samples
+                bound = (
+                    (self._sums.max_samples or MAX_SAMPLES)
+                    if client.abilities.samples_unknown
+                    else client.abilities.samples
+                )
                 group.append(_Trained(index, own, contribution, bound))
-            if contribution.report.epsilon is not None:  # an update that is rejected has spent its budget too
+            # An update that is rejected has spent its budget too.
+            if contribution.report.epsilon is not None:
                 epsilons.append(contribution.report.epsilon)
             del client, contribution  # the next client may need their memory
             done += 1  # noqa: SIM113 - enumerate would keep the client alive
@@ -170,12 +224,27 @@ class SimulatedClients:
                 add_group()
         add_group()
         if problems and request is not None and request.call.needs_all:
-            listed = "; ".join(f"client {index}: {problem.removeprefix(f'{DECLINED}: ')}" for index, problem in problems.items())
-            return Contribution(_combine(order, []).model_copy(update={"declined": f"{DECLINED}: {listed}"[:MAX_REASON_CHARS]}))
+            listed = "; ".join(
+                f"client {index}: {problem.removeprefix(f'{DECLINED}: ')}"
+                for index, problem in problems.items()
+            )
+            return Contribution(
+                _combine(order, []).model_copy(
+                    update={"declined": f"{DECLINED}: {listed}"[:MAX_REASON_CHARS]}
+                )
+            )
         empty = len(self._empty.intersection(sampled))
-        counts = {"clients_empty": empty, "clients_spent": spent, "clients_rejected": len(sampled) - empty - spent - len(reports)}
-        report = _combine(order, reports).model_copy(update={**counts, **metrics, "epsilon": max(epsilons, default=None)})
-        return Contribution(report if self._batching is None else self._batching.complete(report), partial.encode())
+        counts = {
+            "clients_empty": empty,
+            "clients_spent": spent,
+            "clients_rejected": len(sampled) - empty - spent - len(reports),
+        }
+        report = _combine(order, reports).model_copy(
+            update={**counts, **metrics, "epsilon": max(epsilons, default=None)}
+        )
+        return Contribution(
+            report if self._batching is None else self._batching.complete(report), partial.encode()
+        )
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file`` on the validation data of the clients."""
@@ -188,12 +257,23 @@ class SimulatedClients:
     def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Hand the final model in ``file`` to each client."""
         reports = self._collect(order, file, Client.finish)
-        failed = [f"client {index}: {report.declined}" for index, report in reports.items() if report.declined]
-        reason = f"{count(len(failed), 'client')} failed; the first was {failed[0]}"[:MAX_REASON_CHARS] if failed else ""
+        failed = [
+            f"client {index}: {report.declined}"
+            for index, report in reports.items()
+            if report.declined
+        ]
+        reason = (
+            f"{count(len(failed), 'client')} failed; the first was {failed[0]}"[:MAX_REASON_CHARS]
+            if failed
+            else ""
+        )
         return _combine(order, reports.values()).model_copy(update={"declined": reason})
 
     def _collect(
-        self, order: TaskOrder, file: WeightsFile, method: Callable[[Client, TaskOrder, WeightsFile], UpdateReport]
+        self,
+        order: TaskOrder,
+        file: WeightsFile,
+        method: Callable[[Client, TaskOrder, WeightsFile], UpdateReport],
     ) -> dict[int, UpdateReport]:
         self._discard_uncounted(order)
         reports = {}
@@ -205,7 +285,8 @@ class SimulatedClients:
     def _discard_uncounted(self, order: TaskOrder) -> None:
         """Roll back all clients if this process's last sum was not aggregated.
 
-        This cannot wait until a client is sampled again, because a later sum may have been aggregated by then and would hide the gap.
+        This cannot wait until a client is sampled again, because a later sum may have been
+        aggregated by then and would hide the gap.
         """
         counted = last_counted(order)
         if self._trained_round is None or counted < self._trained_round:
@@ -218,16 +299,21 @@ class SimulatedClients:
         """Yield (index, client) for each of these clients that has training samples."""
         for index in indexes:
             if self._client(index) is not None:
-                yield index, self._clients[index]  # without a reference that would keep it alive while the next one is created
+                # Without a reference that would keep it alive while the next one is created.
+                yield index, self._clients[index]
 
     def _client(self, index: int) -> Client | None:
-        """Return a client from the cache, or create it. Return None if it has no training samples, or more than the job allows."""
+        """Return a client from the cache, or create it.
+
+        Return None if it has no training samples, or more than the job allows.
+        """
         if index in self._empty or index in self._refused:
             return None
         if index not in self._clients:
             self._make_room()
             welcome = self._welcome.model_copy(update={"index": index})
-            options = self._options.model_copy(update={"index": index, "name": f"client-{index}"})  # names its ledger
+            # Names its ledger.
+            options = self._options.model_copy(update={"index": index, "name": f"client-{index}"})
             folder = self._folder / f"client-{index}"
             with _naming(index):
                 try:
@@ -240,11 +326,23 @@ class SimulatedClients:
                     self._batching.check(client)
                 claimed = max(client.abilities.samples, client.abilities.eval_samples)
                 if self._sums.max_samples is not None and claimed > self._sums.max_samples:
-                    log_event("client_refused", at="warning", client=index, samples=claimed, limit="spec.workers.maxSamples")
+                    log_event(
+                        "client_refused",
+                        at="warning",
+                        client=index,
+                        samples=claimed,
+                        limit="spec.workers.maxSamples",
+                    )
                     self._refused.add(index)
                     return None
-                if client.abilities.fingerprint and self._fingerprint not in {None, client.abilities.fingerprint}:
-                    message = "its fingerprint differs from that of other clients; create frozen weights from a file or from the job's seed"
+                if client.abilities.fingerprint and self._fingerprint not in {
+                    None,
+                    client.abilities.fingerprint,
+                }:
+                    message = (
+                        "its fingerprint differs from that of other clients; create frozen "
+                        "weights from a file or from the job's seed"
+                    )
                     raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
             self._fingerprint = client.abilities.fingerprint or self._fingerprint
             self._clients[index] = client
@@ -257,18 +355,25 @@ class SimulatedClients:
             self._clients.popitem(last=False)
         if resident > self._collect_at:
             gc.collect()
-            release_freed_memory()  # or the freed tasks would count as memory in use, and each collection would raise the threshold
-            self._collect_at = max(self._max_bytes, self._process.memory_info().rss) + _GARBAGE_BYTES
+            # Or the freed tasks would count as memory in use, and each collection would raise the
+            # threshold.
+            release_freed_memory()
+            self._collect_at = (
+                max(self._max_bytes, self._process.memory_info().rss) + _GARBAGE_BYTES
+            )
 
 
 class _PartialSum:
     """The exact sum of the updates that this worker's clients make in one round."""
 
-    def __init__(self, base: WeightsFile, pipeline: Pipeline, sums: ClientSums, workspace: Workspace) -> None:
+    def __init__(
+        self, base: WeightsFile, pipeline: Pipeline, sums: ClientSums, workspace: Workspace
+    ) -> None:
         self._pipeline = pipeline
         self._sums = sums
         self._accepted: list[UpdateFile] = []
-        # Adding a small model as one tensor is several times faster, but codecs, clipping and clipped sums see the tensors.
+        # Adding a small model as one tensor is several times faster, but codecs, clipping and
+        # clipped sums see the tensors.
         file, self._blocks = (base, {}) if pipeline.needs_base or sums.clip else base.joined()
         self.file = file
         """The global model to train from."""
@@ -276,12 +381,19 @@ class _PartialSum:
         if isinstance(checked, Rejected):
             raise WeightsFormatError(f"cannot use the downloaded weights: {checked.detail}")
         self._base = BaseVersion(checked, memory_reader(file.body), memory=file.body)
-        self._mean = ExactMean(self._base, workspace) if sums.clip is None else ClippedSum(self._base, sums.clip)
-        # With this limit, one client's update could cause another's to be rejected. A clipped sum does not need it.
+        self._mean = (
+            ExactMean(self._base, workspace)
+            if sums.clip is None
+            else ClippedSum(self._base, sums.clip)
+        )
+        # With this limit, one client's update could cause another's to be rejected. A clipped sum
+        # does not need it.
         self._budget = MemoryBudget(checked) if sums.clip is None else None
 
     def accept(self, index: int, contribution: Contribution, registered: int) -> str | None:
-        """Queue a client's update for `add_accepted` and return None, or return why the coordinator would reject it."""
+        """Queue a client's update for `add_accepted` and return None, or return why the coordinator
+        would reject it.
+        """
         body, samples, codec = contribution.body, contribution.report.samples, self._pipeline.codec
         if body is None:
             return contribution.report.detail or contribution.report.declined
@@ -298,12 +410,19 @@ class _PartialSum:
             if (refusal := self._budget.refusal(checked)) is not None:
                 return refusal
             self._budget.add(checked)
-        if (limit := self._pipeline.clip_norm) is not None:  # again, because quantization can lengthen a delta
-            norm = clip_update(ModelBytes(checked.layout, body), ModelBytes(self.file.layout, self.file.body), limit)
+        # Again, because quantization can lengthen a delta.
+        if (limit := self._pipeline.clip_norm) is not None:
+            norm = clip_update(
+                ModelBytes(checked.layout, body),
+                ModelBytes(self.file.layout, self.file.body),
+                limit,
+            )
             if norm > limit:
                 checked = check_file(memory_reader(body), len(body), any_values=True)
                 assert isinstance(checked, Checked)
-        self._accepted.append(UpdateFile(checked, memory_reader(body), f"client-{index}", samples, index, memory=body))
+        self._accepted.append(
+            UpdateFile(checked, memory_reader(body), f"client-{index}", samples, index, memory=body)
+        )
         return None
 
     def add_accepted(self) -> None:
@@ -327,13 +446,20 @@ def _naming(index: int) -> Iterator[None]:
     try:
         yield
     except WorkerExitError as error:
-        raise WorkerExitError(replace(error.status, message=f"client {index}: {error.status.message}")) from error.__cause__
+        raise WorkerExitError(
+            replace(error.status, message=f"client {index}: {error.status.message}")
+        ) from error.__cause__
 
 
 def _combine(order: TaskOrder, given: Iterable[UpdateReport]) -> UpdateReport:
-    """Return one report for several clients. Each mean is weighted by the samples of the clients that reported it."""
+    """Return one report for several clients.
+
+    Each mean is weighted by the samples of the clients that reported it.
+    """
     reports = list(given)
-    evaluations = (ClientMetrics.of_evaluation(one)._replace(clients=1) for one in reports if one.eval_samples)
+    evaluations = (
+        ClientMetrics.of_evaluation(one)._replace(clients=1) for one in reports if one.eval_samples
+    )
     return UpdateReport(
         base=order.base.id if order.base is not None else "",
         **combine(one for one in evaluations if not one.is_empty).evaluation_fields(),
@@ -347,4 +473,6 @@ def _combine(order: TaskOrder, given: Iterable[UpdateReport]) -> UpdateReport:
 def _parse(clients: str) -> list[int]:
     """Return the indexes in a text such as ``3,17-19``."""
     ranges = [part.partition("-") for part in clients.split(",") if part]
-    return [index for first, _, last in ranges for index in range(int(first), int(last or first) + 1)]
+    return [
+        index for first, _, last in ranges for index in range(int(first), int(last or first) + 1)
+    ]

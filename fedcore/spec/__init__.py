@@ -1,7 +1,8 @@
-"""The FederatedJob: the description of a job, used both as a local file and as a Kubernetes resource.
+"""The FederatedJob: the description of a job, used both as a local file and as a Kubernetes
+resource.
 
-Read `models` first, which defines every field. `loading` reads job files, `compatibility` says which options cannot be combined, and `crd`
-generates the CustomResourceDefinition from the models.
+Read `models` first, which defines every field. `loading` reads job files, `compatibility` says
+which options cannot be combined, and `crd` generates the CustomResourceDefinition from the models.
 
 Field names are camelCase in files and in the API, snake_case in Python.
 """

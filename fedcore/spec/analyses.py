@@ -1,4 +1,7 @@
-"""The built-in analyses. ``task.analysis`` names one, and the job's task, strategy and number of rounds follow from it."""
+"""The built-in analyses.
+
+``task.analysis`` names one, and the job's task, strategy and number of rounds follow from it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,9 @@ AnalysisName: TypeAlias = Literal["statistics", "regression", "boosting"]
 
 
 class BuiltInAnalysis(NamedTuple):
-    """What a job would otherwise have to spell out. This module imports none of it, because the operator has no libraries for tables."""
+    """What a job would otherwise have to spell out. This module imports none of it, because the
+    operator has no libraries for tables.
+    """
 
     task: str
     strategy: str
@@ -21,7 +26,9 @@ class BuiltInAnalysis(NamedTuple):
 
 
 def _boosting_rounds(task: Mapping[str, str], strategy: Mapping[str, str]) -> int:
-    """Return one round for each level of each tree, after those that find the categories and bins."""
+    """Return one round for each level of each tree, after those that find the categories
+    and bins.
+    """
     try:
         return 10 + max(int(strategy.get("trees", 100)) * int(task.get("maxDepth", 6)), 0)
     except ValueError:  # the analysis explains its own parameters

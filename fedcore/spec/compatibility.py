@@ -1,8 +1,8 @@
 """Which options a job uses, and the table of those that cannot be combined.
 
-Each option declares what it needs and what it takes away. Two options conflict if one removes what the other needs
-(`fedcore.protocol.conflicts`). The errors of ``fedcore validate``, the CEL rules of the CRD and docs/reference/compatibility.md all follow
-from that.
+Each option declares what it needs and what it takes away. Two options conflict if one removes what
+the other needs (`fedcore.protocol.conflicts`). The errors of ``fedcore validate``, the CEL rules of
+the CRD and docs/reference/compatibility.md all follow from that.
 """
 
 from __future__ import annotations
@@ -71,7 +71,9 @@ def value_of(spec: BaseModel, option: Option) -> Any:
     if part is None:
         return None
     value = getattr(part, name)
-    used = value in option.values if option.values else value != type(part).model_fields[name].default
+    used = (
+        value in option.values if option.values else value != type(part).model_fields[name].default
+    )
     return value if used else None
 
 
@@ -81,16 +83,27 @@ def options_of(spec: BaseModel) -> list[Option]:
 
 
 def refused_requests(spec: BaseModel) -> dict[str, str]:
-    """Return an error message for each kind of request that the strategy of a valid spec must not make, by the name of its option."""
+    """Return an error message for each kind of request that the strategy of a valid spec must not
+    make, by the name of its option.
+    """
     used = options_of(spec)
-    found = {str(option): find_conflict([*used, option]) for option in (conflicts.OTHER_REPLIES, *_REQUEST_OPTIONS)}
+    found = {
+        str(option): find_conflict([*used, option])
+        for option in (conflicts.OTHER_REPLIES, *_REQUEST_OPTIONS)
+    }
     return {name: conflict.message for name, conflict in found.items() if conflict is not None}
 
 
 def cel_rules(model: type[BaseModel]) -> list[dict[str, str]]:
-    """Return the CEL rules with which the API server refuses the same pairs. ``model`` is the class of the spec."""
+    """Return the CEL rules with which the API server refuses the same pairs. ``model`` is the class
+    of the spec.
+    """
     return [
-        {"rule": f"!({_cel(model, one.option)} && {_cel(model, one.other)})", "message": one.message} for one in find_conflicts(JOB_OPTIONS)
+        {
+            "rule": f"!({_cel(model, one.option)} && {_cel(model, one.other)})",
+            "message": one.message,
+        }
+        for one in find_conflicts(JOB_OPTIONS)
     ]
 
 
@@ -103,7 +116,8 @@ def _cel(model: type[BaseModel], option: Option) -> str:
     for name in option.path.split("."):
         field, info = f"{field}.{name}", part.model_fields[to_snake(name)]
         tests += [f"has({field})"] if info.default is None or field == f"self.{option.path}" else []
-        part = next(iter(get_args(info.annotation)), info.annotation)  # the model itself if it is optional
+        # The model itself if it is optional.
+        part = next(iter(get_args(info.annotation)), info.annotation)
     if option.values:
         tests.append(f"{field} in {list(option.values)}")
     elif info.default == ():
@@ -111,7 +125,11 @@ def _cel(model: type[BaseModel], option: Option) -> str:
     elif info.default is not None:
         tests.append(f"{field} != {_literal(info.default)}")
     is_used = " && ".join(tests)
-    return f"(has(self.task.analysis) || {is_used})" if option.path in {"strategy", "strategy.methods"} else is_used
+    return (
+        f"(has(self.task.analysis) || {is_used})"
+        if option.path in {"strategy", "strategy.methods"}
+        else is_used
+    )
 
 
 def _literal(value: object) -> str:
@@ -124,38 +142,60 @@ def reference_page() -> str:
     """Return docs/reference/compatibility.md."""
 
     def involving(options: tuple[Option, ...]) -> list[str]:
-        return _table(one for one in find_conflicts([*JOB_OPTIONS, *options]) if one.option in options or one.other in options)
+        return _table(
+            one
+            for one in find_conflicts([*JOB_OPTIONS, *options])
+            if one.option in options or one.other in options
+        )
 
     lines = [
         "# Combining options",
         "",
-        'An option either takes effect or is refused. "Currently needs" marks a combination that is possible in principle but not',
+        (
+            'An option either takes effect or is refused. "Currently needs" marks a combination '
+            "that is possible in principle but not"
+        ),
         "implemented. `make crd` generates this page.",
         "",
         "## Fields of a job",
         "",
-        "`fedcore validate`, `fedcore run` and `kubectl apply` refuse these pairs. A strategy does more than train if it has `methods`",
-        "other than `train`, or if it asks for anything but the mean of the trained models. The latter fails the job",
+        (
+            "`fedcore validate`, `fedcore run` and `kubectl apply` refuse these pairs. A strategy "
+            "does more than train if it has `methods`"
+        ),
+        (
+            "other than `train`, or if it asks for anything but the mean of the trained models. "
+            "The latter fails the job"
+        ),
         "[when the request is made](../guides/strategies.md).",
         "",
         *_table(find_conflicts(JOB_OPTIONS)),
         "",
         "## Requests of a strategy",
         "",
-        "`fedcore validate` checks `needs_each_reply`. Otherwise, the job fails before any worker gets the request.",
+        (
+            "`fedcore validate` checks `needs_each_reply`. Otherwise, the job fails before any "
+            "worker gets the request."
+        ),
         "",
         *involving(_REQUEST_OPTIONS),
         "",
         "## Settings of a worker",
         "",
-        "A worker refuses to take part in this case. It also checks the other tables against what the coordinator tells it, and",
+        (
+            "A worker refuses to take part in this case. It also checks the other tables against "
+            "what the coordinator tells it, and"
+        ),
         "against its own `clipNorm`.",
         "",
         *involving((conflicts.SITE_POLICY,)),
         "",
         "## Flower apps",
         "",
-        "These are refused when the job is derived from [the app](../guides/flower.md), as are the fields that the app sets itself.",
+        (
+            "These are refused when the job is derived from [the app](../guides/flower.md), as "
+            "are the fields that the app sets itself."
+        ),
         "",
         *involving((conflicts.FLOWER_APP,)),
     ]

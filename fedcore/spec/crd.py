@@ -1,4 +1,6 @@
-"""Generate the CustomResourceDefinition and its reference page (docs/reference/job.md) from the models."""
+"""Generate the CustomResourceDefinition and its reference page (docs/reference/job.md) from the
+models.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,8 @@ _KEPT = (
     "maxProperties",
     "default",
 )
-"""Keywords that are copied from JSON schema, in the order of the output. Others are translated or left out."""
+"""Keywords that are copied from JSON schema, in the order of the output. Others are translated or
+left out."""
 _RULES = "x-kubernetes-validations"
 _KEYS = "x-kubernetes-list-map-keys"
 
@@ -41,13 +44,16 @@ _KEYS = "x-kubernetes-list-map-keys"
 def structural(model: type[BaseModel], *, defaults: bool) -> Schema:
     """Return the structural schema of a pydantic model.
 
-    With ``defaults``, the API server fills in fields that are not set. A status has none, because a missing field means unknown there.
+    With ``defaults``, the API server fills in fields that are not set. A status has none, because a
+    missing field means unknown there.
     """
     schema = model.model_json_schema(by_alias=True, mode="validation")
     return _translated(schema, schema.get("$defs", {}), defaults=defaults)
 
 
-def _translated(schema: Mapping[str, Any], definitions: Mapping[str, Schema], *, defaults: bool) -> Schema:
+def _translated(
+    schema: Mapping[str, Any], definitions: Mapping[str, Schema], *, defaults: bool
+) -> Schema:
     found = _resolved(schema, definitions)
     made: Schema = {key: found[key] for key in _KEPT if key in found}
     for inclusive, exclusive in ("minimum", "exclusiveMinimum"), ("maximum", "exclusiveMaximum"):
@@ -60,12 +66,19 @@ def _translated(schema: Mapping[str, Any], definitions: Mapping[str, Schema], *,
         if not defaults or schema.get("default") is None:
             del made["default"]
     if "properties" in found:
-        made["properties"] = {name: _translated(below, definitions, defaults=defaults) for name, below in found["properties"].items()}
+        made["properties"] = {
+            name: _translated(below, definitions, defaults=defaults)
+            for name, below in found["properties"].items()
+        }
         required = [name for name in found.get("required", []) if name in made["properties"]]
         if required:
             made["required"] = required
         if "default" in made:  # without fields whose default depends on others
-            made["default"] = {name: value for name, value in made["default"].items() if "default" in made["properties"][name]}
+            made["default"] = {
+                name: value
+                for name, value in made["default"].items()
+                if "default" in made["properties"][name]
+            }
     elif found.get("type") == "object":
         values = found.get("additionalProperties", True)
         if isinstance(values, bool):
@@ -75,7 +88,9 @@ def _translated(schema: Mapping[str, Any], definitions: Mapping[str, Schema], *,
     if found.get("type") == "array":
         made["items"] = _translated(found["items"], definitions, defaults=defaults)
         # Atomic is the default. It keeps managedFields small.
-        made["x-kubernetes-list-type"] = "map" if _KEYS in found else "set" if found.get("uniqueItems") else "atomic"
+        made["x-kubernetes-list-type"] = (
+            "map" if _KEYS in found else "set" if found.get("uniqueItems") else "atomic"
+        )
     made |= {key: found[key] for key in (_KEYS, _RULES) if key in found}
     return made
 
@@ -124,7 +139,8 @@ _JOB_COLUMNS = (
     ("Coordinator", "string", ".status.coordinator.podName", 1),
     ("Reason", "string", '.status.conditions[?(@.type=="Failed")].reason', 1),
 )
-"""Name, type, path and priority (1: only with ``-o wide``). A column shows one field, so the operator writes texts such as ``3/10``."""
+"""Name, type, path and priority (1: only with ``-o wide``). A column shows one field, so the
+operator writes texts such as ``3/10``."""
 _SITE_COLUMNS = (
     ("Suspended", "boolean", ".spec.suspended", 0),
     ("Not After", "string", ".spec.notAfter", 0),
@@ -144,14 +160,22 @@ def definition(plural: str = JOBS) -> dict[str, Any]:
     """Return the CRD of the FederatedJob, or of the FederatedSite, as a manifest."""
     if plural == JOBS:
         schema = _schema(FederatedJob, Spec, Status)
-        # Helm and Flux consider an object without observedGeneration ready, and would not wait for the operator's verdict.
+        # Helm and Flux consider an object without observedGeneration ready, and would not wait for
+        # the operator's verdict.
         schema["properties"]["status"]["default"] = {"observedGeneration": 0}
         return _definition(KIND, plural, "fj", _JOB_COLUMNS, {"scale": _SCALE}, schema)
-    return _definition(SITE_KIND, plural, "fs", _SITE_COLUMNS, {}, _schema(FederatedSite, SiteSpec, SiteStatus))
+    return _definition(
+        SITE_KIND, plural, "fs", _SITE_COLUMNS, {}, _schema(FederatedSite, SiteSpec, SiteStatus)
+    )
 
 
 def _definition(
-    kind: str, plural: str, short: str, columns: Iterable[tuple[str, str, str, int]], subresources: dict[str, Any], schema: Schema
+    kind: str,
+    plural: str,
+    short: str,
+    columns: Iterable[tuple[str, str, str, int]],
+    subresources: dict[str, Any],
+    schema: Schema,
 ) -> dict[str, Any]:
     return {
         "apiVersion": "apiextensions.k8s.io/v1",
@@ -159,7 +183,13 @@ def _definition(
         "metadata": {"name": f"{plural}.{_GROUP}"},
         "spec": {
             "group": _GROUP,
-            "names": {"kind": kind, "listKind": f"{kind}List", "plural": plural, "singular": kind.lower(), "shortNames": [short]},
+            "names": {
+                "kind": kind,
+                "listKind": f"{kind}List",
+                "plural": plural,
+                "singular": kind.lower(),
+                "shortNames": [short],
+            },
             "scope": "Namespaced",
             "versions": [
                 {
@@ -178,7 +208,9 @@ def _definition(
 def definition_yaml(*plurals: str) -> str:
     """Return CRDs as YAML; all of them if none is named."""
     texts = (
-        yaml.dump(definition(plural), Dumper=_Plain, sort_keys=False, allow_unicode=True, width=1_000_000)
+        yaml.dump(
+            definition(plural), Dumper=_Plain, sort_keys=False, allow_unicode=True, width=1_000_000
+        )
         for plural in plurals or (JOBS, SITES)
     )
     return _HEAD + "---\n".join(texts)
@@ -193,12 +225,20 @@ class _Plain(yaml.SafeDumper):
 
 # Write a list of scalars on one line.
 _Plain.add_representer(
-    list, lambda dumper, items: dumper.represent_sequence("tag:yaml.org,2002:seq", items, all(isinstance(one, str) for one in items))
+    list,
+    lambda dumper, items: dumper.represent_sequence(
+        "tag:yaml.org,2002:seq", items, all(isinstance(one, str) for one in items)
+    ),
 )
 
 
 def _column(name: str, kind: str, path: str, priority: int) -> dict[str, Any]:
-    return {"name": name, "type": kind, "jsonPath": path, **({"priority": priority} if priority else {})}
+    return {
+        "name": name,
+        "type": kind,
+        "jsonPath": path,
+        **({"priority": priority} if priority else {}),
+    }
 
 
 def _schema(whole: type[BaseModel], spec: type[BaseModel], status: type[BaseModel]) -> Schema:
@@ -223,12 +263,15 @@ _REFERENCE_HEAD = """# FederatedJob, field by field
 
 All fields of a job, also available as `kubectl explain fj.spec`. `kubectl apply` rejects unknown fields and values that are not allowed.
 `make crd` generates this page from the models in `fedcore/spec`.
-"""
+"""  # noqa: E501
 
 
 def reference() -> str:
     """Return the page as Markdown."""
-    schema, site = (definition(plural)["spec"]["versions"][0]["schema"]["openAPIV3Schema"] for plural in (JOBS, SITES))
+    schema, site = (
+        definition(plural)["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
+        for plural in (JOBS, SITES)
+    )
     spec, status = schema["properties"]["spec"], schema["properties"]["status"]
     parts = [
         _REFERENCE_HEAD,
@@ -240,7 +283,10 @@ def reference() -> str:
         "Written by the operator. Unknown values are left out.\n",
         _table(status, with_default=False),
         "## FederatedSite\n",
-        f"{site['description']} [Connect outside sites to a cluster](../guides/gateway.md) has an example.\n",
+        (
+            f"{site['description']} [Connect outside sites to a cluster](../guides/gateway.md) "
+            "has an example.\n"
+        ),
         _table({"properties": {"spec": site["properties"]["spec"]}}, with_default=True),
         _table({"properties": {"status": site["properties"]["status"]}}, with_default=False),
     ]
@@ -248,7 +294,9 @@ def reference() -> str:
 
 
 def _table(schema: Schema, *, with_default: bool) -> str:
-    head = ("field", "allowed", "default", "meaning") if with_default else ("field", "type", "meaning")
+    head = (
+        ("field", "allowed", "default", "meaning") if with_default else ("field", "type", "meaning")
+    )
     lines = [_row(head), _row(tuple("---" for _ in head))]
     for path, field, required in _fields(schema, ""):
         cells = [f"`{path}`", _kind(field)]
@@ -266,7 +314,9 @@ def _row(cells: tuple[str, ...]) -> str:
 def _fields(schema: Schema, prefix: str) -> Iterator[tuple[str, Schema, bool]]:
     for name, field in schema.get("properties", {}).items():
         path = f"{prefix}{name}"
-        shown = f"{path}[]" if field.get("type") == "array" and "properties" in field["items"] else path
+        shown = (
+            f"{path}[]" if field.get("type") == "array" and "properties" in field["items"] else path
+        )
         yield shown, field, name in schema.get("required", [])
         below = field["items"] if field.get("type") == "array" else field
         yield from _fields(below, f"{shown}.")

@@ -1,4 +1,6 @@
-"""The FederatedSite: an organization that may participate in a namespace's jobs, and its last report to the hub."""
+"""The FederatedSite: an organization that may participate in a namespace's jobs, and its last
+report to the hub.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +32,17 @@ class SiteSpec(Model):
     """Exclude the site from all jobs. Its workers are removed immediately."""
     # A `date` is no JSON type, so it is parsed from text.
     not_after: date | None = Field(None, strict=False)
-    """Last day (UTC) on which the site may participate, for example 2027-06-30. If unset, participation does not expire."""
+    """Last day (UTC) on which the site may participate, for example 2027-06-30. If unset,
+    participation does not expire."""
 
     @property
     def ends(self) -> datetime | None:
         """When the site's participation expires."""
-        return None if self.not_after is None else datetime.combine(self.not_after, time(), UTC) + timedelta(days=1)
+        return (
+            None
+            if self.not_after is None
+            else datetime.combine(self.not_after, time(), UTC) + timedelta(days=1)
+        )
 
 
 class RefusedJob(StatusModel):
@@ -83,10 +90,11 @@ class FederatedSite(Model):
 
 
 def admitted(site: Site, known: Mapping[str, SiteSpec], now: datetime) -> Site:
-    """Return a job's site as its coordinator must see it: with its key, and suspended unless its FederatedSite admits it.
+    """Return a job's site as its coordinator must see it: with its key, and suspended unless its
+    FederatedSite admits it.
 
-    ``known`` holds the FederatedSites of the job's namespace, by name. They override a key in the job, because fewer people may change
-    them.
+    ``known`` holds the FederatedSites of the job's namespace, by name. They override a key in the
+    job, because fewer people may change them.
     """
     found = known.get(site.name)
     if found is None:

@@ -1,4 +1,6 @@
-"""Describe allowed values in words, and suggest names for misspelled fields, based on the JSON schema of the models."""
+"""Describe allowed values in words, and suggest names for misspelled fields, based on the JSON
+schema of the models.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,9 @@ if TYPE_CHECKING:
 FieldPath: TypeAlias = tuple[str | int, ...]
 """Field names and list positions, from the root of the file."""
 _PLAIN = re.compile(r"[A-Za-z_][\w-]*")
-_STEP = re.compile(r'(?:^|\.)(?P<name>[^.\[\]"]+)|\[(?P<position>[0-9]{1,6})\]|\["(?P<quoted>[^"]*)"\]')
+_STEP = re.compile(
+    r'(?:^|\.)(?P<name>[^.\[\]"]+)|\[(?P<position>[0-9]{1,6})\]|\["(?P<quoted>[^"]*)"\]'
+)
 
 
 Schema: TypeAlias = dict[str, Any]
@@ -42,7 +46,11 @@ def at(path: FieldPath) -> Schema:
     """Return the schema of a field. It is empty for unknown fields and inside pod templates."""
     schema = _plain(_root())
     for step in path:
-        below = schema.get("items") if isinstance(step, int) else fields(schema).get(step, schema.get("additionalProperties"))
+        below = (
+            schema.get("items")
+            if isinstance(step, int)
+            else fields(schema).get(step, schema.get("additionalProperties"))
+        )
         if not isinstance(below, dict):
             return {}
         schema = _plain(below)
@@ -95,13 +103,17 @@ def allowed(schema: Schema) -> str:
         case "object":
             values = schema.get("additionalProperties")
             maximum = f", at most {schema['maxProperties']}" if "maxProperties" in schema else ""
-            return f"a mapping of names{maximum}" + (f", each to {allowed(_plain(values))}" if isinstance(values, dict) else "")
+            return f"a mapping of names{maximum}" + (
+                f", each to {allowed(_plain(values))}" if isinstance(values, dict) else ""
+            )
         case _:
             return "anything"
 
 
 def meant(word: str, words: Sequence[str]) -> str | None:
-    """Return the word that is most similar to a misspelled one. ``snake_case`` and ``camelCase`` are treated as equal."""
+    """Return the word that is most similar to a misspelled one. ``snake_case`` and ``camelCase``
+    are treated as equal.
+    """
     by_folded = {_folded(one): one for one in words}
     near = difflib.get_close_matches(_folded(word), list(by_folded), n=1, cutoff=0.7)
     return by_folded[near[0]] if near else None
@@ -124,9 +136,14 @@ def _folded(word: str) -> str:
 
 
 def _bounds(schema: Schema) -> str:
-    """Describe the bounds of a number. An exclusive one is a number in JSON schema, and a flag beside the inclusive one in a CRD."""
+    """Describe the bounds of a number. An exclusive one is a number in JSON schema, and a flag
+    beside the inclusive one in a CRD.
+    """
     limits = {}
-    for key, inclusive, exclusive in ("minimum", "at least", "above"), ("maximum", "at most", "below"):
+    for key, inclusive, exclusive in (
+        ("minimum", "at least", "above"),
+        ("maximum", "at most", "below"),
+    ):
         strict = schema.get(f"exclusive{key.title()}")
         if (limit := schema.get(key, strict)) is not None:
             limits[inclusive if strict is None else exclusive] = limit
@@ -169,7 +186,9 @@ def parse_field(text: str) -> FieldPath:
         match = _STEP.match(text, end)
         if match is None:
             break
-        steps.append(int(match["position"]) if match["position"] else match["name"] or match["quoted"] or "")
+        steps.append(
+            int(match["position"]) if match["position"] else match["name"] or match["quoted"] or ""
+        )
         end = match.end()
     if not steps or end < len(text):
         raise ValueError(f'invalid field "{text}"; write for example spec.quorum.percent')

@@ -15,13 +15,17 @@ def parse_indexes(text: str) -> frozenset[int]:
     Raises
     ------
     ValueError
-        The syntax is wrong, an index is above 999 (a job has at most 1000 workers), or a range is reversed.
+        The syntax is wrong, an index is above 999 (a job has at most 1000 workers), or a range is
+        reversed.
     """
     indexes: set[int] = set()
     for part in text.split(","):
         match = re.fullmatch(r" *([0-9]{1,3})(?:-([0-9]{1,3}))? *", part)
         if match is None:
-            raise ValueError(f'invalid index or range "{part.strip()}"; allowed: indexes from 0 to 999, for example "0-3,7"')
+            raise ValueError(
+                f'invalid index or range "{part.strip()}"; allowed: indexes from 0 to 999, for '
+                'example "0-3,7"'
+            )
         first, last = int(match[1]), int(match[2] or match[1])
         if last < first:
             raise ValueError(f'the range "{part.strip()}" is reversed; write "{last}-{first}"')

@@ -1,10 +1,12 @@
 """Read job files and report all their errors at once, and write jobs with all defaults.
 
-Each error has file, line, field, what is wrong and what is allowed. Lines come from the YAML nodes, field paths from pydantic, and allowed
-values from the models' JSON schema (`fedcore.spec.field_schema`).
+Each error has file, line, field, what is wrong and what is allowed. Lines come from the YAML nodes,
+field paths from pydantic, and allowed values from the models' JSON schema
+(`fedcore.spec.field_schema`).
 
-Files are parsed into PyYAML's nodes, not into objects: nodes have line numbers, keep duplicate fields, and ignore tags. Plain scalars mean
-the same as for the API server: ``1e-3`` is a number, ``on`` is true, ``2026-01-01`` and ``1:30`` are text.
+Files are parsed into PyYAML's nodes, not into objects: nodes have line numbers, keep duplicate
+fields, and ignore tags. Plain scalars mean the same as for the API server: ``1e-3`` is a number,
+``on`` is true, ``2026-01-01`` and ``1:30`` are text.
 """
 
 from __future__ import annotations
@@ -52,7 +54,8 @@ class Problem:
 
     Examples
     --------
-    >>> str(Problem("job.yaml", 9, "spec.rounds", "0 is out of range; allowed: a whole number from 1 to 100000"))
+    >>> message = "0 is out of range; allowed: a whole number from 1 to 100000"
+    >>> str(Problem("job.yaml", 9, "spec.rounds", message))
     'job.yaml:9: spec.rounds: 0 is out of range; allowed: a whole number from 1 to 100000'
     """
 
@@ -65,24 +68,33 @@ class Problem:
         location = str(SourceLocation(self.file, self.line))
         # The source of an override already names the field.
         named = not self.field or location == f"--set {self.field}"
-        return printable(f"{location}: {self.message}" if named else f"{location}: {self.field}: {self.message}")
+        return printable(
+            f"{location}: {self.message}" if named else f"{location}: {self.field}: {self.message}"
+        )
 
 
 class InvalidJobError(Exception):
     """The job is invalid. ``problems`` has all errors, in the order of the file."""
 
     def __init__(self, problems: Sequence[Problem]) -> None:
-        self.problems = sorted(problems, key=lambda problem: (problem.line is None, problem.line or 0))
+        self.problems = sorted(
+            problems, key=lambda problem: (problem.line is None, problem.line or 0)
+        )
         super().__init__("\n".join(str(problem) for problem in self.problems))
 
 
 _DEPTH = 64
 """Maximum levels of nesting. A pod template has about ten."""
 _VALUES = 100_000
-"""Maximum number of values after aliases are expanded, because nested aliases could fill the memory."""
+"""Maximum number of values after aliases are expanded, because nested aliases could fill the
+memory."""
 
 _TAG = "tag:yaml.org,2002:"
-_NULL, _TRUE, _FALSE = re.compile(r"~|null|Null|NULL|"), re.compile(r"(?i:true|yes|on)"), re.compile(r"(?i:false|no|off)")
+_NULL, _TRUE, _FALSE = (
+    re.compile(r"~|null|Null|NULL|"),
+    re.compile(r"(?i:true|yes|on)"),
+    re.compile(r"(?i:false|no|off)"),
+)
 _INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17}|0x[0-9a-fA-F]{1,15})")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?")
 
@@ -121,7 +133,9 @@ class _Loader(yaml.SafeLoader):
         self.depth += 1
         if self.depth > _DEPTH:
             mark = self.get_mark()
-            raise yaml.MarkedYAMLError(problem=f"nested deeper than {_DEPTH} levels", problem_mark=mark)
+            raise yaml.MarkedYAMLError(
+                problem=f"nested deeper than {_DEPTH} levels", problem_mark=mark
+            )
         try:
             return super().compose_node(parent, index)
         finally:
@@ -138,8 +152,15 @@ for _name, _pattern, _first in (
 
 
 def plain_type(text: str) -> str:
-    """Return the YAML type of an unquoted scalar: ``str``, ``null``, ``bool``, ``int`` or ``float``."""
-    for name, patterns in (("null", (_NULL,)), ("bool", (_TRUE, _FALSE)), ("int", (_INT,)), ("float", (_FLOAT,))):
+    """Return the YAML type of an unquoted scalar: ``str``, ``null``, ``bool``, ``int`` or
+    ``float``.
+    """
+    for name, patterns in (
+        ("null", (_NULL,)),
+        ("bool", (_TRUE, _FALSE)),
+        ("int", (_INT,)),
+        ("float", (_FLOAT,)),
+    ):
         if any(pattern.fullmatch(text) for pattern in patterns):
             return name
     return "str"
@@ -170,14 +191,27 @@ def compose(text: str, source: str) -> yaml.Node | None:
         raise InvalidJobError([Problem(source, line, "", f"not YAML: {wrong}{hint}")]) from None
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
-        raise InvalidJobError([Problem(source, line, "", f"not YAML: the character {chr(error.character)!a} is not allowed")]) from None
-    except (ValueError, OverflowError, RecursionError) as error:  # "\U99999999", which PyYAML hands to chr()
+        raise InvalidJobError(
+            [
+                Problem(
+                    source,
+                    line,
+                    "",
+                    f"not YAML: the character {chr(error.character)!a} is not allowed",
+                )
+            ]
+        ) from None
+    except (ValueError, OverflowError, RecursionError) as error:
+        # "\U99999999", which PyYAML hands to chr()
         raise InvalidJobError([Problem(source, None, "", f"not YAML: {error}")]) from None
     if len(documents) > 1:
         jobs = [node for node in documents if _kind(node) == "FederatedJob"]
         if len(jobs) != 1:
             line = (jobs or documents)[1].start_mark.line + 1
-            found = f"{len(jobs) or 'none'} of {len(documents)} documents {'are' if jobs else 'is'} a FederatedJob"
+            found = (
+                f"{len(jobs) or 'none'} of {len(documents)} documents {'are' if jobs else 'is'} a "
+                "FederatedJob"
+            )
             raise InvalidJobError([Problem(source, line, "", f"{found}; allowed: exactly one")])
         return jobs[0]
     return documents[0] if documents else None
@@ -186,10 +220,19 @@ def compose(text: str, source: str) -> yaml.Node | None:
 def _kind(node: yaml.Node) -> str | None:
     if not isinstance(node, yaml.MappingNode):
         return None
-    return next((value.value for name, value in node.value if name.value == "kind" and isinstance(value, yaml.ScalarNode)), None)
+    return next(
+        (
+            value.value
+            for name, value in node.value
+            if name.value == "kind" and isinstance(value, yaml.ScalarNode)
+        ),
+        None,
+    )
 
 
-def read_node(draft: Draft, node: yaml.Node, path: FieldPath, *, override: str | None = None) -> Any:
+def read_node(
+    draft: Draft, node: yaml.Node, path: FieldPath, *, override: str | None = None
+) -> Any:
     """Return the value of a node, and record sources and errors in the draft.
 
     Raises
@@ -210,10 +253,21 @@ class _Reader:
     def value(self, node: yaml.Node, path: FieldPath, name: yaml.Node | None = None) -> Any:
         """Return the value of ``node``. Errors point to ``name``, the node of the field's name."""
         self._count += 1
-        location = self._location(name or node, node.value if isinstance(node, yaml.ScalarNode) else None)
+        location = self._location(
+            name or node, node.value if isinstance(node, yaml.ScalarNode) else None
+        )
         # An alias that contains itself is endless, which the length of the path reveals.
         if self._count > _VALUES or len(path) > 2 * _DEPTH:
-            raise InvalidJobError([Problem(location.source, location.line, "", f"aliases (*name) expand to more than {_VALUES} values")])
+            raise InvalidJobError(
+                [
+                    Problem(
+                        location.source,
+                        location.line,
+                        "",
+                        f"aliases (*name) expand to more than {_VALUES} values",
+                    )
+                ]
+            )
         self._draft.locations[path] = location
         if isinstance(node, yaml.ScalarNode):
             return self._scalar(node, path, location)
@@ -236,17 +290,26 @@ class _Reader:
             if key is None:
                 self._draft.add(path, "a name is not valid Unicode", location)
             elif key == "<<" and name.style is None:
-                self._draft.add(below, "merge keys (<<) are not supported; write out the fields", location)
+                self._draft.add(
+                    below, "merge keys (<<) are not supported; write out the fields", location
+                )
             elif key in result:
                 message = f"duplicate field, first on line {self._draft.locations[below].line}"
-                self._draft.problems.append(Problem(location.source, location.line, show_field(below), message))  # still validate the first
+                # Still validate the first.
+                self._draft.problems.append(
+                    Problem(location.source, location.line, show_field(below), message)
+                )
             else:
                 result[key] = self.value(node_below, below, name)
         return result
 
     def _refuse_name(self, name: yaml.Node, path: FieldPath, location: SourceLocation) -> None:
         if isinstance(name, yaml.ScalarNode):
-            self._draft.add((*path, name.value), f'the name is not text; write it in quotes: "{name.value}"', location)
+            self._draft.add(
+                (*path, name.value),
+                f'the name is not text; write it in quotes: "{name.value}"',
+                location,
+            )
         else:
             self._draft.add(path, "a name must be text", location)
 
@@ -258,10 +321,14 @@ class _Reader:
                 self._draft.add(path, "not valid Unicode", location)
             return joined
         if tag not in {"null", "bool", "int", "float"}:
-            self._draft.add(path, f"the tag {_show_tag(node.tag)} is not supported; remove it", location)
+            self._draft.add(
+                path, f"the tag {_show_tag(node.tag)} is not supported; remove it", location
+            )
             return None
         if plain_type(text) != tag and not (tag == "float" and _FLOAT.fullmatch(text)):
-            self._draft.add(path, f'"{text}" does not match its tag {_show_tag(node.tag)}', location)
+            self._draft.add(
+                path, f'"{text}" does not match its tag {_show_tag(node.tag)}', location
+            )
             return None
         if tag == "null":
             return None
@@ -286,7 +353,9 @@ class _Reader:
 
 
 def _joined(text: str) -> str | None:
-    r"""Join surrogate pairs. JSON writes one character as ``"\ud83d\ude00"``, and PyYAML reads that as two."""
+    r"""Join surrogate pairs. JSON writes one character as ``"\ud83d\ude00"``, and PyYAML reads that
+    as two.
+    """
     try:
         return text.encode("utf-16", "surrogatepass").decode("utf-16")
     except UnicodeDecodeError:
@@ -312,15 +381,35 @@ def explain(error: ErrorDetails, draft: Draft) -> Iterator[tuple[FieldPath, str]
         yield path, str(context["error"])
     elif path[-1:] == ("[key]",):
         length = len(str(error["input"]))
-        yield path[:-1], f"the name has {length} characters; allowed: 1 to {context['max_length']}" if length else "an empty name"
+        yield (
+            path[:-1],
+            f"the name has {length} characters; allowed: 1 to {context['max_length']}"
+            if length
+            else "an empty name",
+        )
     else:
         location = draft.locations.get(path)
-        yield path, _message(error["type"], error["input"], schema.at(path), None if location is None else location.text) or error["msg"]
+        yield (
+            path,
+            _message(
+                error["type"],
+                error["input"],
+                schema.at(path),
+                None if location is None else location.text,
+            )
+            or error["msg"],
+        )
 
 
 def show_value(value: Any, text: str | None = None) -> str:
-    """Return a value for a message, truncated if it is long. Numbers and the like look as in the file (``text``)."""
-    shown = text if text is not None and not isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    """Return a value for a message, truncated if it is long. Numbers and the like look as in the
+    file (``text``).
+    """
+    shown = (
+        text
+        if text is not None and not isinstance(value, str)
+        else json.dumps(value, ensure_ascii=False)
+    )
     return shown if len(shown) <= _SHOWN else f"{shown[: _SHOWN - 1]}…"
 
 
@@ -357,13 +446,25 @@ def _wrong_type(value: Any, wanted: schema.Schema, text: str | None) -> str:
         found = "a mapping" if isinstance(value, dict) else "a list"
     elif isinstance(value, str):
         found = f"{shown} is text"
-        hint = ", without quotes" if kind in {"integer", "number"} and plain_type(value) in {"int", "float"} else ""
+        hint = (
+            ", without quotes"
+            if kind in {"integer", "number"} and plain_type(value) in {"int", "float"}
+            else ""
+        )
     elif isinstance(value, float) and kind == "integer":
         found = f"{shown} is not a whole number"
     else:
         is_what = ("true" if value else "false") if isinstance(value, bool) else "a number"
-        found = f"{shown} is read as {is_what}" if kind == "string" and shown != is_what else f"{shown} is not {_noun(wanted)}"
-        hint = f', so write it in quotes: "{shown}"' if kind == "string" and shown in wanted.get("enum", [shown]) else ""
+        found = (
+            f"{shown} is read as {is_what}"
+            if kind == "string" and shown != is_what
+            else f"{shown} is not {_noun(wanted)}"
+        )
+        hint = (
+            f', so write it in quotes: "{shown}"'
+            if kind == "string" and shown in wanted.get("enum", [shown])
+            else ""
+        )
     return f"{found}; allowed: {allowed}{hint}"
 
 
@@ -399,8 +500,8 @@ _METADATA = (
 def load_job(path: Path, overrides: Sequence[tuple[str, str]] = ()) -> FederatedJob:
     """Read a job file, YAML or JSON.
 
-    ``overrides`` replace fields of the file, for example ``("spec.quorum.percent", "100")``. Their values are parsed as YAML, unless the
-    field is text.
+    ``overrides`` replace fields of the file, for example ``("spec.quorum.percent", "100")``. Their
+    values are parsed as YAML, unless the field is text.
 
     Raises
     ------
@@ -435,20 +536,24 @@ def read_job(path: Path, overrides: Sequence[tuple[str, str]] = ()) -> Draft:
     if node is not None:
         draft.data = read_node(draft, node, ())
     if isinstance(draft.data, dict):
-        draft.data.pop("status", None)  # written by the operator, and contained in the output of `kubectl get -o yaml`
+        # Written by the operator, and contained in the output of `kubectl get -o yaml`.
+        draft.data.pop("status", None)
     apply(draft, overrides)
     return draft
 
 
 def load_settings(path: Path, kind: type[Settings]) -> Settings:
-    """Read another YAML or JSON file with the job files' loader, and validate it as ``kind``, which is any type that pydantic accepts.
+    """Read another YAML or JSON file with the job files' loader, and validate it as ``kind``, which
+    is any type that pydantic accepts.
 
-    YAML scalars are read as text, and converted where ``kind`` has another type. So ``0.10`` stays ``"0.10"`` in a text field.
+    YAML scalars are read as text, and converted where ``kind`` has another type. So ``0.10`` stays
+    ``"0.10"`` in a text field.
 
     Raises
     ------
     ValueError
-        The file cannot be read or is invalid. The message lists all errors, each with file, line and field.
+        The file cannot be read or is invalid. The message lists all errors, each with file, line
+        and field.
     """
     draft = Draft(str(path))
     try:
@@ -459,7 +564,10 @@ def load_settings(path: Path, kind: type[Settings]) -> Settings:
         draft.problems += error.problems
     except ValidationError as error:
         for found in error.errors():
-            draft.add(tuple(part for part in found["loc"] if part != "[key]"), found["msg"].removeprefix("Value error, "))
+            draft.add(
+                tuple(part for part in found["loc"] if part != "[key]"),
+                found["msg"].removeprefix("Value error, "),
+            )
     else:
         if not draft.problems:
             return settings
@@ -500,31 +608,49 @@ def _holds_broken(draft: Draft, path: FieldPath) -> bool:
 
 def _check_head(draft: Draft) -> None:
     """Report a file that is not a FederatedJob as a single error."""
-    data, hint = draft.data, f'a job file starts with "apiVersion: {API_VERSION}" and "kind: {KIND}"'
+    data, hint = (
+        draft.data,
+        f'a job file starts with "apiVersion: {API_VERSION}" and "kind: {KIND}"',
+    )
     if data is None or data == {}:
         raise InvalidJobError([Problem(draft.source, None, "", f"empty; {hint}")])
     if not isinstance(data, dict):
         shown = "a list" if isinstance(data, list) else show_value(data, None)
-        raise InvalidJobError([Problem(draft.source, draft.location(()).line, "", f"{shown} is not a job; {hint}")])
+        raise InvalidJobError(
+            [Problem(draft.source, draft.location(()).line, "", f"{shown} is not a job; {hint}")]
+        )
     version, kind = data.get("apiVersion"), data.get("kind")
     if version == API_VERSION and kind == KIND:
         return
-    name, value, right = ("kind", kind, KIND) if kind != KIND else ("apiVersion", version, API_VERSION)
+    name, value, right = (
+        ("kind", kind, KIND) if kind != KIND else ("apiVersion", version, API_VERSION)
+    )
     location = draft.location((name,))
     if version != API_VERSION and kind != KIND:
-        message = f"{'missing' if value is None else f'{show_value(value, location.text)} is not a FederatedJob'}; {hint}"
+        message = (
+            f"{'missing' if value is None else f'{show_value(value, location.text)} is not a FederatedJob'}; "  # noqa: E501
+            f"{hint}"
+        )
     else:
         message = (
-            f"missing; allowed: {right}" if name not in data else f"{show_value(value, location.text)} is not supported; allowed: {right}"
+            f"missing; allowed: {right}"
+            if name not in data
+            else f"{show_value(value, location.text)} is not supported; allowed: {right}"
         )
     raise InvalidJobError([Problem(location.source, location.line, name, message)])
 
 
 def _known(draft: Draft, value: Any, path: FieldPath) -> Any:
-    """Return a value without unknown fields. Each of them becomes an error that suggests a similar name."""
+    """Return a value without unknown fields. Each of them becomes an error that suggests a similar
+    name.
+    """
     wanted = schema.at(path)
     if isinstance(value, list):
-        return [_known(draft, item, (*path, position)) for position, item in enumerate(value)] if "items" in wanted else value
+        return (
+            [_known(draft, item, (*path, position)) for position, item in enumerate(value)]
+            if "items" in wanted
+            else value
+        )
     if not isinstance(value, dict) or not schema.fields(wanted):
         return value
     known: dict[Any, Any] = {}
@@ -539,7 +665,9 @@ def _known(draft: Draft, value: Any, path: FieldPath) -> Any:
     return known
 
 
-def _refuse_field(draft: Draft, path: FieldPath, siblings: dict[Any, Any], names: list[str]) -> None:
+def _refuse_field(
+    draft: Draft, path: FieldPath, siblings: dict[Any, Any], names: list[str]
+) -> None:
     names = [name for name in names if name != "status"]
     word = str(path[-1])
     near = schema.meant(word, names)
@@ -552,7 +680,10 @@ def _refuse_field(draft: Draft, path: FieldPath, siblings: dict[Any, Any], names
 
 def _read_text(path: Path, source: str) -> str:
     if path.suffix == ".py":
-        hint = "is Python, not a job file; a job file names it in spec.task.entrypoint, and `fedcore init` creates both"
+        hint = (
+            "is Python, not a job file; a job file names it in spec.task.entrypoint, and `fedcore "
+            "init` creates both"
+        )
         raise InvalidJobError([Problem(source, None, "", hint)])
     try:
         with path.open("rb") as file:
@@ -564,7 +695,13 @@ def _read_text(path: Path, source: str) -> str:
     except IsADirectoryError:
         raise InvalidJobError([Problem(source, None, "", "is a directory, not a file")]) from None
     except (OSError, ValueError) as error:
-        raise InvalidJobError([Problem(source, None, "", f"cannot be read: {getattr(error, 'strerror', None) or error}")]) from None
+        raise InvalidJobError(
+            [
+                Problem(
+                    source, None, "", f"cannot be read: {getattr(error, 'strerror', None) or error}"
+                )
+            ]
+        ) from None
     if len(content) > _MAX_BYTES:
         raise InvalidJobError([Problem(source, None, "", f"larger than {_MAX_BYTES >> 20} MiB")])
     try:
@@ -612,7 +749,9 @@ def _value(draft: Draft, text: str, path: FieldPath, source: str) -> Any:
 
 
 def _put(draft: Draft, path: FieldPath, value: Any) -> str | None:
-    """Set a value, creating mappings and lists on the way. Return an error message if that is impossible."""
+    """Set a value, creating mappings and lists on the way. Return an error message if that is
+    impossible.
+    """
     if draft.data is None:
         draft.data = {}
     around: Any = draft.data
@@ -627,7 +766,10 @@ def _put(draft: Draft, path: FieldPath, value: Any) -> str | None:
         if last is not None:
             if isinstance(around, list):
                 return f"cannot be set, because the length of {last} is {len(around)}"
-            return f"cannot be set, because {last} is not a {'list' if isinstance(step, int) else 'mapping'}"
+            return (
+                f"cannot be set, because {last} is not a "
+                f"{'list' if isinstance(step, int) else 'mapping'}"
+            )
         if depth == len(path) - 1:
             around[step] = value
         elif below is None:
@@ -646,10 +788,17 @@ _UNSAFE = re.compile("[\\x7f-\\xa0\\u2028\\u2029\\ufeff\\ufffe\\uffff]")
 def dump_job(job: FederatedJob, *, defaults: bool = True) -> str:
     """Return the job as YAML, by default with all defaults. Reading it gives an equal job.
 
-    ``spec.security.tls`` is left out unless the job sets it, because its default applies only to clusters (`local_tls`).
+    ``spec.security.tls`` is left out unless the job sets it, because its default applies only to
+    clusters (`local_tls`).
     """
     head = {"apiVersion": API_VERSION, "kind": KIND}
-    data = head | job.model_dump(mode="json", by_alias=True, exclude_none=True, exclude_defaults=not defaults, exclude={"status"})
+    data = head | job.model_dump(
+        mode="json",
+        by_alias=True,
+        exclude_none=True,
+        exclude_defaults=not defaults,
+        exclude={"status"},
+    )
     if defaults and "security" not in job.spec.model_fields_set:
         del data["spec"]["security"]
     elif defaults and "tls" not in job.spec.security.model_fields_set:
@@ -733,8 +882,18 @@ def _leaf(value: Any) -> str:
 
 def _scalar(value: Any) -> str:
     if isinstance(value, str):
-        is_plain = _UNQUOTED.fullmatch(value) and plain_type(value) == "str" and value.casefold() not in {"y", "n"}
-        return value if is_plain else _UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", json.dumps(value, ensure_ascii=False))
+        is_plain = (
+            _UNQUOTED.fullmatch(value)
+            and plain_type(value) == "str"
+            and value.casefold() not in {"y", "n"}
+        )
+        return (
+            value
+            if is_plain
+            else _UNSAFE.sub(
+                lambda match: f"\\u{ord(match[0]):04x}", json.dumps(value, ensure_ascii=False)
+            )
+        )
     if isinstance(value, float):
         # In YAML 1.1, 1e-05 is text and 1.0e-05 a number.
         text = repr(value)

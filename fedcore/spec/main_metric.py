@@ -1,4 +1,6 @@
-"""The main metric of a job, which selects the best model, and whether higher or lower values are better."""
+"""The main metric of a job, which selects the best model, and whether higher or lower values are
+better.
+"""
 
 from __future__ import annotations
 
@@ -14,23 +16,52 @@ TEST_PREFIX = "test_"
 TRAIN_PREFIX = "train_"
 """Prefix of the metrics from training, in tables and plots."""
 _MODES: dict[str, Mode] = {
-    **dict.fromkeys(("accuracy", "roc_auc", "auc", "average_precision", "f1", "dice", "r2", "precision", "recall"), "max"),
+    **dict.fromkeys(
+        (
+            "accuracy",
+            "roc_auc",
+            "auc",
+            "average_precision",
+            "f1",
+            "dice",
+            "r2",
+            "precision",
+            "recall",
+        ),
+        "max",
+    ),
     **dict.fromkeys(("perplexity", "rmse", "loss", "brier_score", "calibration"), "min"),
 }
 MODES = _MODES | {TEST_PREFIX + name: mode for name, mode in _MODES.items()}
-"""The metrics whose direction is known, in the order in which they become the default main metric."""
+"""The metrics whose direction is known, in the order in which they become the default main
+metric."""
 
 
 def default_metric(names: Collection[str]) -> str | None:
-    """Return the main metric among those that a task reports, for a job that names none; None if no direction is known."""
+    """Return the main metric among those that a task reports, for a job that names none; None if no
+    direction is known.
+    """
     return next((name for name in MODES if name in names), None)
 
 
 def main_first(names: Collection[str], main: str | None) -> list[str]:
-    """Return metric names in the order for display: the main metric, then accuracy and loss, then the others alphabetically."""
-    return sorted(names, key=lambda name: (name != main, name.startswith(TEST_PREFIX), name != "accuracy", name != "loss", name))
+    """Return metric names in the order for display: the main metric, then accuracy and loss, then
+    the others alphabetically.
+    """
+    return sorted(
+        names,
+        key=lambda name: (
+            name != main,
+            name.startswith(TEST_PREFIX),
+            name != "accuracy",
+            name != "loss",
+            name,
+        ),
+    )
 
 
 def leading_metric(names: Collection[str], main: str | None) -> str | None:
-    """Return the metric to show where there is room for only one: the main metric if it is among ``names``. None if there are none."""
+    """Return the metric to show where there is room for only one: the main metric if it is among
+    ``names``. None if there are none.
+    """
     return main if main in names else default_metric(names) or min(names, default=None)

@@ -14,5 +14,11 @@ def sample_size(quorum: Quorum, replicas: int) -> int:
 
 
 def required(quorum: Quorum, replicas: int) -> int:
-    """Return the number of updates that a round needs. It depends on the declared workers, so it does not fall when workers are lost."""
-    return max(quorum.min_workers, -(-quorum.percent * sample_size(quorum, replicas) // 100)) if replicas else 0
+    """Return the number of updates that a round needs. It depends on the declared workers, so it
+    does not fall when workers are lost.
+    """
+    return (
+        max(quorum.min_workers, -(-quorum.percent * sample_size(quorum, replicas) // 100))
+        if replicas
+        else 0
+    )

@@ -1,7 +1,7 @@
 """The status of a FederatedJob: what the operator writes and everyone else reads.
 
-Fractions are strings, because Kubernetes APIs avoid floats. Readers ignore fields that they do not know, because a newer operator may write
-more.
+Fractions are strings, because Kubernetes APIs avoid floats. Readers ignore fields that they do not
+know, because a newer operator may write more.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ MISSING_CHARS = 512
 UNDELIVERED_SITES = 32
 """Maximum number of sites that are listed as lacking the final model."""
 HEARTBEAT_SECONDS = 30
-"""Maximum age of ``lastHeartbeatTime`` while an operator runs. A job that trains has its status written more often anyway."""
+"""Maximum age of ``lastHeartbeatTime`` while an operator runs. A job that trains has its status
+written more often anyway."""
 REFUSED = "the API server refused it: "
 """In the message of ``QuorumMet``, before the answer of the API server about a worker's pod."""
 
@@ -36,7 +37,13 @@ ObjectName = Annotated[str, Field(max_length=253)]
 class StatusModel(BaseModel):
     """Base of the status models."""
 
-    model_config = ConfigDict(frozen=True, extra="ignore", alias_generator=to_camel, populate_by_name=True, use_attribute_docstrings=True)
+    model_config = ConfigDict(
+        frozen=True,
+        extra="ignore",
+        alias_generator=to_camel,
+        populate_by_name=True,
+        use_attribute_docstrings=True,
+    )
 
     def to_api(self) -> dict[str, Any]:
         """Return it in the API's format, without fields that are not set."""
@@ -61,7 +68,9 @@ class Condition(StatusModel):
 
 
 class Images(StatusModel):
-    """Container images of the job. They do not change while it runs, even if the operator is upgraded."""
+    """Container images of the job. They do not change while it runs, even if the operator is
+    upgraded.
+    """
 
     coordinator: Annotated[str, Field(max_length=512)]
     """Image of the coordinator."""
@@ -96,9 +105,11 @@ class CoordinatorStatus(StatusModel):
     restarts: Count = 0
     """Number of restarts after failures, limited by ``coordinator.maxRestarts``."""
     disruptions: Count = 0
-    """Number of restarts after disruptions, such as an eviction or a lost node. They are not limited."""
+    """Number of restarts after disruptions, such as an eviction or a lost node. They are not
+    limited."""
     streak: Count = 0
-    """Number of consecutive attempts that ended within ten minutes. It determines the restart delay."""
+    """Number of consecutive attempts that ended within ten minutes. It determines the restart
+    delay."""
     not_before: Time | None = None
     """Earliest start of the current attempt."""
     address: Annotated[str, Field(max_length=512)] = ""
@@ -144,13 +155,16 @@ class WorkerIndex(StatusModel):
     restarts: Count = 0
     """Number of restarts after failures, limited by ``workers.maxRestartsPerWorker``."""
     disruptions: Count = 0
-    """Number of restarts after disruptions, such as an eviction or a lost node. They are not limited."""
+    """Number of restarts after disruptions, such as an eviction or a lost node. They are not
+    limited."""
     streak: Count = 0
-    """Number of consecutive attempts that ended within ten minutes. It determines the restart delay."""
+    """Number of consecutive attempts that ended within ten minutes. It determines the restart
+    delay."""
     not_before: Time | None = None
     """Earliest start of the current attempt."""
     gave_up: bool = False
-    """Whether the worker is no longer restarted. Raising ``workers.maxRestartsPerWorker`` restarts it."""
+    """Whether the worker is no longer restarted. Raising ``workers.maxRestartsPerWorker`` restarts
+    it."""
     last_exit: LastExit | None = None
     """How the previous attempt ended."""
 
@@ -161,7 +175,8 @@ class QuorumStatus(StatusModel):
     required: Count = 0
     """Number of updates that a round needs."""
     present: Count = 0
-    """Number of workers that are ready or finished, or that the coordinator counts towards its quorum."""
+    """Number of workers that are ready or finished, or that the coordinator counts towards its
+    quorum."""
     lost_since: Time | None = None
     """Time since which there have been too few workers."""
 
@@ -332,7 +347,8 @@ class DeliveryStatus(StatusModel):
     first_attempt: Annotated[int, Field(ge=1)]
     """First attempt of the coordinator that only delivers."""
     failures: Count = 0
-    """Number of consecutive attempts that delivered nothing. It determines the delay of the next one."""
+    """Number of consecutive attempts that delivered nothing. It determines the delay of the next
+    one."""
     last_failure: Annotated[str, Field(max_length=MESSAGE_CHARS)] = ""
     """Why the last of them delivered nothing."""
     obstacle: Annotated[str, Field(max_length=MESSAGE_CHARS)] = ""
@@ -344,28 +360,46 @@ class Status(StatusModel):
 
     observed_generation: Count = 0
     """Generation of the job that the status is based on."""
-    phase: Literal["", "Pending", "Suspended", "Queued", "Starting", "Running", "Degraded", "Succeeded", "Failed"] = ""
+    phase: Literal[
+        "",
+        "Pending",
+        "Suspended",
+        "Queued",
+        "Starting",
+        "Running",
+        "Degraded",
+        "Succeeded",
+        "Failed",
+    ] = ""
     """Summary of the state. The conditions give the reasons."""
     last_heartbeat_time: Time | None = None
-    """The operator's last heartbeat, renewed at least every 30 s. Unset if the job is suspended, has ended, or has an invalid spec."""
+    """The operator's last heartbeat, renewed at least every 30 s. Unset if the job is suspended,
+    has ended, or has an invalid spec."""
     start_time: Time | None = None
-    """Time at which the job was started, or last resumed, continued or admitted by a gang scheduler."""
+    """Time at which the job was started, or last resumed, continued or admitted by a gang
+    scheduler."""
     quorum_first_met_time: Time | None = None
-    """Time at which enough workers for a quorum were first ready. Cleared when the job is suspended."""
+    """Time at which enough workers for a quorum were first ready. Cleared when the job is
+    suspended."""
     completion_time: Time | None = None
     """Time at which the job succeeded or failed."""
     images: Images | None = None
-    """Container images of the job. They do not change while it runs, even if the operator is upgraded."""
+    """Container images of the job. They do not change while it runs, even if the operator is
+    upgraded."""
     checkpoint_claim: ObjectName | None = None
-    """PersistentVolumeClaim with the run directory, or empty if the job has none. It is set when the job starts."""
+    """PersistentVolumeClaim with the run directory, or empty if the job has none. It is set when
+    the job starts."""
     checkpoint_url: Annotated[str, Field(max_length=400)] | None = None
-    """Location of the run in object storage, from the job or its profile. It is set when the job starts, unless the job has none."""
+    """Location of the run in object storage, from the job or its profile. It is set when the job
+    starts, unless the job has none."""
     gang_scheduler: ObjectName | None = None
-    """Scheduler that places a quorum of the workers at once. It is chosen when the job starts, resumes or continues."""
+    """Scheduler that places a quorum of the workers at once. It is chosen when the job starts,
+    resumes or continues."""
     observed_resume_count: Count | None = None
     """The ``spec.resumeCount`` that has been acted on. A higher one continues the job."""
     continuation: Continuation | None = None
-    """The latest time that the job was continued after it ended. Restarts and disruptions are counted from then."""
+    """The latest time that the job was continued after it ended. Restarts and disruptions are
+    counted from then."""
     attempt_base: Annotated[int, Field(ge=1)] = 1
     """Attempt of the workers that ``workerIndexes`` does not list."""
     coordinator: CoordinatorStatus = CoordinatorStatus()
@@ -385,6 +419,10 @@ class Status(StatusModel):
     result: ResultStatus | None = None
     """Result that the coordinator reported when the job ended."""
     delivery: DeliveryStatus | None = None
-    """Delivery of the final model to the sites that were away when the job succeeded. Unset if none was."""
-    conditions: tuple[Condition, ...] = Field((), max_length=16, json_schema_extra={"x-kubernetes-list-map-keys": ["type"]})
-    """Accepted, Stalled (while the spec is refused), Suspended, Queued, CoordinatorReady, QuorumMet, Complete and Failed."""
+    """Delivery of the final model to the sites that were away when the job succeeded. Unset if none
+    was."""
+    conditions: tuple[Condition, ...] = Field(
+        (), max_length=16, json_schema_extra={"x-kubernetes-list-map-keys": ["type"]}
+    )
+    """Accepted, Stalled (while the spec is refused), Suspended, Queued, CoordinatorReady,
+    QuorumMet, Complete and Failed."""

@@ -1,6 +1,9 @@
-"""The public API for writing strategies: the server's side of a federated algorithm. See docs/guides/strategies.md.
+"""The public API for writing strategies: the server's side of a federated algorithm.
 
-``spec.strategy.entrypoint`` names a subclass of `Strategy`, or any callable that takes a `StrategyContext` and returns one.
+See docs/guides/strategies.md.
+
+``spec.strategy.entrypoint`` names a subclass of `Strategy`, or any callable that takes a
+`StrategyContext` and returns one.
 
 - `Strategy`: base class with the methods ``start``, ``request`` and ``update``
 - `Request`: what the clients do in a round, and how their replies are reduced
@@ -18,4 +21,14 @@ from fedcore.strategy.in_process import run_in_process
 from fedcore.strategy.library import FedAvg, chain
 from fedcore.strategy.strategy import Done, Replies, Request, Strategy, StrategyContext
 
-__all__ = ["Done", "FedAvg", "Replies", "Request", "Strategy", "StrategyContext", "StrategyError", "chain", "run_in_process"]
+__all__ = [
+    "Done",
+    "FedAvg",
+    "Replies",
+    "Request",
+    "Strategy",
+    "StrategyContext",
+    "StrategyError",
+    "chain",
+    "run_in_process",
+]

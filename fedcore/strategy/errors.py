@@ -2,11 +2,16 @@
 
 
 class StrategyError(Exception):
-    """Raise this in a strategy to end the job with a message for the user, such as that a fit does not converge."""
+    """Raise this in a strategy to end the job with a message for the user, such as that a fit does
+    not converge.
+    """
 
 
 class StrategyMistakeError(Exception):
-    """A method of a strategy has returned something that cannot be used. ``method`` is that method, for its file and line."""
+    """A method of a strategy has returned something that cannot be used.
+
+    ``method`` is that method, for its file and line.
+    """
 
     def __init__(self, message: str, method: object = None) -> None:
         super().__init__(message)

@@ -48,7 +48,9 @@ def run_in_process(
     epochs: float = 1.0,
     seed: int = 0,
 ) -> InProcessRun:
-    """Run a strategy with these tasks, all of which answer in every round. It has the checks and the arithmetic of a job.
+    """Run a strategy with these tasks, all of which answer in every round.
+
+    It has the checks and the arithmetic of a job.
 
     Errors of the strategy and of the tasks pass through, so that a debugger can stop in them.
 
@@ -70,8 +72,9 @@ def run_in_process(
     Returns
     -------
     InProcessRun
-        ``weights``, the final arrays by name; ``rounds``, how many were run; ``message``, that of `Done`; ``files``, the result files by
-        name; and ``metrics``, the strategy's own metrics by round.
+        ``weights``, the final arrays by name; ``rounds``, how many were run; ``message``, that of
+        `Done`; ``files``, the result files by name; and ``metrics``, the strategy's own metrics by
+        round.
 
     Examples
     --------
@@ -99,8 +102,12 @@ def run_in_process(
     {'mean': array([50.])}
     """
     methods = tuple(list_methods(tasks[0]))
-    order = StepOrder("", dict(parameters or {}), dict(task_parameters or {}), methods, seed, rounds, len(tasks))
-    initial = tasks[0].initial_weights(init_seed(seed)) if hasattr(tasks[0], "initial_weights") else None
+    order = StepOrder(
+        "", dict(parameters or {}), dict(task_parameters or {}), methods, seed, rounds, len(tasks)
+    )
+    initial = (
+        tasks[0].initial_weights(init_seed(seed)) if hasattr(tasks[0], "initial_weights") else None
+    )
     roles = tasks[0].roles() if initial and hasattr(tasks[0], "roles") else None
     step = take_step(strategy, order, WeightsFile.encode(initial, roles) if initial else None)
     files, metrics = dict(step.files), {0: step.notes.metrics}
@@ -109,31 +116,76 @@ def run_in_process(
         blank = step.version if request is None else request.blank_reply()
         indexes, replies, results = tuple(step.notes.clients or range(len(tasks))), [], []
         for index in indexes:
-            weights, extra = (blank.copy().tensors(), {}) if request is None else request.arguments()
-            work = Work(epochs, task_seed(seed, index, number), number, extra=extra, config={} if request is None else request.call.config)
-            trained = call_method(tasks[index], step.notes.method, weights, work, tasks[index].samples())
+            weights, extra = (
+                (blank.copy().tensors(), {}) if request is None else request.arguments()
+            )
+            work = Work(
+                epochs,
+                task_seed(seed, index, number),
+                number,
+                extra=extra,
+                config={} if request is None else request.call.config,
+            )
+            trained = call_method(
+                tasks[index], step.notes.method, weights, work, tasks[index].samples()
+            )
             replies.append(blank.copy())
-            replies[-1].overwrite(trained.weights, any_length=request is not None and request.call.any_length, method=step.notes.method)
+            replies[-1].overwrite(
+                trained.weights,
+                any_length=request is not None and request.call.any_length,
+                method=step.notes.method,
+            )
             results.append(read_training(trained))
         samples = [one.samples for one in results]
-        order = replace(order, round=number, samples=sum(samples), count=len(indexes), clients=indexes, client_samples=tuple(samples))
-        order = replace(order, metrics=combine(results).values_or_nan, client_metrics=tuple(one.values_or_nan for one in results))
-        aggregate = blank if request is not None and request.call.any_length else _aggregate(blank, replies, samples)
+        order = replace(
+            order,
+            round=number,
+            samples=sum(samples),
+            count=len(indexes),
+            clients=indexes,
+            client_samples=tuple(samples),
+        )
+        order = replace(
+            order,
+            metrics=combine(results).values_or_nan,
+            client_metrics=tuple(one.values_or_nan for one in results),
+        )
+        aggregate = (
+            blank
+            if request is not None and request.call.any_length
+            else _aggregate(blank, replies, samples)
+        )
         step = take_step(strategy, order, step.version, step.state, [aggregate, *replies])
         files, metrics[number] = files | step.files, step.notes.metrics
-    return InProcessRun(model_tensors(step.version.tensors()), order.round, step.notes.done or "", files, metrics)
+    return InProcessRun(
+        model_tensors(step.version.tensors()), order.round, step.notes.done or "", files, metrics
+    )
 
 
-def _aggregate(blank: WeightsFile, replies: Sequence[WeightsFile], samples: Sequence[int]) -> WeightsFile:
+def _aggregate(
+    blank: WeightsFile, replies: Sequence[WeightsFile], samples: Sequence[int]
+) -> WeightsFile:
     def checked(file: WeightsFile) -> Checked:
         result = check_file(memory_reader(file.body), len(file.body))
         if not isinstance(result, Checked):
             raise WeightsMismatchError(f"a reply would be rejected: {result.detail}")
         return result
 
-    mean, result = ExactMean(BaseVersion(checked(blank), memory_reader(blank.body), memory=blank.body)), bytearray(blank.layout.encode())
+    mean, result = (
+        ExactMean(BaseVersion(checked(blank), memory_reader(blank.body), memory=blank.body)),
+        bytearray(blank.layout.encode()),
+    )
     for index, (file, weight) in enumerate(zip(replies, samples, strict=True)):
-        mean.add(UpdateFile(checked(file), memory_reader(file.body), f"client-{index}", weight, index, memory=file.body))
+        mean.add(
+            UpdateFile(
+                checked(file),
+                memory_reader(file.body),
+                f"client-{index}",
+                weight,
+                index,
+                memory=file.body,
+            )
+        )
     for piece in mean.pieces():
         result += piece.raw.tobytes()
     return WeightsFile(result)

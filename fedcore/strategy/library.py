@@ -20,8 +20,8 @@ class FedAvg(Strategy):
 
     References
     ----------
-    McMahan, Moore, Ramage, Hampson and Arcas, Communication-Efficient Learning of Deep Networks from Decentralized Data, AISTATS 2017,
-    arXiv:1602.05629.
+    McMahan, Moore, Ramage, Hampson and Arcas, Communication-Efficient Learning of Deep Networks
+    from Decentralized Data, AISTATS 2017, arXiv:1602.05629.
     """
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
@@ -36,7 +36,8 @@ class FedAvg(Strategy):
 def chain(*stages: Callable[[StrategyContext], Strategy]) -> Callable[[StrategyContext], Strategy]:
     """Run strategies in sequence. Each starts from the ``weights`` of the previous one's `Done`.
 
-    ``spec.rounds`` limits their rounds together. The job fails if it is reached before the last strategy has begun.
+    ``spec.rounds`` limits their rounds together. The job fails if it is reached before the last
+    strategy has begun.
 
     Parameters
     ----------
@@ -59,13 +60,19 @@ def chain(*stages: Callable[[StrategyContext], Strategy]) -> Callable[[StrategyC
 
 
 class Chain(Strategy):
-    """What `chain` creates. Its state has the position of the current stage, and the round and state of that stage."""
+    """What `chain` creates.
 
-    def __init__(self, context: StrategyContext, stages: Sequence[Callable[[StrategyContext], Strategy]]) -> None:
+    Its state has the position of the current stage, and the round and state of that stage.
+    """
+
+    def __init__(
+        self, context: StrategyContext, stages: Sequence[Callable[[StrategyContext], Strategy]]
+    ) -> None:
         super().__init__(context)
         self._stages = [stage(context) for stage in stages]
         self.called: dict[str, Any] = {}
-        """The stages' methods that were called last, as ``request`` and ``update``. An error names them rather than those of the chain."""
+        """The stages' methods that were called last, as ``request`` and ``update``. An error names
+        them rather than those of the chain."""
         self.needs_each_reply = any(stage.needs_each_reply for stage in self._stages)  # type: ignore[misc]  # it depends on the stages
 
     def start(self, weights: Weights) -> Any:
@@ -74,7 +81,12 @@ class Chain(Strategy):
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Return the request of the current stage."""
-        return cast("Request", self._call("request", self._stages[state["stage"]].request, state["state"], state["round"]))
+        return cast(
+            "Request",
+            self._call(
+                "request", self._stages[state["stage"]].request, state["state"], state["round"]
+            ),
+        )
 
     def update(self, state: Any, replies: Replies) -> Any:
         """Update the current stage, and start the next one if it is done."""
@@ -87,7 +99,8 @@ class Chain(Strategy):
         done = stage.finish(state["state"])
         if stage is not self._stages[-1]:
             raise StrategyError(
-                f"{type(stage).__name__} was not done after {count(self.context.rounds, 'round')}; raise spec.rounds, or let it return Done"
+                f"{type(stage).__name__} was not done after "
+                f"{count(self.context.rounds, 'round')}; raise spec.rounds, or let it return Done"
             )
         return done
 
@@ -99,4 +112,8 @@ class Chain(Strategy):
         while isinstance(state, Done) and position + 1 < len(self._stages):
             position, round_number = position + 1, 1
             state = self._call("update", self._stages[position].start, dict(state.weights))
-        return state if state is None or isinstance(state, Done) else {"stage": position, "round": round_number, "state": state}
+        return (
+            state
+            if state is None or isinstance(state, Done)
+            else {"stage": position, "round": round_number, "state": state}
+        )

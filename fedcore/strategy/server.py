@@ -1,7 +1,8 @@
 """The process that runs a job's strategy (``fedcore strategy``).
 
-It keeps nothing between steps: each message of the coordinator has the order, the global model, the state and the replies, and the answer
-has the next ones. The strategy runs in the main thread. Another thread serves the socket, and says where a strategy hangs.
+It keeps nothing between steps: each message of the coordinator has the order, the global model, the
+state and the replies, and the answer has the next ones. The strategy runs in the main thread.
+Another thread serves the socket, and says where a strategy hangs.
 """
 
 from __future__ import annotations
@@ -31,7 +32,12 @@ from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.errors import StrategyError, StrategyMistakeError
 from fedcore.strategy.step import take_step
 from fedcore.tasks.entrypoint import load_entrypoint
-from fedcore.tasks.errors import EntrypointError, InvalidParameterError, describe_error, locate_frame
+from fedcore.tasks.errors import (
+    EntrypointError,
+    InvalidParameterError,
+    describe_error,
+    locate_frame,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -56,23 +62,51 @@ def answer(
     data_dir: Path | None = None,
     spare: bytearray | None = None,
 ) -> Frame:
-    """Take the step that a message orders, and return the answer. If the strategy fails, the answer has only an ``error``."""
+    """Take the step that a message orders, and return the answer.
+
+    If the strategy fails, the answer has only an ``error``.
+    """
     order = _ORDER.validate_python(head)
     try:
         given = [WeightsFile(file) for file in files]
         version, state = (given[position] if position < len(given) else None for position in (0, 1))
-        result = take_step(load_strategy(order.entrypoint, job_dir), order, version, state, given[2:], data_dir, spare)
+        result = take_step(
+            load_strategy(order.entrypoint, job_dir),
+            order,
+            version,
+            state,
+            given[2:],
+            data_dir,
+            spare,
+        )
     except BaseException as error:  # noqa: BLE001 - user code may even exit
         return {"error": explain(error, order)}, []
     results = [memoryview(content) for content in result.files.values()]
-    return {"notes": asdict(result.notes), "results": list(result.files)}, [result.version.body, result.state.body, *results]
+    return {"notes": asdict(result.notes), "results": list(result.files)}, [
+        result.version.body,
+        result.state.body,
+        *results,
+    ]
 
 
 def explain(error: BaseException, order: StepOrder) -> str:
-    """Return what a strategy has done wrong, with file and line. The traceback of an unexpected error is logged."""
+    """Return what a strategy has done wrong, with file and line.
+
+    The traceback of an unexpected error is logged.
+    """
     if isinstance(error, StrategyMistakeError):
-        code = getattr(getattr(error.method, "__init__", None) if isinstance(error.method, type) else error.method, "__code__", None)
-        return str(error) if code is None else f"{Path(code.co_filename).name}:{code.co_firstlineno} in {code.co_name}: {error}"
+        code = getattr(
+            getattr(error.method, "__init__", None)
+            if isinstance(error.method, type)
+            else error.method,
+            "__code__",
+            None,
+        )
+        return (
+            str(error)
+            if code is None
+            else f"{Path(code.co_filename).name}:{code.co_firstlineno} in {code.co_name}: {error}"
+        )
     if isinstance(error, InvalidParameterError) and error.name in order.parameters:
         return str(error).replace("spec.task.", "spec.strategy.", 1)
     if isinstance(error, StrategyError | EntrypointError | InvalidParameterError):
@@ -81,11 +115,17 @@ def explain(error: BaseException, order: StepOrder) -> str:
     return f"{describe_error(error)}: {error}".removesuffix(": ")
 
 
-def serve(entrypoint: str, address: Path | int, job_dir: Path | None, data_dir: Path | None) -> NoReturn:
-    """Answer coordinators on a Unix socket with this path, or one coordinator on a connected socket with this descriptor."""
+def serve(
+    entrypoint: str, address: Path | int, job_dir: Path | None, data_dir: Path | None
+) -> NoReturn:
+    """Answer coordinators on a Unix socket with this path, or one coordinator on a connected socket
+    with this descriptor.
+    """
     calls: SimpleQueue[tuple[Future[Frame], Callable[[], Frame]]] = SimpleQueue()
 
-    def submit(head: Mapping[str, Any], files: Sequence[bytearray], spare: bytearray | None) -> Future[Frame]:
+    def submit(
+        head: Mapping[str, Any], files: Sequence[bytearray], spare: bytearray | None
+    ) -> Future[Frame]:
         future: Future[Frame] = Future()
         calls.put((future, partial(answer, head, files, job_dir, data_dir, spare)))
         return future
@@ -95,7 +135,9 @@ def serve(entrypoint: str, address: Path | int, job_dir: Path | None, data_dir: 
     with suppress(EntrypointError):  # while the workers start; the first step reports an error
         load_strategy(entrypoint, job_dir)
     while True:
-        try:  # with a timeout, because a signal that arrives just before the wait, or in another thread, does not end it
+        # With a timeout, because a signal that arrives just before the wait, or in another thread,
+        # does not end it.
+        try:
             future, call = calls.get(timeout=_POLL_SECONDS)
         except Empty:
             continue
@@ -111,7 +153,8 @@ def _accept(address: Path | int, submit: Callable[..., Future[Frame]]) -> NoRetu
         address.unlink(missing_ok=True)
         listener = socket.socket(socket.AF_UNIX)
         listener.bind(str(address))
-        address.chmod(0o666)  # the coordinator's container may have another user; no one else has the folder
+        # The coordinator's container may have another user; no one else has the folder.
+        address.chmod(0o666)
         listener.listen()
         while True:
             _converse(listener.accept()[0], submit)
@@ -129,20 +172,24 @@ def _converse(connection: socket.socket, submit: Callable[..., Future[Frame]]) -
             future, limit = submit(head, files, sent), head["timeout_seconds"]
             deadline = time.monotonic() + limit
             while not wait([future], _POLL_SECONDS).done:
-                if select.select([connection], [], [], 0)[0]:  # the coordinator has gone, and only an exit stops user code
+                # The coordinator has gone, and only an exit stops user code.
+                if select.select([connection], [], [], 0)[0]:
                     _exit(1)
                 if time.monotonic() > deadline:
                     with suppress(ConnectionError):
                         send_frame(connection, {"error": _describe_hang(limit)})
                     _exit(1)
             send_frame(connection, *future.result())
-            sent = next((file.obj for file in future.result()[1]), None)  # the memory of the version, for the next one
+            # The memory of the version, for the next one.
+            sent = next((file.obj for file in future.result()[1]), None)
 
 
 def _describe_hang(seconds: float) -> str:
     stack = traceback.extract_stack(sys._current_frames()[threading.main_thread().ident or 0])  # noqa: SLF001 - the documented way
     frame = locate_frame(stack)
-    where = "" if frame is None else f" at {Path(frame.filename).name}:{frame.lineno} in {frame.name}"
+    where = (
+        "" if frame is None else f" at {Path(frame.filename).name}:{frame.lineno} in {frame.name}"
+    )
     return f"still running{where} after {seconds:g} s (strategy.timeoutSeconds)"
 
 

@@ -1,4 +1,7 @@
-"""One step of a strategy: from the replies of a round to the next request. It depends on nothing but its arguments."""
+"""One step of a strategy: from the replies of a round to the next request.
+
+It depends on nothing but its arguments.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,9 @@ class StepResult:
     files: dict[str, bytes]
 
 
-def create_strategy(entrypoint: Callable[[StrategyContext], Strategy], order: StepOrder, data_dir: Path | None) -> Strategy:
+def create_strategy(
+    entrypoint: Callable[[StrategyContext], Strategy], order: StepOrder, data_dir: Path | None
+) -> Strategy:
     """Create the strategy, and check that the job allows what it declares.
 
     Raises
@@ -61,13 +66,24 @@ def create_strategy(entrypoint: Callable[[StrategyContext], Strategy], order: St
     StrategyMistakeError
         It is no `Strategy`, or needs each reply in a job that cannot provide them.
     """
-    context = StrategyContext(order.parameters, order.task_parameters, order.seed, order.rounds, order.client_count, data_dir)
+    context = StrategyContext(
+        order.parameters,
+        order.task_parameters,
+        order.seed,
+        order.rounds,
+        order.client_count,
+        data_dir,
+    )
     strategy: object = entrypoint(context)
     if not isinstance(strategy, Strategy):
-        raise StrategyMistakeError(f"the entrypoint returned a {type(strategy).__name__}, not a fedcore.strategy.Strategy", entrypoint)
+        raise StrategyMistakeError(
+            f"the entrypoint returned a {type(strategy).__name__}, not a fedcore.strategy.Strategy",
+            entrypoint,
+        )
     if strategy.needs_each_reply and (refusal := order.refused_requests.get(str(EACH_REPLY))):
         raise StrategyMistakeError(refusal, entrypoint)
-    strategy.context = getattr(strategy, "context", context)  # a subclass may have skipped the constructor
+    # A subclass may have skipped the constructor.
+    strategy.context = getattr(strategy, "context", context)
     return strategy
 
 
@@ -82,20 +98,32 @@ def take_step(
 ) -> StepResult:
     """Call ``start`` in round 0 and ``update`` afterwards, and then ``request``.
 
-    ``version`` has the initial weights, or the request of the round. ``replies`` has their aggregate, then each one if that is needed.
-    The new version may be written to ``spare``. With ``order.renews_request``, the files are the result of this round's step, and only
-    ``request`` is called.
+    ``version`` has the initial weights, or the request of the round. ``replies`` has their
+    aggregate, then each one if that is needed. The new version may be written to ``spare``. With
+    ``order.renews_request``, the files are the result of this round's step, and only ``request`` is
+    called.
 
     Raises
     ------
     StrategyMistakeError
-        A method has returned something that cannot be used. Errors of the strategy itself pass through.
+        A method has returned something that cannot be used. Errors of the strategy itself pass
+        through.
     """
-    secret = SeedSecret(lambda: order.seed_secret, always=order.has_sites) if order.seed_secret else None
+    secret = (
+        SeedSecret(lambda: order.seed_secret, always=order.has_sites) if order.seed_secret else None
+    )
     own_metrics = [sorted(one.items()) for one in order.client_metrics]
-    answered = order.samples, order.count, order.clients, order.client_samples, sorted(order.metrics.items()), own_metrics
+    answered = (
+        order.samples,
+        order.count,
+        order.clients,
+        order.client_samples,
+        sorted(order.metrics.items()),
+        own_metrics,
+    )
     files = [file.body for file in (version, state_file, *replies) if file is not None]
-    kind = "renewed request" if order.renews_request else "strategy"  # it must not draw the numbers that ``update`` has drawn
+    # It must not draw the numbers that ``update`` has drawn.
+    kind = "renewed request" if order.renews_request else "strategy"
     with seeded(kind, order.seed, order.round, secret=secret, inputs=[answered, *files]):
         return _take_step(entrypoint, order, version, state_file, replies, data_dir, spare)
 
@@ -112,7 +140,9 @@ def _take_step(
     strategy = create_strategy(entrypoint, order, data_dir)
     model = {} if version is None else model_tensors(version.tensors())
     roles = {} if version is None else version.layout.roles or {}
-    strategy.context.roles.update({name: str(role) for name, role in roles.items() if name in model})
+    strategy.context.roles.update(
+        {name: str(role) for name, role in roles.items() if name in model}
+    )
     if state_file is None:
         method, state = strategy.start, strategy.start(model)
     elif order.renews_request:
@@ -121,18 +151,38 @@ def _take_step(
     else:
         assert version is not None
         clients = order.clients or None, order.client_samples or None
-        reduced = Replies(_reduce(version, replies), order.samples, order.count, *clients, order.metrics, order.client_metrics or None)
+        reduced = Replies(
+            _reduce(version, replies),
+            order.samples,
+            order.count,
+            *clients,
+            order.metrics,
+            order.client_metrics or None,
+        )
         method, state = strategy.update, strategy.update(decode_state(state_file, model), reduced)  # type: ignore[assignment]
     method = _innermost(method, "update")
     if state is None:
-        raise StrategyMistakeError(f"{method.__name__}() returned None; return the state, or Done", method)
+        raise StrategyMistakeError(
+            f"{method.__name__}() returned None; return the state, or Done", method
+        )
     if order.round >= order.rounds and not isinstance(state, Done):
         state = strategy.finish(state) or state
     is_done = isinstance(state, Done)
     snapshot = None if is_done else StateSnapshot(state)
-    request = Request(weights=state.weights, evaluate=state.evaluate) if is_done else strategy.request(state, order.round + 1)
+    request = (
+        Request(weights=state.weights, evaluate=state.evaluate)
+        if is_done
+        else strategy.request(state, order.round + 1)
+    )
     try:
-        weights, notes, file = _encode_request(request, order, version, spare, needs_each_reply=strategy.needs_each_reply, is_done=is_done)
+        weights, notes, file = _encode_request(
+            request,
+            order,
+            version,
+            spare,
+            needs_each_reply=strategy.needs_each_reply,
+            is_done=is_done,
+        )
         if order.refused_requests and not is_done:
             _check_options(file, version if order.round else None, order.refused_requests)
     except (StrategyMistakeError, WeightsMismatchError) as error:
@@ -143,9 +193,17 @@ def _take_step(
         problem = f"the request for round {order.round + 1} cannot be used{lost}: {error}"
         raise StrategyMistakeError(problem, _innermost(strategy.request, "request")) from None
     try:
-        exact = {name: array for name, array in weights.items() if file.layout.tensor(name).dtype != "BF16"}
+        exact = {
+            name: array
+            for name, array in weights.items()
+            if file.layout.tensor(name).dtype != "BF16"
+        }
         stored = encode_state(None if is_done else state, exact, snapshot)
-        notes = replace(notes, metrics=_check_metrics(strategy.context.metrics), done=str(state.message)[:400] if is_done else None)
+        notes = replace(
+            notes,
+            metrics=_check_metrics(strategy.context.metrics),
+            done=str(state.message)[:400] if is_done else None,
+        )
         return StepResult(notes, file, stored, _check_files(strategy.context.files))
     except StrategyMistakeError as error:
         raise StrategyMistakeError(str(error), method) from None
@@ -163,43 +221,82 @@ def _reduce(version: WeightsFile, replies: Sequence[WeightsFile]) -> Weights:
     if request is None or request.call.is_additive:
         return replies[0].tensors()
     own, reduced = [file.tensors() for file in replies[1:]], replies[0].tensors()
-    functions: dict[str, Any] = {"min": np.minimum.reduce, "max": np.maximum.reduce, "concat": np.concatenate, "each": np.stack}
+    functions: dict[str, Any] = {
+        "min": np.minimum.reduce,
+        "max": np.maximum.reduce,
+        "concat": np.concatenate,
+        "each": np.stack,
+    }
     return {
-        name: reduced[name] if one.reduce in ADDITIVE else np.asarray(functions[one.reduce]([tensors[name] for tensors in own]))
+        name: reduced[name]
+        if one.reduce in ADDITIVE
+        else np.asarray(functions[one.reduce]([tensors[name] for tensors in own]))
         for name, one in request.call.reply.items()
     }
 
 
 def _arrays(given: Any, what: str, *, finite: bool = False) -> Weights:
     if not isinstance(given, Mapping):
-        raise StrategyMistakeError(f"{what} must be a dict of arrays by name, not a {type(given).__name__}")
+        raise StrategyMistakeError(
+            f"{what} must be a dict of arrays by name, not a {type(given).__name__}"
+        )
     arrays = {}
     for name, value in given.items():
         if not isinstance(name, str) or not name or name.startswith((RESERVED, "__metadata__")):
-            raise StrategyMistakeError(f'{what} has the name {name!r}; use strings that do not begin with "{RESERVED}"')
+            raise StrategyMistakeError(
+                f'{what} has the name {name!r}; use strings that do not begin with "{RESERVED}"'
+            )
         try:
             array = arrays[name] = np.asarray(value)
         except (ValueError, TypeError, RuntimeError):
-            raise StrategyMistakeError(f"{what}[{name!r}] is a {type(value).__name__} that is not an array") from None
+            raise StrategyMistakeError(
+                f"{what}[{name!r}] is a {type(value).__name__} that is not an array"
+            ) from None
         if array.dtype not in CODES:
-            raise StrategyMistakeError(f"{what}[{name!r}] has the dtype {array.dtype}; use floats, integers or bool")
-        if finite and array.dtype.kind == "f" and array.size and not (math.isfinite(array.min()) and math.isfinite(array.max())):
+            raise StrategyMistakeError(
+                f"{what}[{name!r}] has the dtype {array.dtype}; use floats, integers or bool"
+            )
+        if (
+            finite
+            and array.dtype.kind == "f"
+            and array.size
+            and not (math.isfinite(array.min()) and math.isfinite(array.max()))
+        ):
             raise StrategyMistakeError(f"{what}[{name!r}] is not finite")
     return arrays
 
 
 def _encode_request(
-    request: object, order: StepOrder, previous: WeightsFile | None, spare: bytearray | None, *, needs_each_reply: bool, is_done: bool
+    request: object,
+    order: StepOrder,
+    previous: WeightsFile | None,
+    spare: bytearray | None,
+    *,
+    needs_each_reply: bool,
+    is_done: bool,
 ) -> tuple[Weights, RoundNotes, WeightsFile]:
     if not isinstance(request, Request):
         raise StrategyMistakeError(f"request() returned a {type(request).__name__}, not a Request")
     weights, extra = _arrays(request.weights, "weights"), _arrays(request.extra, "extra")
     before = None if previous is None else previous.layout
-    roles: dict[str, str] = {name: role for name, role in ((before and before.roles) or {}).items() if name in weights}
-    _arrays({name: array for name, array in weights.items() if name not in roles}, "weights", finite=True)
+    roles: dict[str, str] = {
+        name: role for name, role in ((before and before.roles) or {}).items() if name in weights
+    }
+    _arrays(
+        {name: array for name, array in weights.items() if name not in roles},
+        "weights",
+        finite=True,
+    )
     # Strategies get bfloat16 tensors as float32, like tasks.
-    halved = {name for name in weights if before and name in before.indices and before.tensor(name).dtype == "BF16"}
-    tensors = {name: array.astype(DTYPES["BF16"].numpy) if name in halved else array for name, array in weights.items()}
+    halved = {
+        name
+        for name in weights
+        if before and name in before.indices and before.tensor(name).dtype == "BF16"
+    }
+    tensors = {
+        name: array.astype(DTYPES["BF16"].numpy) if name in halved else array
+        for name, array in weights.items()
+    }
     if is_done:
         reply = {} if weights else {"empty": ReplyTensor(dtype="BOOL", shape=(0,), reduce="each")}
         notes = RoundNotes(evaluate=bool(request.evaluate and weights))
@@ -215,21 +312,41 @@ def _encode_request(
             raise StrategyMistakeError(f"config must consist of JSON values: {error}") from None
         notes = replace(notes, config=json.dumps(config)) if order.has_baselines else notes
         call = Call(method=request.method, config=config, reply=reply, needs_all=notes.needs_all)
-        added = {EXTRA + name: array for name, array in extra.items()} | {REQUEST: np.frombuffer(call.model_dump_json().encode(), np.uint8)}
+        added = {EXTRA + name: array for name, array in extra.items()} | {
+            REQUEST: np.frombuffer(call.model_dump_json().encode(), np.uint8)
+        }
         tensors, roles = tensors | added, roles | dict.fromkeys(added, "constant")
-    return weights, notes, WeightsFile.encode(tensors, roles if roles or (before and before.roles is not None) else None, spare)
+    return (
+        weights,
+        notes,
+        WeightsFile.encode(
+            tensors, roles if roles or (before and before.roles is not None) else None, spare
+        ),
+    )
 
 
-def _check_options(file: WeightsFile, previous: WeightsFile | None, refused: Mapping[str, str]) -> None:
-    """Raise `StrategyMistakeError` if the job's options rule out the request in ``file``, which follows that in ``previous``."""
+def _check_options(
+    file: WeightsFile, previous: WeightsFile | None, refused: Mapping[str, str]
+) -> None:
+    """Raise `StrategyMistakeError` if the job's options rule out the request in ``file``, which
+    follows that in ``previous``.
+    """
     request = RequestFile.read(file)
     for option in () if request is None else request.options:
         if str(option) in refused:
             raise StrategyMistakeError(refused[str(option)])
-    if previous is not None and str(OTHER_REPLIES) in refused:  # deltas and their residuals need the same tensors in each round
-        changed = {name for name, _ in model_signature(file.layout).items() ^ model_signature(previous.layout).items()}
+    # Deltas and their residuals need the same tensors in each round.
+    if previous is not None and str(OTHER_REPLIES) in refused:
+        changed = {
+            name
+            for name, _ in model_signature(file.layout).items()
+            ^ model_signature(previous.layout).items()
+        }
         if changed:
-            problem = f"the weights differ from the previous round's in the name, dtype or shape of {first_names(sorted(changed), 5)}"
+            problem = (
+                "the weights differ from the previous round's in the name, dtype or shape of "
+                f"{first_names(sorted(changed), 5)}"
+            )
             raise StrategyMistakeError(f"{problem}; {refused[str(OTHER_REPLIES)]}")
 
 
@@ -244,46 +361,84 @@ def _describe_reply(request: Request, weights: Weights | None) -> dict[str, Repl
         return {}
     like = weights if request.reply is None else _arrays(request.reply, "reply")
     if not like:
-        raise StrategyMistakeError("the clients would have nothing to return; pass weights, or describe their reply with reply=")
-    reductions = dict.fromkeys(like, request.reduce) if isinstance(request.reduce, str) else dict(request.reduce)
+        raise StrategyMistakeError(
+            "the clients would have nothing to return; pass weights, or describe their reply with "
+            "reply="
+        )
+    reductions = (
+        dict.fromkeys(like, request.reduce)
+        if isinstance(request.reduce, str)
+        else dict(request.reduce)
+    )
     if reductions.keys() != like.keys():
         raise StrategyMistakeError(
-            f"reduce and the reply differ in the names {', '.join(sorted(map(str, reductions.keys() ^ like.keys())))}"
+            "reduce and the reply differ in the names "
+            f"{', '.join(sorted(map(str, reductions.keys() ^ like.keys())))}"
         )
     described = {}
     for name, array in like.items():
         reduction: Any = reductions[name]
         if reduction not in get_args(Reduction):
-            raise StrategyMistakeError(f"unknown reduction {reduction!r}; use one of {', '.join(get_args(Reduction))}")
+            raise StrategyMistakeError(
+                f"unknown reduction {reduction!r}; use one of {', '.join(get_args(Reduction))}"
+            )
         if reduction == "concat" and not array.ndim:
-            raise StrategyMistakeError(f"{name} is a scalar, which cannot be concatenated; use each")
-        dtype = ("I64" if array.dtype.kind in "biu" else "F64") if reduction == "sum" else CODES[array.dtype]
+            raise StrategyMistakeError(
+                f"{name} is a scalar, which cannot be concatenated; use each"
+            )
+        dtype = (
+            ("I64" if array.dtype.kind in "biu" else "F64")
+            if reduction == "sum"
+            else CODES[array.dtype]
+        )
         described[name] = ReplyTensor(dtype=dtype, shape=array.shape, reduce=reduction)
     return described
 
 
-def _take_notes(request: Request, reply: Mapping[str, ReplyTensor], order: StepOrder, *, needs_each_reply: bool) -> RoundNotes:
+def _take_notes(
+    request: Request, reply: Mapping[str, ReplyTensor], order: StepOrder, *, needs_each_reply: bool
+) -> RoundNotes:
     reductions = {tensor.reduce for tensor in reply.values()}
     if request.method not in order.methods:
-        raise StrategyMistakeError(f"the method {request.method!r} is not in spec.strategy.methods, which the sites approve; add it")
+        raise StrategyMistakeError(
+            f"the method {request.method!r} is not in spec.strategy.methods, which the sites "
+            "approve; add it"
+        )
     if not needs_each_reply and (reductions - ADDITIVE or request.clients is not None):
         used = ", ".join(sorted(reductions - ADDITIVE)) or "clients="
-        raise StrategyMistakeError(f"{used} needs each reply; set needs_each_reply = True in the strategy's class")
+        raise StrategyMistakeError(
+            f"{used} needs each reply; set needs_each_reply = True in the strategy's class"
+        )
     if "concat" in reductions and len(reductions) > 1:
         raise StrategyMistakeError("concat cannot be combined with other reductions in one request")
     clients = None if request.clients is None else sorted(map(int, request.clients))
-    if clients is not None and not (clients and len(set(clients)) == len(clients) and 0 <= clients[0] <= clients[-1] < order.client_count):
-        raise StrategyMistakeError(f"clients must be distinct indexes from 0 to {order.client_count - 1}, and at least one")
+    if clients is not None and not (
+        clients
+        and len(set(clients)) == len(clients)
+        and 0 <= clients[0] <= clients[-1] < order.client_count
+    ):
+        raise StrategyMistakeError(
+            f"clients must be distinct indexes from 0 to {order.client_count - 1}, and at least one"
+        )
     evaluate = request.method == "train" if request.evaluate is None else request.evaluate
-    needs_all = clients is None and not ("sum" not in reductions if request.partial is None else request.partial)
-    return RoundNotes(method=request.method, evaluate=bool(evaluate and request.weights), clients=clients, needs_all=needs_all)
+    needs_all = clients is None and not (
+        "sum" not in reductions if request.partial is None else request.partial
+    )
+    return RoundNotes(
+        method=request.method,
+        evaluate=bool(evaluate and request.weights),
+        clients=clients,
+        needs_all=needs_all,
+    )
 
 
 def _check_metrics(given: Mapping[Any, Any]) -> dict[str, float]:
     if len(given) > MAX_METRICS:
         raise StrategyMistakeError(f"context.metrics has more than {MAX_METRICS} entries")
     try:
-        numbers = {str(name)[:64]: float(value) for name, value in given.items() if value is not None}
+        numbers = {
+            str(name)[:64]: float(value) for name, value in given.items() if value is not None
+        }
     except (TypeError, ValueError):
         raise StrategyMistakeError("context.metrics must consist of numbers") from None
     return {name: value for name, value in numbers.items() if math.isfinite(value)}
@@ -291,6 +446,16 @@ def _check_metrics(given: Mapping[Any, Any]) -> dict[str, float]:
 
 def _check_files(given: Mapping[Any, Any]) -> dict[str, bytes]:
     for name, content in given.items():
-        if not (isinstance(name, str) and FILE_NAME.fullmatch(name) and isinstance(content, str | bytes | bytearray)):
-            raise StrategyMistakeError(f"context.files[{name!r}] must be text or bytes, under a plain file name such as model.json")
-    return {name: content.encode() if isinstance(content, str) else bytes(content) for name, content in given.items()}
+        if not (
+            isinstance(name, str)
+            and FILE_NAME.fullmatch(name)
+            and isinstance(content, str | bytes | bytearray)
+        ):
+            raise StrategyMistakeError(
+                f"context.files[{name!r}] must be text or bytes, under a plain file name such as "
+                "model.json"
+            )
+    return {
+        name: content.encode() if isinstance(content, str) else bytes(content)
+        for name, content in given.items()
+    }

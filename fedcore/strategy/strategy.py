@@ -31,12 +31,15 @@ class StrategyContext:
     data_dir : Path or None
         Folder with the organizer's own data, such as a central test set, from ``FEDCORE_DATA``.
     metrics : dict of str to float
-        Put metrics of the new global model here, in ``start`` or ``update``. They are reported beside those of the clients.
+        Put metrics of the new global model here, in ``start`` or ``update``. They are reported
+        beside those of the clients.
     files : dict of str to bytes or str
-        Put result files here, by name. They are written to ``results/`` in the run directory, and replace earlier ones of the same name.
+        Put result files here, by name. They are written to ``results/`` in the run directory, and
+        replace earlier ones of the same name.
     roles : dict of str to str
-        ``statistic`` or ``constant`` for each weight that is not trained, such as BatchNorm's running mean. A server optimizer should only
-        average these. It is filled after the constructor has run.
+        ``statistic`` or ``constant`` for each weight that is not trained, such as BatchNorm's
+        running mean. A server optimizer should only average these. It is filled after the
+        constructor has run.
     """
 
     parameters: Mapping[str, str] = field(default_factory=dict)
@@ -57,26 +60,33 @@ class Request:
     Attributes
     ----------
     method : str, default "train"
-        The method of the task to call as ``method(weights, work)``: ``train``, or one marked with `fedcore.tasks.client_method`.
+        The method of the task to call as ``method(weights, work)``: ``train``, or one marked with
+        `fedcore.tasks.client_method`.
     weights : dict of str to ndarray
         Arrays of any shape by name. They are the global model of this round.
     extra : dict of str to ndarray
-        Arrays that are no part of the model, such as control variates. The method gets them as ``work.extra``.
+        Arrays that are no part of the model, such as control variates. The method gets them as
+        ``work.extra``.
     config : mapping
         JSON values, such as this round's learning rate. The method gets them as ``work.config``.
     reply : mapping of str to array-like, or None
-        Arrays with the names, shapes and dtypes that the method must return. Their values are ignored. By default, ``weights``.
+        Arrays with the names, shapes and dtypes that the method must return. Their values are
+        ignored. By default, ``weights``.
     reduce : str or mapping of str to str, default "mean"
-        How replies are combined, for all arrays or by name. ``mean`` is weighted by samples and keeps the dtype. ``sum`` gives float64 or
-        int64. Both are exact, and work with secure aggregation and simulation. ``min``, ``max``, ``concat`` (along the first axis,
-        of any length) and ``each`` (stacked along a new first axis) need every single reply, and must be declared in
-        `Strategy.needs_each_reply`.
+        How replies are combined, for all arrays or by name. ``mean`` is weighted by samples and
+        keeps the dtype. ``sum`` gives float64 or int64. Both are exact, and work with secure
+        aggregation and simulation. ``min``, ``max``, ``concat`` (along the first axis, of any
+        length) and ``each`` (stacked along a new first axis) need every single reply, and must be
+        declared in `Strategy.needs_each_reply`.
     clients : sequence of int, or None
-        Indexes of the clients to ask, all of which must answer. By default, the job samples them. Not with secure aggregation.
+        Indexes of the clients to ask, all of which must answer. By default, the job samples them.
+        Not with secure aggregation.
     partial : bool or None
-        Whether a quorum of the sampled clients is enough. If not, the round needs every client. By default, only if nothing is summed.
+        Whether a quorum of the sampled clients is enough. If not, the round needs every client. By
+        default, only if nothing is summed.
     evaluate : bool or None
-        Whether ``weights`` is a model that the task can evaluate. By default, only if the method is ``train``.
+        Whether ``weights`` is a model that the task can evaluate. By default, only if the method is
+        ``train``.
     """
 
     method: str = "train"
@@ -97,19 +107,23 @@ class Replies(Mapping[str, NDArray[Any]]):
     Attributes
     ----------
     tensors : dict of str to ndarray
-        The reduced arrays, which indexing also returns. `Request.reduce` gives their shapes and dtypes.
+        The reduced arrays, which indexing also returns. `Request.reduce` gives their shapes and
+        dtypes.
     samples : int, default 0
         Number of training samples of the clients that took part.
     count : int, default 0
         Number of those clients.
     clients : sequence of int, or None
-        Their indexes, in ascending order, which is the order of ``concat`` and ``each``. None in a simulation.
+        Their indexes, in ascending order, which is the order of ``concat`` and ``each``. None in a
+        simulation.
     client_samples : sequence of int, or None
         The number of training samples of each of them, in the same order.
     metrics : mapping of str to float
-        Means of their training loss, as ``loss``, and of their other training metrics. NaN if a metric is not finite at some client.
+        Means of their training loss, as ``loss``, and of their other training metrics. NaN if a
+        metric is not finite at some client.
     client_metrics : sequence of mappings, or None
-        The training metrics of each client, as far as its policy reveals them. None in a simulation and with secure aggregation.
+        The training metrics of each client, as far as its policy reveals them. None in a simulation
+        and with secure aggregation.
     """
 
     tensors: Weights
@@ -137,7 +151,8 @@ class Done:
     Attributes
     ----------
     weights : dict of str to ndarray
-        Arrays of any shape by name: the final model, or what the next strategy of a chain starts from.
+        Arrays of any shape by name: the final model, or what the next strategy of a chain starts
+        from.
     message : str
         Shown with the job's result, such as ``converged after 6 iterations``.
     evaluate : bool, default True
@@ -152,8 +167,9 @@ class Done:
 class Strategy:
     """The server's side of a federated algorithm.
 
-    All that it knows is in its *state*: any nesting of dicts, lists and tuples with numpy arrays, numbers, strings and None. FedCore stores
-    the state with each round and creates a new instance for each round, so attributes that are set after ``__init__`` are lost.
+    All that it knows is in its *state*: any nesting of dicts, lists and tuples with numpy arrays,
+    numbers, strings and None. FedCore stores the state with each round and creates a new instance
+    for each round, so attributes that are set after ``__init__`` are lost.
 
     Parameters
     ----------
@@ -176,7 +192,8 @@ class Strategy:
     """
 
     needs_each_reply: ClassVar[bool] = False
-    """Set this to use ``min``, ``max``, ``concat``, ``each`` or `Request.clients`. A job with secure aggregation is then refused."""
+    """Set this to use ``min``, ``max``, ``concat``, ``each`` or `Request.clients`. A job with
+    secure aggregation is then refused."""
 
     def __init__(self, context: StrategyContext) -> None:
         self.context = context
@@ -187,8 +204,8 @@ class Strategy:
         Parameters
         ----------
         weights : dict of str to ndarray
-            Arrays of any shape and dtype: those of ``task.initialWeights``, or else of the task's ``initial_weights``, or else none. In a
-            chain, the result of the previous strategy.
+            Arrays of any shape and dtype: those of ``task.initialWeights``, or else of the task's
+            ``initial_weights``, or else none. In a chain, the result of the previous strategy.
 
         Returns
         -------

@@ -1,4 +1,5 @@
 """Start, watch and restart child processes, for ``fedcore run`` and ``fedcore site run``.
 
-Read `supervisor` first: it decides what to do, without I/O. `monitor` is the loop that carries out its decisions.
+Read `supervisor` first: it decides what to do, without I/O. `monitor` is the loop that carries out
+its decisions.
 """

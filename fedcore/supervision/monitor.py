@@ -1,4 +1,7 @@
-"""Run child processes for a `Supervisor`, and wait for whatever happens next. ``fedcore run`` and ``fedcore site run`` share this loop."""
+"""Run child processes for a `Supervisor`, and wait for whatever happens next.
+
+``fedcore run`` and ``fedcore site run`` share this loop.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,9 @@ class Happened(NamedTuple):
 
 
 class ProcessMonitor:
-    """Starts, signals and reaps processes, which exit if this one dies. It handles SIGINT and SIGTERM inside a ``with`` block.
+    """Starts, signals and reaps processes, which exit if this one dies.
+
+    It handles SIGINT and SIGTERM inside a ``with`` block.
 
     A process is identified by its name and its job, which may be left out if there is only one.
 
@@ -66,11 +71,21 @@ class ProcessMonitor:
         descriptors: Mapping[str, int] | None = None,
         job: str = "",
     ) -> None:
-        """Start ``fedcore ARGUMENTS`` with additional environment variables; see `fedcore._util.process.launcher.Command`."""
-        environment = child_environment(os.environ, {**variables, "FEDCORE_TERMINATION_FILE": str(termination)})
+        """Start ``fedcore ARGUMENTS`` with additional environment variables; see
+        `fedcore._util.process.launcher.Command`.
+        """
+        environment = child_environment(
+            os.environ, {**variables, "FEDCORE_TERMINATION_FILE": str(termination)}
+        )
         descriptors = {"FEDCORE_LIFELINE_FD": self._lifeline, **(descriptors or {})}
         process = self._processes[job, name] = start_process(
-            name, arguments, environment, log=log, termination=termination, descriptors=descriptors, launcher=self._launcher
+            name,
+            arguments,
+            environment,
+            log=log,
+            termination=termination,
+            descriptors=descriptors,
+            launcher=self._launcher,
         )
         if process.child.sentinel is not None:
             self._selector.register(process.child.sentinel, selectors.EVENT_READ)
@@ -95,8 +110,13 @@ class ProcessMonitor:
         ready = {key.fd: key.data for key, _ in self._selector.select(timeout)}
         for on_readable in filter(None, ready.values()):
             on_readable()
-        stop_requests = self._signals.taken()  # first, or the SIGCHLD of an exit in between would be lost
-        ended = [key for key, process in self._processes.items() if process.child.sentinel in {None, *ready} and process.ended]
+        # First, or the SIGCHLD of an exit in between would be lost.
+        stop_requests = self._signals.taken()
+        ended = [
+            key
+            for key, process in self._processes.items()
+            if process.child.sentinel in {None, *ready} and process.ended
+        ]
         return Happened(stop_requests, [(job, self._reap(job, name)) for job, name in ended])
 
     def _reap(self, job: str, name: str) -> Exited:

@@ -24,19 +24,31 @@ if TYPE_CHECKING:
 
 _MAIN = "fedcore.cli.main"
 COMMAND = (sys.executable, "-P", "-m", _MAIN)
-"""Starts ``fedcore``. ``-P`` removes the current directory from the import path, where a file could have the name of a library."""
+"""Starts ``fedcore``. ``-P`` removes the current directory from the import path, where a file could
+have the name of a library."""
 
-_PASSED_ON = {"FEDCORE_BUCKET_RETRY_SECONDS", "FEDCORE_DATA", "FEDCORE_METRICS_MONITORED", "FEDCORE_TORCH_THREADS"}
+_PASSED_ON = {
+    "FEDCORE_BUCKET_RETRY_SECONDS",
+    "FEDCORE_DATA",
+    "FEDCORE_METRICS_MONITORED",
+    "FEDCORE_TORCH_THREADS",
+}
 _LOG_TAIL_BYTES = 4096
 _MESSAGE_CHARS = 512
 
 
 def child_environment(inherited: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a child: the inherited one without settings of the runner itself, updated with ``own``.
+    """Return the environment of a child: the inherited one without settings of the runner itself,
+    updated with ``own``.
 
-    By default, numerical libraries use one thread per process, because the workers share the machine's cores.
+    By default, numerical libraries use one thread per process, because the workers share the
+    machine's cores.
     """
-    environment = {key: value for key, value in inherited.items() if not key.startswith("FEDCORE_") or key in _PASSED_ON}
+    environment = {
+        key: value
+        for key, value in inherited.items()
+        if not key.startswith("FEDCORE_") or key in _PASSED_ON
+    }
     limit_threads(environment)
     environment["PYTHONUNBUFFERED"] = "1"
     return environment | dict(own)
@@ -61,7 +73,9 @@ class Process:
         self.child.send(number)
 
     def reap(self) -> Exited:
-        """Collect the exit status of an ended process, and kill all remaining processes that it started."""
+        """Collect the exit status of an ended process, and kill all remaining processes that it
+        started.
+        """
         self.child.send(signal.SIGKILL)
         code = self.child.wait()
         assert code is not None
@@ -75,8 +89,15 @@ class Process:
     def _exit_report(self) -> tuple[str, str, End | None, str]:
         try:
             report = json.loads(self.termination.read_bytes())
-            reason, message = str(report.get("reason", "")), str(report.get("message", ""))[:_MESSAGE_CHARS]
-            end = End(Phase(report["phase"]), EndReason(reason), message) if report.get("final") else None
+            reason, message = (
+                str(report.get("reason", "")),
+                str(report.get("message", ""))[:_MESSAGE_CHARS],
+            )
+            end = (
+                End(Phase(report["phase"]), EndReason(reason), message)
+                if report.get("final")
+                else None
+            )
         except (OSError, ValueError, AttributeError, KeyError):
             return "", "", None, ""
         return reason, message, end, str(report.get("cause", ""))
@@ -92,14 +113,18 @@ def start_process(
     descriptors: Mapping[str, int],
     launcher: Launcher | None = None,
 ) -> Process:
-    """Start ``fedcore ARGUMENTS`` in its own process group; without a launcher as a new interpreter."""
+    """Start ``fedcore ARGUMENTS`` in its own process group; without a launcher as a new
+    interpreter.
+    """
     termination.unlink(missing_ok=True)
     child = (launcher or Launcher()).start(Command(_MAIN, arguments, environment, log, descriptors))
     return Process(name, child, log, termination)
 
 
 def last_line(log: Path | GuardedPath) -> str:
-    """Return the last line of a log, without its beginning if it is long; empty if there is none."""
+    """Return the last line of a log, without its beginning if it is long; empty if there
+    is none.
+    """
     try:
         with log.open("rb") as file:
             file.seek(max(file.seek(0, os.SEEK_END) - _LOG_TAIL_BYTES, 0))

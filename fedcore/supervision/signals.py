@@ -1,4 +1,6 @@
-"""Handle SIGINT and SIGTERM in a loop (`SignalWaiter`), or as a KeyboardInterrupt (`interruptible`, `delay_interrupt`)."""
+"""Handle SIGINT and SIGTERM in a loop (`SignalWaiter`), or as a KeyboardInterrupt (`interruptible`,
+`delay_interrupt`).
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,9 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 class SignalWaiter:
     """Handles SIGINT and SIGTERM inside a ``with`` block.
 
-    The descriptor ``waiting`` is readable when one has arrived, and when a child has ended (SIGCHLD). Look for ended children after
-    calling `taken`, not before, or an end in between is missed.
+    The descriptor ``waiting`` is readable when one has arrived, and when a child has ended
+    (SIGCHLD). Look for ended children after calling `taken`, not before, or an end in between is
+    missed.
     """
 
     def __init__(self) -> None:
@@ -30,8 +33,11 @@ class SignalWaiter:
 
     def __enter__(self) -> None:
         self._fd_before = signal.set_wakeup_fd(self._writing, warn_on_full_buffer=False)
-        self._before = {number: signal.signal(number, _ignore) for number in (*_SIGNALS, signal.SIGCHLD)}
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])  # the mask is inherited from whatever started this process
+        self._before = {
+            number: signal.signal(number, _ignore) for number in (*_SIGNALS, signal.SIGCHLD)
+        }
+        # The mask is inherited from whatever started this process.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
 
     def __exit__(self, *_: object) -> None:
         signal.set_wakeup_fd(self._fd_before)
@@ -64,7 +70,9 @@ def interruptible() -> Iterator[None]:
 
 @contextmanager
 def delay_interrupt() -> Iterator[None]:
-    """Delay an interrupt until the end of the block, so that a process cannot start without being recorded."""
+    """Delay an interrupt until the end of the block, so that a process cannot start without being
+    recorded.
+    """
     taken: list[int] = []
     try:
         with _handled_by(lambda number, _: taken.append(number), *_SIGNALS, signal.SIGHUP):
@@ -75,7 +83,9 @@ def delay_interrupt() -> Iterator[None]:
 
 
 @contextmanager
-def _handled_by(handler: Callable[[int, FrameType | None], object], *numbers: signal.Signals) -> Iterator[None]:
+def _handled_by(
+    handler: Callable[[int, FrameType | None], object], *numbers: signal.Signals
+) -> Iterator[None]:
     """Replace the handlers of these signals temporarily. Ignored signals stay ignored."""
     before = {number: signal.getsignal(number) for number in numbers}
     for number, usual in before.items():

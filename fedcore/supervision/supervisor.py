@@ -1,7 +1,8 @@
 """Decide what to do when a local process ends, as a pure function of (state, event, now).
 
-Usually the coordinator ends the job. The supervisor restarts processes within their budgets, tells the coordinator which workers will not
-return and whether to end the job, and ends the job itself only if no coordinator is left.
+Usually the coordinator ends the job. The supervisor restarts processes within their budgets, tells
+the coordinator which workers will not return and whether to end the job, and ends the job itself
+only if no coordinator is left.
 """
 
 from __future__ import annotations
@@ -13,7 +14,13 @@ from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
 from fedcore._util.text import count
 from fedcore.engine.restart_policy import Cause, GaveUp, Record, RestartPolicy, after_end
-from fedcore.protocol.events import CoordinatorExited, CoordinatorGaveUp, Notice, WorkerExited, WorkerGaveUp
+from fedcore.protocol.events import (
+    CoordinatorExited,
+    CoordinatorGaveUp,
+    Notice,
+    WorkerExited,
+    WorkerGaveUp,
+)
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.summary import End
@@ -33,9 +40,11 @@ class Exited:
     reason: str = ""
     """Reason in its termination message."""
     message: str = ""
-    """Message in its termination message; for a coordinator without one the last line of its log."""
+    """Message in its termination message; for a coordinator without one the last line of its
+    log."""
     end: End | None = None
-    """Result of the job in a coordinator's termination message, which exists even if the event log could not be written."""
+    """Result of the job in a coordinator's termination message, which exists even if the event log
+    could not be written."""
     cause: str = ""
     """Name of the `fedcore.client.exit_status.Cause` in a worker's termination message."""
 
@@ -60,7 +69,10 @@ class TimePassed:
 
 @dataclass(frozen=True, slots=True)
 class WorkersWanted:
-    """Run the workers with these indexes. Others are forgotten once they have exited. This also ends a pause."""
+    """Run the workers with these indexes.
+
+    Others are forgotten once they have exited. This also ends a pause.
+    """
 
     indexes: tuple[int, ...]
 
@@ -94,16 +106,20 @@ class WriteJobInput:
     cause: End | None
 
 
-Event: TypeAlias = "Exited | JobFinished | StopRequested | TimePassed | WorkersWanted | StartsPaused"
+Event: TypeAlias = (
+    "Exited | JobFinished | StopRequested | TimePassed | WorkersWanted | StartsPaused"
+)
 Action: TypeAlias = "StartProcess | SendSignal | WriteJobInput | Notice"
 
 RUN_DIRECTORY_LOCKED = "RunDirectoryLocked"
 DISMISSAL_SECONDS = 20.0
-"""Time after the end of the job in which the coordinator tells the workers to stop. It takes up to three heartbeats (15 s)."""
+"""Time after the end of the job in which the coordinator tells the workers to stop. It takes up to
+three heartbeats (15 s)."""
 WORKERS_ALONE_SECONDS = 2.0
 """Time for workers to stop by themselves after the end, once the coordinator is gone."""
 COORDINATOR_ALONE_SECONDS = 1.0
-"""Time for the coordinator to stop after the end, once the workers are gone, in addition to the wait for its last scrape."""
+"""Time for the coordinator to stop after the end, once the workers are gone, in addition to the
+wait for its last scrape."""
 DRAIN_SECONDS = 10.0
 """Time between SIGTERM and SIGKILL."""
 
@@ -128,7 +144,10 @@ class _Managed:
 
 
 def worker_cause(exited: Exited, non_retryable: frozenset[int]) -> Cause:
-    """Classify the end of a worker. Exit codes 3 (quorum lost) and 4 (coordinator unreachable) are not the worker's fault."""
+    """Classify the end of a worker.
+
+    Exit codes 3 (quorum lost) and 4 (coordinator unreachable) are not the worker's fault.
+    """
     if exited.reason in {"stopped", "retired"}:
         return Cause.FINISHED
     if exited.exit_code in {0, 3, 4}:
@@ -164,9 +183,14 @@ class Supervisor:
         drain_seconds: float = DRAIN_SECONDS,
     ) -> None:
         used = attempts or {}
-        names: list[tuple[str, int | None, RestartPolicy]] = [] if coordinator is None else [(COORDINATOR, None, coordinator)]
+        names: list[tuple[str, int | None, RestartPolicy]] = (
+            [] if coordinator is None else [(COORDINATOR, None, coordinator)]
+        )
         names += [(worker_name(index), index, workers) for index in range(replicas)]
-        self._processes = {name: _Managed(name, index, Record(attempt=used.get(name, 0) + 1), policy) for name, index, policy in names}
+        self._processes = {
+            name: _Managed(name, index, Record(attempt=used.get(name, 0) + 1), policy)
+            for name, index, policy in names
+        }
         self._coordinator = self._processes.get(COORDINATOR)
         self._worker_policy = workers
         self._drain_seconds = drain_seconds
@@ -182,23 +206,35 @@ class Supervisor:
         self.end: End | None = None
         """Result of the job if the supervisor decided it, otherwise None."""
 
-    # -- state for the runner ---------------------------------------------------------------------------------------------------------
+    # -- state for the runner ----------------------------------------------------------------------
 
     @property
     def done(self) -> bool:
         """Whether the job and all its processes have ended."""
-        return self._over and not any(process.state is _State.RUNNING for process in self._processes.values())
+        return self._over and not any(
+            process.state is _State.RUNNING for process in self._processes.values()
+        )
 
     @property
     def running_workers(self) -> dict[int, float]:
         """Start time of each running worker, by index."""
-        running = (process for process in self._processes.values() if process.state is _State.RUNNING)
-        return {process.index: process.started_at or 0.0 for process in running if process.index is not None}
+        running = (
+            process for process in self._processes.values() if process.state is _State.RUNNING
+        )
+        return {
+            process.index: process.started_at or 0.0
+            for process in running
+            if process.index is not None
+        }
 
     @property
     def worker_restarts(self) -> int:
         """Number of restarted workers."""
-        return sum(max(process.started - 1, 0) for process in self._processes.values() if process.index is not None)
+        return sum(
+            max(process.started - 1, 0)
+            for process in self._processes.values()
+            if process.index is not None
+        )
 
     @property
     def coordinator_restarts(self) -> int:
@@ -240,7 +276,7 @@ class Supervisor:
                 assert_never(event)
         return actions + self._tick(now)
 
-    # -- ends -------------------------------------------------------------------------------------------------------------------------
+    # -- ends --------------------------------------------------------------------------------------
 
     def _exited(self, exited: Exited, now: float) -> list[Action]:
         process = self._processes[exited.name]
@@ -251,9 +287,17 @@ class Supervisor:
             return []
         if process is self._coordinator and exited.end is not None:
             return self._decide(exited.end, now)
-        cause = self._coordinator_cause(exited) if process.index is None else worker_cause(exited, self._non_retryable)
+        cause = (
+            self._coordinator_cause(exited)
+            if process.index is None
+            else worker_cause(exited, self._non_retryable)
+        )
         after = after_end(process.record, cause, process.started_at, now, process.policy)
-        how: dict[str, Any] = {"exit_code": exited.exit_code, "reason": exited.reason or None, "message": exited.message or None}
+        how: dict[str, Any] = {
+            "exit_code": exited.exit_code,
+            "reason": exited.reason or None,
+            "message": exited.message or None,
+        }
         how["attempt"] = process.record.attempt
         if cause is Cause.FINISHED:
             return []
@@ -265,23 +309,49 @@ class Supervisor:
                 if cause is Cause.FAILED
                 else {"disruption": after.disruptions}
             )
-            return [CoordinatorExited(**how) if process.index is None else WorkerExited(worker=process.name, **how)]
-        gave_up = CoordinatorGaveUp(**how) if process.index is None else WorkerGaveUp(worker=process.name, **how)
+            return [
+                CoordinatorExited(**how)
+                if process.index is None
+                else WorkerExited(worker=process.name, **how)
+            ]
+        gave_up = (
+            CoordinatorGaveUp(**how)
+            if process.index is None
+            else WorkerGaveUp(worker=process.name, **how)
+        )
         return [gave_up, *self._gave_up(process, after, exited, now)]
 
-    def _gave_up(self, process: _Managed, after: GaveUp, exited: Exited, now: float) -> list[Action]:
-        message = f"{process.name} ended with exit code {exited.exit_code}{f': {exited.message}' if exited.message else ''}"
+    def _gave_up(
+        self, process: _Managed, after: GaveUp, exited: Exited, now: float
+    ) -> list[Action]:
+        message = (
+            f"{process.name} ended with exit code "
+            f"{exited.exit_code}{f': {exited.message}' if exited.message else ''}"
+        )
         fatal = after.cause is Cause.FATAL
         if not fatal:
-            message += f"; {after.record.restarts} of {count(process.policy.max_restarts, 'restart is', 'restarts are')} used up"
+            message += (
+                f"; {after.record.restarts} of "
+                f"{count(process.policy.max_restarts, 'restart is', 'restarts are')} used up"
+            )
         if process.index is None:
-            return self._decide(End(Phase.FAILED, EndReason.NON_RETRYABLE_EXIT if fatal else EndReason.COORDINATOR_FAILED, message), now)
+            return self._decide(
+                End(
+                    Phase.FAILED,
+                    EndReason.NON_RETRYABLE_EXIT if fatal else EndReason.COORDINATOR_FAILED,
+                    message,
+                ),
+                now,
+            )
         self._gone.add(process.index)
         reason = EndReason.NON_RETRYABLE_EXIT if fatal else EndReason.QUORUM_UNREACHABLE
         return [WriteJobInput(tuple(sorted(self._gone)), End(Phase.FAILED, reason, message))]
 
     def _coordinator_cause(self, exited: Exited) -> Cause:
-        """Classify the end of a coordinator that has not ended the job. A locked run directory is free again after a restart."""
+        """Classify the end of a coordinator that has not ended the job.
+
+        A locked run directory is free again after a restart.
+        """
         fatal = exited.exit_code in self._non_retryable and exited.reason != RUN_DIRECTORY_LOCKED
         return Cause.FATAL if fatal else Cause.FAILED
 
@@ -299,12 +369,16 @@ class Supervisor:
         if self.interrupted:
             return self._send(signal.SIGKILL)
         if not self._over:
-            self.end = End(Phase.INTERRUPTED, EndReason.INTERRUPTED, "stopped by a signal; run it again with this run directory to resume")
+            self.end = End(
+                Phase.INTERRUPTED,
+                EndReason.INTERRUPTED,
+                "stopped by a signal; run it again with this run directory to resume",
+            )
         self.interrupted = True
         self._finish(term_at=now)
         return []
 
-    # -- time -------------------------------------------------------------------------------------------------------------------------
+    # -- time --------------------------------------------------------------------------------------
 
     def _tick(self, now: float) -> list[Action]:
         actions: list[Action] = []
@@ -324,13 +398,20 @@ class Supervisor:
         actions: list[Action] = []
         for process in self._waiting:
             if now >= process.record.not_before:
-                process.state, process.started_at, process.started = _State.RUNNING, now, process.record.attempt
+                process.state, process.started_at, process.started = (
+                    _State.RUNNING,
+                    now,
+                    process.record.attempt,
+                )
                 actions.append(StartProcess(process.name, process.record.attempt))
         return actions
 
     def _want(self, indexes: tuple[int, ...]) -> None:
         for index in indexes:
-            self._processes.setdefault(worker_name(index), _Managed(worker_name(index), index, Record(), self._worker_policy))
+            self._processes.setdefault(
+                worker_name(index),
+                _Managed(worker_name(index), index, Record(), self._worker_policy),
+            )
         for process in list(self._processes.values()):
             process.wanted = process.index is None or process.index in indexes
             if not process.wanted and process.state is not _State.RUNNING:
@@ -339,7 +420,15 @@ class Supervisor:
 
     @property
     def _waiting(self) -> list[_Managed]:
-        return [process for process in self._processes.values() if process.state is _State.WAITING and process.wanted and not self._paused]
+        return [
+            process
+            for process in self._processes.values()
+            if process.state is _State.WAITING and process.wanted and not self._paused
+        ]
 
     def _send(self, number: signal.Signals) -> list[Action]:
-        return [SendSignal(process.name, number) for process in self._processes.values() if process.state is _State.RUNNING]
+        return [
+            SendSignal(process.name, number)
+            for process in self._processes.values()
+            if process.state is _State.RUNNING
+        ]

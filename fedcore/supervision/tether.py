@@ -1,4 +1,6 @@
-"""Run a command that cannot watch the lifeline itself, such as a container runtime or a scheduler, which may not pass on descriptors."""
+"""Run a command that cannot watch the lifeline itself, such as a container runtime or a scheduler,
+which may not pass on descriptors.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,10 @@ _NOT_FOUND = 127
 
 
 def run_tethered(command: Sequence[str]) -> int:
-    """Run a command and return its exit code. Pass on SIGTERM, and end the whole process group if the supervisor dies."""
+    """Run a command and return its exit code.
+
+    Pass on SIGTERM, and end the whole process group if the supervisor dies.
+    """
     lifeline = int(os.environ.pop("FEDCORE_LIFELINE_FD"))
     try:
         child = subprocess.Popen(command)

@@ -1,4 +1,6 @@
-"""The public API for writing tasks. A task defines a worker's data and how it trains and evaluates a model.
+"""The public API for writing tasks.
+
+A task defines a worker's data and how it trains and evaluates a model.
 
 ``spec.task.entrypoint`` names a callable that takes a `Context` and returns the task.
 
@@ -7,16 +9,20 @@
 - `Finishes`: an optional method, to keep or use the final model: ``finish``
 - `TracksAccepted`: an optional method, to commit files after an update has counted: ``accepted``
 - `HasRoles`: an optional method, to name the tensors that are not trained: ``roles``
-- `HasFingerprint`: an optional method, to check that workers agree on what is not sent: ``fingerprint``
+- `HasFingerprint`: an optional method, to check that workers agree on what is not sent:
+  ``fingerprint``
 - `TrainsPrivately`: an optional method, for differential privacy: ``private_batch_size``
-- `HasPatients`: optional methods, to protect patients instead of records: ``patients``, ``eval_patients``
-- `EvaluatesRecords`: an optional method, for metrics with differential privacy: ``evaluate_records``
+- `HasPatients`: optional methods, to protect patients instead of records: ``patients``,
+  ``eval_patients``
+- `EvaluatesRecords`: an optional method, for metrics with differential privacy:
+  ``evaluate_records``
 - `PoolsData`: an optional method, for the pooled baseline of a simulation: ``pool``
 - `PrivateSteps`: batches, clipping and noise for DP-SGD
 - `client_method`: marks a further method that strategies may call
 - `DeclinedError`: raised by such a method to refuse a request
 - `Weights`: numpy arrays by name
-- `Context`: argument of the entrypoint: index of the worker, number of workers, parameters, data, state
+- `Context`: argument of the entrypoint: index of the worker, number of workers, parameters, data,
+  state
 - `DatasetRules`: part of the context: the columns and thresholds that a site has set for its data
 - `Work`: argument of ``train``: epochs, seed, round, progress
 - `Trained`: result of ``train``
@@ -29,8 +35,10 @@
 - `report_progress`: keeps a long training or evaluation from being restarted as stalled
 - `Parameters`: reads ``spec.task.parameters`` with types and bounds
 - `InvalidParameterError`: raised for a parameter that the task does not accept
-- `checked_by`: adds a check to run before anything starts, in ``fedcore validate`` and ``fedcore run``
-- `parse_partition`: reads a `Partition` from a parameter: random, iid, dirichlet(ALPHA) or shards(K)
+- `checked_by`: adds a check to run before anything starts, in ``fedcore validate`` and
+  ``fedcore run``
+- `parse_partition`: reads a `Partition` from a parameter: random, iid, dirichlet(ALPHA) or
+  shards(K)
 - `Partition`: partitions one dataset among the workers, for demos and experiments
 - `partition_by_column`: partitions the rows of a table by a column, such as the hospital
 - `evaluation_share`: divides a test set among the workers
@@ -46,10 +54,21 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.entrypoint import checked_by
-from fedcore.tasks.errors import DeclinedError, InvalidParameterError, NotPrivateError, TableError, TaskSetupError
+from fedcore.tasks.errors import (
+    DeclinedError,
+    InvalidParameterError,
+    NotPrivateError,
+    TableError,
+    TaskSetupError,
+)
 from fedcore.tasks.methods import client_method
 from fedcore.tasks.parameters import Parameters
-from fedcore.tasks.partition import Partition, evaluation_share, parse_partition, partition_by_column
+from fedcore.tasks.partition import (
+    Partition,
+    evaluation_share,
+    parse_partition,
+    partition_by_column,
+)
 from fedcore.tasks.private_steps import PrivateSteps
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.task import (

@@ -15,19 +15,22 @@ if TYPE_CHECKING:
 
 
 _SPARE_STATES: list[np.random.RandomState] = []
-"""Pool of idle generators. Reseeding one is much faster than creating it, which matters with thousands of simulated clients."""
+"""Pool of idle generators. Reseeding one is much faster than creating it, which matters with
+thousands of simulated clients."""
 
 
 class Batches:
-    """Iterates over the batches of one local training run. Each batch is an int64 array of sample indices, of shape (batch,).
+    """Iterates over the batches of one local training run.
+
+    Each batch is an int64 array of sample indices, of shape (batch,).
 
     Parameters
     ----------
     samples : int
         Number of local training samples, at least 1.
     batch_size : int
-        Samples in a batch. The last batch of an epoch may have fewer; a single sample left over joins the batch before it, because
-        BatchNorm cannot train on one sample.
+        Samples in a batch. The last batch of an epoch may have fewer; a single sample left over
+        joins the batch before it, because BatchNorm cannot train on one sample.
     epochs : float
         Number of epochs, rounded up to whole batches; at least one batch.
     seed : int
@@ -64,6 +67,8 @@ class Batches:
         while left > 0:
             order = np.arange(self._samples, dtype=np.int64)
             state.shuffle(order)
-            yield from [order[start:stop] for start, stop in pairwise([*self._starts, self._samples])][:left]
+            yield from [
+                order[start:stop] for start, stop in pairwise([*self._starts, self._samples])
+            ][:left]
             left -= len(self._starts)
         _SPARE_STATES.append(state)

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import DatasetRules
 
 ANALYSES = ("fedcore.analyses.", "fedcore.analyses:")
-"""The modules that a site imports before it has approved a job. An analysis that is reached in another way checks its level itself."""
+"""The modules that a site imports before it has approved a job. An analysis that is reached in
+another way checks its level itself."""
 _DESCRIBE = "_fedcore_disclosure"
 
 
@@ -29,7 +30,8 @@ class Disclosure:
 
     level: Level
     columns: tuple[str, ...] | None = None
-    """The columns that a built-in analysis reads. None for other code, whose level only its author vouches for."""
+    """The columns that a built-in analysis reads. None for other code, whose level only its author
+    vouches for."""
     warning: str = ""
     """What leaves the site regardless of its thresholds."""
     needs_masks: bool = False
@@ -45,24 +47,43 @@ class Disclosure:
     def violations(self, rules: DatasetRules) -> list[str]:
         """Return how the job goes beyond a dataset's rules."""
         problems = [
-            f"column {name} identifies a person" if name == rules.person else f"column {name} is not offered"
+            f"column {name} identifies a person"
+            if name == rules.person
+            else f"column {name} is not offered"
             for name in self.columns or ()
             if name == rules.person or (rules.columns is not None and name not in rules.columns)
         ]
-        too_much = f"the job needs the disclosure level {self.level}, but only {rules.disclosure} is allowed"
+        too_much = (
+            f"the job needs the disclosure level {self.level}, but only {rules.disclosure} is "
+            "allowed"
+        )
         return problems + ([too_much] if exceeds(self.level, rules.disclosure) else [])
 
     def enforce(self, rules: DatasetRules | None) -> None:
-        """Raise `TaskRefusedError` if there are violations. An analysis calls this itself, so that no other entrypoint evades the rules."""
+        """Raise `TaskRefusedError` if there are violations.
+
+        An analysis calls this itself, so that no other entrypoint evades the rules.
+        """
         if rules is not None and (problems := self.violations(rules)):
-            raise TaskRefusedError("the rules of the site's dataset do not allow this analysis", "; ".join(problems))
+            raise TaskRefusedError(
+                "the rules of the site's dataset do not allow this analysis", "; ".join(problems)
+            )
 
     def __str__(self) -> str:
-        return f"{self.level} ({'built-in analysis' if self.is_built_in else 'declared by the author'}): {MEANINGS[self.level]}"
+        return (
+            f"{self.level} "
+            f"({'built-in analysis' if self.is_built_in else 'declared by the author'}): "
+            f"{MEANINGS[self.level]}"
+        )
 
 
-def discloses(describe: Callable[[Mapping[str, str]], Disclosure]) -> Callable[[Entrypoint], Entrypoint]:
-    """Mark the entrypoint of a built-in analysis. ``describe`` takes the task's parameters, and may raise `InvalidParameterError`."""
+def discloses(
+    describe: Callable[[Mapping[str, str]], Disclosure],
+) -> Callable[[Entrypoint], Entrypoint]:
+    """Mark the entrypoint of a built-in analysis.
+
+    ``describe`` takes the task's parameters, and may raise `InvalidParameterError`.
+    """
 
     def decorate(entrypoint: Entrypoint) -> Entrypoint:
         setattr(entrypoint, _DESCRIBE, describe)
@@ -79,9 +100,16 @@ def is_built_in(entrypoint: str) -> bool:
 
 
 def find_disclosure(
-    entrypoint: str, parameters: Mapping[str, str], methods: Iterable[str], declared: Level | None, *, private: bool
+    entrypoint: str,
+    parameters: Mapping[str, str],
+    methods: Iterable[str],
+    declared: Level | None,
+    *,
+    private: bool,
 ) -> Disclosure:
-    """Return what a job reveals. A declaration can raise the level of a built-in analysis, but never lower it.
+    """Return what a job reveals.
+
+    A declaration can raise the level of a built-in analysis, but never lower it.
 
     Raises
     ------
@@ -97,4 +125,10 @@ def find_disclosure(
 def job_disclosure(spec: Spec) -> Disclosure:
     """Return what a job reveals about the sites that train. Raises like `find_disclosure`."""
     task, methods = spec.task, () if spec.strategy is None else spec.strategy.methods
-    return find_disclosure(task.worker_entrypoint, task.worker_parameters, methods, task.disclosure, private=spec.privacy_plan is not None)
+    return find_disclosure(
+        task.worker_entrypoint,
+        task.worker_parameters,
+        methods,
+        task.disclosure,
+        private=spec.privacy_plan is not None,
+    )

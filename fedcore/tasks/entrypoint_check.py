@@ -1,4 +1,7 @@
-"""Check a task's entrypoint before a run. The check runs in a subprocess, so the caller never imports the task and survives a crash."""
+"""Check a task's entrypoint before a run.
+
+The check runs in a subprocess, so the caller never imports the task and survives a crash.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,12 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from fedcore._util.process.launcher import Command, Launcher, share_with_later_processes, shareable_libraries
+from fedcore._util.process.launcher import (
+    Command,
+    Launcher,
+    share_with_later_processes,
+    shareable_libraries,
+)
 from fedcore._util.process.log import log_event
 from fedcore.tasks.entrypoint import CHECK, load_entrypoint
 from fedcore.tasks.errors import EntrypointError, InvalidParameterError
@@ -42,19 +50,35 @@ def check_entrypoint(
     entrypoint, search_dir
         As for `load_entrypoint`.
     timeout : float
-        Seconds after which the check is abandoned with a warning. Importing large libraries from a cold disk can take minutes.
+        Seconds after which the check is abandoned with a warning. Importing large libraries from a
+        cold disk can take minutes.
     context : Context or None
         Context of worker 0, to run the entrypoint's own check (`checked_by`) as well.
     launcher : Launcher or None
-        The launcher of the workers. If the task imports a library that the launcher can preload, it is preloaded and the check restarts.
+        The launcher of the workers. If the task imports a library that the launcher can preload, it
+        is preloaded and the check restarts.
     """
-    return run_check(__name__, entrypoint, search_dir, None if context is None else _encode(context), launcher, timeout)
+    return run_check(
+        __name__,
+        entrypoint,
+        search_dir,
+        None if context is None else _encode(context),
+        launcher,
+        timeout,
+    )
 
 
 def run_check(
-    module: str, entrypoint: str, search_dir: Path | None, context: bytes | None, launcher: Launcher | None, timeout: float = 60.0
+    module: str,
+    entrypoint: str,
+    search_dir: Path | None,
+    context: bytes | None,
+    launcher: Launcher | None,
+    timeout: float = 60.0,
 ) -> str | None:
-    """Run the ``main`` of a module that works like the one here, and return the problem that it finds, or None."""
+    """Run the ``main`` of a module that works like the one here, and return the problem that it
+    finds, or None.
+    """
     launcher = launcher or Launcher()
     result: str | None = _AGAIN
     while result == _AGAIN:
@@ -63,13 +87,36 @@ def run_check(
                 (Path(folder) / CONTEXT).write_bytes(context)
             result = _check(launcher, module, entrypoint, search_dir, Path(folder), timeout)
     if result is None:
-        log_event("entrypoint_not_checked", at="warning", entrypoint=entrypoint, message=f"importing it takes longer than {timeout:g} s")
+        log_event(
+            "entrypoint_not_checked",
+            at="warning",
+            entrypoint=entrypoint,
+            message=f"importing it takes longer than {timeout:g} s",
+        )
     return None if result == OK else result
 
 
-def _check(launcher: Launcher, module: str, entrypoint: str, search_dir: Path | None, folder: Path, timeout: float) -> str | None:
-    """Run `main` in a process, and return its result; None if it takes too long. The two processes exchange files in ``folder``."""
-    child = launcher.start(Command(module, [str(folder), entrypoint, str(search_dir or "")], dict(os.environ), folder / _OUTPUT, {}))
+def _check(
+    launcher: Launcher,
+    module: str,
+    entrypoint: str,
+    search_dir: Path | None,
+    folder: Path,
+    timeout: float,
+) -> str | None:
+    """Run `main` in a process, and return its result; None if it takes too long.
+
+    The two processes exchange files in ``folder``.
+    """
+    child = launcher.start(
+        Command(
+            module,
+            [str(folder), entrypoint, str(search_dir or "")],
+            dict(os.environ),
+            folder / _OUTPUT,
+            {},
+        )
+    )
     try:
         code = child.wait(timeout)
     finally:
@@ -79,7 +126,10 @@ def _check(launcher: Launcher, module: str, entrypoint: str, search_dir: Path | 
         return (folder / RESULT).read_bytes().decode(errors="replace")
     if code is None:
         return None
-    last = ((folder / _OUTPUT).read_bytes().decode(errors="replace").strip().splitlines() or ["it printed nothing"])[-1]
+    last = (
+        (folder / _OUTPUT).read_bytes().decode(errors="replace").strip().splitlines()
+        or ["it printed nothing"]
+    )[-1]
     return f'cannot import "{entrypoint}": the process ended with exit code {code}: {last}'
 
 
@@ -104,15 +154,26 @@ def main() -> None:
 
 
 def _stop_at_import(libraries: Sequence[str], result_file: Path) -> None:
-    """When the task is about to import one of these libraries, let the fork server import it, and ask for another check.
+    """When the task is about to import one of these libraries, let the fork server import it, and
+    ask for another check.
 
-    The check continues if the task has set environment variables or has its own copy of the library: the server's import would differ.
+    The check continues if the task has set environment variables or has its own copy of the
+    library: the server's import would differ.
     """
-    specs, environment, pid = {name: PathFinder.find_spec(name) for name in libraries}, dict(os.environ), os.getpid()
+    specs, environment, pid = (
+        {name: PathFinder.find_spec(name) for name in libraries},
+        dict(os.environ),
+        os.getpid(),
+    )
 
     def audit(event: str, details: tuple[Any, ...]) -> None:
         spec = specs.get(details[0].partition(".")[0]) if event == "import" else None
-        if spec is not None and spec == PathFinder.find_spec(spec.name) and os.environ == environment and os.getpid() == pid:
+        if (
+            spec is not None
+            and spec == PathFinder.find_spec(spec.name)
+            and os.environ == environment
+            and os.getpid() == pid
+        ):
             _share(spec.name, result_file)
 
     sys.addaudithook(audit)
@@ -126,12 +187,21 @@ def _share(library: str, result_file: Path) -> NoReturn:
 
 def _encode(context: Context) -> bytes:
     data_dir = None if context.data_dir is None else str(context.data_dir)
-    return json.dumps([context.index, context.replicas, context.seed, dict(context.parameters), data_dir]).encode()
+    return json.dumps(
+        [context.index, context.replicas, context.seed, dict(context.parameters), data_dir]
+    ).encode()
 
 
 def _decode(encoded: bytes, job_dir: Path | None) -> Context:
     index, replicas, seed, parameters, data_dir = json.loads(encoded)
-    return Context(index, replicas, seed, parameters, None if data_dir is None else Path(data_dir), job_dir=job_dir)
+    return Context(
+        index,
+        replicas,
+        seed,
+        parameters,
+        None if data_dir is None else Path(data_dir),
+        job_dir=job_dir,
+    )
 
 
 if __name__ == "__main__":

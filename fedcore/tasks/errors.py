@@ -21,9 +21,11 @@ from pathlib import Path
 
 
 class DeclinedError(Exception):
-    """Raise this in a method that a strategy calls, to refuse the request: for example, because the answer would reveal records.
+    """Raise this in a method that a strategy calls, to refuse the request: for example, because the
+    answer would reveal records.
 
-    If the round needs this client, the job ends and names it. A site keeps the message in its own log; other workers send it too.
+    If the round needs this client, the job ends and names it. A site keeps the message in its own
+    log; other workers send it too.
     """
 
 
@@ -35,7 +37,8 @@ class EntrypointError(Exception):
     message : str
         What is wrong.
     detail : str
-        Text of the error that the user's module raised. It may contain data, so only the worker's own log has it.
+        Text of the error that the user's module raised. It may contain data, so only the worker's
+        own log has it.
     """
 
     def __init__(self, message: str, detail: str = "") -> None:
@@ -45,7 +48,9 @@ class EntrypointError(Exception):
 
 
 class InvalidParameterError(ValueError):
-    """A task does not know a parameter or does not accept its value. The job is invalid: restarting the worker does not help.
+    """A task does not know a parameter or does not accept its value.
+
+    The job is invalid: restarting the worker does not help.
 
     Parameters
     ----------
@@ -63,7 +68,10 @@ class InvalidParameterError(ValueError):
         self.name = name
         self.value = value
         self.allowed = allowed
-        super().__init__(f"spec.task.parameters.{name}: {problem or f'{value!r} is not allowed'}; allowed: {allowed}")
+        super().__init__(
+            f"spec.task.parameters.{name}: {problem or f'{value!r} is not allowed'}; allowed: "
+            f"{allowed}"
+        )
 
 
 class TaskSetupError(ValueError):
@@ -72,7 +80,8 @@ class TaskSetupError(ValueError):
     Parameters
     ----------
     message : str
-        What is wrong. It is sent to the coordinator, so it may give names, dtypes and shapes of tensors, but no values.
+        What is wrong. It is sent to the coordinator, so it may give names, dtypes and shapes of
+        tensors, but no values.
     detail : str
         More information, for the worker's own log.
     """
@@ -84,7 +93,10 @@ class TaskSetupError(ValueError):
 
 
 class TaskRefusedError(TaskSetupError):
-    """A task or script does something that a job cannot support. The job is invalid: restarting the worker does not help."""
+    """A task or script does something that a job cannot support.
+
+    The job is invalid: restarting the worker does not help.
+    """
 
 
 class TableError(TaskSetupError):
@@ -93,8 +105,8 @@ class TableError(TaskSetupError):
     Parameters
     ----------
     message : str
-        What is wrong. It leaves the site, so it has no values, and gives the position of a column instead of its name: if a file has no
-        header, the names may be a record.
+        What is wrong. It leaves the site, so it has no values, and gives the position of a column
+        instead of its name: if a file has no header, the names may be a record.
     detail : str
         The full explanation, which is shown only at the site.
     """
@@ -104,7 +116,10 @@ class TableError(TaskSetupError):
 
 
 class NotPrivateError(Exception):
-    """A model cannot be trained with differential privacy. The message says why, and contains no data."""
+    """A model cannot be trained with differential privacy.
+
+    The message says why, and contains no data.
+    """
 
 
 class MnistFilesError(Exception):
@@ -115,23 +130,34 @@ class MnistDownloadError(Exception):
     """The full MNIST dataset could not be downloaded; a retry may succeed."""
 
 
-_LIBRARIES = tuple({*(sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")), str(Path(__file__).parents[1])})
+_LIBRARIES = tuple(
+    {
+        *(sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")),
+        str(Path(__file__).parents[1]),
+    }
+)
 
 
 def locate_error(error: BaseException) -> traceback.FrameSummary | None:
-    """Return the innermost frame of an error in the user's own code, otherwise the innermost one outside the import system."""
+    """Return the innermost frame of an error in the user's own code, otherwise the innermost one
+    outside the import system.
+    """
     return locate_frame(traceback.extract_tb(error.__traceback__))
 
 
 def locate_frame(stack: traceback.StackSummary) -> traceback.FrameSummary | None:
-    """Return the innermost frame of a stack in the user's own code, otherwise the innermost one outside the import system."""
+    """Return the innermost frame of a stack in the user's own code, otherwise the innermost one
+    outside the import system.
+    """
     frames = [frame for frame in stack if not frame.filename.startswith("<frozen")]
     own = [frame for frame in frames if not frame.filename.startswith(_LIBRARIES)]
     return next(reversed(own or frames), None)
 
 
 def describe_error(error: BaseException) -> str:
-    """Return the type and location of an error, such as ``ValueError at task.py:12 in train``, without its text, which may contain data."""
+    """Return the type and location of an error, such as ``ValueError at task.py:12 in train``,
+    without its text, which may contain data.
+    """
     frame = locate_error(error)
     if frame is None:
         return type(error).__name__

@@ -13,13 +13,16 @@ _MARK = "_fedcore_client_method"
 
 
 def client_method(method: _Method) -> _Method:
-    """Let strategies call a method of a task. Apart from ``train``, a coordinator can call no other method for a strategy.
+    """Let strategies call a method of a task.
+
+    Apart from ``train``, a coordinator can call no other method for a strategy.
 
     Parameters
     ----------
     method : callable (self, weights, work)
-        Takes the arguments of `Task.train`. It returns a dict of arrays with the names, shapes and dtypes that the request describes, or a
-        `Trained` with such a dict. It may raise `DeclinedError`.
+        Takes the arguments of `Task.train`. It returns a dict of arrays with the names, shapes and
+        dtypes that the request describes, or a `Trained` with such a dict. It may raise
+        `DeclinedError`.
 
     Returns
     -------
@@ -44,12 +47,21 @@ def client_method(method: _Method) -> _Method:
 
 def list_methods(task: object) -> list[str]:
     """Return the names of the methods that a strategy may call."""
-    marked = {name for owner in type(task).__mro__ for name, value in vars(owner).items() if getattr(value, _MARK, False) is True}
+    marked = {
+        name
+        for owner in type(task).__mro__
+        for name, value in vars(owner).items()
+        if getattr(value, _MARK, False) is True
+    }
     return sorted(marked | ({"train"} if hasattr(task, "train") else set()))
 
 
-def call_method(task: object, name: str, weights: Weights, work: Work, samples: int | None) -> Trained:
-    """Call ``train`` or a marked method with arrays of any shape and dtype. ``samples`` is the weight of a reply that is a plain dict.
+def call_method(
+    task: object, name: str, weights: Weights, work: Work, samples: int | None
+) -> Trained:
+    """Call ``train`` or a marked method with arrays of any shape and dtype.
+
+    ``samples`` is the weight of a reply that is a plain dict.
 
     Raises
     ------
@@ -63,5 +75,7 @@ def call_method(task: object, name: str, weights: Weights, work: Work, samples: 
     if not isinstance(result, Mapping):
         return cast("Trained", result)
     if samples is None:
-        raise TaskSetupError(f"{name}() must return Trained(arrays, samples), because samples() returned None")
+        raise TaskSetupError(
+            f"{name}() must return Trained(arrays, samples), because samples() returned None"
+        )
     return Trained(dict(result), samples)

@@ -1,7 +1,7 @@
 """Read ``spec.task.parameters`` with types and bounds.
 
-The parameters are free strings, so that the API of a job does not depend on the task. Checking them here finds a mistyped name or value
-before the training starts.
+The parameters are free strings, so that the API of a job does not depend on the task. Checking them
+here finds a mistyped name or value before the training starts.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
 
 class Parameters:
-    """Typed access to the task parameters. Read each with one call, then call `finish` to reject unknown ones.
+    """Typed access to the task parameters.
+
+    Read each with one call, then call `finish` to reject unknown ones.
 
     Parameters
     ----------
@@ -35,8 +37,8 @@ class Parameters:
     >>> parameters.finish()
     Traceback (most recent call last):
     ...
-    fedcore.tasks.errors.InvalidParameterError: spec.task.parameters.momentun: unknown parameter (did you mean "momentum"?);     allowed:
-    learningRate, momentum
+    fedcore.tasks.errors.InvalidParameterError: spec.task.parameters.momentun: unknown parameter
+    (did you mean "momentum"?); allowed: learningRate, momentum
     """
 
     def __init__(self, values: Mapping[str, str]) -> None:
@@ -88,7 +90,15 @@ class Parameters:
             raise InvalidParameterError(name, value, " | ".join(allowed))
         return value
 
-    def number(self, name: str, default: float, *, above: float = -math.inf, at_least: float = -math.inf, below: float = math.inf) -> float:
+    def number(
+        self,
+        name: str,
+        default: float,
+        *,
+        above: float = -math.inf,
+        at_least: float = -math.inf,
+        below: float = math.inf,
+    ) -> float:
         """Read a finite number.
 
         Parameters
@@ -114,7 +124,10 @@ class Parameters:
         """
         text = self.text(name, repr(default))
         bounds = (("above", above), ("of at least", at_least), ("below", below))
-        allowed = f"a number {' and '.join(f'{word} {bound:g}' for word, bound in bounds if math.isfinite(bound))}".rstrip()
+        allowed = (
+            "a number "
+            f"{' and '.join(f'{word} {bound:g}' for word, bound in bounds if math.isfinite(bound))}"
+        ).rstrip()
         try:
             value = float(text)
         except ValueError:
@@ -148,7 +161,11 @@ class Parameters:
             The value is not an integer within the bounds.
         """
         text = self.text(name, str(default))
-        allowed = f"a whole number of at least {at_least}" if at_most is None else f"a whole number from {at_least} to {at_most}"
+        allowed = (
+            f"a whole number of at least {at_least}"
+            if at_most is None
+            else f"a whole number from {at_least} to {at_most}"
+        )
         try:
             value = int(text)
         except ValueError:
@@ -168,5 +185,14 @@ class Parameters:
         for name, value in self._values.items():
             if name not in self._known:
                 similar = difflib.get_close_matches(name, self._known, n=1)
-                problem = f'unknown parameter (did you mean "{similar[0]}"?)' if similar else "unknown parameter"
-                raise InvalidParameterError(name, value, ", ".join(self._known) or "none, since this task has no parameters", problem)
+                problem = (
+                    f'unknown parameter (did you mean "{similar[0]}"?)'
+                    if similar
+                    else "unknown parameter"
+                )
+                raise InvalidParameterError(
+                    name,
+                    value,
+                    ", ".join(self._known) or "none, since this task has no parameters",
+                    problem,
+                )

@@ -1,18 +1,23 @@
 """Partition one dataset among the workers, for demos and experiments.
 
-Each worker computes its own partition from (index, replicas, seed). The random numbers come from `numpy.random.RandomState`, whose stream
-is the same in every version of numpy: the workers of a job may have different ones, and the stream of `default_rng` may change.
+Each worker computes its own partition from (index, replicas, seed). The random numbers come from
+`numpy.random.RandomState`, whose stream is the same in every version of numpy: the workers of a job
+may have different ones, and the stream of `default_rng` may change.
 
-- ``random``: Each worker samples its own subset. Subsets overlap, and have between 0.5 and 1.5 times the size of an equal split.
+- ``random``: Each worker samples its own subset. Subsets overlap, and have between 0.5 and 1.5
+  times the size of an equal split.
 - ``iid``: Disjoint random subsets of equal size.
-- ``dirichlet(ALPHA)``: Disjoint subsets with different class proportions, sampled from Dirichlet(ALPHA) for each class. A small ALPHA
-  gives each worker few classes, a large one nearly iid data: Li, Diao, Chen and He, Federated Learning on Non-IID Data
-  Silos, ICDE 2022, arXiv:2102.02079, section IV, distribution-based label imbalance.
-- ``shards(K)``: The samples are sorted by class and cut into K shards of equal size per worker, and each worker gets K shards at
-  random. It then has about K classes: McMahan et al., Communication-Efficient Learning of Deep Networks from
-  Decentralized Data, AISTATS 2017, arXiv:1602.05629, section 3, where K is 2.
+- ``dirichlet(ALPHA)``: Disjoint subsets with different class proportions, sampled from
+  Dirichlet(ALPHA) for each class. A small ALPHA gives each worker few classes, a large one nearly
+  iid data: Li, Diao, Chen and He, Federated Learning on Non-IID Data Silos, ICDE 2022,
+  arXiv:2102.02079, section IV, distribution-based label imbalance.
+- ``shards(K)``: The samples are sorted by class and cut into K shards of equal size per worker, and
+  each worker gets K shards at random. It then has about K classes: McMahan et al.,
+  Communication-Efficient Learning of Deep Networks from Decentralized Data, AISTATS 2017,
+  arXiv:1602.05629, section 3, where K is 2.
 
-`partition_by_column` follows a grouping that the data already has, such as the hospital or the author.
+`partition_by_column` follows a grouping that the data already has, such as the hospital or the
+author.
 """
 
 from __future__ import annotations
@@ -39,12 +44,15 @@ Indices = NDArray[np.int64]
 _SELECTION, _RANDOM, _DIRICHLET, _SHARDS = 1, 2, 3, 4
 """Second component of the seed, which gives each step its own random stream."""
 _MIN_DIRICHLET_SAMPLES = 10
-"""Minimum number of samples per worker, if the dataset is large enough. An update from fewer samples would be mostly noise."""
+"""Minimum number of samples per worker, if the dataset is large enough. An update from fewer
+samples would be mostly noise."""
 
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """A scheme that divides one dataset among the workers. Create it with `parse_partition`, which explains the kinds.
+    """A scheme that divides one dataset among the workers.
+
+    Create it with `parse_partition`, which explains the kinds.
 
     Attributes
     ----------
@@ -76,10 +84,20 @@ class Partition:
             There are fewer samples than shards.
         """
         if self.shards * replicas > samples:
-            problem = f"{count(samples, 'sample')} cannot be cut into {count(self.shards, 'shard')} for each of {count(replicas, 'worker')}"
-            raise InvalidParameterError("partition", f"shards({self.shards})", f"shards(K) with K up to {samples // replicas}", problem)
+            problem = (
+                f"{count(samples, 'sample')} cannot be cut into {count(self.shards, 'shard')} for "
+                f"each of {count(replicas, 'worker')}"
+            )
+            raise InvalidParameterError(
+                "partition",
+                f"shards({self.shards})",
+                f"shards(K) with K up to {samples // replicas}",
+                problem,
+            )
 
-    def share(self, labels: NDArray[Any], *, samples: int, index: int, replicas: int, seed: int) -> Indices:
+    def share(
+        self, labels: NDArray[Any], *, samples: int, index: int, replicas: int, seed: int
+    ) -> Indices:
         """Select one worker's samples.
 
         Parameters
@@ -87,7 +105,8 @@ class Partition:
         labels : ndarray of shape (n,)
             Integer class label of each sample in the dataset.
         samples : int
-            How many of the n samples the job uses, from ``replicas`` to n. The selection depends only on ``seed``.
+            How many of the n samples the job uses, from ``replicas`` to n. The selection depends
+            only on ``seed``.
         index : int
             The worker, 0 to ``replicas - 1``.
         replicas : int
@@ -108,7 +127,10 @@ class Partition:
             There are fewer samples than shards.
         """
         if not 0 <= index < replicas <= samples <= len(labels):
-            raise ValueError(f"cannot give worker {index} of {replicas} a share of {samples} samples from {len(labels)}")
+            raise ValueError(
+                f"cannot give worker {index} of {replicas} a share of {samples} samples from "
+                f"{len(labels)}"
+            )
         self.check(samples=samples, replicas=replicas)
         shares = _divide(self, labels.tobytes(), labels.dtype.str, samples, replicas, seed)
         if self.kind != "random":
@@ -128,7 +150,8 @@ def parse_partition(text: str) -> Partition:
 
         - ``iid``: disjoint random subsets of equal size.
         - ``random``: overlapping random subsets, of 0.5 to 1.5 times that size.
-        - ``dirichlet(ALPHA)``: disjoint subsets with different class proportions. A small ALPHA gives each worker few classes.
+        - ``dirichlet(ALPHA)``: disjoint subsets with different class proportions. A small ALPHA
+          gives each worker few classes.
         - ``shards(K)``: disjoint subsets with about K classes each.
 
     Returns
@@ -139,7 +162,8 @@ def parse_partition(text: str) -> Partition:
     Raises
     ------
     InvalidParameterError
-        The text is none of these, ALPHA is not a number above 0, or K is not a whole number above 0.
+        The text is none of these, ALPHA is not a number above 0, or K is not a whole number above
+        0.
 
     Examples
     --------
@@ -160,16 +184,21 @@ def parse_partition(text: str) -> Partition:
     except ValueError:
         alpha = 0.0
     if not 0 < alpha < float("inf"):
-        allowed = "random | iid | dirichlet(ALPHA) | shards(K) with ALPHA and K above 0, such as dirichlet(0.5) or shards(2)"
+        allowed = (
+            "random | iid | dirichlet(ALPHA) | shards(K) with ALPHA and K above 0, such as "
+            "dirichlet(0.5) or shards(2)"
+        )
         raise InvalidParameterError("partition", text, allowed)
     return Partition("dirichlet", alpha)
 
 
 def partition_by_column(column: ArrayLike, replicas: int) -> list[Indices]:
-    """Partition the rows of a table so that all rows with the same value in a column belong to the same worker.
+    """Partition the rows of a table so that all rows with the same value in a column belong to the
+    same worker.
 
-    With one worker for each distinct value, worker i gets the i-th value in sorted order. With fewer workers, the values are grouped:
-    each goes to the worker with the fewest rows so far, starting with the most frequent value. No random numbers are used.
+    With one worker for each distinct value, worker i gets the i-th value in sorted order. With
+    fewer workers, the values are grouped: each goes to the worker with the fewest rows so far,
+    starting with the most frequent value. No random numbers are used.
 
     Parameters
     ----------
@@ -186,17 +215,22 @@ def partition_by_column(column: ArrayLike, replicas: int) -> list[Indices]:
     Raises
     ------
     TaskSetupError
-        A value is missing (None, NaN or an empty string), the values cannot be sorted, or there are more workers than distinct values.
+        A value is missing (None, NaN or an empty string), the values cannot be sorted, or there are
+        more workers than distinct values.
 
     Examples
     --------
     >>> from fedcore.tasks import partition_by_column
-    >>> [rows.tolist() for rows in partition_by_column(["Oslo", "Bern", "Oslo", "Graz"], replicas=3)]
+    >>> cities = ["Oslo", "Bern", "Oslo", "Graz"]
+    >>> [rows.tolist() for rows in partition_by_column(cities, replicas=3)]
     [[1], [3], [0, 2]]
     """
-    values = np.asarray(column, dtype=object)  # otherwise, NaN among strings would become the string "nan"
+    # Otherwise, NaN among strings would become the string "nan".
+    values = np.asarray(column, dtype=object)
     if values.ndim != 1:
-        raise TaskSetupError(f"the column to partition by must have the shape (n,), not {values.shape}")
+        raise TaskSetupError(
+            f"the column to partition by must have the shape (n,), not {values.shape}"
+        )
     if missing := [row for row, value in enumerate(values) if _is_missing(value)]:
         raise TaskSetupError(
             "the column to partition by has missing values; drop those rows, or fill in a value",
@@ -208,10 +242,13 @@ def partition_by_column(column: ArrayLike, replicas: int) -> list[Indices]:
             rows.setdefault(value, []).append(row)
         groups = [rows[value] for value in sorted(rows)]
     except TypeError as error:
-        raise TaskSetupError("the column to partition by must contain only numbers or only strings", str(error)) from None
+        raise TaskSetupError(
+            "the column to partition by must contain only numbers or only strings", str(error)
+        ) from None
     if not 1 <= replicas <= len(groups):
         raise TaskSetupError(
-            f"cannot divide a column with {count(len(groups), 'distinct value')} among {replicas} workers; use at most one worker per value"
+            f"cannot divide a column with {count(len(groups), 'distinct value')} among {replicas} "
+            "workers; use at most one worker per value"
         )
     if replicas == len(groups):
         return [np.array(group, dtype=np.int64) for group in groups]
@@ -258,28 +295,50 @@ def evaluation_share(samples: int, *, index: int, replicas: int) -> Indices:
 
 
 @lru_cache(maxsize=1)
-def _divide(partition: Partition, labels: bytes, dtype: str, samples: int, replicas: int, seed: int) -> Sequence[Indices]:
-    """Return every worker's partition, or one common pool if partitions overlap. Cached, because a process may simulate many clients."""
+def _divide(
+    partition: Partition, labels: bytes, dtype: str, samples: int, replicas: int, seed: int
+) -> Sequence[Indices]:
+    """Return every worker's partition, or one common pool if partitions overlap.
+
+    Cached, because a process may simulate many clients.
+    """
     classes = np.frombuffer(labels, dtype)
-    selected = np.random.RandomState([seed, _SELECTION]).permutation(len(classes))[:samples].astype(np.int64)
+    selected = (
+        np.random.RandomState([seed, _SELECTION])
+        .permutation(len(classes))[:samples]
+        .astype(np.int64)
+    )
     if partition.kind == "random":
         return [selected]
     if partition.kind == "iid":
         return np.array_split(selected, replicas)
     if partition.kind == "shards":
-        shards = np.array_split(selected[np.argsort(classes[selected], kind="stable")], partition.shards * replicas)
-        dealt = np.random.RandomState([seed, _SHARDS]).permutation(len(shards)).reshape(replicas, partition.shards)
+        shards = np.array_split(
+            selected[np.argsort(classes[selected], kind="stable")], partition.shards * replicas
+        )
+        dealt = (
+            np.random.RandomState([seed, _SHARDS])
+            .permutation(len(shards))
+            .reshape(replicas, partition.shards)
+        )
         return [np.concatenate([shards[number] for number in numbers]) for numbers in dealt]
     state = np.random.RandomState([seed, _DIRICHLET])
     return _dirichlet_shares(selected, classes[selected], partition.alpha, replicas, state)
 
 
-def _dirichlet_shares(selected: Indices, labels: NDArray[Any], alpha: float, replicas: int, state: np.random.RandomState) -> list[Indices]:
+def _dirichlet_shares(
+    selected: Indices,
+    labels: NDArray[Any],
+    alpha: float,
+    replicas: int,
+    state: np.random.RandomState,
+) -> list[Indices]:
     shares: list[list[int]] = [[] for _ in range(replicas)]
     for label in np.unique(labels):
         members = selected[labels == label]
         proportions = state.dirichlet(np.full(replicas, alpha))
-        if not np.isfinite(proportions).all():  # with a tiny alpha all gamma draws underflow to 0: one worker gets the whole class
+        # With a tiny alpha all gamma draws underflow to 0: one worker gets the whole class.
+        if not np.isfinite(proportions).all():
             proportions = np.eye(replicas)[state.randint(replicas)]
         cuts = np.rint(np.cumsum(proportions)[:-1] * len(members)).astype(np.int64)
         for share, part in zip(shares, np.split(members, cuts), strict=True):

@@ -1,11 +1,13 @@
-"""Framework-independent DP-SGD: Poisson sampling of batches, per-sample gradient clipping and Gaussian noise.
+"""Framework-independent DP-SGD: Poisson sampling of batches, per-sample gradient clipping and
+Gaussian noise.
 
-All randomness comes from the operating system. The coordinator knows the job's seed, and could subtract noise that was drawn from it.
+All randomness comes from the operating system. The coordinator knows the job's seed, and could
+subtract noise that was drawn from it.
 
 References
 ----------
-Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang, Deep Learning with Differential Privacy, CCS 2016, arXiv:1607.00133,
-algorithm 1.
+Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang, Deep Learning with Differential Privacy,
+CCS 2016, arXiv:1607.00133, algorithm 1.
 """
 
 from __future__ import annotations
@@ -27,25 +29,31 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 _ALARM_DEVIATIONS = 6
-"""How far the noisy count of skipped records must stand out from its noise. Noise alone gets there once in a billion rounds."""
+"""How far the noisy count of skipped records must stand out from its noise. Noise alone gets there
+once in a billion rounds."""
 
 
 @dataclass(slots=True)
 class PrivateSteps:
-    """The DP-SGD steps that a worker has charged to its privacy budget for one round: ``work.private``. Iterate over it only once.
+    """The DP-SGD steps that a worker has charged to its privacy budget for one round:
+    ``work.private``.
 
-    For every batch, including empty ones, compute the per-sample gradients, and pass the `noisy_mean` of their `clipped_sum` to the
-    optimizer. Nothing else that is computed from the data may affect the weights.
+    Iterate over it only once.
 
-    With ``privacy.unit: patient``, a batch has all records of the sampled patients, and each patient contributes the mean of their
-    clipped gradients. The training code is the same.
+    For every batch, including empty ones, compute the per-sample gradients, and pass the
+    `noisy_mean` of their `clipped_sum` to the optimizer. Nothing else that is computed from the
+    data may affect the weights.
+
+    With ``privacy.unit: patient``, a batch has all records of the sampled patients, and each
+    patient contributes the mean of their clipped gradients. The training code is the same.
 
     Attributes
     ----------
     samples : int
         Number of local training records.
     batch_size : int
-        Expected number of records or patients in a batch, by which sums are divided. The actual number is random and must stay secret.
+        Expected number of records or patients in a batch, by which sums are divided. The actual
+        number is random and must stay secret.
     sampling_rate : float
         Probability that a given record or patient is included in a batch.
     steps : int
@@ -72,7 +80,8 @@ class PrivateSteps:
     >>> def train(self, weights, work):
     ...     for batch in work.private:
     ...         inputs, targets = self.inputs[batch], self.targets[batch]
-    ...         gradients = (inputs @ weights["w"] - targets)[:, np.newaxis] * inputs  # one row for each record
+    ...         # One row for each record.
+    ...         gradients = (inputs @ weights["w"] - targets)[:, np.newaxis] * inputs
     ...         weights["w"] -= 0.1 * work.private.noisy_mean(work.private.clipped_sum(gradients))
     ...     return Trained(weights, len(self.targets))
     """
@@ -97,7 +106,11 @@ class PrivateSteps:
 
     def __post_init__(self) -> None:
         """Compute the weight of each record."""
-        self._shares = np.ones(self.samples) if self.patients is None else 1 / np.bincount(self.patients)[self.patients]
+        self._shares = (
+            np.ones(self.samples)
+            if self.patients is None
+            else 1 / np.bincount(self.patients)[self.patients]
+        )
 
     @property
     def released(self) -> int:
@@ -109,26 +122,39 @@ class PrivateSteps:
         return self.steps
 
     def __iter__(self) -> Iterator[NDArray[np.int64]]:
-        """Yield Poisson-sampled batches as int64 index arrays of shape (batch,). A second iteration raises `NotPrivateError`."""
+        """Yield Poisson-sampled batches as int64 index arrays of shape (batch,).
+
+        A second iteration raises `NotPrivateError`.
+        """
         if self._drawn:
             raise NotPrivateError(
-                "work.private already covers all epochs, and no further steps are charged to the privacy budget; iterate over it once"
+                "work.private already covers all epochs, and no further steps are charged to the "
+                "privacy budget; iterate over it once"
             )
-        draw = partial(poisson_sample, self.samples) if self.patients is None else _patient_sampler(self.patients)
+        draw = (
+            partial(poisson_sample, self.samples)
+            if self.patients is None
+            else _patient_sampler(self.patients)
+        )
         while self._drawn < self.steps:
             self._batch = draw(self.sampling_rate, self.source)
             self._drawn += 1
             yield self._batch
 
-    def clipped_sum(self, gradients: NDArray[Any] | dict[str, NDArray[Any]], indices: NDArray[Any] | None = None) -> Any:
-        """Clip per-sample gradients across all their tensors, and sum them. Records with a non-finite gradient are skipped.
+    def clipped_sum(
+        self, gradients: NDArray[Any] | dict[str, NDArray[Any]], indices: NDArray[Any] | None = None
+    ) -> Any:
+        """Clip per-sample gradients across all their tensors, and sum them.
+
+        Records with a non-finite gradient are skipped.
 
         Parameters
         ----------
         gradients : ndarray of shape (n, ...) and any float dtype, or a dict of such arrays by name
             The gradient of each of the n records of the latest batch.
         indices : integer ndarray of shape (n,), optional
-            The records, if they are only a part of the latest batch. The sums of all parts can be added.
+            The records, if they are only a part of the latest batch. The sums of all parts can be
+            added.
 
         Returns
         -------
@@ -144,25 +170,32 @@ class PrivateSteps:
             return self.clipped_sum({"": gradients}, indices)[""]
         wide = {name: np.asarray(array, np.float64) for name, array in gradients.items()}
         with np.errstate(over="ignore"):
-            squares = sum(np.square(array).sum(tuple(range(1, array.ndim))) for array in wide.values())
+            squares = sum(
+                np.square(array).sum(tuple(range(1, array.ndim))) for array in wide.values()
+            )
         factors = self.clip_factors(np.sqrt(squares), indices)
         kept = factors > 0
         return {name: np.tensordot(factors[kept], array[kept], 1) for name, array in wide.items()}
 
-    def clip_factors(self, norms: NDArray[np.float64], indices: NDArray[Any] | None = None) -> NDArray[np.float64]:
-        """Return the factor for each per-sample gradient, for code that computes the sum without `clipped_sum`.
+    def clip_factors(
+        self, norms: NDArray[np.float64], indices: NDArray[Any] | None = None
+    ) -> NDArray[np.float64]:
+        """Return the factor for each per-sample gradient, for code that computes the sum without
+        `clipped_sum`.
 
         Parameters
         ----------
         norms : float64 ndarray of shape (n,)
-            L2 norms across all tensors. Compute them in float64: in float32, the norm of a large model can be 0.5 % too low.
+            L2 norms across all tensors. Compute them in float64: in float32, the norm of a large
+            model can be 0.5 % too low.
         indices : integer ndarray of shape (n,), optional
             The records, if they are only a part of the latest batch.
 
         Returns
         -------
         float64 ndarray of shape (n,)
-            Factors in [0, 1]. A non-finite norm gets 0. Leave that record out of the sum, because 0 times NaN would reveal it.
+            Factors in [0, 1]. A non-finite norm gets 0. Leave that record out of the sum, because 0
+            times NaN would reveal it.
 
         Raises
         ------
@@ -171,12 +204,20 @@ class PrivateSteps:
         """
         indices = self._batch if indices is None else indices
         if norms.dtype != np.float64:
-            raise NotPrivateError(f"{norms.dtype} norms are too inexact for clipping; compute them in float64, or use clipped_sum")
+            raise NotPrivateError(
+                f"{norms.dtype} norms are too inexact for clipping; compute them in float64, or "
+                "use clipped_sum"
+            )
         if indices is None or norms.shape != indices.shape:
-            raise NotPrivateError("clipping needs one gradient for each record of the batch; for a part of a batch, pass its indices")
+            raise NotPrivateError(
+                "clipping needs one gradient for each record of the batch; for a part of a batch, "
+                "pass its indices"
+            )
         finite = np.isfinite(norms)
         self._skipped.update(indices[~finite].tolist())
-        return np.where(finite, self.clip / np.maximum(norms, self.clip), 0.0) * self._shares[indices]
+        return (
+            np.where(finite, self.clip / np.maximum(norms, self.clip), 0.0) * self._shares[indices]
+        )
 
     def skip(self, index: int, error: Exception) -> None:
         """Leave a record out of this step, instead of raising an error that would reveal it.
@@ -193,7 +234,9 @@ class PrivateSteps:
             self.first_error = error
 
     def noisy_mean(self, total: NDArray[Any] | dict[str, NDArray[Any]]) -> Any:
-        """Add noise to a batch's sum of clipped gradients, and divide by the expected batch size. Call it once per batch.
+        """Add noise to a batch's sum of clipped gradients, and divide by the expected batch size.
+
+        Call it once per batch.
 
         Parameters
         ----------
@@ -203,29 +246,41 @@ class PrivateSteps:
         Returns
         -------
         float64 ndarray, or a dict of such arrays
-            The gradient for the optimizer, with the shapes of ``total``. It may be converted to any dtype.
+            The gradient for the optimizer, with the shapes of ``total``. It may be converted to any
+            dtype.
 
         Raises
         ------
         NotPrivateError
-            The sum is not finite or not float64, the batch already has its noise, or most records of the round were skipped.
+            The sum is not finite or not float64, the batch already has its noise, or most records
+            of the round were skipped.
         """
         if not isinstance(total, dict):
             return self.noisy_mean({"": total})[""]
         arrays = [np.asarray(array) for array in total.values()]
         if not all(array.dtype == np.float64 and np.isfinite(array).all() for array in arrays):
-            raise NotPrivateError("noisy_mean needs a finite sum that was computed in float64; use clipped_sum")
-        means = self.flat_noisy_mean(np.concatenate([*(array.ravel() for array in arrays), [0.0]]), np.float64)
+            raise NotPrivateError(
+                "noisy_mean needs a finite sum that was computed in float64; use clipped_sum"
+            )
+        means = self.flat_noisy_mean(
+            np.concatenate([*(array.ravel() for array in arrays), [0.0]]), np.float64
+        )
         parts = np.split(means, np.cumsum([array.size for array in arrays])[:-1])
-        return {name: part.reshape(array.shape) for name, part, array in zip(total, parts, arrays, strict=True)}
+        return {
+            name: part.reshape(array.shape)
+            for name, part, array in zip(total, parts, arrays, strict=True)
+        }
 
-    def flat_noisy_mean(self, total: NDArray[np.float64], dtype: type[np.floating[Any]]) -> NDArray[Any]:
+    def flat_noisy_mean(
+        self, total: NDArray[np.float64], dtype: type[np.floating[Any]]
+    ) -> NDArray[Any]:
         """Do what `noisy_mean` does, without copying the sum.
 
         Parameters
         ----------
         total : float64 ndarray of shape (values + 1,)
-            The sums of all tensors, which must be finite, followed by a spare value that is overwritten.
+            The sums of all tensors, which must be finite, followed by a spare value that is
+            overwritten.
         dtype : numpy floating type
             The dtype of the result.
 
@@ -240,8 +295,12 @@ class PrivateSteps:
             The batch already has its noise, or most records of the round were skipped.
         """
         if self._released >= self._drawn:
-            raise NotPrivateError("only one noisy sum per batch is charged; pass all tensors to noisy_mean at once, as a dict")
-        # A skipped record contributes `clip` to one more value instead of a gradient, so counting it costs no privacy budget.
+            raise NotPrivateError(
+                "only one noisy sum per batch is charged; pass all tensors to noisy_mean at once, "
+                "as a dict"
+            )
+        # A skipped record contributes `clip` to one more value instead of a gradient, so counting
+        # it costs no privacy budget.
         total[-1] = self.clip * self._shares[sorted(self._skipped)].sum()
         self._skipped.clear()
         self._released += 1
@@ -253,19 +312,34 @@ class PrivateSteps:
             return np.divide(noisy[:-1], self.batch_size, out=np.empty(len(noisy) - 1, dtype))
 
     def _check_skipped(self) -> None:
-        """Fail a round that has learned from less than half of its data. The decision uses only the noisy count."""
-        if self._noisy_skipped > max(self.steps * self.batch_size / 2, _ALARM_DEVIATIONS * self.noise_multiplier * math.sqrt(self.steps)):
-            raise NotPrivateError("most records raise an error or have a non-finite gradient; the worker's log has the first error, if any")
+        """Fail a round that has learned from less than half of its data.
+
+        The decision uses only the noisy count.
+        """
+        if self._noisy_skipped > max(
+            self.steps * self.batch_size / 2,
+            _ALARM_DEVIATIONS * self.noise_multiplier * math.sqrt(self.steps),
+        ):
+            raise NotPrivateError(
+                "most records raise an error or have a non-finite gradient; the worker's log has "
+                "the first error, if any"
+            )
 
 
-def _patient_sampler(patients: NDArray[np.intp]) -> Callable[[float, Callable[[int], bytes]], NDArray[np.int64]]:
-    """Return a function like `poisson_sample` that draws patients, and returns all their records."""
+def _patient_sampler(
+    patients: NDArray[np.intp],
+) -> Callable[[float, Callable[[int], bytes]], NDArray[np.int64]]:
+    """Return a function like `poisson_sample` that draws patients, and returns all
+    their records.
+    """
     records, counts = np.argsort(patients, kind="stable"), np.bincount(patients)
     ends = np.cumsum(counts)
 
     def draw(rate: float, source: Callable[[int], bytes]) -> NDArray[np.int64]:
         drawn = poisson_sample(len(counts), rate, source)
         sizes = counts[drawn]
-        return np.sort(records[np.repeat(ends[drawn] - np.cumsum(sizes), sizes) + np.arange(sizes.sum())])
+        return np.sort(
+            records[np.repeat(ends[drawn] - np.cumsum(sizes), sizes) + np.arange(sizes.sum())]
+        )
 
     return draw

@@ -1,4 +1,6 @@
-"""Tell the worker that the task is still making progress, so that it is not restarted as stalled (``task.stallSeconds``)."""
+"""Tell the worker that the task is still making progress, so that it is not restarted as stalled
+(``task.stallSeconds``).
+"""
 
 from __future__ import annotations
 
@@ -11,10 +13,12 @@ _listeners: list[Callable[[], None]] = []
 
 
 def report_progress() -> None:
-    """Report that a training or evaluation is still making progress, which restarts the clock of ``task.stallSeconds``.
+    """Report that a training or evaluation is still making progress, which restarts the clock of
+    ``task.stallSeconds``.
 
-    ``work.report(done)`` does this too. Use this function where there is no ``work``, as in ``evaluate``, or where the fraction that is
-    done is unknown. It is cheap enough to call after every batch, sends nothing to the coordinator, and does nothing outside a job.
+    ``work.report(done)`` does this too. Use this function where there is no ``work``, as in
+    ``evaluate``, or where the fraction that is done is unknown. It is cheap enough to call after
+    every batch, sends nothing to the coordinator, and does nothing outside a job.
     """
     for listener in _listeners:
         listener()

@@ -41,9 +41,14 @@ class Project(NamedTuple):
 
     @property
     def is_installed(self) -> bool:
-        """Whether ``folder`` holds the standard library or installed packages, rather than one project."""
+        """Whether ``folder`` holds the standard library or installed packages, rather than one
+        project.
+        """
         standard = Path(sysconfig.get_path("stdlib")).resolve()
-        return self.folder.name in {"site-packages", "dist-packages"} or self.folder.resolve() in {standard, standard / "lib-dynload"}
+        return self.folder.name in {"site-packages", "dist-packages"} or self.folder.resolve() in {
+            standard,
+            standard / "lib-dynload",
+        }
 
 
 def is_script(entrypoint: str) -> bool:
@@ -52,7 +57,10 @@ def is_script(entrypoint: str) -> bool:
 
 
 def has_entrypoint(files: Collection[str], entrypoint: str) -> bool:
-    """Return whether an entrypoint's code is among these relative paths. Modules of FedCore and of the standard library never are."""
+    """Return whether an entrypoint's code is among these relative paths.
+
+    Modules of FedCore and of the standard library never are.
+    """
     module, colon, _ = entrypoint.partition(":")
     if not colon:
         return module.removeprefix("./") in files
@@ -73,23 +81,31 @@ def find_script(path: str, search_dir: Path | None) -> Path:
     """
     project = find_project(path, search_dir)
     if project is None:
-        raise EntrypointError(f"there is no script {path} (searched {'' if search_dir is None else f'{search_dir} and '}the Python path)")
+        raise EntrypointError(
+            f"there is no script {path} (searched "
+            f"{'' if search_dir is None else f'{search_dir} and '}the Python path)"
+        )
     try:
         ast.parse(project.paths[0].read_bytes(), path)
     except SyntaxError as error:
-        raise EntrypointError(f"cannot run {path}:{error.lineno}: {type(error).__name__}", error.msg) from error
+        raise EntrypointError(
+            f"cannot run {path}:{error.lineno}: {type(error).__name__}", error.msg
+        ) from error
     except OSError as error:
         raise EntrypointError(f"cannot read {path}: {error.strerror}") from error
     return project.folder
 
 
 def find_project(entrypoint: str, search_dir: Path | None = None) -> Project | None:
-    """Look for an entrypoint in ``search_dir``, and then on ``sys.path``. Return None if it is not there.
+    """Look for an entrypoint in ``search_dir``, and then on ``sys.path``.
+
+    Return None if it is not there.
 
     Parameters
     ----------
     entrypoint : str
-        ``module:attribute``, or the relative path of a script, such as ``src/train.py``. A path with ``..`` is never found.
+        ``module:attribute``, or the relative path of a script, such as ``src/train.py``. A path
+        with ``..`` is never found.
     search_dir : Path or None
         The job's folder.
     """
@@ -97,24 +113,50 @@ def find_project(entrypoint: str, search_dir: Path | None = None) -> Project | N
         script = Path(entrypoint)
         if script.is_absolute() or ".." in script.parts:
             return None
-        folders = [Path(folder).absolute() for folder in (search_dir, *sys.path) if folder is not None]
-        return next((Project(folder, (folder / script,)) for folder in folders if (folder / script).is_file()), None)
+        folders = [
+            Path(folder).absolute() for folder in (search_dir, *sys.path) if folder is not None
+        ]
+        return next(
+            (
+                Project(folder, (folder / script,))
+                for folder in folders
+                if (folder / script).is_file()
+            ),
+            None,
+        )
     name = entrypoint.partition(":")[0].partition(".")[0]
     importlib.invalidate_caches()
     try:
-        local = None if search_dir is None else importlib.machinery.PathFinder.find_spec(name, [str(search_dir.absolute())])
-        specs = [local] if local is not None and local.origin else [local, importlib.util.find_spec(name)]
+        local = (
+            None
+            if search_dir is None
+            else importlib.machinery.PathFinder.find_spec(name, [str(search_dir.absolute())])
+        )
+        specs = (
+            [local]
+            if local is not None and local.origin
+            else [local, importlib.util.find_spec(name)]
+        )
     except (ImportError, ValueError):
         return None
     # As in an import, a folder without __init__.py counts only if no module has that name.
-    found = [spec for spec in specs if spec is not None and spec.origin] or [spec for spec in specs if spec is not None]
-    places = [Path(place).absolute() for spec in found for place in spec.submodule_search_locations or [spec.origin or ""] if place]
+    found = [spec for spec in specs if spec is not None and spec.origin] or [
+        spec for spec in specs if spec is not None
+    ]
+    places = [
+        Path(place).absolute()
+        for spec in found
+        for place in spec.submodule_search_locations or [spec.origin or ""]
+        if place
+    ]
     paths = tuple(dict.fromkeys(path for path in places if path.exists()))
     return Project(paths[0].parent, paths) if paths else None
 
 
 def find_user_project(entrypoint: str, search_dir: Path | None = None) -> Project | None:
-    """Like `find_project`, but for one of the `FLOWER_ENTRYPOINTS` return the app that it would run, with its ``pyproject.toml``."""
+    """Like `find_project`, but for one of the `FLOWER_ENTRYPOINTS` return the app that it would
+    run, with its ``pyproject.toml``.
+    """
     if not entrypoint.startswith(FLOWER_ENTRYPOINTS):
         return find_project(entrypoint, search_dir)
     for folder in map(Path, sys.path) if search_dir is None else [search_dir]:
@@ -126,29 +168,56 @@ def find_user_project(entrypoint: str, search_dir: Path | None = None) -> Projec
 
 
 def distribution_paths(project: Project) -> list[Path]:
-    """Return the project's top-level module or package, and all others of the distribution that it was installed with."""
+    """Return the project's top-level module or package, and all others of the distribution that it
+    was installed with.
+    """
     installed = project.is_installed
-    paths = {path if path.is_dir() or path.parent == project.folder else project.folder / project.name for path in project.paths}
-    for folder in [project.folder] if installed else map(Path, (*site.getsitepackages(), site.getusersitepackages())):
-        for modules in _read_distributions(folder, strict_fingerprint(folder), editable=not installed):
+    paths = {
+        path if path.is_dir() or path.parent == project.folder else project.folder / project.name
+        for path in project.paths
+    }
+    for folder in (
+        [project.folder]
+        if installed
+        else map(Path, (*site.getsitepackages(), site.getusersitepackages()))
+    ):
+        for modules in _read_distributions(
+            folder, strict_fingerprint(folder), editable=not installed
+        ):
             for other in modules if project.name in modules else ():
-                if (found := find_project(f"{other}:", project.folder if installed else None)) is not None:
+                if (
+                    found := find_project(f"{other}:", project.folder if installed else None)
+                ) is not None:
                     paths.update(found.paths)
     return sorted(paths)
 
 
 def foreign_modules(project: Project) -> set[str]:
-    """Return the top-level modules of FedCore and of other distributions that ``pip install --target`` has put into a project's folder."""
+    """Return the top-level modules of FedCore and of other distributions that
+    ``pip install --target`` has put into a project's folder.
+    """
     found = _read_distributions(project.folder, strict_fingerprint(project.folder), editable=False)
     return {"fedcore"}.union(*(modules for modules in found if project.name not in modules))
 
 
 @lru_cache(maxsize=16)
 def _read_distributions(folder: Path, _fingerprint: object, *, editable: bool) -> list[set[str]]:
-    """Return the top-level modules of each distribution in a folder. The record of an editable one does not list its files."""
+    """Return the top-level modules of each distribution in a folder.
+
+    The record of an editable one does not list its files.
+    """
     found = []
     for file in folder.glob("*.dist-info/top_level.txt" if editable else "*.dist-info/RECORD"):
-        tops = {line.partition(",")[0].partition("/")[0] for line in file.read_text("utf-8", "replace").splitlines()}
+        tops = {
+            line.partition(",")[0].partition("/")[0]
+            for line in file.read_text("utf-8", "replace").splitlines()
+        }
         names = {top.partition(".")[0] for top in tops if "." not in top or is_code(top)}
-        found.append({name for name in names if name.isidentifier() and name not in {"__pycache__", "fedcore"}})
+        found.append(
+            {
+                name
+                for name in names
+                if name.isidentifier() and name not in {"__pycache__", "fedcore"}
+            }
+        )
     return found

@@ -1,6 +1,7 @@
 """The interface that users implement: a worker's data, and how it trains and evaluates a model.
 
-A task knows nothing about rounds, connections or aggregation. Weights are numpy arrays by name, regardless of the framework.
+A task knows nothing about rounds, connections or aggregation. Weights are numpy arrays by name,
+regardless of the framework.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from fedcore.protocol.disclosure import Level  # noqa: TC001 - as above
 from fedcore.tasks.private_steps import PrivateSteps  # noqa: TC001 - as above
 
 Weights: TypeAlias = dict[str, NDArray[Any]]
-"""Arrays of any shape by name, in the order of `Task.initial_weights`. Names, dtypes and shapes must be the same on every client."""
+"""Arrays of any shape by name, in the order of `Task.initial_weights`. Names, dtypes and shapes
+must be the same on every client."""
 
 
 class Task(Protocol):
@@ -54,7 +56,9 @@ class Task(Protocol):
     """
 
     def samples(self) -> int | None:
-        """Return the number of this worker's training samples, or None if only `Trained.samples` can tell."""
+        """Return the number of this worker's training samples, or None if only `Trained.samples`
+        can tell.
+        """
         ...
 
     def initial_weights(self, seed: int) -> Weights:
@@ -80,14 +84,16 @@ class Task(Protocol):
         Parameters
         ----------
         weights : dict of str to ndarray
-            The global model, with the names, shapes and dtypes of `initial_weights`. The arrays may be modified in place.
+            The global model, with the names, shapes and dtypes of `initial_weights`. The arrays may
+            be modified in place.
         work : Work
             The number of epochs, the seed and the round.
 
         Returns
         -------
         Trained
-            Its arrays must have the same names and shapes as ``weights``, and are converted to the same dtypes.
+            Its arrays must have the same names and shapes as ``weights``, and are converted to the
+            same dtypes.
         """
         ...
 
@@ -96,7 +102,9 @@ class Evaluates(Protocol):
     """Optional methods of a task, to evaluate the global model."""
 
     def eval_samples(self) -> int | None:
-        """Return the number of this worker's validation samples, or None if only `Evaluated.samples` can tell."""
+        """Return the number of this worker's validation samples, or None if only
+        `Evaluated.samples` can tell.
+        """
         ...
 
     def evaluate(self, weights: Weights) -> Evaluated:
@@ -121,9 +129,10 @@ class Finishes(Protocol):
     def finish(self, weights: Weights) -> None:
         """Use the final model: save it in `Context.state_dir`, or write predictions, for example.
 
-        This method is called on each live worker after the last round, and must return within ``quorum.roundTimeoutSeconds``. If it raises,
-        the job still succeeds, and its summary names the worker. It is called again if the worker restarts before it returns or if
-        ``rounds`` is increased meanwhile, so replace files instead of appending to them.
+        This method is called on each live worker after the last round, and must return within
+        ``quorum.roundTimeoutSeconds``. If it raises, the job still succeeds, and its summary names
+        the worker. It is called again if the worker restarts before it returns or if ``rounds`` is
+        increased meanwhile, so replace files instead of appending to them.
 
         Parameters
         ----------
@@ -139,8 +148,9 @@ class TracksAccepted(Protocol):
     def accepted(self, round: int) -> None:  # noqa: A002 - as in `Work`
         """Commit what ``train`` did in this round, because its update has counted.
 
-        It is called before the next ``train``, ``evaluate`` or ``finish``, and may be called again after a restart. `Context.state` is then
-        as that training left it. It is not called for an update that was rejected or dropped.
+        It is called before the next ``train``, ``evaluate`` or ``finish``, and may be called again
+        after a restart. `Context.state` is then as that training left it. It is not called for an
+        update that was rejected or dropped.
 
         Parameters
         ----------
@@ -154,19 +164,24 @@ class HasRoles(Protocol):
     """An optional method of a task whose model has tensors that the optimizer does not train."""
 
     def roles(self) -> Mapping[str, str]:
-        """Return ``"statistic"`` or ``"constant"`` for each tensor that is not trained. Called after ``initial_weights``.
+        """Return ``"statistic"`` or ``"constant"`` for each tensor that is not trained.
 
-        Server optimizers and ``aggregation.maxNorm`` ignore these tensors. They may also contain infinity or NaN, which must then remain
-        unchanged.
+        Called after ``initial_weights``.
+
+        Server optimizers and ``aggregation.maxNorm`` ignore these tensors. They may also contain
+        infinity or NaN, which must then remain unchanged.
         """
         ...
 
 
 class HasFingerprint(Protocol):
-    """An optional method of a task that needs more than the weights to be the same on all workers."""
+    """An optional method of a task that needs more than the weights to be the same on
+    all workers.
+    """
 
     def fingerprint(self) -> str:
-        """Return a hash of what must be the same and is not sent, up to 128 characters; an empty string is not compared.
+        """Return a hash of what must be the same and is not sent, up to 128 characters; an empty
+        string is not compared.
 
         A worker whose hash differs from that of the first one is refused.
         """
@@ -177,15 +192,23 @@ class TrainsPrivately(Protocol):
     """An optional method of a task that can take part in a job with ``spec.privacy``."""
 
     def private_batch_size(self) -> int:
-        """Return the expected batch size, which promises that ``train`` follows `Work.private`, or 0 if it does not."""
+        """Return the expected batch size, which promises that ``train`` follows `Work.private`, or
+        0 if it does not.
+        """
         ...
 
 
 class HasPatients(Protocol):
-    """Optional methods of a private task, for jobs with ``privacy.unit: patient``. A patient is any person with several records."""
+    """Optional methods of a private task, for jobs with ``privacy.unit: patient``.
+
+    A patient is any person with several records.
+    """
 
     def patients(self) -> ArrayLike | None:
-        """Return the patient of each training sample: integers or strings of shape (samples,). They never leave the worker."""
+        """Return the patient of each training sample: integers or strings of shape (samples,).
+
+        They never leave the worker.
+        """
         ...
 
     def eval_patients(self) -> ArrayLike | None:
@@ -194,7 +217,9 @@ class HasPatients(Protocol):
 
 
 class EvaluatesRecords(Protocol):
-    """An optional method of a private task, which jobs with ``privacy.metrics`` call instead of `Evaluates.evaluate`."""
+    """An optional method of a private task, which jobs with ``privacy.metrics`` call instead of
+    `Evaluates.evaluate`.
+    """
 
     def evaluate_records(self, weights: Weights) -> Mapping[str, ArrayLike]:
         """Compute each metric for each validation sample. A value must not depend on other samples.
@@ -207,17 +232,21 @@ class EvaluatesRecords(Protocol):
         Returns
         -------
         mapping of str to array-like of shape (eval_samples,)
-            Floats or bool by metric, with NaN where a sample has no value. ``roc_auc`` has the shape (eval_samples, 2) instead: the label,
-            0 or 1, and the logit.
+            Floats or bool by metric, with NaN where a sample has no value. ``roc_auc`` has the
+            shape (eval_samples, 2) instead: the label, 0 or 1, and the logit.
         """
         ...
 
 
 class PoolsData(Protocol):
-    """An optional method of a task, with which a simulation trains on the pooled data (``evaluation.baselines``)."""
+    """An optional method of a task, with which a simulation trains on the pooled data
+    (``evaluation.baselines``).
+    """
 
     def pool(self, others: Sequence[Any]) -> None:
-        """Add the training data of the other clients' tasks to this task's own. It is called on a new task, before any training.
+        """Add the training data of the other clients' tasks to this task's own.
+
+        It is called on a new task, before any training.
 
         Parameters
         ----------
@@ -236,12 +265,15 @@ def temporary_state_dir() -> Path:
 
 @dataclass(frozen=True, slots=True)
 class DatasetRules:
-    """The rules that a site has set for the dataset of a job. Built-in analyses enforce them; other tasks should follow them.
+    """The rules that a site has set for the dataset of a job.
+
+    Built-in analyses enforce them; other tasks should follow them.
 
     Attributes
     ----------
     person : str or None
-        Column that identifies a person. Thresholds count its distinct values, and it is never sent. None if each row is one person.
+        Column that identifies a person. Thresholds count its distinct values, and it is never sent.
+        None if each row is one person.
     columns : tuple of str, or None
         Columns that may be used. None allows all but ``person``.
     disclosure : {"noisy", "aggregate", "detailed"}
@@ -249,11 +281,13 @@ class DatasetRules:
     min_count : int
         Minimum number of people behind a statistic.
     min_category_count : int
-        Minimum number of people in each category of a regression. This default and the next are those of DataSHIELD.
+        Minimum number of people in each category of a regression. This default and the next are
+        those of DataSHIELD.
     max_parameter_ratio : float
         Maximum number of parameters of a regression per person.
     releases : Path or None
-        Folder that records what all jobs have released about the dataset. None if the worker has no ``--site-dir``.
+        Folder that records what all jobs have released about the dataset. None if the worker has no
+        ``--site-dir``.
     """
 
     person: str | None = None
@@ -276,31 +310,38 @@ class Context:
     replicas : int
         Number of workers that train, in the job file when this one registered.
     seed : int
-        ``spec.seed``. Partition a shared dataset by (index, replicas, seed) only, so that the partitions are consistent.
+        ``spec.seed``. Partition a shared dataset by (index, replicas, seed) only, so that the
+        partitions are consistent.
     parameters : mapping of str to str
         ``spec.task.parameters``; `fedcore.tasks.Parameters` converts and checks them.
     data_dir : Path or None
         Folder or file with the dataset, from the site's policy or ``FEDCORE_DATA``.
     state_dir : Path
-        This worker's private folder, readable only by its user. It survives restarts, for example to keep optimizers and scalers. A
-        `Context` created without it, as in tests, gets a temporary folder.
+        This worker's private folder, readable only by its user. It survives restarts, for example
+        to keep optimizers and scalers. A `Context` created without it, as in tests, gets a
+        temporary folder.
     dataset : DatasetRules or None
         The site's rules for this data; None if the worker has no policy.
     log : callable (str) -> None
-        Writes one line to the worker's log. ``fedcore run`` repeats lines that start with ``warning: `` at the end of the run.
+        Writes one line to the worker's log. ``fedcore run`` repeats lines that start with
+        ``warning: `` at the end of the run.
     private : bool, default False
-        Whether the job has ``spec.privacy`` for records or patients; also on a worker that only evaluates, although it adds no noise.
+        Whether the job has ``spec.privacy`` for records or patients; also on a worker that only
+        evaluates, although it adds no noise.
     state : dict of str to ndarray
-        Arrays of any shape by name that this client carries from round to round, such as personal layers or control variates. Changes made
-        in ``train`` are kept, also across restarts, only if that update counts; other changes are discarded. The dict is refilled before
-        each call, so read it there instead of keeping its arrays. What the entrypoint puts into it is the state before the first round.
+        Arrays of any shape by name that this client carries from round to round, such as personal
+        layers or control variates. Changes made in ``train`` are kept, also across restarts, only
+        if that update counts; other changes are discarded. The dict is refilled before each call,
+        so read it there instead of keeping its arrays. What the entrypoint puts into it is the
+        state before the first round.
     job_dir : Path or None
         Folder of the job file, if it is on this machine, as with ``fedcore run``.
     planned_epochs : float or None
-        For a script: the job's rounds times its maximum number of epochs per round, when this worker registered.
+        For a script: the job's rounds times its maximum number of epochs per round, when this
+        worker registered.
     is_baseline : bool, default False
-        Whether this task trains a baseline (``evaluation.baselines``) after the job's own task has finished. It has its own ``state_dir``,
-        and should not overwrite the other task's files.
+        Whether this task trains a baseline (``evaluation.baselines``) after the job's own task has
+        finished. It has its own ``state_dir``, and should not overwrite the other task's files.
     """
 
     index: int
@@ -319,7 +360,10 @@ class Context:
 
     @property
     def evaluate_only(self) -> bool:
-        """Whether this worker evaluates without training (``workers.evaluators``). Its index is then ``replicas`` or more."""
+        """Whether this worker evaluates without training (``workers.evaluators``).
+
+        Its index is then ``replicas`` or more.
+        """
         return self.index >= self.replicas
 
 
@@ -337,7 +381,9 @@ def creating_task(context: Context) -> Iterator[None]:
 
 
 def current_context() -> Context | None:
-    """Return the context of the task that is being created, for classes such as `TorchTask`; None outside of a worker's entrypoint."""
+    """Return the context of the task that is being created, for classes such as `TorchTask`; None
+    outside of a worker's entrypoint.
+    """
     return _current.get()
 
 
@@ -350,17 +396,22 @@ class Work:
     epochs : float
         Passes over the local data. Fractions are allowed: 0.5 ends after half of the data.
     seed : int
-        For shuffling, dropout and so on. It is the same whenever this worker trains for this round of the job.
+        For shuffling, dropout and so on. It is the same whenever this worker trains for this round
+        of the job.
     round : int
         Number of the round, counted from 1.
     superseded : callable () -> bool
-        Call it after every batch. If it returns true, return immediately: the result will not be used.
+        Call it after every batch. If it returns true, return immediately: the result will not be
+        used.
     report : callable (float) -> None
-        Call it after every batch with the fraction of the work that is done, 0 to 1. Each call restarts ``task.stallSeconds``.
+        Call it after every batch with the fraction of the work that is done, 0 to 1. Each call
+        restarts ``task.stallSeconds``.
     private : PrivateSteps or None
-        With ``spec.privacy``: the batches, clipping and noise for this round. They replace ``epochs``.
+        With ``spec.privacy``: the batches, clipping and noise for this round. They replace
+        ``epochs``.
     extra : dict of str to ndarray
-        With ``spec.strategy``: the request's arrays that are no part of the model, of any shape, by name.
+        With ``spec.strategy``: the request's arrays that are no part of the model, of any shape, by
+        name.
     config : mapping
         With ``spec.strategy``: the request's JSON values, such as this round's learning rate.
     """
@@ -384,11 +435,13 @@ class Trained:
     weights : dict of str to ndarray
         The trained model, with the names and shapes of the given one.
     samples : int
-        Number of local training samples, regardless of epochs. It is this update's weight in the mean.
+        Number of local training samples, regardless of epochs. It is this update's weight in the
+        mean.
     loss : float or None
         Mean training loss over all batches.
     metrics : mapping of str to float
-        Up to 32 other metrics of this training by name. Their means, weighted by ``samples``, are reported as ``train_NAME``.
+        Up to 32 other metrics of this training by name. Their means, weighted by ``samples``, are
+        reported as ``train_NAME``.
     """
 
     weights: Weights
@@ -406,20 +459,23 @@ class Evaluated:
     samples : int
         Number of validation samples; 0 if the worker has none.
     metrics : dict of str to float or Statistic
-        Up to 32 metrics by name, each a number or a `fedcore.metrics.Statistic`. Statistics are pooled over all sites. Numbers are averaged
-        with the weight ``samples``, and reported as a mean of sites. None means that a metric is undefined on this site's data, and is
-        left out. NaN and infinity mean that the model has failed, so the job gets no value of that metric for this model. After
-        construction, this dict holds each statistic's value on this site's data.
+        Up to 32 metrics by name, each a number or a `fedcore.metrics.Statistic`. Statistics are
+        pooled over all sites. Numbers are averaged with the weight ``samples``, and reported as a
+        mean of sites. None means that a metric is undefined on this site's data, and is left out.
+        NaN and infinity mean that the model has failed, so the job gets no value of that metric for
+        this model. After construction, this dict holds each statistic's value on this site's data.
     statistics : dict of str to Statistic
         The statistics among the given metrics.
     independent : bool, default True
-        Pass False if several samples belong to one person. The metrics then get no confidence intervals, which would be too narrow.
+        Pass False if several samples belong to one person. The metrics then get no confidence
+        intervals, which would be too narrow.
 
     Examples
     --------
     >>> from fedcore.tasks import Evaluated
     >>> from fedcore import metrics
-    >>> Evaluated(samples=4, metrics={"loss": 0.3, "accuracy": metrics.accuracy([0, 1, 1, 0], [0, 1, 0, 0])})
+    >>> accuracy = metrics.accuracy([0, 1, 1, 0], [0, 1, 0, 0])
+    >>> Evaluated(samples=4, metrics={"loss": 0.3, "accuracy": accuracy})
     Evaluated(samples=4, metrics={'loss': 0.3, 'accuracy': 0.75})
     """
 
@@ -429,8 +485,21 @@ class Evaluated:
     independent: bool = field(default=True, repr=False)
 
     def __post_init__(self) -> None:
-        given = {name: value for name, value in self.metrics.items() if isinstance(value, Statistic)}
+        given = {
+            name: value for name, value in self.metrics.items() if isinstance(value, Statistic)
+        }
         if given:
-            values = {name: value.value() if name in given else value for name, value in self.metrics.items()}
-            object.__setattr__(self, "metrics", {name: value for name, value in values.items() if value is not None or name not in given})
+            values = {
+                name: value.value() if name in given else value
+                for name, value in self.metrics.items()
+            }
+            object.__setattr__(
+                self,
+                "metrics",
+                {
+                    name: value
+                    for name, value in values.items()
+                    if value is not None or name not in given
+                },
+            )
             object.__setattr__(self, "statistics", self.statistics | given)

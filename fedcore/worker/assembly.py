@@ -32,9 +32,13 @@ if TYPE_CHECKING:
 
 
 def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
-    """Return the options that apply to a worker: those of the job, as far as the welcome shows them, and the worker's own."""
+    """Return the options that apply to a worker: those of the job, as far as the welcome shows
+    them, and the worker's own.
+    """
     has_other_methods = welcome.methods not in (None, ["train"])
-    clips = welcome.clip_norm is not None or (options.clip_norm is not None and welcome.evaluator is None)
+    clips = welcome.clip_norm is not None or (
+        options.clip_norm is not None and welcome.evaluator is None
+    )
     limits = welcome.encoding or welcome.client_sums
     in_effect = {
         conflicts.SECURE_AGGREGATION: welcome.masking is not None,
@@ -63,7 +67,8 @@ def refuse_conflicts(options: Sequence[Option]) -> None:
 
 
 def check_welcome(welcome: Welcome, options: WorkerOptions) -> None:
-    """Refuse a welcome that is malformed, names an unknown feature, or lacks the secure aggregation that this worker insists on.
+    """Refuse a welcome that is malformed, names an unknown feature, or lacks the secure aggregation
+    that this worker insists on.
 
     Raises
     ------
@@ -76,9 +81,14 @@ def check_welcome(welcome: Welcome, options: WorkerOptions) -> None:
     training_terms = welcome.client_sums or welcome.masking or welcome.privacy or welcome.baselines
     has_unknown_codec = welcome.compression is not None and welcome.compression not in COMPRESSING
     problems = {
-        "the job must have both secure aggregation and its encoding, or neither": (welcome.masking is None) != (welcome.encoding is None),
-        "the job wants this worker only to evaluate, and also sets terms for its training": is_evaluator and training_terms,
-        f"the job uses {welcome.compression}, which this version of FedCore does not have; upgrade the worker": has_unknown_codec,
+        "the job must have both secure aggregation and its encoding, or neither": (
+            welcome.masking is None
+        )
+        != (welcome.encoding is None),
+        "the job wants this worker only to evaluate, and also sets terms for its training": is_evaluator  # noqa: E501
+        and training_terms,
+        f"the job uses {welcome.compression}, which this version of FedCore does not have; "
+        "upgrade the worker": has_unknown_codec,
     }
     for message, found in problems.items():
         if found:
@@ -86,22 +96,48 @@ def check_welcome(welcome: Welcome, options: WorkerOptions) -> None:
 
 
 def assemble(
-    create_task: Callable[[Context], Task], welcome: Welcome, options: WorkerOptions, gate: Gate, stopping: Event
+    create_task: Callable[[Context], Task],
+    welcome: Welcome,
+    options: WorkerOptions,
+    gate: Gate,
+    stopping: Event,
 ) -> tuple[Client | SimulatedClients, Protection, BaselineTrainer | None]:
-    """Return the worker's client or simulated clients, the protocol that protects their updates, and the baseline trainer, if any."""
+    """Return the worker's client or simulated clients, the protocol that protects their updates,
+    and the baseline trainer, if any.
+    """
     pipeline = Pipeline.of_job(welcome, options.clip_norm, gate.weight)
     if welcome.client_sums is not None:
         clients = SimulatedClients(create_task, welcome, options, pipeline, welcome.client_sums)
-        return clients, Protection(), BaselineTrainer(create_task, welcome, options, clients.evaluate_each) if welcome.baselines else None
+        return (
+            clients,
+            Protection(),
+            BaselineTrainer(create_task, welcome, options, clients.evaluate_each)
+            if welcome.baselines
+            else None,
+        )
     state_dir = open_state_dir(options, stopping)
     if options.state_dir is not None:
         keep_contract(state_dir, welcome, has_demands=options.has_demands)
-    protection = Protection() if welcome.masking is None else SecureAggregationClient(options, welcome, state_dir, gate.code_sha256)
+    protection = (
+        Protection()
+        if welcome.masking is None
+        else SecureAggregationClient(options, welcome, state_dir, gate.code_sha256)
+    )
     gate.open(protection)
     pipeline = replace(pipeline, codec=protection.codec or pipeline.codec)
-    client = Client(runner_class(welcome)(create_task, welcome, options, state_dir, gate.rounded), pipeline, state_dir)
+    client = Client(
+        runner_class(welcome)(create_task, welcome, options, state_dir, gate.rounded),
+        pipeline,
+        state_dir,
+    )
 
     def evaluate(order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
         return {welcome.index: client.evaluate(order, file.copy())}
 
-    return client, protection, BaselineTrainer(create_task, welcome, options, evaluate, state_dir) if welcome.baselines else None
+    return (
+        client,
+        protection,
+        BaselineTrainer(create_task, welcome, options, evaluate, state_dir)
+        if welcome.baselines
+        else None,
+    )

@@ -20,13 +20,19 @@ if TYPE_CHECKING:
 
 
 def import_entrypoint(options: WorkerOptions) -> Callable[[Context], Task]:
-    """Import the callable that creates the task. Random numbers drawn during the import are the same after a restart."""
+    """Import the callable that creates the task.
+
+    Random numbers drawn during the import are the same after a restart.
+    """
     try:
         if is_script(options.entrypoint):
-            from fedcore.integrations.scripts.task import load_script  # other workers start faster without it
+            # Other workers start faster without it.
+            from fedcore.integrations.scripts.task import load_script
 
             return load_script(options.entrypoint, options.job_dir)
         with seeded("import", secret=seed_secret(options), is_setup=True):
             return load_entrypoint(options.entrypoint, options.job_dir)
     except EntrypointError as error:
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, error.message, detail=error.detail)) from error
+        raise WorkerExitError(
+            ExitStatus(ExitReason.INVALID, error.message, detail=error.detail)
+        ) from error

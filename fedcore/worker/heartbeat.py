@@ -1,8 +1,11 @@
-"""Send heartbeats while the worker is busy. The responses tell it as soon as its round is over and its work is no longer needed.
+"""Send heartbeats while the worker is busy.
 
-One thread sends them on its own connection. During a round, the coordinator responds when the round is over or a heartbeat interval has
-passed. The first heartbeat is sent after 0.2 s, so short tasks send none. Work outside of a round, such as an upload, cannot be
-superseded, so it sends its first one after half an interval.
+The responses tell it as soon as its round is over and its work is no longer needed.
+
+One thread sends them on its own connection. During a round, the coordinator responds when the round
+is over or a heartbeat interval has passed. The first heartbeat is sent after 0.2 s, so short tasks
+send none. Work outside of a round, such as an upload, cannot be superseded, so it sends its first
+one after half an interval.
 """
 
 from __future__ import annotations
@@ -39,8 +42,8 @@ class HeartbeatThread:
         self._due_at = 0.0
         """When the activity needs its first heartbeat."""
         self._wakes_at = math.inf
-        """When the thread will next wake up by itself. It is notified only if that is too late, because waking it for every activity would
-        slow down short rounds.
+        """When the thread will next wake up by itself. It is notified only if that is too late,
+        because waking it for every activity would slow down short rounds.
         """
         self._stopping = False
         self._closed = False
@@ -51,7 +54,9 @@ class HeartbeatThread:
     def activity(self, round_number: int | None) -> Iterator[Activity]:
         """Send heartbeats until the block ends; the worker must be registered."""
         activity = Activity(round_number)
-        delay = self._session.welcome.heartbeat_seconds / 2 if round_number is None else _FIRST_SECONDS
+        delay = (
+            self._session.welcome.heartbeat_seconds / 2 if round_number is None else _FIRST_SECONDS
+        )
         with self._changed:
             self._activity, self._due_at = activity, time.monotonic() + delay
             if self._stopping:
@@ -72,7 +77,9 @@ class HeartbeatThread:
         return self._activity
 
     def stop_work(self) -> None:
-        """Mark the current activity and all later ones as superseded, because the worker is stopping."""
+        """Mark the current activity and all later ones as superseded, because the worker is
+        stopping.
+        """
         with self._changed:
             self._stopping = True
             if self._activity is not None:
@@ -94,7 +101,8 @@ class HeartbeatThread:
                 log_event("task_abandoned", reason=str(error.status.reason))
                 activity.superseded.set()
                 if error.status.reason is ExitReason.UNREACHABLE:
-                    self._session.close(str(error.__cause__))  # a proxy may have accepted an update and never respond
+                    # A proxy may have accepted an update and never respond.
+                    self._session.close(str(error.__cause__))
                 activity.ended.wait()
             except Exception as error:  # noqa: BLE001 - the thread must survive a bug, or the worker would be considered lost
                 log_failure("heartbeat_failed", error)
@@ -121,7 +129,8 @@ class HeartbeatThread:
                 if activity.round is None or activity.superseded.is_set():
                     self._session.ping()
                 else:
-                    interval = _MIN_INTERVAL_SECONDS  # the coordinator delays its response by one interval
+                    # The coordinator delays its response by one interval.
+                    interval = _MIN_INTERVAL_SECONDS
                     if self._session.heartbeat(activity.round, activity.done, wait=True).superseded:
                         activity.superseded.set()
             except SessionLostError as error:

@@ -1,4 +1,6 @@
-"""The worker's process: wraps a `WorkerLoop` with signal handling, the metrics port, the termination message and the exit code."""
+"""The worker's process: wraps a `WorkerLoop` with signal handling, the metrics port, the
+termination message and the exit code.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ if TYPE_CHECKING:
 
 
 def run(options: WorkerOptions) -> int:
-    """Run one worker to its end and return the exit code. Call it once, from the main thread of the process.
+    """Run one worker to its end and return the exit code.
+
+    Call it once, from the main thread of the process.
 
     This function forks a watchdog, and returns in both processes (see `fedcore.worker.watchdog`).
     """
@@ -42,7 +46,9 @@ def _work(options: WorkerOptions, timer: StallTimer) -> int:
         try:
             log_event("metrics", port=metrics.serve(options.metrics_host, options.metrics_port))
         except OSError as error:
-            message = f"--metrics-port: cannot listen on port {options.metrics_port}: {error.strerror}"
+            message = (
+                f"--metrics-port: cannot listen on port {options.metrics_port}: {error.strerror}"
+            )
             return _end(options, ExitStatus(ExitReason.INVALID, message))
     ready = ReadinessFile(options.ready_file)
     ready.remove()
@@ -51,7 +57,10 @@ def _work(options: WorkerOptions, timer: StallTimer) -> int:
     def give_up() -> None:
         worker.leave()
         ready.remove()
-        write_termination(options.termination_file, ExitStatus(ExitReason.LEFT, "asked to stop; the task did not return in time"))
+        write_termination(
+            options.termination_file,
+            ExitStatus(ExitReason.LEFT, "asked to stop; the task did not return in time"),
+        )
 
     signals.on_overdue(give_up)
     status = worker.run()
@@ -62,5 +71,10 @@ def _work(options: WorkerOptions, timer: StallTimer) -> int:
 def _end(options: WorkerOptions, status: ExitStatus) -> int:
     write_termination(options.termination_file, status)
     message = f"{status.message}: {status.detail}" if status.detail else status.message
-    log_event("worker_ended", reason=str(status.reason), exit_code=status.exit_code, message=message or None)
+    log_event(
+        "worker_ended",
+        reason=str(status.reason),
+        exit_code=status.exit_code,
+        message=message or None,
+    )
     return status.exit_code

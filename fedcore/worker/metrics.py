@@ -1,7 +1,7 @@
 """A worker's Prometheus metrics: catalogue, counters, and the port that serves them.
 
-They are off by default, because the coordinator exports most of them for all workers; a site enables them for its own Prometheus. This
-module is imported only then.
+They are off by default, because the coordinator exports most of them for all workers; a site
+enables them for its own Prometheus. This module is imported only then.
 """
 
 from __future__ import annotations
@@ -13,7 +13,18 @@ from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.registry import Collector
 
 from fedcore._util.process.addresses import listen_host
-from fedcore._util.process.metrics import BUILD_INFO, ROUNDS, Kind, Label, Labelled, build, counter, families, gauge, histogram
+from fedcore._util.process.metrics import (
+    BUILD_INFO,
+    ROUNDS,
+    Kind,
+    Label,
+    Labelled,
+    build,
+    counter,
+    families,
+    gauge,
+    histogram,
+)
 from fedcore.client.transport.observer import Observer
 from fedcore.protocol.methods import METHOD_LABELS
 from fedcore.version import build_version
@@ -26,9 +37,15 @@ if TYPE_CHECKING:
     from fedcore._util.process.metrics import MetricDefinition
 
 
-TRAIN = histogram("fedcore_worker_train_seconds", "Duration of local training, per finished task", ROUNDS)
+TRAIN = histogram(
+    "fedcore_worker_train_seconds", "Duration of local training, per finished task", ROUNDS
+)
 LOCAL_EPOCHS = counter("fedcore_worker_local_epochs_total", "Epochs trained, including fractions")
-TASKS = counter("fedcore_worker_tasks_total", "Train tasks by result", Label("result", ("submitted", "superseded", "failed")))
+TASKS = counter(
+    "fedcore_worker_tasks_total",
+    "Train tasks by result",
+    Label("result", ("submitted", "superseded", "failed")),
+)
 RPC_ATTEMPTS = counter(
     "fedcore_worker_rpc_attempts_total",
     "Requests to the coordinator by result: answered, failed with a retry to follow, refused",
@@ -39,7 +56,9 @@ PAYLOAD = counter(
     "Bytes of weights received and of updates sent completely",
     Label("direction", ("sent", "received")),
 )
-CONNECTED = gauge("fedcore_worker_connected", "1 while the worker is registered with the coordinator, else 0")
+CONNECTED = gauge(
+    "fedcore_worker_connected", "1 while the worker is registered with the coordinator, else 0"
+)
 TRAIN_LOSS = gauge("fedcore_worker_train_loss", "Training loss of the last finished task")
 
 CATALOGUE = (BUILD_INFO, TRAIN, LOCAL_EPOCHS, TASKS, RPC_ATTEMPTS, PAYLOAD, CONNECTED, TRAIN_LOSS)
@@ -56,7 +75,9 @@ class WorkerMetrics(Observer):
 
     def __init__(self, job: str) -> None:
         counters = CollectorRegistry()
-        self._metrics = build((metric for metric in CATALOGUE if metric.kind is not Kind.GAUGE), counters)
+        self._metrics = build(
+            (metric for metric in CATALOGUE if metric.kind is not Kind.GAUGE), counters
+        )
         counters.register(_Gauges(self))
         self.registry = CollectorRegistry()
         self.registry.register(Labelled(counters, {"federatedjob": job}))
@@ -90,7 +111,14 @@ class WorkerMetrics(Observer):
         """Count the bytes."""
         self._metrics.counter(PAYLOAD).labels(direction).inc(size_bytes)
 
-    def task_ended(self, result: str, *, epochs: float = 0.0, seconds: float | None = None, loss: float | None = None) -> None:
+    def task_ended(
+        self,
+        result: str,
+        *,
+        epochs: float = 0.0,
+        seconds: float | None = None,
+        loss: float | None = None,
+    ) -> None:
         """Count the task and its epochs; observe duration and loss of a finished training task."""
         self._metrics.counter(LOCAL_EPOCHS).inc(epochs)
         if seconds is not None:

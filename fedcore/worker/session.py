@@ -1,8 +1,11 @@
-"""The worker's session with the coordinator: every call it makes, with retries. Each message passes the gate first.
+"""The worker's session with the coordinator: every call it makes, with retries.
 
-A request that fails temporarily is retried with jittered exponential backoff until the coordinator has not responded for
-`WorkerOptions.unreachable_seconds`. An error that a retry does not fix is raised as `WorkerExitError`. After a restart the coordinator does
-not know the session: the calls raise `SessionLostError`, and the caller has to `renew` the session and ask for a task again.
+Each message passes the gate first.
+
+A request that fails temporarily is retried with jittered exponential backoff until the coordinator
+has not responded for `WorkerOptions.unreachable_seconds`. An error that a retry does not fix is
+raised as `WorkerExitError`. After a restart the coordinator does not know the session: the calls
+raise `SessionLostError`, and the caller has to `renew` the session and ask for a task again.
 """
 
 from __future__ import annotations
@@ -22,7 +25,12 @@ from fedcore._util.process.log import log_event
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, after_fault
-from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError, UploadBlockedError
+from fedcore.client.transport.errors import (
+    CaFileError,
+    HttpStatusError,
+    TransientError,
+    UploadBlockedError,
+)
 from fedcore.client.transport.http import Download, HttpClient
 from fedcore.client.transport.observer import Observer
 from fedcore.client.transport.uploads import BodyLimit, OutgoingUpload
@@ -74,8 +82,9 @@ _LEAVE_SECONDS = 5.0
 _MIN_POLL_SECONDS = 0.1
 """Minimum interval between polls that return no task, however quickly the coordinator responds."""
 _NEXT_SECONDS = 1.0
-"""How long the coordinator may hold its response to a report, in order to attach the next task. The wait is short because it delays a
-shutdown, and because longer rounds gain little from saving two requests.
+"""How long the coordinator may hold its response to a report, in order to attach the next task. The
+wait is short because it delays a shutdown, and because longer rounds gain little from saving two
+requests.
 """
 _BACKOFF = wait_exponential(multiplier=0.1, max=5.0)
 
@@ -121,20 +130,26 @@ class Session:
         self._abilities = Abilities()
         self._welcome: Welcome | None = None
         self._breach: ExitStatus | None = None
-        """Set once a welcome has contradicted the first one. Every later call then ends the worker."""
+        """Set once a welcome has contradicted the first one. Every later call then ends the
+        worker."""
         self._given: dict[str, NextReply] = {}
         """The response to the last report, keyed by its session. It may contain the next task."""
         self._attached: dict[tuple[str, str | None], bytes] = {}
-        """The file that was attached to the current task, keyed by model checksum and download path."""
+        """The file that was attached to the current task, keyed by model checksum and download
+        path."""
         self.kept_version: int | None = None
-        """Version of the global model that the worker has cached, and to which it can apply a delta."""
+        """Version of the global model that the worker has cached, and to which it can apply a
+        delta."""
         self._body_limit = BodyLimit()
         self._registering = threading.Lock()
         self._answered_at = time.monotonic()
         self._retrying = Retrying(
             retry=retry_if_exception_type(TransientError),
             wait=_pause_seconds,
-            stop=lambda _state: self._stopping.is_set() or self._silent_seconds() > self._options.unreachable_seconds,
+            stop=lambda _state: (
+                self._stopping.is_set()
+                or self._silent_seconds() > self._options.unreachable_seconds
+            ),
             sleep=sleep_using_event(self._stopping),
             before_sleep=self._log_outage,
             reraise=True,
@@ -151,17 +166,22 @@ class Session:
         """The secret that identifies the session."""
         return self.welcome.session
 
-    # -- calls, in the order in which a worker makes them ----------------------------------------------------------------------------------
+    # -- calls, in the order in which a worker makes them ------------------------------------------
 
     def load_certificates(self) -> None:
-        """Load the trusted certificates, so that a wrong ``--ca-file`` is found before anything is sent."""
+        """Load the trusted certificates, so that a wrong ``--ca-file`` is found before anything is
+        sent.
+        """
         try:
             self._client.load_certificates()
         except CaFileError as error:
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
 
     def register(self, abilities: Abilities, stalled: str = "") -> Welcome:
-        """Register, or register again with other abilities. For ``stalled``, see `Hello.stalled`."""
+        """Register, or register again with other abilities.
+
+        For ``stalled``, see `Hello.stalled`.
+        """
         with self._registering:
             self._abilities = abilities
             return self._register(stalled)
@@ -183,20 +203,26 @@ class Session:
             self._ready.refresh()
             return given.task
         wait, began = self._poll_seconds(), time.monotonic()
-        order = self._call(TaskOrder, "fedcore.next_task", wait, wait_seconds=wait, interruptible=True)
+        order = self._call(
+            TaskOrder, "fedcore.next_task", wait, wait_seconds=wait, interruptible=True
+        )
         if order.kind is TaskKind.WAIT:
             self._stopping.wait(_MIN_POLL_SECONDS - (time.monotonic() - began))
         return order
 
     def download(self, base: Base, buffer: bytearray | None = None) -> bytearray:
-        """Download a global model, reusing ``buffer`` if it has the right size. No request is made if the model came with the task.
+        """Download a global model, reusing ``buffer`` if it has the right size.
+
+        No request is made if the model came with the task.
 
         Raises
         ------
         ModelGoneError
             The version no longer exists.
         """
-        into = Download(base.bytes, buffer if buffer is not None and len(buffer) == base.bytes else bytearray())
+        into = Download(
+            base.bytes, buffer if buffer is not None and len(buffer) == base.bytes else bytearray()
+        )
         attached = self._attached.pop((base.id, base.href), None)
         if attached is not None and len(attached) == base.bytes:
             into.buffer[:] = attached
@@ -211,37 +237,79 @@ class Session:
         return into.buffer
 
     def heartbeat(self, round_number: int, done: float, *, wait: bool) -> HeartbeatReply:
-        """Report progress in a round. With ``wait``, return when the round is over or after a heartbeat interval."""
+        """Report progress in a round.
+
+        With ``wait``, return when the round is over or after a heartbeat interval.
+        """
         wait_seconds, done = self._poll_seconds() if wait else 0.0, self._gate.clear_progress(done)
-        return self._call(HeartbeatReply, "fedcore.heartbeat", round_number, done, wait_seconds, wait_seconds=wait_seconds)
+        return self._call(
+            HeartbeatReply,
+            "fedcore.heartbeat",
+            round_number,
+            done,
+            wait_seconds,
+            wait_seconds=wait_seconds,
+        )
 
     def ping(self) -> None:
         """Show that the worker is alive, outside of any round."""
         self._call(Message, "fedcore.status")
 
-    def send(self, order: TaskOrder, answer: Contribution, busy: AbstractContextManager[object]) -> tuple[SubmitReply, float]:
-        """Send the answer to an order. Return the reply and the seconds of the upload, during which ``busy`` sends heartbeats."""
+    def send(
+        self, order: TaskOrder, answer: Contribution, busy: AbstractContextManager[object]
+    ) -> tuple[SubmitReply, float]:
+        """Send the answer to an order.
+
+        Return the reply and the seconds of the upload, during which ``busy`` sends heartbeats.
+        """
         began, body = time.monotonic(), answer.body
         with busy:
             report = self._gate.clear_report(order, answer)
-            uploaded = None if body is None else self._upload(order.round, report.base, body, report, answer.compression)
-        seconds = max(time.monotonic() - began - ((uploaded and uploaded.waited_seconds) or 0.0), 0.0)
+            uploaded = (
+                None
+                if body is None
+                else self._upload(order.round, report.base, body, report, answer.compression)
+            )
+        seconds = max(
+            time.monotonic() - began - ((uploaded and uploaded.waited_seconds) or 0.0), 0.0
+        )
         if uploaded is None or uploaded.upload:
-            return self._submit(order.round, report.model_copy(update={"upload": "" if uploaded is None else uploaded.upload})), seconds
-        return SubmitReply(result=uploaded.result or Result.REJECTED, reason=uploaded.reason), seconds
+            return self._submit(
+                order.round,
+                report.model_copy(update={"upload": "" if uploaded is None else uploaded.upload}),
+            ), seconds
+        return SubmitReply(
+            result=uploaded.result or Result.REJECTED, reason=uploaded.reason
+        ), seconds
 
-    def _upload(self, round_number: int, base_id: str, body: memoryview, report: UpdateReport, compression: str) -> UploadReply:
-        """Upload the weights of an update with their report. If the reply has an ``upload`` id, the report has to be submitted as well."""
+    def _upload(
+        self,
+        round_number: int,
+        base_id: str,
+        body: memoryview,
+        report: UpdateReport,
+        compression: str,
+    ) -> UploadReply:
+        """Upload the weights of an update with their report.
+
+        If the reply has an ``upload`` id, the report has to be submitted as well.
+        """
         welcome, header = self.welcome, report.to_header()
         session, limit = welcome.session, self._body_limit if welcome.resumable_uploads else None
-        headers = {NEXT_HEADER: self._next_request().model_dump_json(exclude_none=True), **({REPORT_HEADER: header} if header else {})}
+        headers = {
+            NEXT_HEADER: self._next_request().model_dump_json(exclude_none=True),
+            **({REPORT_HEADER: header} if header else {}),
+        }
         headers |= {COMPRESSION_HEADER: compression} if compression else {}
         upload = OutgoingUpload(self._client, round_number, base_id, body, session, headers, limit)
 
         def attempt() -> UploadReply | None:
-            # The coordinator may have refused the last request before it ended, which some proxies do not report, so check.
+            # The coordinator may have refused the last request before it ended, which some proxies
+            # do not report, so check.
             if upload.interrupted and self.heartbeat(round_number, 1.0, wait=False).superseded:
-                return UploadReply(result=Result.STALE, reason="the round was closed during the upload")
+                return UploadReply(
+                    result=Result.STALE, reason="the round was closed during the upload"
+                )
             if self.id != session:
                 raise SessionLostError(session)
             return upload.advance()
@@ -259,7 +327,9 @@ class Session:
         return reply
 
     def _submit(self, round_number: int, report: UpdateReport) -> SubmitReply:
-        """Report an uploaded update, the result of an evaluation, or the answer to a step of secure aggregation."""
+        """Report an uploaded update, the result of an evaluation, or the answer to a step of secure
+        aggregation.
+        """
         session = self.id
         update = to_struct(report, defaults=False) | {"next": self._next_request().to_wire()}
         reply = self._call(SubmitReply, "fedcore.submit", round_number, update)
@@ -270,7 +340,11 @@ class Session:
         if self._stopping.is_set():
             return NextRequest(wait_seconds=0.0)
         # The response comes before a heartbeat is due, see `HeartbeatThread`.
-        return NextRequest(wait_seconds=min(_NEXT_SECONDS, self.welcome.heartbeat_seconds / 4), model=True, kept=self.kept_version)
+        return NextRequest(
+            wait_seconds=min(_NEXT_SECONDS, self.welcome.heartbeat_seconds / 4),
+            model=True,
+            kept=self.kept_version,
+        )
 
     def _keep_next(self, session: str, reply: NextReply) -> None:
         self._given = {session: reply}
@@ -286,7 +360,11 @@ class Session:
             return
         self._observer.disconnected()
         try:
-            self._client.call("fedcore.leave", (self.id, self._gate.clear_exit(status)), answer_seconds=_LEAVE_SECONDS)
+            self._client.call(
+                "fedcore.leave",
+                (self.id, self._gate.clear_exit(status)),
+                answer_seconds=_LEAVE_SECONDS,
+            )
         except (TransientError, HttpStatusError, RpcFaultError) as error:
             log_event("leave_unheard", error=str(error))
 
@@ -302,24 +380,33 @@ class Session:
         """Cancel the requests of all threads, and refuse further ones with this reason."""
         self._client.close(reason)
 
-    # -- registration ----------------------------------------------------------------------------------------------------------------------
+    # -- registration ------------------------------------------------------------------------------
 
     def _register(self, stalled: str = "") -> Welcome:
-        hello = self._gate.clear_hello(self._hello().model_copy(update={"stalled": stalled or None}))
+        hello = self._gate.clear_hello(
+            self._hello().model_copy(update={"stalled": stalled or None})
+        )
 
         def attempt() -> Welcome:
             proof = {"token": prove_site(self._options, self._client)} if self._options.site else {}
-            return _parse(Welcome, self._client.call("fedcore.register", ({**hello.to_wire(), **proof},)))
+            return _parse(
+                Welcome, self._client.call("fedcore.register", ({**hello.to_wire(), **proof},))
+            )
 
         try:
             welcome = self._retry("register", attempt)
         except RpcFaultError as fault:
             if self._options.site and fault.code == FaultCode.UNAUTHORIZED:
-                raise WorkerExitError(ExitStatus(ExitReason.UNAUTHORIZED, refused_site(self._options))) from fault
+                raise WorkerExitError(
+                    ExitStatus(ExitReason.UNAUTHORIZED, refused_site(self._options))
+                ) from fault
             raise WorkerExitError(after_fault(fault.code, fault.message)) from fault
         except HttpStatusError as error:
             raise self._refused(error, "") from error
-        if self._welcome is not None and (breach := find_breach(self._welcome, welcome)) is not None:
+        if (
+            self._welcome is not None
+            and (breach := find_breach(self._welcome, welcome)) is not None
+        ):
             self._breach = breach
             # Keep the new session, so that the worker can leave the job.
             self._welcome = self._welcome.model_copy(update={"session": welcome.session})
@@ -362,15 +449,28 @@ class Session:
             message = f"cannot register: {problem['loc'][0]}: {problem['msg']}"
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message)) from error
 
-    # -- retries and errors ----------------------------------------------------------------------------------------------------------------
+    # -- retries and errors ------------------------------------------------------------------------
 
-    def _call(self, reply: type[Reply], method: str, *params: Any, wait_seconds: float = 0.0, interruptible: bool = False) -> Reply:
+    def _call(
+        self,
+        reply: type[Reply],
+        method: str,
+        *params: Any,
+        wait_seconds: float = 0.0,
+        interruptible: bool = False,
+    ) -> Reply:
         session = self.id
         try:
             answer = self._retry(
                 method_label(method),
                 lambda: _parse(
-                    reply, self._client.call(method, (session, *params), wait_seconds=wait_seconds, interruptible=interruptible)
+                    reply,
+                    self._client.call(
+                        method,
+                        (session, *params),
+                        wait_seconds=wait_seconds,
+                        interruptible=interruptible,
+                    ),
                 ),
             )
         except RpcFaultError as fault:
@@ -404,8 +504,13 @@ class Session:
                 self._observer.request_ended(method, "retry")
                 raise
             except HttpStatusError as error:
-                # The address worked before, so this is an outage. Only an upload size limit is permanent.
-                outage = error.foreign and self._welcome is not None and error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+                # The address worked before, so this is an outage. Only an upload size limit is
+                # permanent.
+                outage = (
+                    error.foreign
+                    and self._welcome is not None
+                    and error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+                )
                 self._observer.request_ended(method, "retry" if outage else "failed")
                 if outage:
                     raise TransientError(str(error)) from error
@@ -426,7 +531,10 @@ class Session:
         except TransientError as error:
             if self._stopping.is_set():
                 raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop")) from error
-            message = f"no answer from {self._options.coordinator} for {self._silent_seconds():.0f} s: {error}"
+            message = (
+                f"no answer from {self._options.coordinator} for {self._silent_seconds():.0f} s: "
+                f"{error}"
+            )
             raise WorkerExitError(ExitStatus(ExitReason.UNREACHABLE, message)) from error
 
     def _refused(self, error: HttpStatusError, session: str) -> SessionLostError | WorkerExitError:
@@ -435,7 +543,10 @@ class Session:
             return self._lost(session)
         if error.status in {401, 403}:
             return WorkerExitError(ExitStatus(ExitReason.UNAUTHORIZED, str(error)))
-        message = f"{self._options.coordinator} does not answer like a FedCore coordinator; check the address: {error}"
+        message = (
+            f"{self._options.coordinator} does not answer like a FedCore coordinator; check the "
+            f"address: {error}"
+        )
         return WorkerExitError(ExitStatus(ExitReason.INVALID, message))
 
     def _lost(self, session: str) -> SessionLostError:
@@ -450,9 +561,15 @@ class Session:
 
     def _log_outage(self, state: RetryCallState) -> None:
         self._ready.expire()
-        if state.attempt_number.bit_count() == 1:  # attempts 1, 2, 4, 8...: a long outage is a few lines
+        # Attempts 1, 2, 4, 8...: a long outage is a few lines.
+        if state.attempt_number.bit_count() == 1:
             error = state.outcome.exception() if state.outcome is not None else None
-            log_event("coordinator_unreachable", error=str(error), attempts=state.attempt_number, silent_s=round(self._silent_seconds(), 1))
+            log_event(
+                "coordinator_unreachable",
+                error=str(error),
+                attempts=state.attempt_number,
+                silent_s=round(self._silent_seconds(), 1),
+            )
 
 
 def _parse(reply: type[Reply], answer: Any) -> Reply:
@@ -461,12 +578,17 @@ def _parse(reply: type[Reply], answer: Any) -> Reply:
         return reply.model_validate(answer)
     except ValidationError as error:
         problem = error.errors()[0]
-        raise HttpStatusError(200, f"invalid answer: {'.'.join(map(str, problem['loc']))}: {problem['msg']}") from error
+        raise HttpStatusError(
+            200, f"invalid answer: {'.'.join(map(str, problem['loc']))}: {problem['msg']}"
+        ) from error
 
 
 def _pause_seconds(state: RetryCallState) -> float:
-    """Return the delay before the next attempt: the time that the coordinator requested, plus jittered exponential backoff."""
+    """Return the delay before the next attempt: the time that the coordinator requested, plus
+    jittered exponential backoff.
+    """
     error = state.outcome.exception() if state.outcome is not None else None
     requested = error.retry_after_seconds if isinstance(error, TransientError) else 0.0
-    # Tenacity's own jitter draws from the global generator, which the task may be using in another thread.
+    # Tenacity's own jitter draws from the global generator, which the task may be using in another
+    # thread.
     return requested + SystemRandom().uniform(0, _BACKOFF(state))

@@ -1,8 +1,8 @@
 """Stop the worker on SIGTERM and SIGINT, and when the process that started it dies.
 
-A thread reads the signals through `signal.set_wakeup_fd`. Unlike a signal handler, it runs while the main thread computes a matrix product,
-and it may take locks. The first signal asks the worker to drain: to stop training, leave the job and exit. At the second, the watchdog
-kills it.
+A thread reads the signals through `signal.set_wakeup_fd`. Unlike a signal handler, it runs while
+the main thread computes a matrix product, and it may take locks. The first signal asks the worker
+to drain: to stop training, leave the job and exit. At the second, the watchdog kills it.
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ class SignalHandler:
         Parameters
         ----------
         lifeline_fd : int or None
-            Read end of a pipe to the process that started this one. When the pipe closes, this process ends at once.
+            Read end of a pipe to the process that started this one. When the pipe closes, this
+            process ends at once.
         """
         reading, writing = os.pipe()
         os.set_blocking(writing, False)
@@ -66,9 +67,12 @@ class SignalHandler:
             signal.signal(number, _ignore)
         signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
-        # A process forked by the task, such as a data loader, must react to its own signals, and not pass them on to this one.
+        # A process forked by the task, such as a data loader, must react to its own signals, and
+        # not pass them on to this one.
         os.register_at_fork(after_in_child=_restore_signals)
-        threading.Thread(target=self._watch, args=(reading, lifeline_fd), name="signals", daemon=True).start()
+        threading.Thread(
+            target=self._watch, args=(reading, lifeline_fd), name="signals", daemon=True
+        ).start()
 
     def stop(self, signal_name: str) -> None:
         """Ask the worker to stop."""
@@ -90,7 +94,8 @@ class SignalHandler:
                 os._exit(EXIT_KILLED)
             numbers = os.read(signals, 64) if signals in ready else b""
             for number in numbers:
-                # Only the watchdog can count repeated signals, because Ctrl-C and systemd send one to both processes.
+                # Only the watchdog can count repeated signals, because Ctrl-C and systemd send one
+                # to both processes.
                 if number not in STOP_SIGNALS or deadline is not None:
                     continue
                 deadline = time.monotonic() + self._drain_seconds

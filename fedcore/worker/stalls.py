@@ -1,6 +1,8 @@
-"""Decide when a task has stalled (``task.stallSeconds``), so that `fedcore.worker.watchdog` can kill and restart it.
+"""Decide when a task has stalled (``task.stallSeconds``), so that `fedcore.worker.watchdog` can
+kill and restart it.
 
-All times are on the watchdog's clock, which stands still while the machine or the processes are suspended, and ignores the time of day.
+All times are on the watchdog's clock, which stands still while the machine or the processes are
+suspended, and ignores the time of day.
 """
 
 from __future__ import annotations
@@ -24,12 +26,13 @@ FIRST_SECONDS = 86_400.0
 MIN_SECONDS = 60.0
 FACTOR = 10.0
 MAX_STEP_SECONDS = 0.5
-"""The most that the clock advances between two checks of the watchdog. A longer gap means that the watchdog was suspended, and probably the
-worker too.
+"""The most that the clock advances between two checks of the watchdog. A longer gap means that the
+watchdog was suspended, and probably the worker too.
 """
 _MAX_KILLS = 32
 _MARGIN = 1.5
-"""Safety factor for undoing a doubling: the halved limit must still exceed the longest silence of a completed call by this much."""
+"""Safety factor for undoing a doubling: the halved limit must still exceed the longest silence of a
+completed call by this much."""
 
 
 class StallRecord(NamedTuple):
@@ -41,7 +44,10 @@ class StallRecord(NamedTuple):
     """Number of times that the limit is doubled. Each kill adds one."""
 
     def limit(self, stall_seconds: int | None) -> float:
-        """Return how many seconds the next call may go without progress before it is killed. ``stall_seconds`` is the job's setting."""
+        """Return how many seconds the next call may go without progress before it is killed.
+
+        ``stall_seconds`` is the job's setting.
+        """
         default = FIRST_SECONDS if self.longest is None else max(FACTOR * self.longest, MIN_SECONDS)
         return (stall_seconds or default) * 2.0**self.kills
 
@@ -50,9 +56,11 @@ class StallRecord(NamedTuple):
         return self._replace(kills=min(self.kills + 1, _MAX_KILLS))
 
     def returned(self, seconds: float, silence: float, stall_seconds: int | None) -> StallRecord:
-        """Return the record after a completed call, which took ``seconds`` and went at most ``silence`` seconds without progress.
+        """Return the record after a completed call, which took ``seconds`` and went at most
+        ``silence`` seconds without progress.
 
-        Doublings that this call did not need are undone. Otherwise the occasional hangs of a long study would add up to a limit of years.
+        Doublings that this call did not need are undone. Otherwise the occasional hangs of a long
+        study would add up to a limit of years.
         """
         record = StallRecord(max(self.longest or 0.0, seconds), self.kills)
         while record.kills and record.limit(stall_seconds) / 2 > _MARGIN * silence:
@@ -66,7 +74,10 @@ def _parse_records(text: bytes) -> Mapping[str, StallRecord]:
 
 
 class _Shared(ctypes.Structure):
-    """Memory that the watchdog shares with each process of its worker. Unlike a file, it also works on a full disk."""
+    """Memory that the watchdog shares with each process of its worker.
+
+    Unlike a file, it also works on a full disk.
+    """
 
     _fields_ = (
         ("clock", ctypes.c_double),
@@ -79,7 +90,9 @@ class _Shared(ctypes.Structure):
 
 
 class StallTimer:
-    """Measures the time since a worker's last progress. Create it before the fork; the watchdog calls `advance` and `note_kill`.
+    """Measures the time since a worker's last progress.
+
+    Create it before the fork; the watchdog calls `advance` and `note_kill`.
 
     Parameters
     ----------
@@ -89,7 +102,8 @@ class StallTimer:
     Attributes
     ----------
     instance : str
-        Identifies the worker to the coordinator. A restarted process has the same one, so it replaces its predecessor at once.
+        Identifies the worker to the coordinator. A restarted process has the same one, so it
+        replaces its predecessor at once.
     stalled : str
         Why the previous process was killed, or "" if none was.
     """
@@ -100,9 +114,13 @@ class StallTimer:
         self._saved = b""
         self.instance = uuid.uuid4().hex
         self.stalled = ""
-        with suppress(OSError, ValueError, TypeError, AttributeError, LookupError):  # without them, the next training counts as the first
+        # Without them, the next training counts as the first.
+        with suppress(OSError, ValueError, TypeError, AttributeError, LookupError):
             stored = {} if path is None else json.loads(path.read_bytes())
-            records = {name: StallRecord(None if one[0] is None else float(one[0]), int(one[1])) for name, one in stored.items()}
+            records = {
+                name: StallRecord(None if one[0] is None else float(one[0]), int(one[1]))
+                for name, one in stored.items()
+            }
             self._saved = self._shared.records = json.dumps(records).encode()
 
     @property
@@ -113,11 +131,14 @@ class StallTimer:
         if self._records.get(action) != record:
             self._shared.records = json.dumps({**self._records, action: record}).encode()
 
-    # -- in the worker ---------------------------------------------------------------------------------------------------------------------
+    # -- in the worker -----------------------------------------------------------------------------
 
     @contextmanager
     def watching(self, action: str, stall_seconds: int | None, superseded: Event) -> Iterator[None]:
-        """Watch a block, and have the process restarted if it stalls. Each ``action``, such as ``training``, has its own record."""
+        """Watch a block, and have the process restarted if it stalls.
+
+        Each ``action``, such as ``training``, has its own record.
+        """
         shared, record = self._shared, self._records.get(action, StallRecord())
         self._save()
         began = shared.progress_at = shared.clock
@@ -129,7 +150,10 @@ class StallTimer:
             shared.limit = 0.0
         self.progress()
         if not superseded.is_set():  # otherwise it may have been cut short
-            self._keep(action, record.returned(round(shared.clock - began, 1), shared.silence, stall_seconds))
+            self._keep(
+                action,
+                record.returned(round(shared.clock - began, 1), shared.silence, stall_seconds),
+            )
             self._save()
 
     def progress(self) -> None:
@@ -145,14 +169,18 @@ class StallTimer:
                 write_atomically(self._path, records, mode=0o600)
                 self._saved = records
 
-    # -- in the watchdog -------------------------------------------------------------------------------------------------------------------
+    # -- in the watchdog ---------------------------------------------------------------------------
 
     def advance(self, seconds: float) -> str:
-        """Advance the clock. Return a description of the stall if the limit is exceeded, else ""."""
+        """Advance the clock.
+
+        Return a description of the stall if the limit is exceeded, else "".
+        """
         shared = self._shared
         shared.clock += min(seconds, MAX_STEP_SECONDS)
         limit = shared.limit
-        # Allow one extra step, because the clock that the worker read may have been that far behind.
+        # Allow one extra step, because the clock that the worker read may have been that far
+        # behind.
         if not limit or shared.clock - shared.progress_at <= limit + MAX_STEP_SECONDS:
             return ""
         return f"its {shared.action.decode()} made no progress for {limit:.0f} s"

@@ -1,4 +1,6 @@
-"""Try a job's task without a coordinator, for ``fedcore validate --try``: create the task of worker 0 and train one batch."""
+"""Try a job's task without a coordinator, for ``fedcore validate --try``: create the task of worker
+0 and train one batch.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,9 @@ _ONE_BATCH = 1e-6
 
 
 def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:
-    """Run the trial in a separate process, which prints the result or the error; return whether it succeeded."""
+    """Run the trial in a separate process, which prints the result or the error; return whether it
+    succeeded.
+    """
     options = {
         "coordinator": "http://localhost",
         "entrypoint": spec.task.worker_entrypoint,
@@ -48,11 +52,25 @@ def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:
         **({} if data_dir is None else {"data_dir": str(data_dir)}),
     }
     plan = None if spec.privacy_plan is None else spec.privacy_plan.to_wire()
-    job = {"replicas": spec.clients, "seed": spec.seed, "parameters": spec.task.worker_parameters, "privacy": plan}
+    job = {
+        "replicas": spec.clients,
+        "seed": spec.seed,
+        "parameters": spec.task.worker_parameters,
+        "privacy": plan,
+    }
     job["planned_epochs"] = spec.planned_epochs
     order = None if spec.strategy is None else asdict(spec.step_order)
     command = [sys.executable, "-P", "-c", "from fedcore.worker.trial import _main; _main()"]
-    given = json.dumps([options, job, spec.task.initial_weights, spec.client_privacy is not None, order, spec.workload.epochs])
+    given = json.dumps(
+        [
+            options,
+            job,
+            spec.task.initial_weights,
+            spec.client_privacy is not None,
+            order,
+            spec.workload.epochs,
+        ]
+    )
     return subprocess.run(command, input=given, text=True, check=False).returncode == 0
 
 
@@ -62,10 +80,17 @@ def _main() -> None:
     own = WorkerOptions.model_validate({**options, "state_dir": temporary_state_dir()})
     try:
         if order is not None:
-            _try_strategy(own, welcome.model_copy(update={"methods": order["methods"]}), initial_weights, StepOrder(**order), epochs)
+            _try_strategy(
+                own,
+                welcome.model_copy(update={"methods": order["methods"]}),
+                initial_weights,
+                StepOrder(**order),
+                epochs,
+            )
             return
         file = _try(own, welcome, initial_weights, epochs)
-        if client_level and initial_weights is None:  # the tensors of a start file get their roles from the coordinator
+        # The tensors of a start file get their roles from the coordinator.
+        if client_level and initial_weights is None:
             check_tensors(file.layout)
     except WorkerExitError as error:
         status = error.status
@@ -74,8 +99,12 @@ def _main() -> None:
         sys.exit(f"error: {error}")
 
 
-def _try(options: WorkerOptions, welcome: Welcome, initial_weights: str | None, epochs: float) -> WeightsFile:
-    runner = runner_class(welcome)(import_entrypoint(options), welcome, options, temporary_state_dir())
+def _try(
+    options: WorkerOptions, welcome: Welcome, initial_weights: str | None, epochs: float
+) -> WeightsFile:
+    runner = runner_class(welcome)(
+        import_entrypoint(options), welcome, options, temporary_state_dir()
+    )
     if initial_weights is None:
         file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
     else:
@@ -85,24 +114,57 @@ def _try(options: WorkerOptions, welcome: Welcome, initial_weights: str | None, 
     return file
 
 
-def _try_strategy(options: WorkerOptions, welcome: Welcome, initial_weights: str | None, order: StepOrder, epochs: float) -> None:
+def _try_strategy(
+    options: WorkerOptions,
+    welcome: Welcome,
+    initial_weights: str | None,
+    order: StepOrder,
+    epochs: float,
+) -> None:
     """Let worker 0 answer the strategy's first request."""
-    runner = runner_class(welcome)(import_entrypoint(options), welcome, options, temporary_state_dir())
-    file = None if initial_weights is None else WeightsFile(bytearray(Path(initial_weights).read_bytes()))
+    runner = runner_class(welcome)(
+        import_entrypoint(options), welcome, options, temporary_state_dir()
+    )
+    file = (
+        None
+        if initial_weights is None
+        else WeightsFile(bytearray(Path(initial_weights).read_bytes()))
+    )
     if file is None and TaskKind.INIT in runner.abilities.tasks:
         file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
     try:
-        step = take_step(load_strategy(order.entrypoint, options.job_dir), order, file, data_dir=options.data_dir)
+        step = take_step(
+            load_strategy(order.entrypoint, options.job_dir), order, file, data_dir=options.data_dir
+        )
     except Exception as error:  # noqa: BLE001 - user code
         sys.exit(f"error: the strategy failed: {explain(error, order)}")
     if step.notes.done is None:
         request = RequestFile.read(step.version)
-        train_briefly(runner, welcome, epochs, step.version if request is None else request.blank_reply(), request)
+        train_briefly(
+            runner,
+            welcome,
+            epochs,
+            step.version if request is None else request.blank_reply(),
+            request,
+        )
 
 
-def train_briefly(runner: TaskRunner, welcome: Welcome, epochs: float, file: WeightsFile, request: RequestFile | None = None) -> None:
-    """Train one batch, or one epoch if the task has only whole ones. Such a task refuses the job's ``epochs`` if they have a fraction."""
-    amount, unit = (epochs if epochs % 1 else 1.0, "epoch") if runner.abilities.whole_epochs else (_ONE_BATCH, "batch")
+def train_briefly(
+    runner: TaskRunner,
+    welcome: Welcome,
+    epochs: float,
+    file: WeightsFile,
+    request: RequestFile | None = None,
+) -> None:
+    """Train one batch, or one epoch if the task has only whole ones.
+
+    Such a task refuses the job's ``epochs`` if they have a fraction.
+    """
+    amount, unit = (
+        (epochs if epochs % 1 else 1.0, "epoch")
+        if runner.abilities.whole_epochs
+        else (_ONE_BATCH, "batch")
+    )
     order = TaskOrder(
         kind=TaskKind.TRAIN,
         round=1,
@@ -114,10 +176,17 @@ def train_briefly(runner: TaskRunner, welcome: Welcome, epochs: float, file: Wei
     report = runner.train(order, file, Activity(1), request)
     if report.declined.startswith(DECLINED):
         sys.exit(f"error: worker 0 has {report.declined}")
-    if isinstance(runner, PrivateTaskRunner) and runner.record_error is not None:  # a job would skip the record
-        sys.exit(f"error: training failed: {describe_error(runner.record_error)}: {runner.record_error}")
+    # A job would skip the record.
+    if isinstance(runner, PrivateTaskRunner) and runner.record_error is not None:
+        sys.exit(
+            f"error: training failed: {describe_error(runner.record_error)}: {runner.record_error}"
+        )
     loss = "" if report.train_loss is None else f", loss {report.train_loss:.4g}"
-    did = f"trained one {unit}" if request is None or request.call.method == "train" else f"answered {request.call.method}()"
+    did = (
+        f"trained one {unit}"
+        if request is None or request.call.method == "train"
+        else f"answered {request.call.method}()"
+    )
     samples = report.samples if runner.abilities.samples_unknown else runner.abilities.samples
     print(f"worker 0: {count(samples, 'sample')}; {did} in {time.monotonic() - began:.2f} s{loss}")
 

@@ -1,4 +1,6 @@
-"""Download global models, as complete files or as deltas from the previous version (``transport.download``)."""
+"""Download global models, as complete files or as deltas from the previous version
+(``transport.download``).
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,10 @@ class Versions:
         self._kept: tuple[Base, memoryview] | None = None
 
     def fetch(self, base: Base, buffer: bytearray | None) -> bytearray:
-        """Return a global model's file, which the caller may modify. Raises like `download` and `Session.download`."""
+        """Return a global model's file, which the caller may modify.
+
+        Raises like `download` and `Session.download`.
+        """
         file = self._derive(base, buffer) or self.download(base, buffer)
         self._kept = (base, scratch_copy(memoryview(file))) if self._session.welcome.steps else None
         self._session.kept_version = None if self._kept is None else base.version
@@ -49,7 +54,10 @@ class Versions:
             if xxhash.xxh3_128_hexdigest(buffer) == base.id:
                 return buffer
             log_event("download_damaged", at="warning", version=base.version)
-        raise WeightsFormatError(f"global model {base.version} does not match its checksum; check the coordinator's disk and any proxy")
+        raise WeightsFormatError(
+            f"global model {base.version} does not match its checksum; check the coordinator's "
+            "disk and any proxy"
+        )
 
     def _derive(self, base: Base, buffer: bytearray | None) -> bytearray | None:
         """Reconstruct a global model from the cached one and a delta, if possible."""
@@ -57,16 +65,21 @@ class Versions:
             return None
         before, kept = self._kept
         if before.id == base.id:
-            file = buffer if buffer is not None and len(buffer) == len(kept) else bytearray(len(kept))
+            file = (
+                buffer if buffer is not None and len(buffer) == len(kept) else bytearray(len(kept))
+            )
             copy_into(memoryview(file), kept)
             return file
         if base.step is None or before.version + 1 != base.version:
             return None
         layout = Layout.from_header(bytes(kept[: header_size(kept[:PREFIX_BYTES])]))
-        if (size := base.bytes - saved_bytes(layout, base.step)) <= 0:  # a strategy's result need not have the same tensors
+        # A strategy's result need not have the same tensors.
+        if (size := base.bytes - saved_bytes(layout, base.step)) <= 0:
             return None
         try:
-            step = self._session.download(base.model_copy(update={"href": base.href + STEP_SUFFIX, "bytes": size}))
+            step = self._session.download(
+                base.model_copy(update={"href": base.href + STEP_SUFFIX, "bytes": size})
+            )
         except ModelGoneError:
             return None
         with suppress(InvalidHeaderError):

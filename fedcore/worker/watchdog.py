@@ -1,7 +1,8 @@
 """Kill and restart a worker whose training has stalled.
 
-A thread could not do this, because code that hangs may hold the GIL. So ``fedcore worker`` forks before it imports the task. The child is
-the worker. The parent only watches it, forwards signals, and exits with its code. Whatever started the command (a shell, ``fedcore run``,
+A thread could not do this, because code that hangs may hold the GIL. So ``fedcore worker`` forks
+before it imports the task. The child is the worker. The parent only watches it, forwards signals,
+and exits with its code. Whatever started the command (a shell, ``fedcore run``,
 ``fedcore site run`` or the kubelet) thus sees one process that keeps running.
 """
 
@@ -40,11 +41,23 @@ _PR_SET_PDEATHSIG = 1
 
 
 def run_watched(options: WorkerOptions, work: Callable[[WorkerOptions, StallTimer], int]) -> int:
-    """Call ``work`` in a child process, and again in a new one whenever it stalls. Return its exit code, in both processes."""
+    """Call ``work`` in a child process, and again in a new one whenever it stalls.
+
+    Return its exit code, in both processes.
+    """
     if options.state_dir is None:  # the state has to outlive a child
         with suppress(OSError):  # the child will hit the same error, and report it
-            options = options.model_copy(update={"state_dir": Path(tempfile.mkdtemp(prefix="fedcore-state-")), "temporary_state": True})
-    timer = StallTimer(None if options.state_dir is None else options.state_dir.absolute() / f".{options.display_name}.stalls")
+            options = options.model_copy(
+                update={
+                    "state_dir": Path(tempfile.mkdtemp(prefix="fedcore-state-")),
+                    "temporary_state": True,
+                }
+            )
+    timer = StallTimer(
+        None
+        if options.state_dir is None
+        else options.state_dir.absolute() / f".{options.display_name}.stalls"
+    )
     watchdog = _Watchdog(options, timer)
     gc.freeze()  # keep the garbage collector from copying the pages that parent and child share
     code = None
@@ -67,7 +80,8 @@ class _Watchdog:
         self._lifeline = -1
         """Write end of a pipe to the child. When it closes, the child exits."""
         self._kill_at: float | None = None
-        """When to kill the child if it has not exited by itself. Set once it has been asked to stop."""
+        """When to kill the child if it has not exited by itself. Set once it has been asked to
+        stop."""
         self._signals, self._wakeup = os.pipe()
         os.set_blocking(self._wakeup, False)
         signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
@@ -90,7 +104,8 @@ class _Watchdog:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         for descriptor in (self._lifeline, self._signals, self._wakeup):
             os.close(descriptor)
-        # The lifeline is not enough if the task holds the GIL, so also ask the kernel to kill an orphaned child.
+        # The lifeline is not enough if the task holds the GIL, so also ask the kernel to kill an
+        # orphaned child.
         if sys.platform == "linux":
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
         if os.getppid() != parent:
@@ -99,7 +114,10 @@ class _Watchdog:
         return reading
 
     def watch(self) -> int | None:
-        """Wait for the child's end. Return the exit code, or None if it has stalled and has to be started again."""
+        """Wait for the child's end.
+
+        Return the exit code, or None if it has stalled and has to be started again.
+        """
         watched, outer = select.poll(), self._options.lifeline_fd
         for descriptor in (self._signals, outer):
             if descriptor is not None:
@@ -108,7 +126,9 @@ class _Watchdog:
         while (code := self._reap()) is None:
             ready = [descriptor for descriptor, _ in watched.poll(MAX_STEP_SECONDS / 2 * 1000)]
             is_orphan = outer in ready and not os.read(outer, 4096)
-            if is_orphan or (self._signals in ready and not self._pass_on(os.read(self._signals, 64))):
+            if is_orphan or (
+                self._signals in ready and not self._pass_on(os.read(self._signals, 64))
+            ):
                 self._kill()
                 return EXIT_KILLED
             now = time.monotonic()
@@ -125,7 +145,10 @@ class _Watchdog:
         return None if self._kill_at is None else self._give_up()
 
     def _reap(self) -> int | None:
-        """Return the child's exit code if it has ended; 128 + n after signal n. In a container, orphans are reaped here too."""
+        """Return the child's exit code if it has ended; 128 + n after signal n.
+
+        In a container, orphans are reaped here too.
+        """
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             if ended[0] == self._child:
                 code = os.waitstatus_to_exitcode(ended[1])
@@ -133,7 +156,10 @@ class _Watchdog:
         return None
 
     def _pass_on(self, numbers: bytes) -> bool:
-        """Forward the first stop signal to the child. Return False on the second one, which means that the child should be killed."""
+        """Forward the first stop signal to the child.
+
+        Return False on the second one, which means that the child should be killed.
+        """
         for number in numbers:
             if number in STOP_SIGNALS:
                 if self._kill_at is not None:
@@ -143,14 +169,20 @@ class _Watchdog:
         return True
 
     def _kill_stalled(self, stalled: str) -> None:
-        advice = "restarting it with twice the limit; if it was only slow, report progress or set task.stallSeconds"
+        advice = (
+            "restarting it with twice the limit; if it was only slow, report progress or set "
+            "task.stallSeconds"
+        )
         log_event("task_stalled", at="warning", message=f"{stalled}; {advice}")
         os.kill(self._child, _TRACEBACK)
         time.sleep(_TRACEBACK_SECONDS)
         self._kill()
 
     def _kill(self) -> None:
-        """Kill the child and all its descendants. Killing the process group would miss scripts and torchrun ranks, which have their own."""
+        """Kill the child and all its descendants.
+
+        Killing the process group would miss scripts and torchrun ranks, which have their own.
+        """
         import psutil  # most workers never need it
 
         descendants = []

@@ -53,7 +53,8 @@ _MODEL_GONE_SECONDS = 1.0
 _SIGNAL_SECONDS = 1.0
 """Maximum time from a signal until another thread sets ``stopping``."""
 _LEAVES_JOB = {ExitReason.LEFT, ExitReason.CRASHED, ExitReason.INVALID, ExitReason.DISK_FULL}
-"""Exit reasons that the coordinator does not know about. The worker reports them, so that it is not awaited for three missed heartbeats."""
+"""Exit reasons that the coordinator does not know about. The worker reports them, so that it is not
+awaited for three missed heartbeats."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,12 +110,21 @@ class WorkerLoop:
         self._applied = options
         """The options after the site's policy has been applied to them."""
         self._in_effect: list[Option] = []
-        """The options of the job and of this worker, with which each request of a strategy must be compatible."""
+        """The options of the job and of this worker, with which each request of a strategy must be
+        compatible."""
         self._loaded = False
         self._stopping = signals.stopping
         self._observer = observer or Observer()
         self._gate = make_gate(options)
-        self._session = Session(options, self._gate, signals.stopping, ready, self._observer, self._timer.instance, transport)
+        self._session = Session(
+            options,
+            self._gate,
+            signals.stopping,
+            ready,
+            self._observer,
+            self._timer.instance,
+            transport,
+        )
         self._versions = Versions(self._session)
         self._heartbeat = heartbeat(self._session)
         self._protection = Protection()
@@ -145,7 +155,10 @@ class WorkerLoop:
         return status
 
     def leave(self) -> None:
-        """Tell the coordinator that the worker is leaving. Use this if the process must exit before `run` has returned."""
+        """Tell the coordinator that the worker is leaving.
+
+        Use this if the process must exit before `run` has returned.
+        """
         self._session.leave(ExitStatus(ExitReason.LEFT, "drain overdue"))
 
     def _work(self) -> NoReturn:
@@ -165,7 +178,8 @@ class WorkerLoop:
                 self._gate.check_run(self._session.welcome)
                 self._carry_out(order, client)
             except SessionLostError:
-                # Ask for the next task with the lost session: a worker that was scaled away is then told to stop.
+                # Ask for the next task with the lost session: a worker that was scaled away is then
+                # told to stop.
                 continue
             except ModelGoneError:
                 self._stopping.wait(SystemRandom().uniform(0, _MODEL_GONE_SECONDS))
@@ -174,16 +188,23 @@ class WorkerLoop:
         raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop"))
 
     def _register(self) -> Client | SimulatedClients:
-        """Register and create the task. Mistakes in the options are found before anything is sent."""
+        """Register and create the task.
+
+        Mistakes in the options are found before anything is sent.
+        """
         create_task = import_entrypoint(self._options)
-        # The task needs the job's parameters to load its data, and the coordinator needs the number of samples: hence two registrations.
+        # The task needs the job's parameters to load its data, and the coordinator needs the number
+        # of samples: hence two registrations.
         welcome = self._session.register(Abilities(), self._timer.stalled)
         client = self._create_client(create_task, welcome, self._heartbeat.activity(None))
         self._announce(client)
         return client
 
     def _create_client(
-        self, create_task: Callable[[Context], Task], welcome: Welcome, busy: AbstractContextManager[object]
+        self,
+        create_task: Callable[[Context], Task],
+        welcome: Welcome,
+        busy: AbstractContextManager[object],
     ) -> Client | SimulatedClients:
         """Check the job's terms, and create the task inside ``busy``."""
         welcome, options = self._gate.admit_job(welcome)
@@ -192,19 +213,27 @@ class WorkerLoop:
         self._in_effect = options_in_effect(welcome, options)
         refuse_conflicts(self._in_effect)
         with busy:
-            client, self._protection, self._baselines = assemble(create_task, welcome, options, self._gate, self._stopping)
+            client, self._protection, self._baselines = assemble(
+                create_task, welcome, options, self._gate, self._stopping
+            )
         self._loaded = True
         return client
 
     def _finish_late(self) -> NoReturn:
-        """Pass the final model of a job that has ended to the task. The organizer is not told what becomes of it."""
-        from fedcore.federation.site.gate.download import download_final_model  # slow to import, and rarely needed
+        """Pass the final model of a job that has ended to the task.
+
+        The organizer is not told what becomes of it.
+        """
+        # Slow to import, and rarely needed.
+        from fedcore.federation.site.gate.download import download_final_model
 
         create_task = import_entrypoint(self._options)
         terms, file = download_final_model(self._options, self._stopping)
         client = self._create_client(create_task, terms.welcome, nullcontext())
         model = WeightsFile(file)
-        order = TaskOrder(kind=TaskKind.FINISH, round=terms.base.version, base=terms.base, counted=terms.counted)
+        order = TaskOrder(
+            kind=TaskKind.FINISH, round=terms.base.version, base=terms.base, counted=terms.counted
+        )
         order, _ = self._gate.admit(order, model.body, None)
         report = client.finish(order, model)
         if report.declined:
@@ -214,15 +243,36 @@ class WorkerLoop:
     def _announce(self, client: Client | SimulatedClients) -> None:
         """Register again, now with the client's sample counts and task kinds."""
         abilities = self._gate.limit_abilities(client.abilities)
-        welcome = self._session.register(replace(abilities, tasks=abilities.tasks | self._protection.kinds))
-        log_event("registered", index=welcome.index, attempt=self._options.attempt, run_id=welcome.run_id, samples=client.abilities.samples)
+        welcome = self._session.register(
+            replace(abilities, tasks=abilities.tasks | self._protection.kinds)
+        )
+        log_event(
+            "registered",
+            index=welcome.index,
+            attempt=self._options.attempt,
+            run_id=welcome.run_id,
+            samples=client.abilities.samples,
+        )
 
     def _carry_out(self, order: TaskOrder, client: Client | SimulatedClients) -> None:
         needs_base = order.kind not in {TaskKind.INIT, TaskKind.WAIT, TaskKind.STOP}
         if needs_base != (order.base is not None):
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"an order to {order.kind} must have {'a' if needs_base else 'no'} base"))
-        if order.kind in {TaskKind.INIT, TaskKind.TRAIN} and self._session.welcome.evaluator is not None:
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"this worker only evaluates, but the coordinator orders {order.kind}"))
+            raise WorkerExitError(
+                ExitStatus(
+                    ExitReason.INVALID,
+                    f"an order to {order.kind} must have {'a' if needs_base else 'no'} base",
+                )
+            )
+        if (
+            order.kind in {TaskKind.INIT, TaskKind.TRAIN}
+            and self._session.welcome.evaluator is not None
+        ):
+            raise WorkerExitError(
+                ExitStatus(
+                    ExitReason.INVALID,
+                    f"this worker only evaluates, but the coordinator orders {order.kind}",
+                )
+            )
         match order.kind:
             case TaskKind.WAIT:
                 return
@@ -236,9 +286,15 @@ class WorkerLoop:
                 self._answer(order, client)
 
     def _answer(self, order: TaskOrder, client: Client | SimulatedClients) -> None:
-        """Carry out an order and send the result. If the coordinator repeats the last order, send the same result again."""
+        """Carry out an order and send the result.
+
+        If the coordinator repeats the last order, send the same result again.
+        """
         session = self._session.id
-        known = next((one for one in (self._last, self._finished) if one is not None and one.answers(order)), None)
+        known = next(
+            (one for one in (self._last, self._finished) if one is not None and one.answers(order)),
+            None,
+        )
         if known is not None:
             log_event("resubmit", round=order.round)
         contribution = self._compute(order, client) if known is None else known.contribution
@@ -246,7 +302,8 @@ class WorkerLoop:
             return
         if order.kind in {TaskKind.INIT, TaskKind.TRAIN} and not contribution.report.declined:
             self._last = _Answered(order, contribution)
-        # A new session means that the coordinator was restarted. It will repeat the order when it is ready for the answer.
+        # A new session means that the coordinator was restarted. It will repeat the order when it
+        # is ready for the answer.
         if self._session.id != session and order.kind is not TaskKind.EVALUATE:
             return
         if order.kind is TaskKind.EVALUATE or contribution.sealed is not None:
@@ -257,7 +314,11 @@ class WorkerLoop:
         """Let the client carry out an order. Return None if the result is no longer needed."""
         with self._heartbeat.activity(order.round) as activity:
             model = self._download(order)
-            request = self._read_request(model) if model is not None and order.kind is TaskKind.TRAIN else None
+            request = (
+                self._read_request(model)
+                if model is not None and order.kind is TaskKind.TRAIN
+                else None
+            )
             order, stored = self._gate.admit(order, None if model is None else model.body, request)
             if stored is not None:
                 return self._restore(order, stored, model, request)
@@ -265,14 +326,20 @@ class WorkerLoop:
             if model is None:
                 contribution: Contribution | None = client.initialize(order)
             elif order.kind is TaskKind.TRAIN:
-                contribution = None if activity.superseded.is_set() else self._train(order, client, model, request, activity)
+                contribution = (
+                    None
+                    if activity.superseded.is_set()
+                    else self._train(order, client, model, request, activity)
+                )
             elif order.kind is TaskKind.EVALUATE:
                 with self._timer.watching("evaluation", order.stall_seconds, activity.superseded):
                     contribution = Contribution(client.evaluate(order, model))
             else:
                 contribution = self._finish(order, client, model, activity)
             if contribution is not None and (
-                order.kind is TaskKind.FINISH or contribution.report.declined or not activity.superseded.is_set()
+                order.kind is TaskKind.FINISH
+                or contribution.report.declined
+                or not activity.superseded.is_set()
             ):
                 contribution = self._gate.settle(order, contribution)
                 if order.kind is TaskKind.FINISH:
@@ -287,7 +354,13 @@ class WorkerLoop:
         self._session.heartbeat(order.round, activity.done, wait=False)
         return None
 
-    def _restore(self, order: TaskOrder, stored: Contribution, model: WeightsFile | None, request: RequestFile | None) -> Contribution:
+    def _restore(
+        self,
+        order: TaskOrder,
+        stored: Contribution,
+        model: WeightsFile | None,
+        request: RequestFile | None,
+    ) -> Contribution:
         """Return an answer that the gate has stored, ready to be sent again."""
         log_event("resubmit", round=order.round)
         if model is not None:
@@ -295,12 +368,22 @@ class WorkerLoop:
         if model is None or stored.weights is None or self._protection.codec is None:
             return stored
         base = model if request is None else request.blank_reply()
-        update = Update(ModelBytes(base.layout, stored.weights), ModelBytes(base.layout, base.body), stored.report.samples)
+        update = Update(
+            ModelBytes(base.layout, stored.weights),
+            ModelBytes(base.layout, base.body),
+            stored.report.samples,
+        )
         sealed = self._protection.codec.encode(update)
         assert isinstance(sealed, SealedUpdate), "it has passed the same checks before"
         return replace(stored, sealed=sealed)
 
-    def _finish(self, order: TaskOrder, client: Client | SimulatedClients, model: WeightsFile, activity: Activity) -> Contribution | None:
+    def _finish(
+        self,
+        order: TaskOrder,
+        client: Client | SimulatedClients,
+        model: WeightsFile,
+        activity: Activity,
+    ) -> Contribution | None:
         if order.baseline is None or self._baselines is None:
             report: UpdateReport | None = client.finish(order, model)
         else:
@@ -308,18 +391,25 @@ class WorkerLoop:
             with self._timer.watching("evaluation", order.stall_seconds, activity.superseded):
                 federated = self._baselines.evaluate_final(order, model)
             finished = client.finish(order, model.copy())
-            with self._timer.watching("baseline training", order.stall_seconds, activity.superseded):
+            with self._timer.watching(
+                "baseline training", order.stall_seconds, activity.superseded
+            ):
                 report = self._baselines.compare(order, finished, start, federated, activity)
         return None if report is None else Contribution(report)
 
     def _download(self, order: TaskOrder) -> WeightsFile | None:
-        """Download the global model of an order. The previous model's memory is reused, unless the task still refers to it."""
+        """Download the global model of an order.
+
+        The previous model's memory is reused, unless the task still refers to it.
+        """
         self._protection.forget()
         self._last = None
         previous, self._model = self._model, None
         buffer = None if previous is None else previous.take_buffer()
         del previous
-        self._model = None if order.base is None else WeightsFile(self._versions.fetch(order.base, buffer))
+        self._model = (
+            None if order.base is None else WeightsFile(self._versions.fetch(order.base, buffer))
+        )
         return self._model
 
     def _read_request(self, model: WeightsFile) -> RequestFile | None:
@@ -334,19 +424,33 @@ class WorkerLoop:
         method = "train" if request is None else request.call.method
         if method not in welcome.methods:
             raise WorkerExitError(
-                ExitStatus(ExitReason.INVALID, f"the coordinator calls {method[:64]!r}, which is not in strategy.methods")
+                ExitStatus(
+                    ExitReason.INVALID,
+                    f"the coordinator calls {method[:64]!r}, which is not in strategy.methods",
+                )
             )
         if request is not None:
             refuse_conflicts([*self._in_effect, *request.options])
         return request
 
     def _train(
-        self, order: TaskOrder, client: Client | SimulatedClients, model: WeightsFile, request: RequestFile | None, activity: Activity
+        self,
+        order: TaskOrder,
+        client: Client | SimulatedClients,
+        model: WeightsFile,
+        request: RequestFile | None,
+        activity: Activity,
     ) -> Contribution | None:
-        action = "training" if request is None or request.call.method == "train" else f"{request.call.method}()"
+        action = (
+            "training"
+            if request is None or request.call.method == "train"
+            else f"{request.call.method}()"
+        )
         try:
             with self._timer.watching(action, order.stall_seconds, activity.superseded):
-                contribution = client.train(order, model if request is None else request.blank_reply(), activity, request)
+                contribution = client.train(
+                    order, model if request is None else request.blank_reply(), activity, request
+                )
         except WorkerExitError as error:
             if isinstance(error.__cause__, SystemExit) and self._stopping.wait(_SIGNAL_SECONDS):
                 return None  # Lightning's trainer turns a signal into SystemExit
@@ -355,20 +459,37 @@ class WorkerLoop:
         if contribution is None or contribution.report.declined:
             return contribution
         report = contribution.report
-        self._observer.task_ended("submitted", epochs=_epochs(order), seconds=report.seconds, loss=report.train_loss)
+        self._observer.task_ended(
+            "submitted", epochs=_epochs(order), seconds=report.seconds, loss=report.train_loss
+        )
         return contribution
 
     def _send(self, order: TaskOrder, contribution: Contribution) -> None:
         """Send an answer, and log what became of an update."""
-        reply, upload_seconds = self._session.send(order, contribution, self._heartbeat.activity(None))
-        is_step = order.kind is TaskKind.SUM and contribution.body is None  # keys, shares and signatures
-        if is_step or order.kind in {TaskKind.EVALUATE, TaskKind.FINISH} or contribution.report.declined:
+        reply, upload_seconds = self._session.send(
+            order, contribution, self._heartbeat.activity(None)
+        )
+        # Keys, shares and signatures.
+        is_step = order.kind is TaskKind.SUM and contribution.body is None
+        if (
+            is_step
+            or order.kind in {TaskKind.EVALUATE, TaskKind.FINISH}
+            or contribution.report.declined
+        ):
             return
-        if reply.result == Result.REJECTED:  # it would be rejected again, but a newly trained update may not be
+        # It would be rejected again, but a newly trained update may not be.
+        if reply.result == Result.REJECTED:
             self._last = None
             self._protection.forget()
         train_s, upload_s = round(contribution.report.seconds, 3), round(upload_seconds, 3)
-        log_event("update", round=order.round, result=reply.result, reason=reply.reason or None, train_s=train_s, upload_s=upload_s)
+        log_event(
+            "update",
+            round=order.round,
+            result=reply.result,
+            reason=reply.reason or None,
+            train_s=train_s,
+            upload_s=upload_s,
+        )
 
 
 def _epochs(order: TaskOrder) -> float:

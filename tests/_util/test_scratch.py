@@ -1,4 +1,6 @@
-"""Scratch buffers have the same bytes in memory and on disk, and those on disk take little memory."""
+"""Scratch buffers have the same bytes in memory and on disk, and those on disk take
+little memory.
+"""
 
 import os
 import sys
@@ -41,7 +43,10 @@ def test_reading_a_large_buffer_leaves_little_of_it_resident():
     size = 2 * scratch.MAX_IN_MEMORY_BYTES
     copy = scratch.scratch_copy(memoryview(bytes(size)))
     before = resident("VmRSS")
-    assert not any(np.frombuffer(piece, np.uint8).any() for piece in scratch.in_pieces(np.frombuffer(copy, np.uint8)[1:].data))
+    assert not any(
+        np.frombuffer(piece, np.uint8).any()
+        for piece in scratch.in_pieces(np.frombuffer(copy, np.uint8)[1:].data)
+    )
     assert resident("VmRSS") - before < size / 4
 
 

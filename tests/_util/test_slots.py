@@ -13,7 +13,9 @@ def test_lines_of_any_length_replace_each_other(tmp_path):
     for line in (b"one two", b"x", b"y" * 9000, b"", *[b"again"] * 9, b"last"):
         file.write(line)
         assert file.line == TwoSlotFile(tmp_path / "state").line == line
-    assert [(path.stat().st_mode & 0o77, b"y" in path.read_bytes()) for path in tmp_path.iterdir()] == [(0, False)] * 2
+    assert [
+        (path.stat().st_mode & 0o77, b"y" in path.read_bytes()) for path in tmp_path.iterdir()
+    ] == [(0, False)] * 2
 
 
 @pytest.mark.parametrize("writes", [2, 3])

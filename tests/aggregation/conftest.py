@@ -21,7 +21,9 @@ CODES = {
 
 
 def pack(tensors, *, codes=None, metadata=None):
-    """A safetensors file with the tensors in the dict's order; ``codes`` overrides a dtype, as BF16 for uint16 bits."""
+    """A safetensors file with the tensors in the dict's order; ``codes`` overrides a dtype, as BF16
+    for uint16 bits.
+    """
     entries, body = {}, b""
     if metadata is not None:
         entries["__metadata__"] = metadata
@@ -77,4 +79,12 @@ def average(version, updates):
 
 @pytest.fixture(scope="session")
 def files():
-    return SimpleNamespace(pack=pack, read_at=read_at, checked=checked, base=base, base_of=base_of, update=update, average=average)
+    return SimpleNamespace(
+        pack=pack,
+        read_at=read_at,
+        checked=checked,
+        base=base,
+        base_of=base_of,
+        update=update,
+        average=average,
+    )

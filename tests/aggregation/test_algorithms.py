@@ -25,6 +25,14 @@ def test_package_imports_nothing_for_input_output_or_time():
             elif isinstance(node, ast.ImportFrom):
                 imported.add((node.module or "").split(".")[0])
     assert imported & set(sys.stdlib_module_names) <= {
-        "__future__", "collections", "dataclasses", "functools", "hashlib", "itertools", "json", "math", "typing",
-    }  # fmt: skip
+        "__future__",
+        "collections",
+        "dataclasses",
+        "functools",
+        "hashlib",
+        "itertools",
+        "json",
+        "math",
+        "typing",
+    }
     assert imported - set(sys.stdlib_module_names) == {"fedcore", "numpy"}

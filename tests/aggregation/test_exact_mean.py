@@ -44,7 +44,11 @@ def from_bits(bits):
 def exact_means(arrays, samples):
     total = sum(samples)
     columns = zip(*(np.ravel(array).tolist() for array in arrays), strict=True)
-    return [sum((Fraction(value) * n for value, n in zip(column, samples, strict=True)), Fraction()) / total for column in columns]
+    return [
+        sum((Fraction(value) * n for value, n in zip(column, samples, strict=True)), Fraction())
+        / total
+        for column in columns
+    ]
 
 
 FORMATS = {"F16": ("<u2", 10), "BF16": ("<u2", 7), "F32": ("<u4", 23), "F64": ("<u8", 52)}
@@ -53,7 +57,11 @@ FORMATS = {"F16": ("<u2", 10), "BF16": ("<u2", 7), "F32": ("<u4", 23), "F64": ("
 
 def floats(bits, code):
     """The values of some bits as Python's floats."""
-    return from_bits(bits).tolist() if code == "BF16" else bits.view(bits.dtype.str.replace("u", "f")).tolist()
+    return (
+        from_bits(bits).tolist()
+        if code == "BF16"
+        else bits.view(bits.dtype.str.replace("u", "f")).tolist()
+    )
 
 
 def last_place(value, code):
@@ -67,7 +75,9 @@ def last_place(value, code):
 def mean_of(files, base, values, samples, *, code=None):
     """Return the mean of a single tensor from the file of the version."""
     options = {"codes": {"w": code}} if code else {}
-    updates = [files.update({"w": value}, n, **options) for value, n in zip(values, samples, strict=True)]
+    updates = [
+        files.update({"w": value}, n, **options) for value, n in zip(values, samples, strict=True)
+    ]
     out = files.average(files.base({"w": base}, **options), updates)
     return np.frombuffer(out[8 + int.from_bytes(out[:8], "little") :], np.asarray(base).dtype)
 
@@ -80,12 +90,23 @@ def rounds(draw):
     bits = 8 * int(unsigned[2])
     infinity = 2 ** (bits - 1) - 2**mantissa
     number = st.integers(0, infinity - 1) | st.sampled_from([0, 1, infinity - 1, infinity // 2])
-    signed = st.builds(lambda magnitude, negative: magnitude | negative << (bits - 1), number, st.booleans())
+    signed = st.builds(
+        lambda magnitude, negative: magnitude | negative << (bits - 1), number, st.booleans()
+    )
     size, count = draw(st.integers(1, 4)), draw(st.integers(1, 5))
-    updates = [np.array(draw(st.lists(signed, min_size=size, max_size=size)), unsigned) for _ in range(count)]
+    updates = [
+        np.array(draw(st.lists(signed, min_size=size, max_size=size)), unsigned)
+        for _ in range(count)
+    ]
     if count > 1 and draw(st.booleans()):  # nearly all cancels out
         updates[1] = updates[0] ^ updates[0].dtype.type(2 ** (bits - 1))
-    return code, updates, draw(st.lists(st.integers(1, 2**29 - 1) | st.integers(1, 9), min_size=count, max_size=count))
+    return (
+        code,
+        updates,
+        draw(
+            st.lists(st.integers(1, 2**29 - 1) | st.integers(1, 9), min_size=count, max_size=count)
+        ),
+    )
 
 
 @pytest.mark.slow
@@ -94,33 +115,50 @@ def test_mean_of_any_finite_values_is_rounded_once_in_any_order(files, one, rand
     code, updates, samples = one
     base = np.zeros_like(updates[0])
     got = mean_of(files, base, updates, samples, code=code)
-    for mean, exact in zip(floats(got, code), exact_means([floats(update, code) for update in updates], samples), strict=True):
+    for mean, exact in zip(
+        floats(got, code),
+        exact_means([floats(update, code) for update in updates], samples),
+        strict=True,
+    ):
         assert abs(Fraction(mean) - exact) <= Fraction(51, 100) * last_place(mean, code)
     order = random.sample(range(len(updates)), len(updates))
-    again = mean_of(files, base, [updates[i] for i in order], [samples[i] for i in order], code=code)
+    again = mean_of(
+        files, base, [updates[i] for i in order], [samples[i] for i in order], code=code
+    )
     assert again.tobytes() == got.tobytes()
 
 
 def test_a_subnormal_float64_mean_is_rounded_once(files):
-    low = 2**51 + 1  # the mean is low + 0.4 units: rounding it to 53 bits first would give a tie, and then low + 1
+    # The mean is low + 0.4 units: rounding it to 53 bits first would give a tie, and then low + 1.
+    low = 2**51 + 1
     updates = [np.array([value], np.uint64) for value in (low, low + 1)]
-    assert mean_of(files, np.zeros(1, np.uint64), updates, [3, 2], code="F64").view(np.uint64).tolist() == [low]
+    assert mean_of(files, np.zeros(1, np.uint64), updates, [3, 2], code="F64").view(
+        np.uint64
+    ).tolist() == [low]
 
 
 @pytest.mark.slow
 @given(rounds())
 def test_what_no_worker_changes_stays_as_it_is(files, one):
     code, (first, *_), samples = one
-    assert mean_of(files, first, [first] * len(samples), samples, code=code).tobytes() == first.tobytes()
+    assert (
+        mean_of(files, first, [first] * len(samples), samples, code=code).tobytes()
+        == first.tobytes()
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("batched", [False, True], ids=["one by one", "in batches"])
 def test_version_does_not_depend_on_the_order_of_the_updates(files, batched):
     base = files.base(model(0), **OPTIONS)
-    updates = [files.update(model(seed, 1.01**seed), 1 + 997 * seed, f"w{seed}", **OPTIONS) for seed in range(1, 9)]
+    updates = [
+        files.update(model(seed, 1.01**seed), 1 + 997 * seed, f"w{seed}", **OPTIONS)
+        for seed in range(1, 9)
+    ]
     # A worker's file may have its tensors in another order.
-    updates[3] = files.update(dict(reversed(model(4, 1.01**4).items())), updates[3].samples, **OPTIONS)
+    updates[3] = files.update(
+        dict(reversed(model(4, 1.01**4).items())), updates[3].samples, **OPTIONS
+    )
     rng = np.random.default_rng(7)
     digests = set()
     for _ in range(20):
@@ -144,9 +182,17 @@ def test_integer_means_are_exact_and_rounded_half_to_even(files, data):
     dtype = data.draw(st.sampled_from([np.int8, np.uint8, np.int32, np.int64, np.uint64]))
     info = np.iinfo(dtype)
     numbers = st.integers(int(info.min), int(info.max))
-    updates = data.draw(st.lists(st.tuples(numbers, st.integers(1, 8) | st.integers(1, 2**29 - 1)), min_size=1, max_size=6))
+    updates = data.draw(
+        st.lists(
+            st.tuples(numbers, st.integers(1, 8) | st.integers(1, 2**29 - 1)),
+            min_size=1,
+            max_size=6,
+        )
+    )
     values, samples = [np.array([v], dtype) for v, _ in updates], [n for _, n in updates]
-    assert mean_of(files, np.zeros(1, dtype), values, samples).tolist() == [round(exact_means(values, samples)[0])]
+    assert mean_of(files, np.zeros(1, dtype), values, samples).tolist() == [
+        round(exact_means(values, samples)[0])
+    ]
 
 
 @pytest.mark.parametrize(
@@ -179,14 +225,19 @@ def test_bfloat16_rounds_half_to_even(files, pair, expected):
 def test_infinities_of_the_base_are_constants(files):
     mask = np.where(np.arange(200) % 3, -np.inf, 0).astype(np.float32)
     changed = np.where(np.isinf(mask), mask, np.float32(2))
-    assert mean_of(files, mask, [mask, changed], [5, 5]).tolist() == [-math.inf if i % 3 else 1.0 for i in range(200)]
+    assert mean_of(files, mask, [mask, changed], [5, 5]).tolist() == [
+        -math.inf if i % 3 else 1.0 for i in range(200)
+    ]
 
 
 def test_pieces_can_be_repeated_and_updates_added_after_them(files):
     base = files.base({"w": np.zeros(2)})
     mean = ExactMean(base)
     mean.add(files.update({"w": np.array([1.0, 2.0])}))
-    assert [piece.raw.view(np.float64).tolist() for _ in range(2) for piece in mean.pieces()] == [[1, 2], [1, 2]]
+    assert [piece.raw.view(np.float64).tolist() for _ in range(2) for piece in mean.pieces()] == [
+        [1, 2],
+        [1, 2],
+    ]
     mean.add(files.update({"w": np.array([3.0, -2.0])}))
     assert next(mean.pieces()).raw.view(np.float64).tolist() == [2, 0]
 
@@ -194,8 +245,15 @@ def test_pieces_can_be_repeated_and_updates_added_after_them(files):
 @pytest.mark.parametrize(
     ("values", "samples", "message"),
     [
-        pytest.param(np.zeros(3, np.float32), 1, "update of w: tensor 'w' is F32", id="other shape"),
-        pytest.param(np.zeros(2, np.float32), 2**29, "update of w: samples must be 1 to", id="too many samples"),
+        pytest.param(
+            np.zeros(3, np.float32), 1, "update of w: tensor 'w' is F32", id="other shape"
+        ),
+        pytest.param(
+            np.zeros(2, np.float32),
+            2**29,
+            "update of w: samples must be 1 to",
+            id="too many samples",
+        ),
     ],
 )
 def test_update_that_does_not_fit_is_refused_and_nothing_added(files, values, samples, message):
@@ -223,7 +281,9 @@ def test_lanes_last_updates_and_reused_memory_do_not_change_the_version(files):
     updates = [files.update(large(seed), seed) for seed in range(1, 5)]
     expected = files.average(base, updates)
     with ThreadPoolExecutor(3) as pool:
-        workspace = Workspace(3, lambda calls: partial(wait_for, [pool.submit(call) for call in calls]))
+        workspace = Workspace(
+            3, lambda calls: partial(wait_for, [pool.submit(call) for call in calls])
+        )
         for split in range(5):
             aggregation = ALGORITHMS["fedavg"].begin(base, {}, workspace=workspace)
             aggregation.add(*updates[:split])
@@ -240,7 +300,9 @@ def wait_for(futures):
 def large(seed):
     """Return tensors with enough blocks for several lanes, and many small ones of odd sizes."""
     random = np.random.default_rng(seed)
-    small = {f"small{size}": random.integers(-128, 128, size).astype(np.int8) for size in range(1, 60)}
+    small = {
+        f"small{size}": random.integers(-128, 128, size).astype(np.int8) for size in range(1, 60)
+    }
     return {
         "weight": random.standard_normal(2_000_001, np.float32),
         "wide": random.standard_normal(300_000),
@@ -254,7 +316,10 @@ def test_last_update_that_does_not_fit_does_not_change_the_sums(files):
     mean.add(files.update({"w": np.ones(2, np.float32)}))
     with pytest.raises(UpdateRefusedError):
         mean.pieces(files.update({"w": np.zeros(3, np.float32)}))
-    pieces = [piece.raw.view(np.float32).tolist() for piece in mean.pieces(files.update({"w": np.full(2, 3, np.float32)}))]
+    pieces = [
+        piece.raw.view(np.float32).tolist()
+        for piece in mean.pieces(files.update({"w": np.full(2, 3, np.float32)}))
+    ]
     assert (pieces, mean.count, mean.samples) == ([[2, 2]], 2, 2)
 
 

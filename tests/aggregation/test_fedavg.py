@@ -25,9 +25,16 @@ def test_fedavg_refuses_parameters(fedavg):
 
 
 def test_finish_returns_the_same_as_a_check_of_the_file(fedavg, files):
-    base = files.base({"w": np.array([1.0, -5.0], np.float32), "n": np.array(3), "e": np.zeros(0)}, metadata={"format": "pt"})
+    base = files.base(
+        {"w": np.array([1.0, -5.0], np.float32), "n": np.array(3), "e": np.zeros(0)},
+        metadata={"format": "pt"},
+    )
     aggregation = fedavg.begin(base, {})
-    aggregation.add(files.update({"w": np.array([1.0, -9.0], np.float32), "n": np.array(-8), "e": np.zeros(0)}, 5))
+    aggregation.add(
+        files.update(
+            {"w": np.array([1.0, -9.0], np.float32), "n": np.array(-8), "e": np.zeros(0)}, 5
+        )
+    )
     out = bytearray()
     written, checked = aggregation.finish(out.extend), files.checked(bytes(out), base)
     assert written == checked

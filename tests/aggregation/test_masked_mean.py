@@ -29,27 +29,68 @@ DTYPES = ["f2", "f4", "f8", "i1", "i2", "i4", "i8", "u1", "u4", "u8", "?"]
 
 def seal(files, encoding, base, tensors, samples=1, **options):
     layout = files.base(base, **options).layout
-    new, old = (ModelBytes(layout, memoryview(files.pack(one, **options))) for one in (tensors, base))
+    new, old = (
+        ModelBytes(layout, memoryview(files.pack(one, **options))) for one in (tensors, base)
+    )
     return SecureCodec(encoding).encode(Update(new, old, samples))
 
 
-def secure(files, base, updates, encoding=FixedPointEncoding(), *, groups=1, dropouts=0, spoil=bytes, **options):  # noqa: B008
-    """Return the aggregate of (tensors, samples) pairs, and its accumulator. The last ``dropouts`` only take part in the agreement."""
+def secure(
+    files,
+    base,
+    updates,
+    encoding=FixedPointEncoding(),  # noqa: B008
+    *,
+    groups=1,
+    dropouts=0,
+    spoil=bytes,
+    **options,
+):
+    """Return the aggregate of (tensors, samples) pairs, and its accumulator.
+
+    The last ``dropouts`` only take part in the agreement.
+    """
     stored = files.base(base, **options)
-    members = make_groups([range(first, len(updates), groups) for first in range(groups)], [*map(str, range(len(updates)))], 0, 1)
+    members = make_groups(
+        [range(first, len(updates), groups) for first in range(groups)],
+        [*map(str, range(len(updates)))],
+        0,
+        1,
+    )
     sealed = [seal(files, encoding, base, *update, **options) for update in updates]
     first, mean = (MaskedMean(stored, encoding, members, Workspace(2)) for _ in range(2))
-    agreed = [[max(each) for each in zip(*(sealed[index].exponents for index in group.organisations), strict=True)] for group in members]
+    agreed = [
+        [
+            max(each)
+            for each in zip(
+                *(sealed[index].exponents for index in group.organisations), strict=True
+            )
+        ]
+        for group in members
+    ]
     keys = {index: bytes([index]) * 32 for index in range(len(updates) - dropouts)}
     for index, key in keys.items():
         body = spoil(sealed[index].mask(agreed[index % groups], Masks([key])))
-        checked = SecureCodec(encoding).validator(stored, len(body), None, any_length=False).finish()
-        first.add(UpdateFile(checked, files.read_at(body), f"worker-{index}", updates[index][1], index))
-    mean.load(files.read_at(b"".join(map(bytes, first.dump()))), [(index, f"worker-{index}", samples) for index, samples in first.updates])
+        checked = (
+            SecureCodec(encoding).validator(stored, len(body), None, any_length=False).finish()
+        )
+        first.add(
+            UpdateFile(checked, files.read_at(body), f"worker-{index}", updates[index][1], index)
+        )
+    mean.load(
+        files.read_at(b"".join(map(bytes, first.dump()))),
+        [(index, f"worker-{index}", samples) for index, samples in first.updates],
+    )
     for group in members:
-        mean.unmask(group.number, Masks([], [keys[index] for index in group.organisations if index in keys]), agreed[group.number])
+        mean.unmask(
+            group.number,
+            Masks([], [keys[index] for index in group.organisations if index in keys]),
+            agreed[group.number],
+        )
     out = bytearray()
-    ALGORITHMS["fedavg"].begin(stored, {}, None, Workspace(begin_mean=lambda *_, **__: mean)).finish(out.extend)
+    ALGORITHMS["fedavg"].begin(
+        stored, {}, None, Workspace(begin_mean=lambda *_, **__: mean)
+    ).finish(out.extend)
     return bytes(out), mean
 
 
@@ -58,7 +99,15 @@ def plain(files, base, updates, **options):
     aggregation = ALGORITHMS["fedavg"].begin(stored, {})
     for index, (tensors, samples) in enumerate(updates):
         data = files.pack(tensors, **options)
-        aggregation.add(UpdateFile(files.checked(data, any_values=True), files.read_at(data), f"worker-{index}", samples, index))
+        aggregation.add(
+            UpdateFile(
+                files.checked(data, any_values=True),
+                files.read_at(data),
+                f"worker-{index}",
+                samples,
+                index,
+            )
+        )
     aggregation.finish(out.extend)
     return bytes(out)
 
@@ -68,32 +117,56 @@ def plain(files, base, updates, **options):
 @given(st.data(), st.sampled_from([*DTYPES, "brain"]), st.integers(1, 2))
 def test_small_tensors_have_the_bytes_of_the_plain_mean(files, data, dtype, groups):
     values = (
-        st.floats(allow_nan=False, allow_infinity=False, width=32) if dtype == "brain" else {"allow_nan": False, "allow_infinity": False}
+        st.floats(allow_nan=False, allow_infinity=False, width=32)
+        if dtype == "brain"
+        else {"allow_nan": False, "allow_infinity": False}
     )
 
     def draw():
         drawn = data.draw(arrays("f4" if dtype == "brain" else dtype, 3, elements=values))
-        return {dtype: (drawn.view(np.uint32) >> 16).astype(np.uint16) if dtype == "brain" else drawn}
+        return {
+            dtype: (drawn.view(np.uint32) >> 16).astype(np.uint16) if dtype == "brain" else drawn
+        }
 
-    options = {**BRAIN, "metadata": {"fedcore.roles": f'{{"{dtype}":"statistic"}}'}}  # trained values may not grow without limit
-    base, updates = draw(), [(draw(), data.draw(st.sampled_from([1, 3, 1000, MOST]))) for _ in range(3)]
-    assert secure(files, base, updates, groups=groups, **options)[0] == plain(files, base, updates, **options)
+    # Trained values may not grow without limit.
+    options = {**BRAIN, "metadata": {"fedcore.roles": f'{{"{dtype}":"statistic"}}'}}
+    base, updates = (
+        draw(),
+        [(draw(), data.draw(st.sampled_from([1, 3, 1000, MOST]))) for _ in range(3)],
+    )
+    assert secure(files, base, updates, groups=groups, **options)[0] == plain(
+        files, base, updates, **options
+    )
 
 
 @pytest.mark.parametrize("compiled", [True, False], ids=["compiled", "numpy"])
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8", "i4", "i8"])
 @pytest.mark.parametrize("seed", range(4))
-def test_blocks_of_narrow_and_wide_sums_have_the_bytes_of_the_plain_mean(files, monkeypatch, compiled, dtype, seed):
-    """Each block has its own magnitude and spread, so that some fit in 64 bits, some only just, and some do not."""
+def test_blocks_of_narrow_and_wide_sums_have_the_bytes_of_the_plain_mean(
+    files, monkeypatch, compiled, dtype, seed
+):
+    """Each block has its own magnitude and spread, so that some fit in 64 bits, some only just, and
+    some do not.
+    """
     for module in () if compiled else ("encoding", "mean", "ring"):
         monkeypatch.setattr(f"fedcore.privacy.secure_aggregation.{module}.kernels", None)
     generator, is_float = np.random.default_rng(seed), dtype[0] == "f"
-    low, high = (np.finfo(dtype).minexp - 9, np.finfo(dtype).maxexp - 1) if is_float else (0, np.iinfo(dtype).bits - 2)
+    low, high = (
+        (np.finfo(dtype).minexp - 9, np.finfo(dtype).maxexp - 1)
+        if is_float
+        else (0, np.iinfo(dtype).bits - 2)
+    )
     tops, spreads = generator.integers(low, high + 1, (60, 1)), generator.integers(0, 45, (60, 1))
 
     def draw():
-        values = np.ldexp(generator.uniform(-1, 1, (60, 64)), tops - generator.integers(0, spreads + 1, (60, 64)))
-        values[3], values[5, 7], values[-1, 2] = 0, np.inf if is_float else 1, -np.inf if is_float else -1
+        values = np.ldexp(
+            generator.uniform(-1, 1, (60, 64)), tops - generator.integers(0, spreads + 1, (60, 64))
+        )
+        values[3], values[5, 7], values[-1, 2] = (
+            0,
+            np.inf if is_float else 1,
+            -np.inf if is_float else -1,
+        )
         return {"w": values.astype(dtype).ravel()[:-9]}
 
     options = {"metadata": {"fedcore.roles": '{"w":"statistic"}'}}
@@ -104,25 +177,43 @@ def test_blocks_of_narrow_and_wide_sums_have_the_bytes_of_the_plain_mean(files, 
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8", "i8", "u8"])
 @pytest.mark.parametrize("end", ["min", "max"])
 @pytest.mark.parametrize("encoding", [FixedPointEncoding(), SCALED], ids=["exact", "scaled"])
-def test_a_full_group_with_the_largest_values_and_weights_does_not_overflow(files, dtype, end, encoding):
+def test_a_full_group_with_the_largest_values_and_weights_does_not_overflow(
+    files, dtype, end, encoding
+):
     largest = np.full(2, getattr((np.finfo if dtype[0] == "f" else np.iinfo)(dtype), end), dtype)
     start = largest / 1024 if dtype[0] == "f" else np.zeros_like(largest)
-    result = load(secure(files, {"w": start}, [({"w": largest - start}, MOST)] * 32, encoding)[0])["w"]
+    result = load(secure(files, {"w": start}, [({"w": largest - start}, MOST)] * 32, encoding)[0])[
+        "w"
+    ]
     np.testing.assert_allclose(result, largest - start, rtol=1e-8 if encoding is SCALED else 0)
 
 
 def test_a_sum_has_the_bytes_of_the_plain_sum(files):
     generator = np.random.default_rng(0)
     updates = [
-        ({"counts": generator.integers(0, 2**61, 70_000), "hessian": generator.normal(size=(9, 9)) * 10.0 ** np.arange(-40, 50, 10)}, n)
+        (
+            {
+                "counts": generator.integers(0, 2**61, 70_000),
+                "hessian": generator.normal(size=(9, 9)) * 10.0 ** np.arange(-40, 50, 10),
+            },
+            n,
+        )
         for n in (5, 1, 700)
     ]
     base = {name: np.zeros_like(tensor) for name, tensor in updates[0][0].items()}
     summed = {"metadata": {"fedcore.roles": '{"counts":"sum","hessian":"sum"}'}}
     assert secure(files, base, updates, **summed)[0] == plain(files, base, updates, **summed)
-    scaled, expected = (load(one) for one in (secure(files, base, updates, SCALED, **summed)[0], plain(files, base, updates, **summed)))
+    scaled, expected = (
+        load(one)
+        for one in (
+            secure(files, base, updates, SCALED, **summed)[0],
+            plain(files, base, updates, **summed),
+        )
+    )
     np.testing.assert_array_equal(scaled["counts"], expected["counts"])
-    np.testing.assert_allclose(scaled["hessian"], expected["hessian"], atol=1e-8 * np.abs(expected["hessian"]).max())
+    np.testing.assert_allclose(
+        scaled["hessian"], expected["hessian"], atol=1e-8 * np.abs(expected["hessian"]).max()
+    )
 
 
 @pytest.mark.parametrize("value", [2**63 - 1, -(2**63), 2**58])
@@ -130,29 +221,46 @@ def test_a_sum_of_int64_that_overflows_is_refused(files, value):
     base, summed = {"n": np.zeros(2, np.int64)}, {"metadata": {"fedcore.roles": '{"n":"sum"}'}}
     updates = [({"n": np.array([1, value])}, MOST)] * 32
     assert SecureCodec(SCALED).size(files.base(base, **summed).layout) == 2 * 12
-    assert load(secure(files, base, [updates[0], (base, 1), (base, 1)], **summed)[0])["n"].tolist() == [1, value]
+    assert load(secure(files, base, [updates[0], (base, 1), (base, 1)], **summed)[0])[
+        "n"
+    ].tolist() == [1, value]
     with pytest.raises(InvalidResultError, match="overflows int64"):
         secure(files, base, updates, **summed)
 
 
-@pytest.mark.parametrize(("width", "groups", "error"), [(32, 1, 1e-4), (40, 1, 1e-6), (40, 2, 1e-6), (64, 1, 1e-7)])
+@pytest.mark.parametrize(
+    ("width", "groups", "error"), [(32, 1, 1e-4), (40, 1, 1e-6), (40, 2, 1e-6), (64, 1, 1e-7)]
+)
 def test_each_large_tensor_has_its_own_scale(files, width, groups, error):
     generator = np.random.default_rng(0)
 
     def draw(size):
-        return {f"1e{power}": (size * 10.0**power * generator.normal(size=70_000)).astype(np.float32) for power in range(-9, 10, 6)}
+        return {
+            f"1e{power}": (size * 10.0**power * generator.normal(size=70_000)).astype(np.float32)
+            for power in range(-9, 10, 6)
+        }
 
     base = draw(1)
-    updates = [({name: base[name] + step for name, step in draw(1).items()}, samples) for samples in (700, 1, 90, 5000)]
-    body, mean = secure(files, base, updates, FixedPointEncoding(width=width, exact_bytes=0), groups=groups)
+    updates = [
+        ({name: base[name] + step for name, step in draw(1).items()}, samples)
+        for samples in (700, 1, 90, 5000)
+    ]
+    body, mean = secure(
+        files, base, updates, FixedPointEncoding(width=width, exact_bytes=0), groups=groups
+    )
     for name, expected in load(plain(files, base, updates)).items():
-        assert np.linalg.norm(load(body)[name] - expected) < error * np.linalg.norm(expected - base[name]), name
+        assert np.linalg.norm(load(body)[name] - expected) < error * np.linalg.norm(
+            expected - base[name]
+        ), name
     assert not mean.imprecise
 
 
 @pytest.mark.parametrize("encoding", [FixedPointEncoding(), SCALED], ids=["exact", "scaled"])
 def test_what_no_worker_changes_stays_to_the_last_bit(files, encoding):
-    base = {"w": np.array([-0.0, 0.0, np.inf, 1e-40, 1.0], np.float32), "same": np.array([-np.inf, 3.0])}
+    base = {
+        "w": np.array([-0.0, 0.0, np.inf, 1e-40, 1.0], np.float32),
+        "same": np.array([-np.inf, 3.0]),
+    }
     changed = base | {"w": np.array([-0.0, 0.0, np.inf, 1e-40, 1.5], np.float32)}
     body, mean = secure(files, base, [(changed, 50), (base, 50)], encoding)
     assert body == plain(files, base, [(changed, 50), (base, 50)])
@@ -160,23 +268,44 @@ def test_what_no_worker_changes_stays_to_the_last_bit(files, encoding):
 
 
 def test_a_running_minimum_may_start_at_infinity(files):
-    base, updates = {"low": np.array([np.inf], np.float32)}, [({"low": np.array([value], np.float32)}, 1) for value in (1, 2)]
+    base, updates = (
+        {"low": np.array([np.inf], np.float32)},
+        [({"low": np.array([value], np.float32)}, 1) for value in (1, 2)],
+    )
     assert load(secure(files, base, updates)[0])["low"].tolist() == [1.5]
 
 
 def test_the_smallest_float_tensors_are_exact(files):
-    sizes = {"large": (30, "f4"), "wide": (2, "f8"), "small": (3, "f4"), "counts": (100, "i8"), "empty": (0, "f4")}
+    sizes = {
+        "large": (30, "f4"),
+        "wide": (2, "f8"),
+        "small": (3, "f4"),
+        "counts": (100, "i8"),
+        "empty": (0, "f4"),
+    }
     layout = files.base({name: np.zeros(*size) for name, size in sizes.items()}).layout
-    for budget, scaled in ((119, ["large", "wide", "small"]), (120, ["large", "wide"]), (656, ["large"]), (1856, [])):
+    for budget, scaled in (
+        (119, ["large", "wide", "small"]),
+        (120, ["large", "wide"]),
+        (656, ["large"]),
+        (1856, []),
+    ):
         sections = UploadFormat(layout, FixedPointEncoding(exact_bytes=budget)).sections
         assert [section.tensor.name for section in sections if section.scale is not None] == scaled
-    assert UploadFormat(layout, FixedPointEncoding(exact_bytes=656)).size_bytes == 30 * 5 + 656 + 100 * 16
+    assert (
+        UploadFormat(layout, FixedPointEncoding(exact_bytes=656)).size_bytes
+        == 30 * 5 + 656 + 100 * 16
+    )
 
 
 def test_a_scale_that_fits_only_a_lost_update_is_reported(files):
     base = {"w": np.zeros(5, np.float32), "v": np.zeros(5, np.float32)}
-    usual, huge = ({"w": np.full(5, size, np.float32), "v": np.ones(5, np.float32)} for size in (1e-3, 1e9))
-    assert secure(files, base, [(usual, 1)] * 3 + [(huge, 1)], SCALED, dropouts=1)[1].imprecise == {"w"}
+    usual, huge = (
+        {"w": np.full(5, size, np.float32), "v": np.ones(5, np.float32)} for size in (1e-3, 1e9)
+    )
+    assert secure(files, base, [(usual, 1)] * 3 + [(huge, 1)], SCALED, dropouts=1)[1].imprecise == {
+        "w"
+    }
     assert not secure(files, base, [(usual, 1)] * 3 + [(huge, 1)], SCALED)[1].imprecise
 
 
@@ -190,26 +319,50 @@ def test_a_scale_that_fits_only_a_lost_update_is_reported(files):
         ([3, 4], {"max_norm": 4.9}, Rejection.NORM, "exceeds maxNorm (4.9)"),
     ],
 )
-def test_a_worker_rejects_what_the_coordinator_cannot_check(files, exact_bytes, values, limits, reason, words):
+def test_a_worker_rejects_what_the_coordinator_cannot_check(
+    files, exact_bytes, values, limits, reason, words
+):
     encoding = FixedPointEncoding(exact_bytes=exact_bytes, **limits)
-    rejected = seal(files, encoding, {"w": np.zeros(2, np.float32)}, {"w": np.array(values, np.float32)})
+    rejected = seal(
+        files, encoding, {"w": np.zeros(2, np.float32)}, {"w": np.array(values, np.float32)}
+    )
     assert (rejected.reason, words in rejected.detail) == (reason, True)
 
 
 def test_an_upload_of_another_length_is_refused(files):
-    validator = SecureCodec(SCALED).validator(files.base({"w": np.zeros(7, np.float32)}), 34, None, any_length=False)
+    validator = SecureCodec(SCALED).validator(
+        files.base({"w": np.zeros(7, np.float32)}), 34, None, any_length=False
+    )
     assert validator.feed(b"").reason is Rejection.LENGTH
-    assert validator.finish().detail == "the upload has 34 bytes, but a masked update of the global model has 35"
+    assert (
+        validator.finish().detail
+        == "the upload has 34 bytes, but a masked update of the global model has 35"
+    )
 
 
-@pytest.mark.parametrize(("dtype", "encoding"), [("f4", SCALED), ("f4", FixedPointEncoding()), ("i8", SCALED)])
+@pytest.mark.parametrize(
+    ("dtype", "encoding"), [("f4", SCALED), ("f4", FixedPointEncoding()), ("i8", SCALED)]
+)
 def test_a_sum_that_no_valid_updates_can_give_is_refused(files, dtype, encoding):
     base, update = {"w": np.zeros(8, dtype)}, ({"w": np.ones(8, dtype)}, 7)
     with pytest.raises(InvalidResultError, match="a worker sent wrong values or masks"):
-        secure(files, base, [update] * 3, encoding, spoil=lambda body: np.random.default_rng(0).bytes(len(body)))
+        secure(
+            files,
+            base,
+            [update] * 3,
+            encoding,
+            spoil=lambda body: np.random.default_rng(0).bytes(len(body)),
+        )
 
 
 def test_groups_are_compared_by_their_means(files):
-    updates = [({"w": np.array(values, np.float32)}, 1) for values in ([6, 0], [0, -4], [0, 0], [0, -4])]
+    updates = [
+        ({"w": np.array(values, np.float32)}, 1) for values in ([6, 0], [0, -4], [0, 0], [0, -4])
+    ]
     compared = secure(files, {"w": np.zeros(2, np.float32)}, updates, groups=2)[1].compare()
-    assert compared == [("worker-0", 3, 0, 0), ("worker-2", 3, 0, 0), ("worker-1", 4, 0, 1), ("worker-3", 4, 0, 1)]
+    assert compared == [
+        ("worker-0", 3, 0, 0),
+        ("worker-2", 3, 0, 0),
+        ("worker-1", 4, 0, 1),
+        ("worker-3", 4, 0, 1),
+    ]

@@ -28,7 +28,11 @@ def swollen():
 
 
 @pytest.mark.parametrize(
-    "values", [pytest.param(np.full(VALUES, 1e38, np.float32), id="diverged"), pytest.param(swollen(), id="one large value in each block")]
+    "values",
+    [
+        pytest.param(np.full(VALUES, 1e38, np.float32), id="diverged"),
+        pytest.param(swollen(), id="one large value in each block"),
+    ],
 )
 def test_update_that_would_swell_the_sums_is_refused_by_its_tensor(files, base, values):
     assert "most in tensor 'w'" in MemoryBudget(base.checked).refusal(update(files, values))
@@ -45,7 +49,12 @@ def test_refused_updates_do_not_change_what_others_may_send(files, base):
 
 def test_small_tensors_may_have_any_values(files):
     budget = MemoryBudget(files.base({"w": np.ones(100), "v": np.ones(1000, np.float32)}).checked)
-    assert budget.refusal(files.update({"w": np.full(100, 1e300), "v": np.full(1000, 1e-38, np.float32)}).checked) is None
+    assert (
+        budget.refusal(
+            files.update({"w": np.full(100, 1e300), "v": np.full(1000, 1e-38, np.float32)}).checked
+        )
+        is None
+    )
 
 
 @pytest.mark.parametrize("value", [1e-6, 1.0, 1e12])

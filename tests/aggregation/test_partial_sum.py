@@ -13,7 +13,9 @@ from fedcore.aggregation.tensors.model_file import StoredFile
 
 def tensors(random, spread):
     def values(size):
-        return random.normal(size=size) * np.exp(random.normal(size=size) * random.choice([0, spread]))
+        return random.normal(size=size) * np.exp(
+            random.normal(size=size) * random.choice([0, spread])
+        )
 
     return {
         "w": values(150).astype(np.float32),
@@ -37,12 +39,16 @@ def saved(files, mean):
 
 @pytest.mark.slow
 @given(
-    st.integers(0, 2**32 - 1), st.floats(0, 15), st.lists(st.tuples(st.integers(1, 2**29 - 1), st.integers(0, 2)), min_size=1, max_size=6)
+    st.integers(0, 2**32 - 1),
+    st.floats(0, 15),
+    st.lists(st.tuples(st.integers(1, 2**29 - 1), st.integers(0, 2)), min_size=1, max_size=6),
 )
 def test_groups_give_the_same_bytes_as_all_updates_together(files, seed, spread, workers):
     random = np.random.default_rng(seed)
     base = files.base(tensors(random, 0))
-    updates = [(files.update(tensors(random, spread), samples), group) for samples, group in workers]
+    updates = [
+        (files.update(tensors(random, spread), samples), group) for samples, group in workers
+    ]
     together = ExactMean(base)
     together.add(*(update for update, _ in updates))
     merged = ExactMean(base)
@@ -64,7 +70,12 @@ def test_example_of_the_protocol(files):
     integers[0, :2] = 3 * 1, 3 * -4
     none = np.zeros(0, np.int64)
     arrays = {"updates": np.array([[0, 3]]), "integers:w": integers, "units:w": np.array([-1])}
-    arrays |= {"planes:w": none, "blocks:w": none, "digits:w": np.zeros((0, 64), np.int64), "constants:w": none}
+    arrays |= {
+        "planes:w": none,
+        "blocks:w": none,
+        "digits:w": np.zeros((0, 64), np.int64),
+        "constants:w": none,
+    }
     data = files.pack(arrays)
     mean = ExactMean(files.base({"w": np.zeros(2, np.float32)}))
     merge_partial_sum(mean, StoredFile(files.checked(data), files.read_at(data)))
@@ -74,16 +85,34 @@ def test_example_of_the_protocol(files):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        pytest.param({"updates": np.array([[0, 3], [1, 0]])}, "3 samples of 2 updates", id="an update without samples"),
-        pytest.param({"integers:w": np.zeros((2, 64), np.int64)}, r"'integers:w' is I64 \[1, 64\]", id="another size"),
+        pytest.param(
+            {"updates": np.array([[0, 3], [1, 0]])},
+            "3 samples of 2 updates",
+            id="an update without samples",
+        ),
+        pytest.param(
+            {"integers:w": np.zeros((2, 64), np.int64)},
+            r"'integers:w' is I64 \[1, 64\]",
+            id="another size",
+        ),
         pytest.param({"units:w": np.array([5000])}, "number out of range", id="impossible unit"),
-        pytest.param({"blocks:w": np.array([0, 0])}, "twice in the same plane", id="the same block twice"),
+        pytest.param(
+            {"blocks:w": np.array([0, 0])}, "twice in the same plane", id="the same block twice"
+        ),
         pytest.param({"digits:w": np.zeros((2, 64))}, "'digits:w' is I64", id="floats"),
     ],
 )
 def test_file_that_is_no_sum_of_this_model_is_refused(files, change, message):
-    arrays = {"updates": np.array([[0, 1]]), "integers:w": np.zeros((1, 64), np.int64), "units:w": np.array([0])}
-    arrays |= {"planes:w": np.zeros(2, np.int64), "blocks:w": np.array([0, 1]), "digits:w": np.zeros((2, 64), np.int64)}
+    arrays = {
+        "updates": np.array([[0, 1]]),
+        "integers:w": np.zeros((1, 64), np.int64),
+        "units:w": np.array([0]),
+    }
+    arrays |= {
+        "planes:w": np.zeros(2, np.int64),
+        "blocks:w": np.array([0, 1]),
+        "digits:w": np.zeros((2, 64), np.int64),
+    }
     data = files.pack(arrays | {"constants:w": np.zeros(0, np.int64)} | change)
     mean = ExactMean(files.base({"w": np.zeros(2, np.float32)}))
     with pytest.raises(UpdateRefusedError, match=message):

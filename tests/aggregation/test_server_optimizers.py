@@ -16,21 +16,35 @@ ADAPTIVE = {"beta1": 0.8, "beta2": 0.9, "tau": 0.01, "learningRate": 0.5}
 
 
 def train(files, name, parameters, start, rounds):
-    """Return the versions that follow from the start if the workers' means are these; each round reads version and state from files."""
+    """Return the versions that follow from the start if the workers' means are these; each round
+    reads version and state from files.
+    """
     algorithm, state = SERVER_OPTIMIZERS[name], None
-    data = files.pack(start, metadata={"fedcore.roles": json.dumps({"mean": "statistic"})} if "mean" in start else None)
+    data = files.pack(
+        start,
+        metadata={"fedcore.roles": json.dumps({"mean": "statistic"})} if "mean" in start else None,
+    )
     versions = []
     for mean in rounds:
         base = BaseVersion(files.checked(data), files.read_at(data))
-        aggregation = algorithm.begin(base, {key: str(value) for key, value in parameters.items()}, state)
+        aggregation = algorithm.begin(
+            base, {key: str(value) for key, value in parameters.items()}, state
+        )
         aggregation.add(files.update(mean, 3))
         version, kept = bytearray(), bytearray()
         assert aggregation.finish(version.extend, kept.extend) == files.checked(bytes(version))
-        data, state = bytes(version), StoredFile(files.checked(bytes(kept)), files.read_at(bytes(kept)))
+        data, state = (
+            bytes(version),
+            StoredFile(files.checked(bytes(kept)), files.read_at(bytes(kept))),
+        )
         tensors = {}
         for index, tensor in enumerate(base.layout.tensors):
-            tensors[tensor.name] = np.empty(tensor.shape, {"F32": np.float32, "F64": np.float64, "I64": np.int64}[tensor.dtype])
-            StoredFile(files.checked(data), files.read_at(data)).read(index, 0, memoryview(tensors[tensor.name].reshape(-1)).cast("B"))
+            tensors[tensor.name] = np.empty(
+                tensor.shape, {"F32": np.float32, "F64": np.float64, "I64": np.int64}[tensor.dtype]
+            )
+            StoredFile(files.checked(data), files.read_at(data)).read(
+                index, 0, memoryview(tensors[tensor.name].reshape(-1)).cast("B")
+            )
         versions.append(tensors)
     return versions
 
@@ -44,7 +58,12 @@ def fedavgm(x, means, momentum, learning_rate):
 
 
 def adaptive(rule, x, means):
-    beta1, beta2, tau, eta = ADAPTIVE["beta1"], ADAPTIVE["beta2"], ADAPTIVE["tau"], ADAPTIVE["learningRate"]
+    beta1, beta2, tau, eta = (
+        ADAPTIVE["beta1"],
+        ADAPTIVE["beta2"],
+        ADAPTIVE["tau"],
+        ADAPTIVE["learningRate"],
+    )
     m, v = 0.0, tau**2
     for mean in means:
         delta = mean - x
@@ -79,7 +98,9 @@ def test_each_follows_its_paper(files, name, start, means):
 @pytest.mark.parametrize("name", ["fedavgm", "fedadagrad", "fedadam", "fedyogi"])
 def test_what_is_not_trained_gets_the_mean(files, name):
     start = {"w": np.zeros(3, np.float32), "mean": np.zeros(2, np.float32), "batches": np.array(4)}
-    means = [{"w": np.ones(3, np.float32), "mean": np.full(2, 7, np.float32), "batches": np.array(9)}] * 2
+    means = [
+        {"w": np.ones(3, np.float32), "mean": np.full(2, 7, np.float32), "batches": np.array(9)}
+    ] * 2
     last = train(files, name, {}, start, means)[-1]
     assert last["mean"].tolist() == [7.0, 7.0]
     assert last["batches"] == 9
@@ -88,7 +109,13 @@ def test_what_is_not_trained_gets_the_mean(files, name):
 
 def test_a_step_beyond_the_dtype_ends_with_its_cause(files):
     with pytest.raises(InvalidResultError, match="lower learningRate"):
-        train(files, "fedavgm", {"learningRate": 1e30}, {"w": np.zeros(1, np.float32)}, [{"w": np.full(1, 1e10, np.float32)}])
+        train(
+            files,
+            "fedavgm",
+            {"learningRate": 1e30},
+            {"w": np.zeros(1, np.float32)},
+            [{"w": np.full(1, 1e10, np.float32)}],
+        )
 
 
 @pytest.mark.parametrize(
@@ -96,11 +123,25 @@ def test_a_step_beyond_the_dtype_ends_with_its_cause(files):
     [
         ("fedavgm", {"momentum": "0", "learningRate": "0.1"}, []),
         ("fedavgm", {"beta1": "0.9"}, ["beta1: fedavgm has learningRate, momentum"]),
-        ("fedadam", {"beta2": "1"}, ['beta2: invalid value "1"; allowed: a number from 0 to below 1']),
-        ("fedyogi", {"tau": "0", "learningRate": "fast"}, ['tau: invalid value "0"; allowed: a number above 0',
-                                                            'learningRate: invalid value "fast"; allowed: a number above 0']),
-        ("fedadam", {"learningRate": "nan"}, ['learningRate: invalid value "nan"; allowed: a number above 0']),
+        (
+            "fedadam",
+            {"beta2": "1"},
+            ['beta2: invalid value "1"; allowed: a number from 0 to below 1'],
+        ),
+        (
+            "fedyogi",
+            {"tau": "0", "learningRate": "fast"},
+            [
+                'tau: invalid value "0"; allowed: a number above 0',
+                'learningRate: invalid value "fast"; allowed: a number above 0',
+            ],
+        ),
+        (
+            "fedadam",
+            {"learningRate": "nan"},
+            ['learningRate: invalid value "nan"; allowed: a number above 0'],
+        ),
     ],
-)  # fmt: skip
+)
 def test_parameters(name, parameters, problems):
     assert SERVER_OPTIMIZERS[name].check_parameters(parameters) == problems

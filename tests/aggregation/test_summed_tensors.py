@@ -14,16 +14,24 @@ from safetensors.numpy import load
 
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.exact_mean import Workspace
-from fedcore.aggregation.tensors.errors import InvalidResultError, NoUpdatesError, UpdateRefusedError
+from fedcore.aggregation.tensors.errors import (
+    InvalidResultError,
+    NoUpdatesError,
+    UpdateRefusedError,
+)
 
 
 def summed(files, tensors):
     """Return a blank reply whose tensors have the role ``sum``."""
-    return files.base(tensors, metadata={"fedcore.roles": json.dumps(dict.fromkeys(tensors, "sum"))})
+    return files.base(
+        tensors, metadata={"fedcore.roles": json.dumps(dict.fromkeys(tensors, "sum"))}
+    )
 
 
 def total(base, updates, split=0):
-    """Return the bytes of the aggregate; the first ``split`` updates are added before the last pass."""
+    """Return the bytes of the aggregate; the first ``split`` updates are added before the last
+    pass.
+    """
     aggregation = ALGORITHMS["fedavg"].begin(base, {}, workspace=Workspace())
     aggregation.add(*updates[:split])
     out = bytearray()
@@ -35,7 +43,11 @@ def total(base, updates, split=0):
 def many(draw, dtype):
     """Arrays of the same shape, and an order in which they arrive."""
     shape = draw(st.sampled_from([(), (0,), (3,), (70, 2)]))
-    values = arrays.arrays(dtype, shape, elements=arrays.from_dtype(np.dtype(dtype), allow_nan=False, allow_infinity=False))
+    values = arrays.arrays(
+        dtype,
+        shape,
+        elements=arrays.from_dtype(np.dtype(dtype), allow_nan=False, allow_infinity=False),
+    )
     drawn = draw(st.lists(values, min_size=1, max_size=5))
     return drawn, draw(st.permutations(range(len(drawn)))), draw(st.integers(0, len(drawn)))
 
@@ -45,7 +57,9 @@ def many(draw, dtype):
 def test_sums_of_integers_are_exact_or_refused(files, drawn):
     values, order, split = drawn
     base = summed(files, {"n": np.ones_like(values[0])})
-    updates = [files.update({"n": value}, 1 + 7 * index, index=index) for index, value in enumerate(values)]
+    updates = [
+        files.update({"n": value}, 1 + 7 * index, index=index) for index, value in enumerate(values)
+    ]
     expected = np.sum([value.astype(object) for value in values], axis=0)
     limits = np.iinfo(np.int64)
     if any(not limits.min <= value <= limits.max for value in np.ravel(expected)):
@@ -62,8 +76,13 @@ def test_sums_of_integers_are_exact_or_refused(files, drawn):
 def test_sums_of_floats_are_rounded_once(files, drawn):
     values, order, split = drawn
     base = summed(files, {"x": np.ones_like(values[0])})
-    updates = [files.update({"x": value}, 1 + 7 * index, index=index) for index, value in enumerate(values)]
-    columns = [[Fraction(float(value)) for value in column] for column in zip(*map(np.ravel, values), strict=True)]
+    updates = [
+        files.update({"x": value}, 1 + 7 * index, index=index) for index, value in enumerate(values)
+    ]
+    columns = [
+        [Fraction(float(value)) for value in column]
+        for column in zip(*map(np.ravel, values), strict=True)
+    ]
     try:
         expected = [float(sum(column)) for column in columns]
     except OverflowError:

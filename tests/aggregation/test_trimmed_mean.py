@@ -22,18 +22,28 @@ def aggregate(files, updates, parameters, *, seed=""):
 
 
 @pytest.mark.slow
-@given(st.lists(st.lists(st.floats(-1e6, 1e6), min_size=3, max_size=3), min_size=5, max_size=12), st.sampled_from(["0.2", "0.25", "0.4"]))
+@given(
+    st.lists(st.lists(st.floats(-1e6, 1e6), min_size=3, max_size=3), min_size=5, max_size=12),
+    st.sampled_from(["0.2", "0.25", "0.4"]),
+)
 def test_each_value_is_the_mean_without_the_extremes(files, updates, trim):
     cut = int(float(trim) * len(updates) + 1e-9)
-    wanted = [np.mean(sorted(values)[cut : len(updates) - cut]) for values in zip(*updates, strict=True)]
-    np.testing.assert_allclose(aggregate(files, updates, {"trim": trim, "group": "1"}), wanted, rtol=1e-12, atol=1e-9)
+    wanted = [
+        np.mean(sorted(values)[cut : len(updates) - cut]) for values in zip(*updates, strict=True)
+    ]
+    np.testing.assert_allclose(
+        aggregate(files, updates, {"trim": trim, "group": "1"}), wanted, rtol=1e-12, atol=1e-9
+    )
 
 
 @pytest.mark.slow
 @given(st.permutations(range(9)))
 def test_the_order_of_arrival_changes_nothing(files, order):
     updates = [np.linspace(index, index**2, 5, dtype=np.float32) for index in range(9)]
-    assert aggregate(files, {index: updates[index] for index in order}, {}).tobytes() == aggregate(files, updates, {}).tobytes()
+    assert (
+        aggregate(files, {index: updates[index] for index in order}, {}).tobytes()
+        == aggregate(files, updates, {}).tobytes()
+    )
 
 
 def test_one_wrong_update_moves_no_value_out_of_the_range_of_the_others(files):
@@ -49,10 +59,18 @@ def test_groups_change_with_the_round(files):
 
 
 def test_integers_are_rounded(files):
-    assert aggregate(files, [np.array([value, -value]) for value in (1, 2, 2, 3, 900)], {"group": "1"}).tolist() == [2, -2]
+    assert aggregate(
+        files, [np.array([value, -value]) for value in (1, 2, 2, 3, 900)], {"group": "1"}
+    ).tolist() == [2, -2]
 
 
-@pytest.mark.parametrize("values", [np.append(np.random.default_rng(0).normal(size=1000), -0.0), np.array([2**62 + 1, -(2**55) - 1])])
+@pytest.mark.parametrize(
+    "values",
+    [
+        np.append(np.random.default_rng(0).normal(size=1000), -0.0),
+        np.array([2**62 + 1, -(2**55) - 1]),
+    ],
+)
 def test_values_that_no_update_changes_keep_their_bits(files, values):
     updates = [np.append(values, index) for index in range(9)]
     assert aggregate(files, updates, {})[:-1].tobytes() == values.tobytes()
@@ -78,17 +96,35 @@ def test_parameters(parameters, problems):
 
 
 def test_the_quorum_must_leave_something_to_trim():
-    job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "robust"}}
-    spec = {"rounds": 1, "task": {"entrypoint": "a:b"}, "aggregation": {"algorithm": "trimmedmean"}, "quorum": {"percent": 80}}
+    job = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "robust"},
+    }
+    spec = {
+        "rounds": 1,
+        "task": {"entrypoint": "a:b"},
+        "aggregation": {"algorithm": "trimmedmean"},
+        "quorum": {"percent": 80},
+    }
     parse_job({**job, "spec": {**spec, "workers": {"replicas": 11}}}, "job.yaml")
-    with pytest.raises(InvalidJobError, match="trimmedmean needs 9 updates, but the quorum requires only 8 of 10"):
+    with pytest.raises(
+        InvalidJobError, match="trimmedmean needs 9 updates, but the quorum requires only 8 of 10"
+    ):
         parse_job({**job, "spec": {**spec, "workers": {"replicas": 10}}}, "job.yaml")
 
 
 def test_a_server_optimizer_steps_towards_the_trimmed_mean(files):
     optimizer = SERVER_OPTIMIZERS["fedavgm"].after(TRIMMED)
-    aggregation = optimizer.begin(files.base({"w": np.array([1.0])}), {"group": "1", "learningRate": "0.5"})
-    aggregation.add(*(files.update({"w": np.array([value])}, index=index) for index, value in enumerate([-1e9, 2.0, 3.0, 4.0, 1e9])))
+    aggregation = optimizer.begin(
+        files.base({"w": np.array([1.0])}), {"group": "1", "learningRate": "0.5"}
+    )
+    aggregation.add(
+        *(
+            files.update({"w": np.array([value])}, index=index)
+            for index, value in enumerate([-1e9, 2.0, 3.0, 4.0, 1e9])
+        )
+    )
     out = bytearray()
     aggregation.finish(out.extend, lambda _: None)
     assert np.frombuffer(out[-8:]).item() == 1 + 0.5 * (3 - 1)

@@ -30,7 +30,9 @@ OBJECTIVES = ["regression", "binary", "multiclass"]
 
 def grow(sites, given, trees=3, rounds=1000, **parameters):
     parameters = {"trees": str(trees), **parameters}
-    return run_in_process(Boosting, sites, rounds=rounds, parameters=parameters, task_parameters=given)
+    return run_in_process(
+        Boosting, sites, rounds=rounds, parameters=parameters, task_parameters=given
+    )
 
 
 def sites_of(table, folder, given, kind=BoostingTask):
@@ -40,7 +42,12 @@ def sites_of(table, folder, given, kind=BoostingTask):
 
 def small(tables, trees=3, **changes):
     given = {"target": "y", "objective": "regression", "features": "x"} | changes
-    return grow([BoostingTask(Context(0, 1, 0, given), pl.DataFrame(table)) for table in tables], given, trees, learningRate="1")
+    return grow(
+        [BoostingTask(Context(0, 1, 0, given), pl.DataFrame(table)) for table in tables],
+        given,
+        trees,
+        learningRate="1",
+    )
 
 
 def load(run):
@@ -67,13 +74,22 @@ def test_predictions_on_binned_data_equal_those_of_xgboost(tmp_path, objective, 
 
 
 @pytest.mark.slow
-def test_raw_data_gives_the_auc_of_xgboost_and_a_model_that_does_not_depend_on_who_has_which_row(tmp_path):
+def test_raw_data_gives_the_auc_of_xgboost_and_a_model_that_does_not_depend_on_who_has_which_row(
+    tmp_path,
+):
     table, given = bench.generate(15_000, "binary"), bench.task_parameters("binary", 4)
     training, test = table[:5000], table[5000:]
     model = grow(sites_of(training, tmp_path, given), given, 10).files["model.json"]
     pooled = bench.train_pooled(training, "binary", 10, 4)
-    assert bench.score(model, test, "binary") == pytest.approx(bench.score(pooled, test, "binary"), abs=0.005)
-    assert grow(sites_of(training.assign(site=np.arange(5000) % 3), tmp_path, given), given, 10).files["model.json"] == model
+    assert bench.score(model, test, "binary") == pytest.approx(
+        bench.score(pooled, test, "binary"), abs=0.005
+    )
+    assert (
+        grow(sites_of(training.assign(site=np.arange(5000) % 3), tmp_path, given), given, 10).files[
+            "model.json"
+        ]
+        == model
+    )
 
 
 @pytest.mark.slow
@@ -83,27 +99,45 @@ def test_validation_metrics_are_those_of_the_exported_model(tmp_path, objective)
     run = grow(sites_of(table[:1000], tmp_path, given), given)
     table[1000:].to_csv(tmp_path / "site-3.csv", index=False)
     evaluated = BoostingTask(Context(3, 3, 0, given, tmp_path)).evaluate(run.weights)
-    predicted, truth = bench.predict(run.files["model.json"], table[1000:]), table["y"][1000:].to_numpy()
+    predicted, truth = (
+        bench.predict(run.files["model.json"], table[1000:]),
+        table["y"][1000:].to_numpy(),
+    )
     predicted = np.column_stack([1 - predicted, predicted]) if objective == "binary" else predicted
-    losses = (predicted - truth) ** 2 if objective == "regression" else -np.log(predicted[np.arange(1000), truth])
-    assert (evaluated.samples, evaluated.metrics["loss"]) == (1000, pytest.approx(losses.mean(), rel=1e-5))
+    losses = (
+        (predicted - truth) ** 2
+        if objective == "regression"
+        else -np.log(predicted[np.arange(1000), truth])
+    )
+    assert (evaluated.samples, evaluated.metrics["loss"]) == (
+        1000,
+        pytest.approx(losses.mean(), rel=1e-5),
+    )
     expected = bench.score(run.files["model.json"], table[1000:], objective)
-    assert evaluated.metrics["r2" if objective == "regression" else "roc_auc"] == pytest.approx(expected, abs=1e-3)
+    assert evaluated.metrics["r2" if objective == "regression" else "roc_auc"] == pytest.approx(
+        expected, abs=1e-3
+    )
     assert to_xgboost(run.weights).encode() == run.files["model.json"]
 
 
 @pytest.mark.slow
-def test_a_site_applies_each_tree_once_and_rebuilds_its_margins_after_a_restart(tmp_path, monkeypatch):
+def test_a_site_applies_each_tree_once_and_rebuilds_its_margins_after_a_restart(
+    tmp_path, monkeypatch
+):
     class Restarting(BoostingTask):
         def histograms(self, weights, work):
             return BoostingTask(Context(0, 3, 0, given, tmp_path)).histograms(weights, work)
 
     table, given = bench.generate(600, "multiclass"), bench.task_parameters("multiclass", 2)
     sites, calls = sites_of(table, tmp_path, given), []
-    monkeypatch.setattr(boosted_rows, "descend", lambda *args: calls.append(1) or trees.descend(*args))
+    monkeypatch.setattr(
+        boosted_rows, "descend", lambda *args: calls.append(1) or trees.descend(*args)
+    )
     model = grow(sites, given, 5).files
     assert len(calls) == 3 * (5 * 2 + 4)
-    assert grow([Restarting(Context(0, 3, 0, given, tmp_path)), *sites[1:]], given, 5).files == model
+    assert (
+        grow([Restarting(Context(0, 3, 0, given, tmp_path)), *sites[1:]], given, 5).files == model
+    )
     grow(sites, given, 2, learningRate="0.1")  # another model, which does not continue the first
     assert grow(sites, given, 5).files == model
 
@@ -113,12 +147,32 @@ def random_job(seed):
     random, objective = np.random.default_rng(seed), OBJECTIVES[seed % 3]
     tables = []
     for size in random.integers(20, 300, random.integers(1, 4)):
-        x = {"a": random.normal(size=size), "b": random.integers(0, 5, size), "c": random.integers(0, 12, size), "d": np.arange(size) % 3}
+        x = {
+            "a": random.normal(size=size),
+            "b": random.integers(0, 5, size),
+            "c": random.integers(0, 12, size),
+            "d": np.arange(size) % 3,
+        }
         y = x["a"] + x["b"] * (x["c"] % 3) + x["d"] + random.normal(size=size)
         y = {"regression": y, "binary": y > 2, "multiclass": np.digitize(y, [1, 3])}[objective]
-        tables.append(pl.DataFrame({name: np.where(random.random(size) < 0.1, np.nan, values) for name, values in (x | {"y": y}).items()}))
-    given = {"target": "y", "objective": objective, "features": "c, a, d, b", "categorical": random.choice(["", "c, d", "b, c, d"]).item()}
-    return tables, given | {"maxDepth": str(random.integers(1, 6)), "maxBins": random.choice(["12", "300"]).item()}
+        tables.append(
+            pl.DataFrame(
+                {
+                    name: np.where(random.random(size) < 0.1, np.nan, values)
+                    for name, values in (x | {"y": y}).items()
+                }
+            )
+        )
+    given = {
+        "target": "y",
+        "objective": objective,
+        "features": "c, a, d, b",
+        "categorical": random.choice(["", "c, d", "b, c, d"]).item(),
+    }
+    return tables, given | {
+        "maxDepth": str(random.integers(1, 6)),
+        "maxBins": random.choice(["12", "300"]).item(),
+    }
 
 
 @pytest.mark.slow
@@ -136,14 +190,18 @@ def test_neither_the_compiled_loops_nor_what_a_site_remembers_change_the_model(s
     model = grow([BoostingTask(Context(0, 1, 0, given), table) for table in tables], given).files
     for module in boosted_rows, splits, trees:
         monkeypatch.setattr(module, "kernels", None)
-    assert grow([Forgetful(Context(0, 1, 0, given), table) for table in tables], given).files == model
+    assert (
+        grow([Forgetful(Context(0, 1, 0, given), table) for table in tables], given).files == model
+    )
 
 
 def test_a_request_gets_the_same_answer_after_any_other():
     class Recording(BoostingTask):
         def histograms(self, weights, work):
             answer = super().histograms(weights, work)
-            exchanges.append((deepcopy(weights), replace(work, extra=deepcopy(work.extra)), answer["histograms"]))
+            exchanges.append(
+                (deepcopy(weights), replace(work, extra=deepcopy(work.extra)), answer["histograms"])
+            )
             return answer
 
     exchanges, (tables, given) = [], random_job(2)
@@ -152,12 +210,17 @@ def test_a_request_gets_the_same_answer_after_any_other():
         grow([site], given | {"maxDepth": "3"}, 2, **{"lambda": penalty})
     for position in np.random.default_rng(0).integers(len(exchanges), size=60):
         weights, work, answer = exchanges[position]
-        np.testing.assert_array_equal(BoostingTask.histograms(site, weights, work)["histograms"], answer)
+        np.testing.assert_array_equal(
+            BoostingTask.histograms(site, weights, work)["histograms"], answer
+        )
 
 
 def test_xgboost_refuses_raw_categories_which_it_could_confuse_and_names_the_classes():
     names = ["zoo", "b", "a b", "x" * 256, "B"]
-    tables = [{"x": part * 40, "y": ["yes" if name in {"zoo", "B"} else "no" for name in part] * 40} for part in (names[:2], names[1:])]
+    tables = [
+        {"x": part * 40, "y": ["yes" if name in {"zoo", "B"} else "no" for name in part] * 40}
+        for part in (names[:2], names[1:])
+    ]
     run = small(tables, objective="binary", categorical="x")
     assert 'x has both "B" and "b"' in run.message
     model = load(run)
@@ -168,27 +231,45 @@ def test_xgboost_refuses_raw_categories_which_it_could_confuse_and_names_the_cla
 
 
 def test_xgboost_predicts_from_the_positions_of_categories():
-    model = load(small([{"x": ["Zürich", "Genève", "Zug"] * 200, "y": [1, 2, 3] * 200}], categorical="x"))
+    model = load(
+        small([{"x": ["Zürich", "Genève", "Zug"] * 200, "y": [1, 2, 3] * 200}], categorical="x")
+    )
     assert json.loads(model.attr("categories")) == {"x": ["Genève", "Zug", "Zürich"]}
-    np.testing.assert_allclose(model.inplace_predict(np.array([[0], [1], [2]])), [2, 3, 1], rtol=1e-4)
+    np.testing.assert_allclose(
+        model.inplace_predict(np.array([[0], [1], [2]])), [2, 3, 1], rtol=1e-4
+    )
 
 
 @pytest.mark.parametrize("scale", [1e-12, 1.0, 1e15])
 def test_a_target_may_have_any_scale_and_a_value_may_matter_only_by_being_missing(scale):
-    run = small([{"x": [1.0, 2.0, None, np.nan] * 200, "y": [scale, scale, 3 * scale, 3 * scale] * 199 + [None] * 4}])
+    run = small(
+        [
+            {
+                "x": [1.0, 2.0, None, np.nan] * 200,
+                "y": [scale, scale, 3 * scale, 3 * scale] * 199 + [None] * 4,
+            }
+        ]
+    )
     predicted = load(run).predict(xgboost.DMatrix(pd.DataFrame({"x": [1, 1e9, np.nan]})))
     np.testing.assert_allclose(predicted, np.array([1, 1, 3]) * scale, rtol=1e-5)
 
 
-@pytest.mark.parametrize(("offset", "step", "warns"), [(1e9, 1, True), (1e3, 1, False), (0.1, 0, False), (10**9, 1, True)])
+@pytest.mark.parametrize(
+    ("offset", "step", "warns"),
+    [(1e9, 1, True), (1e3, 1, False), (0.1, 0, False), (10**9, 1, True)],
+)
 def test_a_target_whose_differences_are_lost_in_float32_causes_a_warning(offset, step, warns):
     lines, given = [], {"target": "y", "objective": "regression", "features": "x"}
-    table = pl.DataFrame({"x": range(10), "y": [offset + step * number for number in range(9)] + [None]})
+    table = pl.DataFrame(
+        {"x": range(10), "y": [offset + step * number for number in range(9)] + [None]}
+    )
     BoostingTask(Context(0, 1, 0, given, log=lines.append), table)
     assert any(line.startswith("warning: ") and "float32" in line for line in lines) == warns
 
 
-@pytest.mark.parametrize("table", [{"x": [1, 2, 3], "y": [0, 0, 0]}, {"x": [None, None], "y": [-2.0, 2.0]}])
+@pytest.mark.parametrize(
+    "table", [{"x": [1, 2, 3], "y": [0, 0, 0]}, {"x": [None, None], "y": [-2.0, 2.0]}]
+)
 def test_without_anything_to_learn_the_model_predicts_the_mean(table):
     assert load(small([table])).predict(xgboost.DMatrix(pd.DataFrame({"x": [1.0]}))) == 0
 
@@ -202,7 +283,9 @@ def edges_of(values, max_bins):
 
 
 def test_few_values_get_a_bin_each():
-    values = np.float32([-3e38, -1, -0.0, 0, 1e-45, 1, np.nextafter(np.float32(1), 2), 2001, 2002, np.nan])
+    values = np.float32(
+        [-3e38, -1, -0.0, 0, 1e-45, 1, np.nextafter(np.float32(1), 2), 2001, 2002, np.nan]
+    )
     assert edges_of(values, 8).tolist() == np.unique(values[:-1])[1:].tolist()
 
 
@@ -220,23 +303,63 @@ def test_the_sum_of_the_sites_tables_gives_all_categories_or_is_refused():
     names = [(column, f"é{number}\0") for column in range(3) for number in range(200)]
     counts = random.integers(0, 3, (4, 600)) * random.integers(1, 10**8, (4, 600))
     total = sum(encode_categories(dict(zip(names, own, strict=True)), shape, 1) for own in counts)
-    assert decode_categories(total, 1) == {name: count for name, count in zip(names, counts.sum(0), strict=True) if count}
-    assert decode_categories(encode_categories(dict.fromkeys(names, 1), table_shape(0, 3), 1), 1) is None
+    assert decode_categories(total, 1) == {
+        name: count for name, count in zip(names, counts.sum(0), strict=True) if count
+    }
+    assert (
+        decode_categories(encode_categories(dict.fromkeys(names, 1), table_shape(0, 3), 1), 1)
+        is None
+    )
 
 
 @pytest.mark.parametrize(
     ("tables", "changes", "error", "text"),
     [
         ([{"z": [1], "y": [1]}], {}, TaskSetupError, "no column 'x'"),
-        ([{"x": ["a"], "y": [1]}], {}, TaskSetupError, "'x' has values that are not numbers; list it in the parameter categorical"),
-        ([{"x": [1e39], "y": [1]}], {}, TaskSetupError, "'x' has values that are infinite or too large"),
-        ([{"x": [1, 2, 3], "y": [1] * 3}], {"categorical": "x", "maxBins": "2"}, TaskSetupError, "'x' has more categories than maxBins"),
-        ([{"x": [x], "y": [1]} for x in "abc"], {"categorical": "x", "maxBins": "2"}, StrategyError, r"maxBins \(2\) in 'x'"),
-        ([{"x": [1], "y": [y]} for y in ("no", "yes", "Yes")], {"objective": "binary"}, StrategyError, "'y' are 'Yes', 'no', 'yes'"),
-        ([{"x": [1], "y": [1]}], {"objective": "multiclass"}, StrategyError, "a classifier needs two"),
+        (
+            [{"x": ["a"], "y": [1]}],
+            {},
+            TaskSetupError,
+            "'x' has values that are not numbers; list it in the parameter categorical",
+        ),
+        (
+            [{"x": [1e39], "y": [1]}],
+            {},
+            TaskSetupError,
+            "'x' has values that are infinite or too large",
+        ),
+        (
+            [{"x": [1, 2, 3], "y": [1] * 3}],
+            {"categorical": "x", "maxBins": "2"},
+            TaskSetupError,
+            "'x' has more categories than maxBins",
+        ),
+        (
+            [{"x": [x], "y": [1]} for x in "abc"],
+            {"categorical": "x", "maxBins": "2"},
+            StrategyError,
+            r"maxBins \(2\) in 'x'",
+        ),
+        (
+            [{"x": [1], "y": [y]} for y in ("no", "yes", "Yes")],
+            {"objective": "binary"},
+            StrategyError,
+            "'y' are 'Yes', 'no', 'yes'",
+        ),
+        (
+            [{"x": [1], "y": [1]}],
+            {"objective": "multiclass"},
+            StrategyError,
+            "a classifier needs two",
+        ),
         ([{"x": [1], "y": [1]}] * 3, {}, StrategyError, "all sites have the same rows"),
         ([{"x": [1], "y": [1]}], {"features": "x, y"}, InvalidParameterError, "without the target"),
-        ([{"x": [1], "y": [1]}], {"trees": 200}, StrategyError, "200 trees of depth 6 may need 1210 rounds; raise spec.rounds"),
+        (
+            [{"x": [1], "y": [1]}],
+            {"trees": 200},
+            StrategyError,
+            "200 trees of depth 6 may need 1210 rounds; raise spec.rounds",
+        ),
         ([{"x": [1], "y": [1]}], {"trees": 0}, StrategyError, "spec.strategy.parameters.trees"),
     ],
 )
@@ -260,7 +383,10 @@ def test_a_site_declines_requests_beyond_its_parameters_whichever_rows_it_has(tm
             BoostingTask(Context(0, 3, 0, given | changes, tmp_path)).histograms(weights, work)
     for name, value in (("left", 1), ("left", 99), ("feature", 99), ("nodes", 99)):
         with pytest.raises(DeclinedError):
-            site.histograms(weights, replace(work, extra=work.extra | {name: np.full_like(work.extra[name], value)}))
+            site.histograms(
+                weights,
+                replace(work, extra=work.extra | {name: np.full_like(work.extra[name], value)}),
+            )
     for unit in (0.0, 1e-300, np.nan):  # a refusal would tell how large this site's gradients are
         site.histograms(weights, replace(work, extra=work.extra | {"units": np.full(2, unit)}))
 
@@ -276,19 +402,35 @@ def generated_table(index):
 
 
 def run_boosting(folder, options, faults=None, **parameters):
-    strategy = {"entrypoint": "fedcore.analyses.boosting:Boosting", "parameters": {"trees": "3"} | parameters}
+    strategy = {
+        "entrypoint": "fedcore.analyses.boosting:Boosting",
+        "parameters": {"trees": "3"} | parameters,
+    }
     strategy["methods"] = ["summarize", "count_categories", "count_values", "histograms"]
     given = bench.task_parameters("binary", 2) | {"validationFraction": "0.3", "maxBins": "16"}
-    job = {"rounds": 100, "strategy": strategy, "task.entrypoint": f"{__name__}:generated", "task.parameters": given, "workers.replicas": 3}
+    job = {
+        "rounds": 100,
+        "strategy": strategy,
+        "task.entrypoint": f"{__name__}:generated",
+        "task.parameters": given,
+        "workers.replicas": 3,
+    }
     record = run_job(Scenario(0, job | options, faults or Faults()), folder)
     assert record.summary["phase"] == "Succeeded", record.events[-1]
     return record, (folder / "run/results/model.json").read_bytes()
 
 
 @pytest.mark.slow
-def test_a_job_has_the_same_bytes_simulated_and_with_secure_aggregation_and_crashes(tmp_path_factory):
-    sites = [{"name": f"site-{index}", "indexes": str(index), "publicKey": public_text(site_key(index))} for index in range(3)]
-    _, simulated = run_boosting(tmp_path_factory.mktemp("job"), {"workers.replicas": 2, "simulation.clients": 3})
+def test_a_job_has_the_same_bytes_simulated_and_with_secure_aggregation_and_crashes(
+    tmp_path_factory,
+):
+    sites = [
+        {"name": f"site-{index}", "indexes": str(index), "publicKey": public_text(site_key(index))}
+        for index in range(3)
+    ]
+    _, simulated = run_boosting(
+        tmp_path_factory.mktemp("job"), {"workers.replicas": 2, "simulation.clients": 3}
+    )
     faults = Faults(worker_crashes={45, 160}, coordinator_crashes={80, 190})
     record, secure = run_boosting(tmp_path_factory.mktemp("job"), {"workers.sites": sites}, faults)
     assert record.cohorts
@@ -298,14 +440,21 @@ def test_a_job_has_the_same_bytes_simulated_and_with_secure_aggregation_and_cras
 
 @pytest.mark.slow
 def test_early_stopping_counts_trees_and_keeps_the_best_model(tmp_path):
-    record, model = run_boosting(tmp_path, {"evaluation.metric": "loss", "evaluation.patience": 2}, trees="40", learningRate="1")
+    record, model = run_boosting(
+        tmp_path,
+        {"evaluation.metric": "loss", "evaluation.patience": 2},
+        trees="40",
+        learningRate="1",
+    )
     losses = [event["metrics"]["loss"] for event in record.events if event["event"] == "evaluated"]
     assert len(record.best["ends"]) == 1 + np.argmin(losses) == len(record.model["ends"]) - 2
     assert to_xgboost(record.model).encode() == model
 
 
 def test_an_early_stop_leaves_at_least_one_tree(tmp_path):
-    record, model = run_boosting(tmp_path, {"evaluation.metric": "loss", "evaluation.target": 100.0})
+    record, model = run_boosting(
+        tmp_path, {"evaluation.metric": "loss", "evaluation.target": 100.0}
+    )
     assert len(record.model["ends"]) == 1
     assert to_xgboost(record.model).encode() == model
 
@@ -315,16 +464,24 @@ def test_fifty_trees_of_a_job_with_processes_equal_those_of_xgboost():
     figures = bench.measure_boosting("binary", 20_000, 50)
     assert figures["binned_largest_difference"] < 1e-4
     assert figures["same_bytes_with_secure_aggregation"]
-    assert figures["raw_test_score"]["federated"] == pytest.approx(figures["raw_test_score"]["xgboost_pooled"], abs=0.005)
+    assert figures["raw_test_score"]["federated"] == pytest.approx(
+        figures["raw_test_score"]["xgboost_pooled"], abs=0.005
+    )
 
 
 def test_a_site_is_warned_before_it_approves():
     spec = load_job(TEMPLATES / "boosting/job.yaml").spec
-    assert (job_disclosure(spec).level, "single record" in job_disclosure(spec).warning) == ("detailed", True)
+    assert (job_disclosure(spec).level, "single record" in job_disclosure(spec).warning) == (
+        "detailed",
+        True,
+    )
 
 
 def test_a_wrapper_does_not_evade_the_rules_of_the_dataset():
-    context, rules = Context(0, 3, 0, bench.task_parameters("binary", 2)), DatasetRules(disclosure="detailed")
+    context, rules = (
+        Context(0, 3, 0, bench.task_parameters("binary", 2)),
+        DatasetRules(disclosure="detailed"),
+    )
     assert generated(replace(context, dataset=rules)).samples()
     for change, reason in (
         ({"disclosure": "aggregate"}, "only aggregate"),
@@ -337,19 +494,34 @@ def test_a_wrapper_does_not_evade_the_rules_of_the_dataset():
 
 @pytest.mark.parametrize("classes", ["ab", "az", "yz", "xyz"])
 def test_the_number_of_validation_samples_does_not_count_the_classes_of_the_model(classes):
-    given = {"target": "y", "objective": "binary" if len(classes) == 2 else "multiclass", "features": "x"}
+    given = {
+        "target": "y",
+        "objective": "binary" if len(classes) == 2 else "multiclass",
+        "features": "x",
+    }
     model = small([{"x": range(4 * len(classes)), "y": list(classes) * 4}], 1, **given).weights
     site = BoostingTask(
-        Context(0, 1, 0, given | {"validationFraction": "0.5"}), pl.DataFrame({"x": range(40), "y": ["a"] * 9 + ["b"] * 31})
+        Context(0, 1, 0, given | {"validationFraction": "0.5"}),
+        pl.DataFrame({"x": range(40), "y": ["a"] * 9 + ["b"] * 31}),
     )
     evaluated = site.evaluate(model)
-    binary = ["brier_score", "calibration", "calibration_slope", "calibration_intercept"] if len(classes) == 2 else []
-    assert (evaluated.samples, set(evaluated.statistics)) == (site.eval_samples(), {"loss", "accuracy", "roc_auc", *binary})
+    binary = (
+        ["brier_score", "calibration", "calibration_slope", "calibration_intercept"]
+        if len(classes) == 2
+        else []
+    )
+    assert (evaluated.samples, set(evaluated.statistics)) == (
+        site.eval_samples(),
+        {"loss", "accuracy", "roc_auc", *binary},
+    )
 
 
 @pytest.mark.parametrize("column", ["x", "y"])
 def test_a_validation_site_names_an_unknown_category_only_in_its_own_log(column):
-    given, table = {"target": "y", "objective": "binary", "features": "x", "categorical": "x"}, {"x": ["a", "b"], "y": ["a", "b"]}
+    given, table = (
+        {"target": "y", "objective": "binary", "features": "x", "categorical": "x"},
+        {"x": ["a", "b"], "y": ["a", "b"]},
+    )
     site = BoostingTask(Context(0, 0, 0, given), pl.DataFrame(table | {column: ["a", "rare"]}))
     with pytest.raises(TaskRefusedError, match=f'column "{column}".*"rare"') as caught:
         site.evaluate(small([table], 1, **given).weights)
@@ -363,7 +535,12 @@ def test_unknown_categories_can_count_as_missing_with_a_warning_but_unknown_clas
     )
     model, lines = small([table], 1, **given).weights, []
     context = Context(0, 0, 0, given | {"unknownCategories": "missing"}, log=lines.append)
-    assert BoostingTask(context, pl.DataFrame(table | {"x": ["a", "c"], "z": [None, None]})).evaluate(model).samples == 2
+    assert (
+        BoostingTask(context, pl.DataFrame(table | {"x": ["a", "c"], "z": [None, None]}))
+        .evaluate(model)
+        .samples
+        == 2
+    )
     assert lines == [
         'warning: unknown categories of "x" count as missing in 1 of 2 rows',
         'warning: the column "z" has no value that the model can use',
@@ -374,6 +551,9 @@ def test_unknown_categories_can_count_as_missing_with_a_warning_but_unknown_clas
 
 def test_a_site_declines_a_model_of_other_columns():
     table = {"x": [1, 2], "z": [2, 1], "y": [1, 2]}
-    site = BoostingTask(Context(0, 0, 0, {"target": "y", "objective": "regression", "features": "x, z"}), pl.DataFrame(table))
+    site = BoostingTask(
+        Context(0, 0, 0, {"target": "y", "objective": "regression", "features": "x, z"}),
+        pl.DataFrame(table),
+    )
     with pytest.raises(DeclinedError):
         site.evaluate(small([table], 1, features="z, x").weights)

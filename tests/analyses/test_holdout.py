@@ -12,14 +12,28 @@ from fedcore.analyses.network import TableNetwork
 from fedcore.strategy import run_in_process
 from fedcore.tasks import Context, DatasetRules, TaskSetupError
 
-TREES = {"target": "ill", "objective": "binary", "features": "height", "maxDepth": "8", "validationFraction": "0.25"}
+TREES = {
+    "target": "ill",
+    "objective": "binary",
+    "features": "height",
+    "maxDepth": "8",
+    "validationFraction": "0.25",
+}
 CONTEXT = Context(0, 1, 0, TREES, dataset=DatasetRules(person="patient", disclosure="detailed"))
 
 
 def draw_stays(people):
-    """Return a table in which each patient has 1 to 9 equal rows, and an outcome that is a coin toss."""
+    """Return a table in which each patient has 1 to 9 equal rows, and an outcome that is a coin
+    toss.
+    """
     random = np.random.default_rng(0)
-    patients = pl.DataFrame({"patient": range(people), "height": random.normal(170, 10, people), "ill": random.integers(0, 2, people)})
+    patients = pl.DataFrame(
+        {
+            "patient": range(people),
+            "height": random.normal(170, 10, people),
+            "ill": random.integers(0, 2, people),
+        }
+    )
     return patients[np.repeat(np.arange(people), random.integers(1, 10, people))]
 
 
@@ -30,7 +44,9 @@ def held_out_people(table, context=CONTEXT):
 def test_boosting_finds_no_signal_in_coin_tosses(tmp_path):
     draw_stays(250).write_csv(tmp_path / "stays.csv")
     site = BoostingTask(replace(CONTEXT, data_dir=tmp_path / "stays.csv"))
-    run = run_in_process(Boosting, [site], parameters={"trees": "5", "learningRate": "1"}, task_parameters=TREES)
+    run = run_in_process(
+        Boosting, [site], parameters={"trees": "5", "learningRate": "1"}, task_parameters=TREES
+    )
     assert site.evaluate(run.weights).metrics["roc_auc"] < 0.7
 
 
@@ -48,7 +64,9 @@ def test_boosting_and_a_network_hold_out_the_same_people(tmp_path):
 def test_all_rows_of_a_person_are_on_one_side():
     table = draw_stays(2000)
     people = held_out_people(table)
-    assert hold_out(table, CONTEXT, 0.25).tolist() == [patient in people for patient in table["patient"]]
+    assert hold_out(table, CONTEXT, 0.25).tolist() == [
+        patient in people for patient in table["patient"]
+    ]
     assert len(people) == pytest.approx(500, abs=60)
 
 
@@ -56,7 +74,9 @@ def test_nobody_changes_sides_in_another_export_of_the_table():
     table = draw_stays(200)
     people = held_out_people(table)
     assert held_out_people(table.reverse()) == people
-    assert held_out_people(table.filter(pl.col("patient") >= 50)) == {patient for patient in people if patient >= 50}
+    assert held_out_people(table.filter(pl.col("patient") >= 50)) == {
+        patient for patient in people if patient >= 50
+    }
     for dtype in pl.Float64, pl.String:
         assert held_out_people(table.cast({"patient": dtype})) == people
     assert held_out_people(table, replace(CONTEXT, index=1, replicas=2)) == people
@@ -66,7 +86,9 @@ def test_nobody_changes_sides_in_another_export_of_the_table():
 def test_without_a_person_column_new_rows_at_the_end_move_no_others():
     table = draw_stays(200)
     context = replace(CONTEXT, dataset=None)
-    np.testing.assert_array_equal(hold_out(table, context, 0.25)[:100], hold_out(table[:100], context, 0.25))
+    np.testing.assert_array_equal(
+        hold_out(table, context, 0.25)[:100], hold_out(table[:100], context, 0.25)
+    )
 
 
 def test_the_split_of_a_site_depends_on_a_secret_that_it_keeps(tmp_path):

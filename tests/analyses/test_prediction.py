@@ -1,4 +1,6 @@
-"""Training, validation, `fedcore predict` and an exported folder compute the same. tests/examples/test_export.py runs the real scripts."""
+"""Training, validation, `fedcore predict` and an exported folder compute the same.
+tests/examples/test_export.py runs the real scripts.
+"""
 
 import json
 import runpy
@@ -44,7 +46,9 @@ def command():
 
 def fedcore(*words, code=0):
     with redirect_stdout(StringIO()) as output, redirect_stderr(StringIO()) as errors:
-        assert command().main(list(map(str, words)), standalone_mode=False) == code, errors.getvalue()
+        assert command().main(list(map(str, words)), standalone_mode=False) == code, (
+            errors.getvalue()
+        )
     return (errors if code else output).getvalue()
 
 
@@ -67,9 +71,14 @@ def test_a_validation_reports_the_loss_of_the_predictions(files, name):
     target = (TARGETS | {"linear": "score", "logistic": "ill"})[variant]
     predictions = pl.read_csv(fedcore("predict", path, files[1]).encode()).drop("row")
     rows = predictions.with_columns(draw_table(1)[target]).drop_nulls()
-    expected = (mean_squared_error if target == "score" else log_loss)(rows[target], rows.drop(target))
+    expected = (mean_squared_error if target == "score" else log_loss)(
+        rows[target], rows.drop(target)
+    )
     evaluated = create_task(name, files[1], replicas=0).evaluate(load_file(path))
-    assert (evaluated.samples, evaluated.metrics["loss"]) == (len(rows), pytest.approx(expected, rel=1e-6))
+    assert (evaluated.samples, evaluated.metrics["loss"]) == (
+        len(rows),
+        pytest.approx(expected, rel=1e-6),
+    )
 
 
 @pytest.mark.slow
@@ -80,7 +89,9 @@ def test_a_table_that_does_not_fit_is_refused_unless_a_treatment_is_chosen(files
         return fedcore("predict", train(name, files), tmp_path / "new.csv", *options, code=code)
 
     table = draw_table(3)
-    unknown, missing = (table.with_columns(pl.col("ward").replace("Zug", value)) for value in ("Bern", None))
+    unknown, missing = (
+        table.with_columns(pl.col("ward").replace("Zug", value)) for value in ("Bern", None)
+    )
     assert "Bern" in predict(unknown, code=2)
     assert "Bern" in predict(unknown, "--absent-columns", "missing", code=2)
     assert "unknown treatment" in predict(unknown, "--unknown-categories", "ignore", code=2)
@@ -88,7 +99,9 @@ def test_a_table_that_does_not_fit_is_refused_unless_a_treatment_is_chosen(files
     assert 'no column "age", but it has "Age"' in predict(table.rename({"age": "Age"}), code=2)
     assert "age" in predict(table.with_columns(age=pl.lit("old")), code=2)
     code = 2 if name.startswith("regression") else 0  # it has no complete row
-    assert predict(table.drop("ward"), "--absent-columns", "missing", code=code) == predict(table.with_columns(ward=None), code=code)
+    assert predict(table.drop("ward"), "--absent-columns", "missing", code=code) == predict(
+        table.with_columns(ward=None), code=code
+    )
     assert "would change the table" in predict(table, "-o", tmp_path / "new.csv", code=2)
 
 
@@ -102,7 +115,9 @@ def run_exported(folder, *words):
         try:
             runpy.run_path(str(folder / "predict.py"), run_name="__main__")
         finally:
-            for module in [module for module in sys.modules if module.split(".")[0] == "preprocessing"]:
+            for module in [
+                module for module in sys.modules if module.split(".")[0] == "preprocessing"
+            ]:
                 del sys.modules[module]
 
 
@@ -121,7 +136,11 @@ def run_exported(folder, *words):
 )
 def test_kept_columns_are_copied_as_they_are_written(files, identifiers, tmp_path):
     path = train("regression-logistic", files)
-    table = draw_table(0).tail(3).with_columns(id=pl.Series(identifiers), age=pl.Series(["61.50", "70", "-9"]))
+    table = (
+        draw_table(0)
+        .tail(3)
+        .with_columns(id=pl.Series(identifiers), age=pl.Series(["61.50", "70", "-9"]))
+    )
     table.write_csv(tmp_path / "new.csv")
     (tmp_path / "new.format.yaml").write_text("missing: [-9]")
     options = [tmp_path / "new.csv", "--keep", "id", "--keep", "age", "-o"]
@@ -136,23 +155,34 @@ def test_kept_columns_are_copied_as_they_are_written(files, identifiers, tmp_pat
 
 def test_a_folder_keeps_the_identifiers_of_each_file(files, tmp_path):
     (tmp_path / "new").mkdir()
-    draw_table(0).tail(2).with_columns(id=pl.Series(["3.10", "3.1"])).write_csv(tmp_path / "new/a.csv")
+    draw_table(0).tail(2).with_columns(id=pl.Series(["3.10", "3.1"])).write_csv(
+        tmp_path / "new/a.csv"
+    )
     draw_table(1).tail(1).with_columns(id=2**60 + 1).write_parquet(tmp_path / "new/b.parquet")
     path = train("boosting-binary", files)
-    for source, expected in ("new", ["3.10", "3.1", str(2**60 + 1)]), ("new/b.parquet", [2**60 + 1]):
+    for source, expected in (
+        ("new", ["3.10", "3.1", str(2**60 + 1)]),
+        ("new/b.parquet", [2**60 + 1]),
+    ):
         fedcore("predict", path, tmp_path / source, "--keep", "id", "-o", tmp_path / "out.parquet")
         assert pl.read_parquet(tmp_path / "out.parquet")["id"].to_list() == expected
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["regression-cox", "boosting-multiclass"])
-def test_an_exported_script_predicts_the_same_and_cannot_have_imported_fedcore(files, name, tmp_path):
+def test_an_exported_script_predicts_the_same_and_cannot_have_imported_fedcore(
+    files, name, tmp_path
+):
     path, folder, output = train(name, files), tmp_path / "model", tmp_path / "out.parquet"
     fedcore("export", path, "-o", folder)
     assert "not an empty folder" in fedcore("export", path, "-o", folder, code=2)
     run_exported(folder, files[1], "-o", output)
-    np.testing.assert_allclose(pl.read_parquet(output).drop("row"), load_model(path).predict(draw_table(1)), atol=1e-6)
-    assert ("stratified by site" in (folder / "README.md").read_text()) == (name == "regression-cox")
+    np.testing.assert_allclose(
+        pl.read_parquet(output).drop("row"), load_model(path).predict(draw_table(1)), atol=1e-6
+    )
+    assert ("stratified by site" in (folder / "README.md").read_text()) == (
+        name == "regression-cox"
+    )
 
 
 @pytest.mark.slow
@@ -164,7 +194,8 @@ def test_an_exported_script_refuses_a_model_that_is_read_differently(files, name
     if name == "regression-logistic":
         model["coefficients"][0] += 0.1
     else:
-        model["learner"]["learner_model_param"]["base_score"] = "0.5"  # as XGBoost 3.0 reads a list of intercepts
+        # As XGBoost 3.0 reads a list of intercepts.
+        model["learner"]["learner_model_param"]["base_score"] = "0.5"
     file.write_text(json.dumps(model))
     with pytest.raises(RuntimeError, match=r"wrong predictions.*requirements\.txt"):
         run_exported(tmp_path / "model", files[0], "-o", tmp_path / "out.csv")
@@ -176,7 +207,9 @@ def test_an_exported_script_refuses_a_model_that_is_read_differently(files, name
 def test_the_rows_that_check_an_export_do_not_depend_on_the_records(files, name, tmp_path):
     other = tmp_path / "other.csv"
     draw_table(7).with_columns(pl.col("age") / 2).write_csv(other)
-    first, second = (json.loads(make_check(load_model(train(name, tables)))) for tables in (files, [other]))
+    first, second = (
+        json.loads(make_check(load_model(train(name, tables)))) for tables in (files, [other])
+    )
     assert first["rows"] == second["rows"]
     assert first["predictions"] != second["predictions"]
     assert all(len(values) >= 5 for values in first["predictions"].values())
@@ -194,7 +227,10 @@ def test_the_rows_that_check_an_export_do_not_depend_on_the_records(files, name,
 def test_rows_are_made_up_for_formulas_that_restrict_their_columns(files, terms, tmp_path):
     parameters = {"model": "linear", "formula": f"score ~ {terms}"}
     site = regression.task(Context(0, 1, 0, parameters, files[0]))
-    save_file(run_in_process(regression.strategy, [site], task_parameters=parameters).weights, tmp_path / "model.safetensors")
+    save_file(
+        run_in_process(regression.strategy, [site], task_parameters=parameters).weights,
+        tmp_path / "model.safetensors",
+    )
     model = load_model(tmp_path / "model.safetensors")
     check = make_check(model)
     assert len(json.loads(check)["predictions"]["prediction"]) >= 5
@@ -207,8 +243,14 @@ def test_the_onnx_graph_is_valid_and_predicts_the_same(files, objective):
     model, table = load_model(train(f"network-{objective}", files)), draw_table(3)
     graph = onnx.load_from_string(model.files()["model.onnx"])
     onnx.checker.check_model(graph, full_check=True)
-    features = ModelDescription.model_validate_json(model.files()["preprocessing.json"]).one_hot(table)
-    np.testing.assert_allclose(ReferenceEvaluator(graph).run(None, {"features": features})[0], model.predict(table), atol=1e-5)
+    features = ModelDescription.model_validate_json(model.files()["preprocessing.json"]).one_hot(
+        table
+    )
+    np.testing.assert_allclose(
+        ReferenceEvaluator(graph).run(None, {"features": features})[0],
+        model.predict(table),
+        atol=1e-5,
+    )
 
 
 def site_task(context):
@@ -217,11 +259,22 @@ def site_task(context):
 
 
 @pytest.mark.slow
-def test_the_model_is_found_in_a_run_at_a_hub_in_a_copy_from_a_cluster_and_at_a_site(files, tmp_path, monkeypatch):
-    job = {"rounds": 2, "task.entrypoint": f"{__name__}:site_task", "workers.replicas": 3, "evaluation.metric": "roc_auc"}
+def test_the_model_is_found_in_a_run_at_a_hub_in_a_copy_from_a_cluster_and_at_a_site(
+    files, tmp_path, monkeypatch
+):
+    job = {
+        "rounds": 2,
+        "task.entrypoint": f"{__name__}:site_task",
+        "workers.replicas": 3,
+        "evaluation.metric": "roc_auc",
+    }
     summary, run = run_job(Scenario(0, job, Faults()), tmp_path).summary, tmp_path / "run"
     monkeypatch.chdir(tmp_path)
-    expected, fetched, site = fedcore("predict", run, files[0]), tmp_path / "fetched", tmp_path / "site"
+    expected, fetched, site = (
+        fedcore("predict", run, files[0]),
+        tmp_path / "fetched",
+        tmp_path / "site",
+    )
     shutil.copytree(run, "hub/jobs/20260101-000000-risk")
     shutil.copytree(run, fetched, ignore=shutil.ignore_patterns("*.safetensors", "versions"))
     site.mkdir()
@@ -234,7 +287,9 @@ def test_the_model_is_found_in_a_run_at_a_hub_in_a_copy_from_a_cluster_and_at_a_
         assert fedcore("predict", name, files[0]) == expected
         fedcore("export", name, "-o", f"exported/{name}")
         assert text in (tmp_path / f"exported/{name}/README.md").read_text()
-    assert fedcore("predict", run, files[0], "--best") == fedcore("predict", run / "best.safetensors", files[0])
+    assert fedcore("predict", run, files[0], "--best") == fedcore(
+        "predict", run / "best.safetensors", files[0]
+    )
     events = (fetched / "events.jsonl").read_text().splitlines(keepends=True)
     (fetched / "events.jsonl").write_text("".join(events[:5]))
     assert "has not succeeded" in fedcore("predict", fetched, files[0], code=2)
@@ -254,5 +309,7 @@ def test_other_and_damaged_models_are_refused(files, tmp_path):
 @pytest.mark.parametrize("name", ["boosting-binary", "network-binary"])
 def test_a_column_without_values_causes_a_warning(files, name, tmp_path, capsys):
     draw_table(0).with_columns(ward=None).write_csv(tmp_path / "empty.csv")
-    command().main(["predict", str(train(name, files)), str(tmp_path / "empty.csv")], standalone_mode=False)
+    command().main(
+        ["predict", str(train(name, files)), str(tmp_path / "empty.csv")], standalone_mode=False
+    )
     assert 'warning: the column "ward" has no value' in capsys.readouterr().err

@@ -1,4 +1,7 @@
-"""The benches run and say what they promise to say. What they measure is for docs/benchmarks.md; no time is asserted here."""
+"""The benches run and say what they promise to say.
+
+What they measure is for docs/benchmarks.md; no time is asserted here.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,13 @@ ROOT = Path(__file__).parents[2]
 
 
 def bench(*arguments, timeout=HANG_SECONDS):
-    done = subprocess.run([sys.executable, "-m", "bench", *map(str, arguments)], capture_output=True, text=True, cwd=ROOT, timeout=timeout)
+    done = subprocess.run(
+        [sys.executable, "-m", "bench", *map(str, arguments)],
+        capture_output=True,
+        text=True,
+        cwd=ROOT,
+        timeout=timeout,
+    )
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout.splitlines()[-1])
 
@@ -29,7 +38,17 @@ def bench(*arguments, timeout=HANG_SECONDS):
 @pytest.mark.parametrize("tls", [[], ["--tls"]], ids=["plain", "TLS"])
 def test_round(tls):
     found = bench("round", "--workers", 2, "--mb", 1, "--rounds", 3, "--repeats", 1, *tls)
-    assert {"ratio", "ratio_min", "ratio_max", "round_s", "control_s", "fsync_s", "ratio_durable", "peak_rss_mb", "machine"} <= found.keys()
+    assert {
+        "ratio",
+        "ratio_min",
+        "ratio_max",
+        "round_s",
+        "control_s",
+        "fsync_s",
+        "ratio_durable",
+        "peak_rss_mb",
+        "machine",
+    } <= found.keys()
     assert (found["workers"], found["mb"], found["tls"], found["repeats"]) == (2, 1.0, bool(tls), 1)
     assert 0 < found["ratio"] < found["ratio_durable"]
     assert found["fsync_s"] > 0
@@ -37,7 +56,9 @@ def test_round(tls):
 
 @pytest.mark.long
 def test_a_secure_round_over_slow_links_takes_a_round_trip_for_each_step():
-    found = bench("latency", ROOT, "--workers", 3, "--round-trip-ms", 20, "--rounds", 2, "--pairs", 1)
+    found = bench(
+        "latency", ROOT, "--workers", 3, "--round-trip-ms", 20, "--rounds", 2, "--pairs", 1
+    )
     assert min(found["round_s"], found["other_s"]) >= 5 * 0.02
     assert found["ratio"] > 0
 
@@ -53,7 +74,12 @@ def test_a_study_survives_random_faults():
     if os.geteuid() != 0:
         leave_out("only root mounts file systems")
     found = bench("soak", "--rounds", 100, "--faults", 8, timeout=1800)
-    assert (found["completed"], found["models_checked"], found["models_wrong"], found["sites_with_final_model"]) == (True, 101, 0, 4)
+    assert (
+        found["completed"],
+        found["models_checked"],
+        found["models_wrong"],
+        found["sites_with_final_model"],
+    ) == (True, 101, 0, 4)
     assert found["further_approvals_needed"] == 0
 
 
@@ -65,7 +91,9 @@ def test_wire_needs_hardly_more_than_the_parameters():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("options", "breaks"), [([], 30), (["--nginx", "--break-mb", 0], 0)], ids=["breaks", "nginx"])
+@pytest.mark.parametrize(
+    ("options", "breaks"), [([], 30), (["--nginx", "--break-mb", 0], 0)], ids=["breaks", "nginx"]
+)
 def test_a_breaking_link_or_a_proxy_s_limit_costs_at_most_a_tenth_more_bytes(options, breaks):
     found = bench("resume", *options)
     assert found["same_model"]
@@ -73,7 +101,10 @@ def test_a_breaking_link_or_a_proxy_s_limit_costs_at_most_a_tenth_more_bytes(opt
     assert found["requests"] > 30
     assert 1 <= found["link_ratio"] <= 1.1
     assert 1 <= found["socket_ratio"] <= 1.1
-    assert (found["control"]["requests"], found["control"]["link_ratio"]) == (2, pytest.approx(1, abs=0.001))
+    assert (found["control"]["requests"], found["control"]["link_ratio"]) == (
+        2,
+        pytest.approx(1, abs=0.001),
+    )
 
 
 @pytest.mark.slow
@@ -131,8 +162,25 @@ def test_table_has_a_row_for_each_result():
         "small": row,
         "rounds": [{**row, "mb": 10.0, "tls": True}],
         "wire": [{"tls": True, "up_ratio": 1.001, "down_ratio": 1.0}],
-        "memory": {"rows": [{"workers": 4, "peak_mb": 1.0, "base_mb": 1.0, "models": 2.0, "below_bound_mb": 50.0}]},
-        "scale": {**few, "workers": 1000, "control_workers": 100, "threads": 3, "descriptors": 2000, "peak_rss_mb": 80.0},
+        "memory": {
+            "rows": [
+                {
+                    "workers": 4,
+                    "peak_mb": 1.0,
+                    "base_mb": 1.0,
+                    "models": 2.0,
+                    "below_bound_mb": 50.0,
+                }
+            ]
+        },
+        "scale": {
+            **few,
+            "workers": 1000,
+            "control_workers": 100,
+            "threads": 3,
+            "descriptors": 2000,
+            "peak_rss_mb": 80.0,
+        },
         "start": {**few, "workers": 4},
     }
     page = render(results)

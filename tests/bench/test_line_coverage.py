@@ -27,7 +27,9 @@ def unused():
 def test_a_killed_process_without_an_environment_counts(tmp_path):
     (tmp_path / "fedcore").mkdir()
     (tmp_path / "fedcore/module.py").write_text(MODULE)
-    script = "from fedcore import module; assert module.__doc__ and module.run.__doc__; module.run(True)"
+    script = (
+        "from fedcore import module; assert module.__doc__ and module.run.__doc__; module.run(True)"
+    )
     found = measure_coverage(tmp_path, ["env", "-i", sys.executable, "-S", "-c", script])
     assert (found["exit_code"], found["statements"], found["covered_percent"]) == (-9, 9, 77.78)
     assert found["missed"] == {"fedcore/module.py": [12, 14]}

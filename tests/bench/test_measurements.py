@@ -1,4 +1,6 @@
-"""The figures that docs/explanation/experiments.md records, measured again: accuracy and spread, never seconds."""
+"""The figures that docs/explanation/experiments.md records, measured again: accuracy and spread,
+never seconds.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ def bench(module, *arguments):
 
 
 def whole_set():
-    """The folder of the original files: FEDCORE_DATA, or the one that lies beside a clone here and there."""
+    """The folder of the original files: FEDCORE_DATA, or the one that lies beside a clone here and
+    there.
+    """
     beside = ROOT.parent / "shared" / "data" / "mnist"
     folder = os.environ.get("FEDCORE_DATA") or (str(beside) if beside.is_dir() else "")
     return folder or leave_out("FEDCORE_DATA names no folder with the original MNIST files")
@@ -40,7 +44,15 @@ def whole_set():
 @pytest.mark.torch
 @pytest.mark.timeout(3600)
 def test_accuracy_by_workers_on_the_whole_set(tmp_path):
-    command = [sys.executable, "-m", "bench", "experiment", "accuracy-vs-workers", "--images", "40000"]
+    command = [
+        sys.executable,
+        "-m",
+        "bench",
+        "experiment",
+        "accuracy-vs-workers",
+        "--images",
+        "40000",
+    ]
     done = subprocess.run(
         command,
         cwd=tmp_path,
@@ -53,8 +65,15 @@ def test_accuracy_by_workers_on_the_whole_set(tmp_path):
     [results] = (tmp_path / "experiments").glob("*/results.csv")
     with results.open(newline="") as file:
         rows = list(csv.DictReader(file))
-    found = {workers: statistics.mean(float(row["accuracy"]) for row in rows if row["workers"] == str(workers)) for workers in LEAST}
-    assert {workers: mean >= LEAST[workers] for workers, mean in found.items()} == dict.fromkeys(LEAST, True), found
+    found = {
+        workers: statistics.mean(
+            float(row["accuracy"]) for row in rows if row["workers"] == str(workers)
+        )
+        for workers in LEAST
+    }
+    assert {workers: mean >= LEAST[workers] for workers, mean in found.items()} == dict.fromkeys(
+        LEAST, True
+    ), found
 
 
 @pytest.mark.long
@@ -69,13 +88,24 @@ def test_deadline_policy_lands_workers_of_unequal_speed_together():
 @pytest.mark.torch
 def test_the_main_job_and_a_script_of_its_own_agree(tmp_path):
     run_dir = tmp_path / "run"
-    command = [FEDCORE, "run", str(ROOT / "examples" / "mnist.yaml"), "--run-dir", str(run_dir), "--json", "-q"]
+    command = [
+        FEDCORE,
+        "run",
+        str(ROOT / "examples" / "mnist.yaml"),
+        "--run-dir",
+        str(run_dir),
+        "--json",
+        "-q",
+    ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=500)
     assert done.returncode == 0, done.stderr
     accuracy = json.loads(done.stdout)["metrics"]["accuracy"]
     assert accuracy >= 0.97
     script = subprocess.run(
-        [sys.executable, str(ROOT / "examples" / "evaluate.py"), str(run_dir)], capture_output=True, text=True, timeout=HANG_SECONDS
+        [sys.executable, str(ROOT / "examples" / "evaluate.py"), str(run_dir)],
+        capture_output=True,
+        text=True,
+        timeout=HANG_SECONDS,
     )
     assert script.returncode == 0, script.stderr
     assert f"{accuracy:.4f}" in script.stdout or f"{accuracy:.2%}" in script.stdout, script.stdout
@@ -87,8 +117,22 @@ def test_the_numpy_job_needs_no_torch(tmp_path):
     for name in ("torch", "torchvision"):
         (block / name).mkdir(parents=True)
         (block / name / "__init__.py").write_text("raise ImportError('not installed')\n")
-    command = [FEDCORE, "run", str(ROOT / "examples" / "numpy.yaml"), "--run-dir", str(tmp_path / "run"), "--json", "-q"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, env={**os.environ, "PYTHONPATH": str(block)})
+    command = [
+        FEDCORE,
+        "run",
+        str(ROOT / "examples" / "numpy.yaml"),
+        "--run-dir",
+        str(tmp_path / "run"),
+        "--json",
+        "-q",
+    ]
+    done = subprocess.run(
+        command,
+        capture_output=True,
+        text=True,
+        timeout=HANG_SECONDS,
+        env={**os.environ, "PYTHONPATH": str(block)},
+    )
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["metrics"]["accuracy"] >= 0.9
 

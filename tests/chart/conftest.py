@@ -34,7 +34,9 @@ def helm(apiserver):
     """Run helm; the API server is only the reason that helm is there."""
 
     def helm(*arguments, check=True):
-        done = subprocess.run([apiserver.helm_program, *arguments], capture_output=True, text=True, timeout=180)
+        done = subprocess.run(
+            [apiserver.helm_program, *arguments], capture_output=True, text=True, timeout=180
+        )
         assert not check or done.returncode == 0, done.stderr
         return done
 
@@ -45,7 +47,9 @@ def helm(apiserver):
 def render(helm):
     @cache  # most tests look at the same chart
     def render(*values):
-        done = helm("template", "r", str(CHART), "--namespace=own", "--kube-version=1.31.0", *values)
+        done = helm(
+            "template", "r", str(CHART), "--namespace=own", "--kube-version=1.31.0", *values
+        )
         return Rendered(one for one in yaml.load_all(done.stdout, HelmLoader) if one)
 
     return render

@@ -1,4 +1,6 @@
-"""The chart's admission policy on a real API server: what the operator's account may create, whatever the operator has in mind."""
+"""The chart's admission policy on a real API server: what the operator's account may create,
+whatever the operator has in mind.
+"""
 
 import json
 
@@ -16,33 +18,51 @@ pytestmark = pytest.mark.apiserver
 
 
 class Release:
-    """The chart in a namespace of its own, and a namespace for jobs in which pod security forbids nothing."""
+    """The chart in a namespace of its own, and a namespace for jobs in which pod security forbids
+    nothing.
+    """
 
     def __init__(self, kubernetes, own, jobs):
         self.kubernetes, self.own, self.jobs = kubernetes, own, jobs
 
     def refusal(self, manifest, *who):
-        """Return why the API server would not create an object for somebody, the operator's account by default; empty if it would."""
+        """Return why the API server would not create an object for somebody, the operator's account
+        by default; empty if it would.
+        """
         who = who or (f"--as=system:serviceaccount:{self.own}:bound",)
         try:
-            self.kubernetes.kubectl("create", "--dry-run=server", "--filename=-", *who, stdin=json.dumps(manifest))
+            self.kubernetes.kubectl(
+                "create", "--dry-run=server", "--filename=-", *who, stdin=json.dumps(manifest)
+            )
         except ClusterError as error:
             return str(error)
         return ""
 
     def pods(self, template=None, **fields):
-        job = make_job({"workers.template": {"spec": template or {}}}, **{"namespace": self.jobs, **fields})
-        return [manifest for manifest in dry_run_manifests(job, SETTINGS) if manifest["kind"] == "Pod"]
+        job = make_job(
+            {"workers.template": {"spec": template or {}}}, **{"namespace": self.jobs, **fields}
+        )
+        return [
+            manifest for manifest in dry_run_manifests(job, SETTINGS) if manifest["kind"] == "Pod"
+        ]
 
 
 @pytest.fixture(scope="module")
 def release(apiserver):
     with apiserver.namespace() as own, apiserver.namespace(level="privileged") as jobs:
-        apiserver.helm("install", "bound", CHART, f"--namespace={own}", "--set=replicas=0,crds.install=false")
+        apiserver.helm(
+            "install", "bound", CHART, f"--namespace={own}", "--set=replicas=0,crds.install=false"
+        )
         release = Release(apiserver, own, jobs)
-        stray = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "stray", "namespace": jobs}}
+        stray = {
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": "stray", "namespace": jobs},
+        }
         stray["spec"] = {"containers": [{"name": "c", "image": "i"}]}
-        wait_until("the policy in force", lambda: "ValidatingAdmissionPolicy" in release.refusal(stray))
+        wait_until(
+            "the policy in force", lambda: "ValidatingAdmissionPolicy" in release.refusal(stray)
+        )
         yield release
         apiserver.helm("uninstall", "bound", f"--namespace={own}")
 
@@ -60,15 +80,43 @@ def worker(**context):
     [
         pytest.param({"hostNetwork": True}, "the node's network", id="network"),
         pytest.param({"hostPID": True}, "the node's network, processes", id="processes"),
-        pytest.param({"containers": [{"name": "worker", "ports": [{"containerPort": 1, "hostPort": 1}]}]}, "or ports", id="port"),
-        pytest.param({"volumes": [{"name": "root", "hostPath": {"path": "/"}}]}, "may not mount hostPath", id="files"),
-        pytest.param(worker(privileged=True, allowPrivilegeEscalation=True), "may not be privileged", id="privileged"),
-        pytest.param(worker(capabilities={"drop": ["ALL"], "add": ["SYS_ADMIN"]}), "capabilities", id="capability"),
-        pytest.param({"containers": [{"name": "sidecar", "image": "i"}]}, "need a securityContext", id="sidecar"),
-        pytest.param({"initContainers": [{"name": "first", "image": "i"}]}, "need a securityContext", id="init container"),
+        pytest.param(
+            {"containers": [{"name": "worker", "ports": [{"containerPort": 1, "hostPort": 1}]}]},
+            "or ports",
+            id="port",
+        ),
+        pytest.param(
+            {"volumes": [{"name": "root", "hostPath": {"path": "/"}}]},
+            "may not mount hostPath",
+            id="files",
+        ),
+        pytest.param(
+            worker(privileged=True, allowPrivilegeEscalation=True),
+            "may not be privileged",
+            id="privileged",
+        ),
+        pytest.param(
+            worker(capabilities={"drop": ["ALL"], "add": ["SYS_ADMIN"]}),
+            "capabilities",
+            id="capability",
+        ),
+        pytest.param(
+            {"containers": [{"name": "sidecar", "image": "i"}]},
+            "need a securityContext",
+            id="sidecar",
+        ),
+        pytest.param(
+            {"initContainers": [{"name": "first", "image": "i"}]},
+            "need a securityContext",
+            id="init container",
+        ),
         pytest.param(worker(runAsNonRoot=False), "as root", id="perhaps root"),
-        pytest.param({"securityContext": {"runAsUser": 0, "runAsNonRoot": False}}, "as root", id="root"),
-        pytest.param(worker(seccompProfile={"type": "Unconfined"}), "seccomp", id="no seccomp profile"),
+        pytest.param(
+            {"securityContext": {"runAsUser": 0, "runAsNonRoot": False}}, "as root", id="root"
+        ),
+        pytest.param(
+            worker(seccompProfile={"type": "Unconfined"}), "seccomp", id="no seccomp profile"
+        ),
     ],
 )
 def test_no_template_gets_further_through_the_operator(release, template, words):
@@ -87,7 +135,9 @@ def test_only_pods_of_jobs_and_none_beside_the_authority(release):
 
 
 def test_the_operator_may_create_no_jobs_but_those_of_helm_test(release, apiserver):
-    apiserver.kubectl("apply", "--server-side", "--force-conflicts", "--filename=-", stdin=definition_yaml(JOBS))
+    apiserver.kubectl(
+        "apply", "--server-side", "--force-conflicts", "--filename=-", stdin=definition_yaml(JOBS)
+    )
     apiserver.wait_for_crds("federatedjobs.fedcore.dev")
     job = preflight_job("default", release.jobs, SETTINGS)
     running = {**job, "spec": {**job["spec"], "suspend": False}}

@@ -17,7 +17,11 @@ from fedcore_operator.clients.permissions import JOB_PERMISSIONS, OPERATOR_PERMI
 pytestmark = pytest.mark.apiserver
 CHART = Path(__file__).parents[2] / "charts/fedcore"
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())
-RESTRICTED = {"allowPrivilegeEscalation": False, "readOnlyRootFilesystem": True, "capabilities": {"drop": ["ALL"]}}
+RESTRICTED = {
+    "allowPrivilegeEscalation": False,
+    "readOnlyRootFilesystem": True,
+    "capabilities": {"drop": ["ALL"]},
+}
 
 
 def rights(role):
@@ -40,7 +44,12 @@ def environment(container):
 
 def settings_of(objects):
     (container,) = objects.one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
-    return OperatorSettings.read({name: value if isinstance(value, str) else "x" for name, value in environment(container).items()})
+    return OperatorSettings.read(
+        {
+            name: value if isinstance(value, str) else "x"
+            for name, value in environment(container).items()
+        }
+    )
 
 
 def test_cluster_mode_has_exactly_the_rights_of_the_code(render):
@@ -79,17 +88,24 @@ def test_the_operators_pod_passes_the_restricted_level_and_bears_the_labels_of_t
     template = render().one("Deployment", "r")["spec"]["template"]
     assert names.OPERATOR_LABELS.items() <= template["metadata"]["labels"].items()
     spec = template["spec"]
-    assert (spec["securityContext"]["runAsNonRoot"], spec["securityContext"]["seccompProfile"]) == (True, {"type": "RuntimeDefault"})
+    assert (spec["securityContext"]["runAsNonRoot"], spec["securityContext"]["seccompProfile"]) == (
+        True,
+        {"type": "RuntimeDefault"},
+    )
     (container,) = spec["containers"]
     assert container["securityContext"] == RESTRICTED
     assert spec["enableServiceLinks"] is False
 
 
 def test_every_variable_is_a_setting_and_the_values_are_read(render):
-    (container,) = render("--set=jobs.networkPolicy.enabled=false").one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
+    (container,) = render("--set=jobs.networkPolicy.enabled=false").one("Deployment", "r")["spec"][
+        "template"
+    ]["spec"]["containers"]
     given = environment(container)
     variables = {name for name in given if name.startswith("FEDCORE_")}
-    assert variables <= {OperatorSettings.variable(field) for field in OperatorSettings.model_fields}
+    assert variables <= {
+        OperatorSettings.variable(field) for field in OperatorSettings.model_fields
+    }
     texts = {name: value if isinstance(value, str) else "x" for name, value in given.items()}
     settings = OperatorSettings.read(texts)
     assert settings.network_policy is False
@@ -98,34 +114,63 @@ def test_every_variable_is_a_setting_and_the_values_are_read(render):
 
 
 def test_what_jobs_may_do_reaches_the_operator(render):
-    allowed = {"images": ["registry.example.com/*"], "secrets": ["a", "b-*"], "variables": ["MLFLOW_*"], "scripts": ["ml/train.py"]}
-    (container,) = render("--set=jobs.templates=placement", f"--set-json=jobs.allowed={json.dumps(allowed)}").one("Deployment", "r")[
-        "spec"
-    ]["template"]["spec"]["containers"]
-    settings = OperatorSettings.read({name: value if isinstance(value, str) else "x" for name, value in environment(container).items()})
+    allowed = {
+        "images": ["registry.example.com/*"],
+        "secrets": ["a", "b-*"],
+        "variables": ["MLFLOW_*"],
+        "scripts": ["ml/train.py"],
+    }
+    (container,) = render(
+        "--set=jobs.templates=placement", f"--set-json=jobs.allowed={json.dumps(allowed)}"
+    ).one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
+    settings = OperatorSettings.read(
+        {
+            name: value if isinstance(value, str) else "x"
+            for name, value in environment(container).items()
+        }
+    )
     assert settings.templates == "placement"
     assert settings.allowed_images == ("registry.example.com/*",)
     assert settings.allowed_secrets == ("a", "b-*")
-    assert (settings.allowed_variables, settings.allowed_scripts) == (("MLFLOW_*",), ("ml/train.py",))
+    assert (settings.allowed_variables, settings.allowed_scripts) == (
+        ("MLFLOW_*",),
+        ("ml/train.py",),
+    )
     assert settings.allowed_service_accounts == settings.allowed_claims == ()
 
 
 def test_the_rules_for_shipped_projects_reach_the_operator(render):
-    index = {"url": "https://index.example.com/simple", "secret": "index", "egress": [{"ports": [{"port": 443}]}]}
+    index = {
+        "url": "https://index.example.com/simple",
+        "secret": "index",
+        "egress": [{"ports": [{"port": 443}]}],
+    }
     projects = {"allow": "never", "index": index}
-    (container,) = render(f"--set-json=jobs.projects={json.dumps(projects)}").one("Deployment", "r")["spec"]["template"]["spec"][
-        "containers"
-    ]
-    settings = OperatorSettings.read({name: value if isinstance(value, str) else "x" for name, value in environment(container).items()})
+    (container,) = render(f"--set-json=jobs.projects={json.dumps(projects)}").one(
+        "Deployment", "r"
+    )["spec"]["template"]["spec"]["containers"]
+    settings = OperatorSettings.read(
+        {
+            name: value if isinstance(value, str) else "x"
+            for name, value in environment(container).items()
+        }
+    )
     assert settings.projects == "never"
-    assert [settings.project_index, settings.project_index_secret, settings.project_index_egress] == list(index.values())
+    assert [
+        settings.project_index,
+        settings.project_index_secret,
+        settings.project_index_egress,
+    ] == list(index.values())
 
 
 def test_ports_and_probes_are_those_of_the_code(render):
     (container,) = render().one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
     ports = {one["name"]: one["containerPort"] for one in container["ports"]}
     defaults = OperatorSettings.model_fields
-    assert ports == {"metrics": defaults["metrics_port"].default, "health": defaults["health_port"].default}
+    assert ports == {
+        "metrics": defaults["metrics_port"].default,
+        "health": defaults["health_port"].default,
+    }
     assert container["livenessProbe"]["httpGet"] == {"path": "/healthz", "port": "health"}
     assert container["readinessProbe"]["httpGet"] == {"path": "/readyz", "port": "metrics"}
     (mount,) = [one for one in container["volumeMounts"] if one["name"] == "ca"]
@@ -144,14 +189,26 @@ def test_a_digest_wins_over_a_tag(render):
     (container,) = render(*chosen).one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
     assert container["image"] == f"fedcore-operator@{digest}"
     profile = settings_of(render(*chosen)).profiles["default"]
-    assert (profile.coordinator.image, profile.workers.image) == (f"fedcore-coordinator@{digest}", f"fedcore-worker@{digest}")
+    assert (profile.coordinator.image, profile.workers.image) == (
+        f"fedcore-coordinator@{digest}",
+        f"fedcore-worker@{digest}",
+    )
 
 
 def test_a_profile_with_its_own_image_does_not_inherit_the_digest(render):
-    gpu = {"namespaces": ["a"], "workers": {"image": {"repository": "cuda", "tag": "12", "pullPolicy": "Always"}}}
-    objects = render(f"--set-json=profiles.gpu={json.dumps(gpu)}", f"--set=profiles.default.workers.image.digest=sha256:{'0' * 64}")
+    gpu = {
+        "namespaces": ["a"],
+        "workers": {"image": {"repository": "cuda", "tag": "12", "pullPolicy": "Always"}},
+    }
+    objects = render(
+        f"--set-json=profiles.gpu={json.dumps(gpu)}",
+        f"--set=profiles.default.workers.image.digest=sha256:{'0' * 64}",
+    )
     profiles = settings_of(objects).profiles
-    assert (profiles["gpu"].workers.image, profiles["gpu"].workers.image_pull_policy) == ("cuda:12", "Always")
+    assert (profiles["gpu"].workers.image, profiles["gpu"].workers.image_pull_policy) == (
+        "cuda:12",
+        "Always",
+    )
     assert profiles["gpu"].coordinator == profiles["default"].coordinator
 
 
@@ -164,29 +221,58 @@ def test_schema_code_and_page_name_the_same_settings_of_a_profile():
 
 
 def test_names_that_yaml_takes_for_something_else_are_names(helm):
-    words = ["--namespace=y", '--set-json=namespaces=["on"]', "--set-string=ca.existingSecret=1", "--set-string=priorityClassName=no"]
+    words = [
+        "--namespace=y",
+        '--set-json=namespaces=["on"]',
+        "--set-string=ca.existingSecret=1",
+        "--set-string=priorityClassName=no",
+    ]
     secrets = '--set-json=imagePullSecrets=[{"name": "5"}, {"name": "six"}]'
-    objects = [one for one in yaml.safe_load_all(helm("template", "off", str(CHART), *words, secrets).stdout) if one]
+    objects = [
+        one
+        for one in yaml.safe_load_all(helm("template", "off", str(CHART), *words, secrets).stdout)
+        if one
+    ]
     for one in objects:
-        texts = [one["metadata"]["name"], one["metadata"].get("namespace", ""), *one["metadata"]["labels"].values()]
+        texts = [
+            one["metadata"]["name"],
+            one["metadata"].get("namespace", ""),
+            *one["metadata"]["labels"].values(),
+        ]
         assert all(isinstance(text, str) for text in texts), one["metadata"]
     (deployment,) = [one for one in objects if one["kind"] == "Deployment"]
     spec = deployment["spec"]["template"]["spec"]
-    assert (spec["priorityClassName"], spec["serviceAccountName"], spec["volumes"][0]["secret"]["secretName"]) == ("no", "off", "1")
+    assert (
+        spec["priorityClassName"],
+        spec["serviceAccountName"],
+        spec["volumes"][0]["secret"]["secretName"],
+    ) == ("no", "off", "1")
     assert environment(spec["containers"][0])["FEDCORE_IMAGE_PULL_SECRETS"] == "5,six"
-    assert {one["metadata"]["namespace"] for one in objects if "namespace" in one["metadata"]} == {"y", "on"}
+    assert {one["metadata"]["namespace"] for one in objects if "namespace" in one["metadata"]} == {
+        "y",
+        "on",
+    }
 
 
 def test_the_pod_is_placed_and_marked_as_the_values_say(render):
-    wanted = {"nodeSelector": {"disk": "ssd"}, "tolerations": [{"operator": "Exists"}], "affinity": {"podAffinity": {}}}
-    settings = [f"--set-json={name}={json.dumps(value)}" for name, value in {**wanted, "podAnnotations": {"a": "b"}}.items()]
+    wanted = {
+        "nodeSelector": {"disk": "ssd"},
+        "tolerations": [{"operator": "Exists"}],
+        "affinity": {"podAffinity": {}},
+    }
+    settings = [
+        f"--set-json={name}={json.dumps(value)}"
+        for name, value in {**wanted, "podAnnotations": {"a": "b"}}.items()
+    ]
     template = render(*settings).one("Deployment", "r")["spec"]["template"]
     assert {name: template["spec"][name] for name in wanted} == wanted
     assert template["metadata"]["annotations"] == {"a": "b"}
 
 
 def test_with_some_namespaces_the_release_can_do_without_cluster_wide_objects(render):
-    objects = render("--set=namespaces={a,b},crds.install=false,rbac.aggregate=false,jobs.admissionPolicy=false")
+    objects = render(
+        "--set=namespaces={a,b},crds.install=false,rbac.aggregate=false,jobs.admissionPolicy=false"
+    )
     assert [one for one in objects if "namespace" not in one["metadata"]] == []
 
 
@@ -203,10 +289,26 @@ def test_an_older_kubernetes_is_refused(helm):
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        pytest.param([], ["helm test r --namespace own", "kubectl get fj --watch", "--take-ownership"], id="defaults"),
-        pytest.param(["--set=namespaces={a,b}"], ["in a, b.", "kubectl apply --namespace a -f"], id="some namespaces"),
-        pytest.param(["--set=crds.install=false"], ["Apply the CRDs yourself", "kubectl apply --server-side -f crds/"], id="no CRD"),
-        pytest.param(["--set=jobs.networkPolicy.enabled=false"], ["every pod in the cluster can reach"], id="no policies"),
+        pytest.param(
+            [],
+            ["helm test r --namespace own", "kubectl get fj --watch", "--take-ownership"],
+            id="defaults",
+        ),
+        pytest.param(
+            ["--set=namespaces={a,b}"],
+            ["in a, b.", "kubectl apply --namespace a -f"],
+            id="some namespaces",
+        ),
+        pytest.param(
+            ["--set=crds.install=false"],
+            ["Apply the CRDs yourself", "kubectl apply --server-side -f crds/"],
+            id="no CRD",
+        ),
+        pytest.param(
+            ["--set=jobs.networkPolicy.enabled=false"],
+            ["every pod in the cluster can reach"],
+            id="no policies",
+        ),
     ],
 )
 def test_the_notes_say_what_to_do_next(apiserver, settings, words):
@@ -216,7 +318,9 @@ def test_the_notes_say_what_to_do_next(apiserver, settings, words):
 
 
 def leaves(values, schema, path=""):
-    """Paths of the values that a user sets, as the schema has them: its objects with free keys count as one."""
+    """Paths of the values that a user sets, as the schema has them: its objects with free keys
+    count as one.
+    """
     for name, value in values.items():
         inner = schema["properties"][name]
         if isinstance(value, dict) and value and (properties := resolved(inner).get("properties")):
@@ -234,8 +338,17 @@ def resolved(schema):
 def test_values_schema_and_page_name_the_same():
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     assert values.keys() == SCHEMA["properties"].keys() - {"global"}
-    table = (CHART.parents[1] / "docs/reference/chart.md").read_text().partition("## Values")[2].partition("\n## ")[0]
-    named = [name for row in re.findall(r"^\| (`[^|]*) \|", table, re.MULTILINE) for name in re.findall(r"`([^`]+)`", row)]
+    table = (
+        (CHART.parents[1] / "docs/reference/chart.md")
+        .read_text()
+        .partition("## Values")[2]
+        .partition("\n## ")[0]
+    )
+    named = [
+        name
+        for row in re.findall(r"^\| (`[^|]*) \|", table, re.MULTILINE)
+        for name in re.findall(r"`([^`]+)`", row)
+    ]
     assert sorted(named) == sorted(leaves(values, SCHEMA))
 
 
@@ -251,8 +364,12 @@ def test_a_crd_is_that_of_the_models_and_stays_when_the_release_goes(render, plu
 def test_the_policy_lets_out_no_more_than_is_needed(render):
     policy = render("--set-json=monitoring.from=[]").one("NetworkPolicy", "r")["spec"]
     assert (policy["policyTypes"], policy["ingress"]) == (["Ingress", "Egress"], [])
-    anywhere = {port["port"] for rule in policy["egress"] for port in rule["ports"] if not rule.get("to")}
-    to_some = {port["port"] for rule in policy["egress"] for port in rule["ports"] if rule.get("to")}
+    anywhere = {
+        port["port"] for rule in policy["egress"] for port in rule["ports"] if not rule.get("to")
+    }
+    to_some = {
+        port["port"] for rule in policy["egress"] for port in rule["ports"] if rule.get("to")
+    }
     assert (anywhere, to_some) == ({443, 6443}, {53, names.METRICS_PORT})
     assert render("--set=operatorNetworkPolicy=false").of("NetworkPolicy") == []
 
@@ -269,16 +386,44 @@ def test_versions_are_one(render):
         pytest.param("--set=image.digest=latest", "digest", id="no digest"),
         pytest.param("--set=progress.pollSeconds=0", "pollSeconds", id="too often"),
         pytest.param("--set=namespaces={A}", "namespaces", id="no namespace's name"),
-        pytest.param("--set=monitoring.monitors=true", "monitors", id="neither auto nor always nor never"),
-        pytest.param("--set=jobs.templates=some", "templates", id="neither any nor placement nor none"),
-        pytest.param("--set=jobs.projects.index.url=https://example.com/simple", "needs jobs.projects.index.egress", id="no way to it"),
-        pytest.param("--set=jobs.projects.index.secret=index", "needs jobs.projects.index.url", id="a password for no index"),
-        pytest.param("--set=jobs.projects.index.url=https://me:word@example.com", "index.url.*not match", id="a password for all pods"),
+        pytest.param(
+            "--set=monitoring.monitors=true", "monitors", id="neither auto nor always nor never"
+        ),
+        pytest.param(
+            "--set=jobs.templates=some", "templates", id="neither any nor placement nor none"
+        ),
+        pytest.param(
+            "--set=jobs.projects.index.url=https://example.com/simple",
+            "needs jobs.projects.index.egress",
+            id="no way to it",
+        ),
+        pytest.param(
+            "--set=jobs.projects.index.secret=index",
+            "needs jobs.projects.index.url",
+            id="a password for no index",
+        ),
+        pytest.param(
+            "--set=jobs.projects.index.url=https://me:word@example.com",
+            "index.url.*not match",
+            id="a password for all pods",
+        ),
         pytest.param('--set-json=jobs.allowed.images=["a,b"]', "images", id="two names in one"),
-        pytest.param("--set=profiles.gpu.scratchSize=1Gi", "profiles.gpu.namespaces: list", id="a profile for nobody"),
-        pytest.param("--set=profiles.default.namespaces={a}", "is for all namespaces", id="a restricted default profile"),
+        pytest.param(
+            "--set=profiles.gpu.scratchSize=1Gi",
+            "profiles.gpu.namespaces: list",
+            id="a profile for nobody",
+        ),
+        pytest.param(
+            "--set=profiles.default.namespaces={a}",
+            "is for all namespaces",
+            id="a restricted default profile",
+        ),
         pytest.param("--set=profiles.default.bucket=my-bucket", "bucket", id="no URL of a bucket"),
-        pytest.param("--set=profiles.default.workers.nodeSelectors.a=b", "nodeSelectors", id="a typo in a profile"),
+        pytest.param(
+            "--set=profiles.default.workers.nodeSelectors.a=b",
+            "nodeSelectors",
+            id="a typo in a profile",
+        ),
         pytest.param("--set=monitoring.interval=often", "interval", id="no interval"),
         pytest.param("--set=monitoring.runbookBaseUrl=docs", "runbookBaseUrl", id="no address"),
     ],

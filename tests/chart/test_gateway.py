@@ -1,4 +1,6 @@
-"""The gateway of the chart: what its two processes may do, what they see, and the configuration of HAProxy."""
+"""The gateway of the chart: what its two processes may do, what they see, and the configuration of
+HAProxy.
+"""
 
 import subprocess
 from datetime import UTC, datetime, timedelta
@@ -29,20 +31,38 @@ def mounted(pod, container):
 
 
 def test_there_is_no_gateway_by_default(render):
-    assert [one["metadata"]["name"] for one in render() if "gateway" in one["metadata"]["name"]] == []
+    assert [
+        one["metadata"]["name"] for one in render() if "gateway" in one["metadata"]["name"]
+    ] == []
 
 
 def test_the_hub_reads_jobs_and_sites_and_writes_only_what_sites_say(render):
-    expected = {("fedcore.dev", kind, verb, ()) for kind in ("federatedjobs", "federatedsites") for verb in ("list", "watch")}
+    expected = {
+        ("fedcore.dev", kind, verb, ())
+        for kind in ("federatedjobs", "federatedsites")
+        for verb in ("list", "watch")
+    }
     expected.add(("fedcore.dev", "federatedsites/status", "patch", ()))
     assert rights(render(ON).one("ClusterRole", "own-r-gateway")) == expected
-    roles = [one for one in render(ON, "--set=namespaces={a,b}").of("Role") if one["metadata"]["name"] == "r-gateway"]
-    assert {one["metadata"]["namespace"]: rights(one) for one in roles} == {"a": expected, "b": expected}
+    roles = [
+        one
+        for one in render(ON, "--set=namespaces={a,b}").of("Role")
+        if one["metadata"]["name"] == "r-gateway"
+    ]
+    assert {one["metadata"]["namespace"]: rights(one) for one in roles} == {
+        "a": expected,
+        "b": expected,
+    }
 
 
 def test_who_may_edit_jobs_may_not_let_sites_in(render):
-    (edit,) = [one for one in render(ON).of("ClusterRole") if one["metadata"]["name"].endswith("-edit")]
-    assert {resource for _, resource, _, _ in rights(edit)} == {"federatedjobs", "federatedjobs/scale"}
+    (edit,) = [
+        one for one in render(ON).of("ClusterRole") if one["metadata"]["name"].endswith("-edit")
+    ]
+    assert {resource for _, resource, _, _ in rights(edit)} == {
+        "federatedjobs",
+        "federatedjobs/scale",
+    }
 
 
 def test_each_process_sees_only_what_it_needs(pod):
@@ -63,22 +83,40 @@ def test_the_settings_fit(render, pod):
     assert settings.proxy_socket in pod["containers"][0]["args"]
 
     (operator,) = render(ON).one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
-    texts = {name: value if isinstance(value, str) else "x" for name, value in environment(operator).items()}
-    assert OperatorSettings.read(texts).hub_secret == mounted(pod, "hub")["hub"]["secret"]["secretName"]
+    texts = {
+        name: value if isinstance(value, str) else "x"
+        for name, value in environment(operator).items()
+    }
+    assert (
+        OperatorSettings.read(texts).hub_secret
+        == mounted(pod, "hub")["hub"]["secret"]["secretName"]
+    )
     labels = render(ON).one("Deployment", "r-gateway")["spec"]["template"]["metadata"]["labels"]
     assert GATEWAY_LABELS.items() <= labels.items(), "policies of jobs let in pods with these"
 
 
 @pytest.mark.parametrize("missing", ["host", "tlsSecret"])
 def test_what_is_needed_is_named(helm, missing):
-    done = helm("template", "r", str(CHART), "--kube-version=1.31.0", ON, f"--set=gateway.{missing}=", check=False)
+    done = helm(
+        "template",
+        "r",
+        str(CHART),
+        "--kube-version=1.31.0",
+        ON,
+        f"--set=gateway.{missing}=",
+        check=False,
+    )
     assert f"gateway.{missing}: " in done.stderr
 
 
 @pytest.mark.parametrize("address", ["::", "0.0.0.0"])
 def test_haproxy_accepts_its_configuration(tmp_path, address):
     pair = authority("fl", now=datetime.now(UTC), valid=timedelta(days=1))
-    for name, content in (("tls.crt", pair.certificate), ("tls.crt.key", pair.key), ("ca.crt", pair.certificate)):
+    for name, content in (
+        ("tls.crt", pair.certificate),
+        ("tls.crt.key", pair.key),
+        ("ca.crt", pair.certificate),
+    ):
         (tmp_path / name).write_bytes(content)
     text = Path(CHART / "files/haproxy.cfg").read_text()
     for folder in ("tls", "ca"):
@@ -86,6 +124,14 @@ def test_haproxy_accepts_its_configuration(tmp_path, address):
     (tmp_path / "haproxy.cfg").write_text(text)
     command = [program("haproxy"), "-c", "-f", tmp_path / "haproxy.cfg"]
     done = subprocess.run(
-        command, env={"CLUSTER_DOMAIN": "cluster.local", "ANY_ADDRESS": address}, capture_output=True, text=True, timeout=60
+        command,
+        env={"CLUSTER_DOMAIN": "cluster.local", "ANY_ADDRESS": address},
+        capture_output=True,
+        text=True,
+        timeout=60,
     )
-    assert (done.returncode, done.stdout.strip(), "WARNING" in done.stderr) == (0, "Configuration file is valid", False), done.stderr
+    assert (done.returncode, done.stdout.strip(), "WARNING" in done.stderr) == (
+        0,
+        "Configuration file is valid",
+        False,
+    ), done.stderr

@@ -1,4 +1,7 @@
-"""Who owns the CRD: releases that come, go and come back, and a CRD applied by hand. What docs/guides/install.md says of it."""
+"""Who owns the CRD: releases that come, go and come back, and a CRD applied by hand.
+
+What docs/guides/install.md says of it.
+"""
 
 import json
 
@@ -45,9 +48,14 @@ def columns(kubernetes):
 def test_a_release_leaves_only_the_crd_and_finds_it_again(fresh):
     install(fresh, "fedcore")
     fresh.helm("uninstall", "fedcore", "--namespace=system")
-    left = fresh.get(KINDS, "--all-namespaces", "--selector=app.kubernetes.io/name=fedcore")["items"]
+    left = fresh.get(KINDS, "--all-namespaces", "--selector=app.kubernetes.io/name=fedcore")[
+        "items"
+    ]
     names = [(one["kind"], one["metadata"]["name"]) for one in left]
-    assert names == [("CustomResourceDefinition", f"{plural}.fedcore.dev") for plural in ("federatedjobs", "federatedsites")]
+    assert names == [
+        ("CustomResourceDefinition", f"{plural}.fedcore.dev")
+        for plural in ("federatedjobs", "federatedsites")
+    ]
     install(fresh, "fedcore")
 
     # Under another name or elsewhere it has to be said that the CRD changes hands.

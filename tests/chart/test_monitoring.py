@@ -1,4 +1,6 @@
-"""What the chart gives to Prometheus and Grafana: what is made when, whom it selects, and that a real API server takes it."""
+"""What the chart gives to Prometheus and Grafana: what is made when, whom it selects, and that a
+real API server takes it.
+"""
 
 import json
 import re
@@ -39,8 +41,14 @@ def having(*kinds):
         pytest.param(having("PodMonitor"), {"PodMonitor"}, id="auto, and it has one"),
         pytest.param(["--set=monitoring.monitors=always"], set(MONITORS), id="monitors always"),
         pytest.param(["--set=monitoring.rules=always"], {"PrometheusRule"}, id="rules always"),
-        pytest.param(["--set=monitoring.monitors=never", *having(*KINDS)], {"PrometheusRule"}, id="monitors never"),
-        pytest.param(["--set=monitoring.rules=never", *having(*KINDS)], set(MONITORS), id="rules never"),
+        pytest.param(
+            ["--set=monitoring.monitors=never", *having(*KINDS)],
+            {"PrometheusRule"},
+            id="monitors never",
+        ),
+        pytest.param(
+            ["--set=monitoring.rules=never", *having(*KINDS)], set(MONITORS), id="rules never"
+        ),
     ],
 )
 def test_monitors_and_rules_are_made_where_they_can_be_or_shall_be(render, given, made):
@@ -48,7 +56,9 @@ def test_monitors_and_rules_are_made_where_they_can_be_or_shall_be(render, given
     assert {kind for kind in KINDS if objects.of(kind)} == made
     (container,) = objects.one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
     said = {one["name"]: one.get("value", "x") for one in container["env"]}
-    assert OperatorSettings.read(said).metrics_monitored is ("PodMonitor" in made), "coordinators wait for a scrape only if one may come"
+    assert OperatorSettings.read(said).metrics_monitored is ("PodMonitor" in made), (
+        "coordinators wait for a scrape only if one may come"
+    )
 
 
 def test_the_operator_is_found_and_its_jobs_keep_their_namespaces(render):
@@ -57,10 +67,15 @@ def test_the_operator_is_found_and_its_jobs_keep_their_namespaces(render):
     service = objects.one("Service", "r-metrics")
     pod = objects.one("Deployment", "r")["spec"]["template"]
     assert monitor["metadata"]["namespace"] == service["metadata"]["namespace"] == "own"
-    assert monitor["spec"]["selector"]["matchLabels"].items() <= service["metadata"]["labels"].items()
+    assert (
+        monitor["spec"]["selector"]["matchLabels"].items() <= service["metadata"]["labels"].items()
+    )
     assert service["spec"]["selector"].items() <= pod["metadata"]["labels"].items()
     (port,), (endpoint,) = service["spec"]["ports"], monitor["spec"]["endpoints"]
-    assert (port["name"], port["port"]) == (endpoint["port"], OperatorSettings.model_fields["metrics_port"].default)
+    assert (port["name"], port["port"]) == (
+        endpoint["port"],
+        OperatorSettings.model_fields["metrics_port"].default,
+    )
     assert port["targetPort"] in {one["name"] for one in pod["spec"]["containers"][0]["ports"]}
     assert endpoint["honorLabels"] is True
 
@@ -75,8 +90,12 @@ def test_coordinators_are_found_and_speak_for_their_own_job_only(render):
     assert endpoint["port"] in {one["name"] for one in pod["spec"]["containers"][0]["ports"]}
     assert (endpoint["honorLabels"], monitor["sampleLimit"]) == (False, 10_000)
     label = "__meta_kubernetes_pod_label_" + re.sub(r"[^a-zA-Z0-9_]", "_", names.JOB_LABEL)
-    assert endpoint["relabelings"] == [{"action": "replace", "sourceLabels": [label], "targetLabel": "federatedjob"}]
-    assert endpoint["metricRelabelings"] == [{"action": "labeldrop", "regex": "exported_federatedjob"}]
+    assert endpoint["relabelings"] == [
+        {"action": "replace", "sourceLabels": [label], "targetLabel": "federatedjob"}
+    ]
+    assert endpoint["metricRelabelings"] == [
+        {"action": "labeldrop", "regex": "exported_federatedjob"}
+    ]
 
 
 def test_coordinators_are_looked_for_only_where_jobs_are_served(render):
@@ -86,10 +105,17 @@ def test_coordinators_are_looked_for_only_where_jobs_are_served(render):
 
 def test_a_prometheus_that_selects_by_labels_gets_them_and_ours_stay(render):
     wanted = {"release": "stack", "app.kubernetes.io/name": "other"}
-    objects = render(*having(*KINDS), f"--set-json=monitoring.labels={json.dumps(wanted)}", "--set=monitoring.interval=1m")
+    objects = render(
+        *having(*KINDS),
+        f"--set-json=monitoring.labels={json.dumps(wanted)}",
+        "--set=monitoring.interval=1m",
+    )
     for kind in KINDS:
         (one,) = objects.of(kind)
-        assert (one["metadata"]["labels"]["release"], one["metadata"]["labels"]["app.kubernetes.io/name"]) == ("stack", "fedcore")
+        assert (
+            one["metadata"]["labels"]["release"],
+            one["metadata"]["labels"]["app.kubernetes.io/name"],
+        ) == ("stack", "fedcore")
     assert objects.of("PodMonitor")[0]["spec"]["podMetricsEndpoints"][0]["interval"] == "1m"
     assert objects.of("ServiceMonitor")[0]["spec"]["endpoints"][0]["interval"] == "1m"
 
@@ -99,15 +125,26 @@ def test_the_rules_are_those_of_the_file(render):
     assert rule["spec"] == yaml.safe_load(RULES.read_text())
 
 
-@pytest.mark.parametrize("base", ["https://git.example.com/ml/fedcore", "https://git.example.com/ml/fedcore/"])
+@pytest.mark.parametrize(
+    "base", ["https://git.example.com/ml/fedcore", "https://git.example.com/ml/fedcore/"]
+)
 def test_runbooks_are_links_where_their_place_is_known(render, base):
-    (rule,) = render("--set=monitoring.rules=always", f"--set=monitoring.runbookBaseUrl={base}").of("PrometheusRule")
+    (rule,) = render("--set=monitoring.rules=always", f"--set=monitoring.runbookBaseUrl={base}").of(
+        "PrometheusRule"
+    )
 
     def runbooks(groups):
-        return [one["annotations"]["runbook_url"] for group in groups for one in group["rules"] if "alert" in one]
+        return [
+            one["annotations"]["runbook_url"]
+            for group in groups
+            for one in group["rules"]
+            if "alert" in one
+        ]
 
     ours = runbooks(yaml.safe_load(RULES.read_text())["groups"])
-    assert runbooks(rule["spec"]["groups"]) == [f"https://git.example.com/ml/fedcore/{path}" for path in ours]
+    assert runbooks(rule["spec"]["groups"]) == [
+        f"https://git.example.com/ml/fedcore/{path}" for path in ours
+    ]
     assert ours
 
 
@@ -121,7 +158,10 @@ def test_each_board_is_a_config_map_that_the_sidecar_finds(render):
         assert one["metadata"]["annotations"] == {"grafana_folder": "FedCore"}
         assert sum(len(text.encode()) for text in one["data"].values()) < CONFIG_MAP_BYTES
     assert render("--set=monitoring.dashboards.enabled=false").of("ConfigMap") == []
-    other = render('--set-json=monitoring.dashboards.labels={"board": "yes"}', "--set=monitoring.dashboards.annotations=null")
+    other = render(
+        '--set-json=monitoring.dashboards.labels={"board": "yes"}',
+        "--set=monitoring.dashboards.annotations=null",
+    )
     assert all(one["metadata"]["labels"]["board"] == "yes" for one in other.of("ConfigMap"))
 
 
@@ -132,14 +172,19 @@ def test_a_value_may_be_unset(render, unset):
     assert {one["metadata"]["labels"]["app.kubernetes.io/name"] for one in labelled} == {"fedcore"}
     (container,) = objects.one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
     assert (unset == "from") == (
-        OperatorSettings.read({one["name"]: one.get("value", "x") for one in container["env"]}).monitoring_from == []
+        OperatorSettings.read(
+            {one["name"]: one.get("value", "x") for one in container["env"]}
+        ).monitoring_from
+        == []
     )
 
 
 def test_the_namespace_monitoring_may_scrape_and_no_other(render):
     peers = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}]
     objects = render()
-    assert objects.one("NetworkPolicy", "r")["spec"]["ingress"] == [{"from": peers, "ports": [{"port": 8080, "protocol": "TCP"}]}]
+    assert objects.one("NetworkPolicy", "r")["spec"]["ingress"] == [
+        {"from": peers, "ports": [{"port": 8080, "protocol": "TCP"}]}
+    ]
     (container,) = objects.one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
     said = {one["name"]: one.get("value", "x") for one in container["env"]}
     assert OperatorSettings.read(said).monitoring_from == peers, "the same may scrape coordinators"
@@ -164,13 +209,21 @@ def test_the_namespace_monitoring_may_scrape_and_no_other(render):
             id="all there",
         ),
         pytest.param(
-            ["--set=monitoring.monitors=never,monitoring.rules=never,monitoring.dashboards.enabled=false", "--set-json=monitoring.from=[]"],
+            [
+                "--set=monitoring.monitors=never,monitoring.rules=never,monitoring.dashboards.enabled=false",
+                "--set-json=monitoring.from=[]",
+            ],
             ["No monitors (", "No alerts (", "No dashboards (", "allow no scrapes"],
             id="nothing wanted",
         ),
         pytest.param(
             ["--set=monitoring.dashboards.labels.board=yes"],
-            ["grafana_dashboard=1", "board=yes", "folderAnnotation: grafana_folder", "foldersFromFilesStructure"],
+            [
+                "grafana_dashboard=1",
+                "board=yes",
+                "folderAnnotation: grafana_folder",
+                "foldersFromFilesStructure",
+            ],
             id="boards",
         ),
     ],
@@ -206,9 +259,14 @@ def test_a_real_api_server_takes_what_is_made_for_the_prometheus_operator(render
         (ours,) = rendered.of(kind)
         stored = monitored.get(kind.lower(), ours["metadata"]["name"], "--namespace=own")
         assert stored["spec"] == ours["spec"], "an unknown field would have been dropped"
-    env = monitored.get("deployment/r", "--namespace=own")["spec"]["template"]["spec"]["containers"][0]["env"]
+    env = monitored.get("deployment/r", "--namespace=own")["spec"]["template"]["spec"][
+        "containers"
+    ][0]["env"]
     assert {"name": "FEDCORE_METRICS_MONITORED", "value": "true"} in env
-    assert monitored.get("configmaps", "--namespace=own", "--selector=grafana_dashboard=1")["items"] or not BOARDS
+    assert (
+        monitored.get("configmaps", "--namespace=own", "--selector=grafana_dashboard=1")["items"]
+        or not BOARDS
+    )
     monitored.helm("uninstall", "r", "--namespace=own")
     left = monitored.get(",".join(kind.lower() for kind in KINDS), "--namespace=own")
     assert left["items"] == []

@@ -22,8 +22,20 @@ def install(helm, tmp_path):
 
     def install(*values, check=True):
         given = [f"--set-file=policy={tmp_path / 'site.yaml'}", *values]
-        done = helm("template", "site", str(CHART), "--namespace=own", "--kube-version=1.31.0", *given, check=check)
-        return {one["kind"]: one for one in yaml.safe_load_all(done.stdout) if one} if check else done.stderr
+        done = helm(
+            "template",
+            "site",
+            str(CHART),
+            "--namespace=own",
+            "--kube-version=1.31.0",
+            *given,
+            check=check,
+        )
+        return (
+            {one["kind"]: one for one in yaml.safe_load_all(done.stdout) if one}
+            if check
+            else done.stderr
+        )
 
     return install
 
@@ -44,29 +56,54 @@ def test_a_hub_and_a_policy_are_enough(install, helm):
     known = {parameter.envvar for parameter in get_command(app).commands["run"].params}
     assert {name for name in given if name.startswith("FEDCORE_")} <= known
     mounted = tuple(one["mountPath"] for one in container["volumeMounts"])
-    assert all(given[name].startswith(mounted) for name in ("FEDCORE_SITE_KEY", "FEDCORE_POLICY", "FEDCORE_STATE_DIR"))
+    assert all(
+        given[name].startswith(mounted)
+        for name in ("FEDCORE_SITE_KEY", "FEDCORE_POLICY", "FEDCORE_STATE_DIR")
+    )
 
 
 def test_the_pod_passes_the_restricted_level(install):
     spec = pod(install())
-    assert (spec["securityContext"]["runAsNonRoot"], spec["securityContext"]["seccompProfile"]) == (True, {"type": "RuntimeDefault"})
-    restricted = {"allowPrivilegeEscalation": False, "readOnlyRootFilesystem": True, "capabilities": {"drop": ["ALL"]}}
+    assert (spec["securityContext"]["runAsNonRoot"], spec["securityContext"]["seccompProfile"]) == (
+        True,
+        {"type": "RuntimeDefault"},
+    )
+    restricted = {
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "capabilities": {"drop": ["ALL"]},
+    }
     assert spec["containers"][0]["securityContext"] == restricted
     assert spec["automountServiceAccountToken"] is False
 
 
 def test_data_gpu_and_own_claims(install):
-    objects = install("--set=data.claimName=patients,state.claimName=mine,gpus=2,ca=x,env.HTTPS_PROXY=http://proxy:3128")
+    objects = install(
+        "--set=data.claimName=patients,state.claimName=mine,gpus=2,ca=x,env.HTTPS_PROXY=http://proxy:3128"
+    )
     assert "PersistentVolumeClaim" not in objects
     (container,) = pod(objects)["containers"]
-    assert container["resources"] == {"limits": {"nvidia.com/gpu": 2}, "requests": {"cpu": "1", "memory": "2Gi"}}
-    claims = {one["name"]: one["persistentVolumeClaim"] for one in pod(objects)["volumes"] if "persistentVolumeClaim" in one}
-    assert claims == {"data": {"claimName": "patients", "readOnly": True}, "state": {"claimName": "mine"}}
+    assert container["resources"] == {
+        "limits": {"nvidia.com/gpu": 2},
+        "requests": {"cpu": "1", "memory": "2Gi"},
+    }
+    claims = {
+        one["name"]: one["persistentVolumeClaim"]
+        for one in pod(objects)["volumes"]
+        if "persistentVolumeClaim" in one
+    }
+    assert claims == {
+        "data": {"claimName": "patients", "readOnly": True},
+        "state": {"claimName": "mine"},
+    }
     assert {"name": "data", "mountPath": "/data", "readOnly": True} in container["volumeMounts"]
     assert {"name": "HTTPS_PROXY", "value": "http://proxy:3128"} in container["env"]
 
 
-@pytest.mark.parametrize(("value", "named"), [("keySecret=", "keySecret"), ("hubKey=ssh-rsa", "hubKey"), ("replicas=2", "replicas")])
+@pytest.mark.parametrize(
+    ("value", "named"),
+    [("keySecret=", "keySecret"), ("hubKey=ssh-rsa", "hubKey"), ("replicas=2", "replicas")],
+)
 def test_wrong_values_are_refused(install, value, named):
     assert named in install(f"--set={value}", check=False)
 
@@ -76,7 +113,10 @@ def test_without_a_policy_nothing_is_installed(helm):
 
 
 def test_values_and_schema_name_the_same_and_helm_finds_no_fault(helm, tmp_path):
-    values, schema = yaml.safe_load((CHART / "values.yaml").read_text()), json.loads((CHART / "values.schema.json").read_text())
+    values, schema = (
+        yaml.safe_load((CHART / "values.yaml").read_text()),
+        json.loads((CHART / "values.schema.json").read_text()),
+    )
     assert values.keys() == schema["properties"].keys() - {"global"}
     for name, value in values.items():
         if isinstance(value, dict) and "properties" in schema["properties"][name]:

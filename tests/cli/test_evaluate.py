@@ -18,32 +18,62 @@ from support.coordinator import FEDCORE
 
 
 def trained(task, **spec):
-    head = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "a" * 45}}
-    return parse_job(head | {"spec": {"task": task, "rounds": 9, "workers": {"replicas": 3}} | spec}, "job.yaml")
+    head = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "a" * 45},
+    }
+    return parse_job(
+        head | {"spec": {"task": task, "rounds": 9, "workers": {"replicas": 3}} | spec}, "job.yaml"
+    )
 
 
 def test_the_job_keeps_the_task_and_asks_only_the_named_sites():
     job = trained(
-        {"analysis": "boosting", "dataset": "stays", "parameters": {"target": "y", "table": "site-{index}.csv"}},
+        {
+            "analysis": "boosting",
+            "dataset": "stays",
+            "parameters": {"target": "y", "table": "site-{index}.csv"},
+        },
         study={"contact": "Study office"},
         evaluation={"metric": "f1", "patience": 2},
         security={"secureAggregation": {"mode": "required"}},
     )
-    assign_sites(draft := Draft("job.yaml", evaluation_job(job, "model", "0" * 64, ships=True)), "abcd", ["d"])
+    assign_sites(
+        draft := Draft("job.yaml", evaluation_job(job, "model", "0" * 64, ships=True)),
+        "abcd",
+        ["d"],
+    )
     spec = check_for_sites(draft, ()).spec
-    assert (spec.only_evaluates, spec.masking, [site.name for site in spec.workers.sites]) == (True, None, ["d"])
-    assert (spec.task.parameters, spec.task.dataset, spec.startup_deadline_seconds) == ({"target": "y"}, "stays", 0)
+    assert (spec.only_evaluates, spec.masking, [site.name for site in spec.workers.sites]) == (
+        True,
+        None,
+        ["d"],
+    )
+    assert (spec.task.parameters, spec.task.dataset, spec.startup_deadline_seconds) == (
+        {"target": "y"},
+        "stays",
+        0,
+    )
     assert {"f1", "roc_auc", "calibration_slope"} <= set(spec.study.metrics)
 
 
 def test_a_warning_names_the_sites_that_have_trained_the_model(tmp_path, monkeypatch, capsys):
     sites = [{"name": name, "indexes": str(index)} for index, name in enumerate("abc")]
-    workers, security = {"replicas": 3, "evaluators": 1, "sites": sites}, {"secureAggregation": {"mode": "off"}}
-    job = trained({"entrypoint": "fedcore.tasks.synthetic:task"}, workers=workers, security=security)
+    workers, security = (
+        {"replicas": 3, "evaluators": 1, "sites": sites},
+        {"secureAggregation": {"mode": "off"}},
+    )
+    job = trained(
+        {"entrypoint": "fedcore.tasks.synthetic:task"}, workers=workers, security=security
+    )
     (tmp_path / "job.yaml").write_text(job.model_dump_json(by_alias=True, exclude_unset=True))
     (tmp_path / "model.safetensors").touch()
     monkeypatch.setattr("fedcore.jobs.evaluation_project.find_run", lambda *_, **__: tmp_path)
-    monkeypatch.setattr("fedcore.jobs.evaluation_project.find_model", lambda *_, **__: tmp_path / "model.safetensors")
+    monkeypatch.setattr(
+        "fedcore.jobs.evaluation_project.find_model",
+        lambda *_, **__: tmp_path / "model.safetensors",
+    )
     for named, warning in ("c,d", ""), ("b, c", "warning: b took part in training"):
         with evaluation_project("run", None, best=False, ships=True, sites=named):
             assert capsys.readouterr().err.partition(",")[0] == warning
@@ -54,7 +84,9 @@ def test_statistics_have_no_model():
         evaluation_job(trained({"analysis": "statistics"}), "model", "0" * 64, ships=False)
 
 
-@pytest.mark.parametrize("words", [[], ["--data=.", "--sites=a"], ["--data=.", "--detach"], ["--sites=a", "--run-dir=x"]])
+@pytest.mark.parametrize(
+    "words", [[], ["--data=.", "--sites=a"], ["--data=.", "--detach"], ["--sites=a", "--run-dir=x"]]
+)
 def test_options_that_could_not_take_effect_are_refused(words):
     result = CliRunner().invoke(app, ["evaluate", "latest", *words])
     assert (result.exit_code, "Invalid value" in result.output) == (2, True)
@@ -63,7 +95,9 @@ def test_options_that_could_not_take_effect_are_refused(words):
 @pytest.fixture
 def fedcore(tmp_path):
     def run(line, code=0):
-        done = subprocess.run([FEDCORE, *line.split()], cwd=tmp_path, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            [FEDCORE, *line.split()], cwd=tmp_path, capture_output=True, text=True, check=False
+        )
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout
 
@@ -71,16 +105,28 @@ def fedcore(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_metrics_are_those_of_the_predictions_and_an_unknown_category_is_named(fedcore, tmp_path):
+def test_the_metrics_are_those_of_the_predictions_and_an_unknown_category_is_named(
+    fedcore, tmp_path
+):
     fedcore("init study --template glm")
     fedcore("run study --workers 2 --run-dir fit --no-report")
     assert "geriatric" in fedcore("evaluate fit --data study/site-2.csv", code=1)
-    assert "DeLong" in fedcore("evaluate fit --data study/site-2.csv --run-dir tested --set spec.task.parameters.unknownCategories=missing")
-    table = read_table(tmp_path / "study/site-2.csv").drop_nulls().filter(pl.col("ward") != "geriatric")
-    risk, y = load_model(tmp_path / "fit/model.safetensors").predict(table)["probability"].to_numpy(), table["readmitted"].to_numpy()
+    assert "DeLong" in fedcore(
+        "evaluate fit --data study/site-2.csv --run-dir tested --set "
+        "spec.task.parameters.unknownCategories=missing"
+    )
+    table = (
+        read_table(tmp_path / "study/site-2.csv").drop_nulls().filter(pl.col("ward") != "geriatric")
+    )
+    risk, y = (
+        load_model(tmp_path / "fit/model.safetensors").predict(table)["probability"].to_numpy(),
+        table["readmitted"].to_numpy(),
+    )
     summary = json.loads((tmp_path / "tested/summary.json").read_text())
     auc = (1 + np.sign(risk[y == 1, None] - risk[y == 0]).mean()) / 2
-    assert summary["metrics"]["test_roc_auc"] == pytest.approx(auc, abs=summary["metrics_resolution"]["test_roc_auc"] + 1e-12)
+    assert summary["metrics"]["test_roc_auc"] == pytest.approx(
+        auc, abs=summary["metrics_resolution"]["test_roc_auc"] + 1e-12
+    )
     assert summary["metrics"]["test_brier_score"] == pytest.approx(np.mean((risk - y) ** 2))
 
 
@@ -91,4 +137,6 @@ def test_sites_get_the_code_and_the_model_but_not_the_training_tables(fedcore, t
     with evaluation_project(str(tmp_path / "fit"), None, best=False, ships=True) as project:
         assert not list(project.code.glob("*.csv"))
         for file in "study/task.py", "fit/model.safetensors":
-            assert (project.code / file.partition("/")[2]).read_bytes() == (tmp_path / file).read_bytes()
+            assert (project.code / file.partition("/")[2]).read_bytes() == (
+                tmp_path / file
+            ).read_bytes()

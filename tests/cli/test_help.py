@@ -27,23 +27,42 @@ def visible_commands(command, *words):
 @pytest.mark.parametrize("app", [fedcore, fedjob], ids=["fedcore", "fedjob"])
 def test_options_show_no_python_types(app):
     for words in visible_commands(get_command(app)):
-        options = [line for line in show_help(app, *words).splitlines() if re.match(r"\W+ --\w", line)]
+        options = [
+            line for line in show_help(app, *words).splitlines() if re.match(r"\W+ --\w", line)
+        ]
         assert options
-        assert [line for line in options if re.search(r"<(bool|int|float|str|Path|list)\b", line)] == [], words
+        assert [
+            line for line in options if re.search(r"<(bool|int|float|str|Path|list)\b", line)
+        ] == [], words
 
 
 @pytest.mark.parametrize(
     ("app", "words", "titles"),
     [
-        pytest.param(fedcore, (), ["Train", "Inspect", "Use a model", "Several organizations", "Advanced"], id="fedcore"),
+        pytest.param(
+            fedcore,
+            (),
+            ["Train", "Inspect", "Use a model", "Several organizations", "Advanced"],
+            id="fedcore",
+        ),
         pytest.param(fedcore, ("hub",), ["Set up a hub", "Sites", "Jobs"], id="fedcore hub"),
-        pytest.param(fedcore, ("site",), ["Set up a site", "Decide without the console", "Advanced"], id="fedcore site"),
+        pytest.param(
+            fedcore,
+            ("site",),
+            ["Set up a site", "Decide without the console", "Advanced"],
+            id="fedcore site",
+        ),
         pytest.param(fedjob, (), ["Train", "Inspect", "Several organizations"], id="fedjob"),
     ],
 )
 def test_every_command_is_in_a_section(app, words, titles):
-    assert re.findall(r"^\W+ (\w[\w ]*) ─", show_help(app, *words), re.MULTILINE) == ["Options", *titles]
+    assert re.findall(r"^\W+ (\w[\w ]*) ─", show_help(app, *words), re.MULTILINE) == [
+        "Options",
+        *titles,
+    ]
 
 
 def test_paragraphs_are_wrapped_to_the_terminal_only():
-    assert "Everything that the run produces goes to its run directory." in show_help(fedcore, "run")
+    assert "Everything that the run produces goes to its run directory." in show_help(
+        fedcore, "run"
+    )

@@ -55,7 +55,12 @@ def test_the_task_is_short(project):
 def test_the_projects_own_tests_pass(project):
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-W", "error", "."]
     done = subprocess.run(
-        command, cwd=project, check=False, capture_output=True, text=True, env={**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
+        command,
+        cwd=project,
+        check=False,
+        capture_output=True,
+        text=True,
+        env={**os.environ, "PYTHONDONTWRITEBYTECODE": "1"},
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "2 passed" in done.stdout
@@ -70,7 +75,10 @@ def test_every_template_is_a_project_whose_image_has_its_packages(tmp_path, temp
     assert installs == (folder / "requirements.txt").exists()
 
 
-@pytest.mark.parametrize(("requirements", "missing"), [("numpy>=2\n", False), ("numpy\nno-such-package>=1\n", True), ("", False)])
+@pytest.mark.parametrize(
+    ("requirements", "missing"),
+    [("numpy>=2\n", False), ("numpy\nno-such-package>=1\n", True), ("", False)],
+)
 def test_only_missing_packages_are_to_be_installed(requirements, missing):
     assert _missing(requirements) == missing
 
@@ -95,7 +103,10 @@ def test_a_folder_with_something_in_it_is_left_alone(tmp_path, capsys):
     (tmp_path / "taken").mkdir()
     (tmp_path / "taken" / "task.py").write_text("mine")
     assert init("taken", tmp_path) == 2
-    assert capsys.readouterr().err == f"error: {tmp_path / 'taken'} exists and is not empty; choose another name\n"
+    assert (
+        capsys.readouterr().err
+        == f"error: {tmp_path / 'taken'} exists and is not empty; choose another name\n"
+    )
     assert (tmp_path / "taken" / "task.py").read_text() == "mine"
     assert len(list((tmp_path / "taken").iterdir())) == 1
 
@@ -125,18 +136,36 @@ def test_any_path_gives_a_valid_job(tmp_path, monkeypatch, path, name):
     folder = Path(path.format(tmp_path))
     assert init(path.format(tmp_path), Path()) == 0
     assert load_job(folder / "job.yaml").name == name
-    assert tomllib.loads((folder / "pyproject.toml").read_text())["project"]["name"] == f"fedcore-project-{name}"
+    assert (
+        tomllib.loads((folder / "pyproject.toml").read_text())["project"]["name"]
+        == f"fedcore-project-{name}"
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("template", "modules"), [("numpy", {"task.py"}), ("network", {"task.py"}), ("lora", {"train.py"}), ("glm", set())]
+    ("template", "modules"),
+    [("numpy", {"task.py"}), ("network", {"task.py"}), ("lora", {"train.py"}), ("glm", set())],
 )
 def test_pip_installs_the_code_of_a_project_and_none_of_its_data(tmp_path, template, modules):
     assert init("my project", tmp_path, template) == 0
     folder, target = tmp_path / "my project", tmp_path / "installed"
     before = set(folder.iterdir())
-    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", "--target", target, folder], check=True)
+    subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "pip",
+            "install",
+            "--quiet",
+            "--no-deps",
+            "--no-compile",
+            "--target",
+            target,
+            folder,
+        ],
+        check=True,
+    )
     assert {path.name for path in target.iterdir() if path.suffix != ".dist-info"} == modules
     assert set(folder.iterdir()) == before
     entrypoint = load_job(folder / "job.yaml").spec.task.worker_entrypoint
@@ -156,5 +185,7 @@ def test_a_place_that_cannot_be_written_is_an_error(tmp_path, capsys):
 
 def test_a_project_with_a_built_in_task_does_not_mention_task_py(tmp_path):
     assert init("my-project", tmp_path, "glm") == 0
-    assert not any("task.py" in path.name + path.read_text() for path in (tmp_path / "my-project").iterdir())
+    assert not any(
+        "task.py" in path.name + path.read_text() for path in (tmp_path / "my-project").iterdir()
+    )
     assert templates()["glm"].startswith("Logistic, linear or Poisson")

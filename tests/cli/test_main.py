@@ -18,7 +18,9 @@ REPOSITORY = Path(__file__).parents[2]
 
 @pytest.fixture
 def invoke():
-    return lambda *arguments, **environment: CliRunner().invoke(app, arguments, env={"TERM": "dumb", "COLUMNS": "200", **environment})
+    return lambda *arguments, **environment: CliRunner().invoke(
+        app, arguments, env={"TERM": "dumb", "COLUMNS": "200", **environment}
+    )
 
 
 def test_version(invoke):
@@ -51,8 +53,16 @@ def test_usage_errors_exit_2_and_say_what_is_allowed(invoke, arguments, said):
 
 @pytest.mark.slow
 def test_help_imports_nothing_heavy():
-    code = "import sys; from fedcore.cli.main import app; print([m for m in ('numpy', 'pydantic', 'yaml', 'torch') if m in sys.modules])"
-    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"
+    code = (
+        "import sys; from fedcore.cli.main import app; print([m for m in ('numpy', 'pydantic', "
+        "'yaml', 'torch') if m in sys.modules])"
+    )
+    assert (
+        subprocess.run(
+            [sys.executable, "-c", code], capture_output=True, text=True, check=True
+        ).stdout
+        == "[]\n"
+    )
 
 
 def test_init_is_handed_name_and_folder(invoke, tmp_path):
@@ -63,11 +73,20 @@ def test_init_is_handed_name_and_folder(invoke, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "module", ["fedcore.cli.main", "fedcore.cli.run", "fedcore.jobs.local.runner", "fedcore.coordinator.main", "fedcore.cli.fedjob.main"]
+    "module",
+    [
+        "fedcore.cli.main",
+        "fedcore.cli.run",
+        "fedcore.jobs.local.runner",
+        "fedcore.coordinator.main",
+        "fedcore.cli.fedjob.main",
+    ],
 )
 def test_what_draws_is_not_imported_before_there_is_something_to_draw(module):
     code = f"import sys, {module}; print(sorted({{'jinja2', 'matplotlib'}} & sys.modules.keys()))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_SECONDS)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_SECONDS
+    )
     assert done.stdout == "[]\n", done.stderr
 
 

@@ -1,4 +1,6 @@
-"""``fedcore site`` without a hub: mistakes in its options, the policy tried against a job file, the systemd unit."""
+"""``fedcore site`` without a hub: mistakes in its options, the policy tried against a job file, the
+systemd unit.
+"""
 
 import json
 import shutil
@@ -21,7 +23,7 @@ KEY = Challenger("a key for this test, and for no other").public
 POLICY = f"""\
 hubs: [{{url: "https://fl.example.org", key: "{KEY}"}}]
 jobs: [{{name: study, entrypoint: "fedcore.tasks.mnist:numpy_task", limits: {{epochs: 5, rounds: 10}}}}]
-"""
+"""  # noqa: E501
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
@@ -32,7 +34,9 @@ spec: {rounds: 10, workers: {replicas: 2}, task: {entrypoint: "fedcore.tasks.mni
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    """Run a command in a folder with a key, a policy and a job; return its exit code and all that it printed."""
+    """Run a command in a folder with a key, a policy and a job; return its exit code and all that
+    it printed.
+    """
     monkeypatch.chdir(tmp_path)
     (tmp_path / "site.yaml").write_text(POLICY)
     (tmp_path / "job.yaml").write_text(JOB)
@@ -57,7 +61,9 @@ def test_a_policy_is_tried_against_a_job_file(site, tmp_path):
 
 def test_the_terms_say_whether_the_site_has_to_trust_the_organizer(site, tmp_path):
     assert "approve only if you trust the organizer not to try" in site("check", "job.yaml")[1]
-    (tmp_path / "job.yaml").write_text(JOB.replace("rounds: 10", "rounds: 10, privacy: {epsilon: 3}"))
+    (tmp_path / "job.yaml").write_text(
+        JOB.replace("rounds: 10", "rounds: 10, privacy: {epsilon: 3}")
+    )
     said = site("check", "job.yaml")[1]
     assert "protected against any organizer, within this budget" in said
     assert "trust" not in said
@@ -67,21 +73,61 @@ def test_the_terms_say_whether_the_site_has_to_trust_the_organizer(site, tmp_pat
 @pytest.mark.parametrize(
     ("slots", "workers", "members", "per_round", "said"),
     [
-        pytest.param([1] * 6, 6, "all", 3, "refused (each round adds up only 3 of 6 workers", id="all, sampled"),
-        pytest.param([2] * 4, 10, None, 5, "refused (each round adds up only 5 of 10 workers", id="few sites, sampled"),
-        pytest.param([1, 20, 20, 20], 61, "all", 61, "refused (the workers are added up in groups", id="a group lacks a site"),
-        pytest.param([20] * 3, 60, "all", 60, "all 3 organizations", id="each group has every site"),
+        pytest.param(
+            [1] * 6,
+            6,
+            "all",
+            3,
+            "refused (each round adds up only 3 of 6 workers",
+            id="all, sampled",
+        ),
+        pytest.param(
+            [2] * 4,
+            10,
+            None,
+            5,
+            "refused (each round adds up only 5 of 10 workers",
+            id="few sites, sampled",
+        ),
+        pytest.param(
+            [1, 20, 20, 20],
+            61,
+            "all",
+            61,
+            "refused (the workers are added up in groups",
+            id="a group lacks a site",
+        ),
+        pytest.param(
+            [20] * 3, 60, "all", 60, "all 3 organizations", id="each group has every site"
+        ),
         pytest.param([1] * 6, 6, "all", 6, "all 6 organizations", id="the sample is everyone"),
-        pytest.param([1] * 6, 6, "quorum", 3, "Sums of different samples can reveal this site's update", id="quorum, sampled"),
+        pytest.param(
+            [1] * 6,
+            6,
+            "quorum",
+            3,
+            "Sums of different samples can reveal this site's update",
+            id="quorum, sampled",
+        ),
     ],
 )
-def test_a_site_that_requires_all_members_refuses_partial_sums(site, tmp_path, slots, workers, members, per_round, said):
+def test_a_site_that_requires_all_members_refuses_partial_sums(
+    site, tmp_path, slots, workers, members, per_round, said
+):
     ends = list(accumulate(slots))
-    sites = [{"name": f"site-{end}", "indexes": f"{end - own}-{end - 1}"} for own, end in zip(slots, ends, strict=True)]
+    sites = [
+        {"name": f"site-{end}", "indexes": f"{end - own}-{end - 1}"}
+        for own, end in zip(slots, ends, strict=True)
+    ]
     job = yaml.safe_load(JOB)
-    job["spec"] |= {"workers": {"replicas": workers, "sites": sites}, "quorum": {"percent": 100, "workersPerRound": per_round}}
+    job["spec"] |= {
+        "workers": {"replicas": workers, "sites": sites},
+        "quorum": {"percent": 100, "workersPerRound": per_round},
+    }
     (tmp_path / "job.yaml").write_text(json.dumps(job))
-    (tmp_path / "site.yaml").write_text(POLICY.replace("name: study", f"name: study, members: {members}") if members else POLICY)
+    (tmp_path / "site.yaml").write_text(
+        POLICY.replace("name: study", f"name: study, members: {members}") if members else POLICY
+    )
     code, output = site("check", "job.yaml")
     assert said in output
     assert code == said.startswith("refused")
@@ -90,13 +136,21 @@ def test_a_site_that_requires_all_members_refuses_partial_sums(site, tmp_path, s
 def test_the_unit_runs_the_site_with_the_same_options(site, tmp_path):
     code, said = site("unit", "--state-dir", "state of 100%")
     assert code == 0
-    assert f'--key {tmp_path}/hospital-a.key --policy {tmp_path}/site.yaml --state-dir "{tmp_path}/state of 100%%"' in said
+    assert (
+        f"--key {tmp_path}/hospital-a.key --policy {tmp_path}/site.yaml --state-dir "
+        f'"{tmp_path}/state of 100%%"' in said
+    )
     if program := shutil.which("systemd-analyze"):
         (tmp_path / "fedcore-site.service").write_text(said)
         checked = subprocess.run(
-            [program, "verify", tmp_path / "fedcore-site.service"], capture_output=True, text=True, timeout=HANG_SECONDS
+            [program, "verify", tmp_path / "fedcore-site.service"],
+            capture_output=True,
+            text=True,
+            timeout=HANG_SECONDS,
         )
-        assert (checked.returncode, "fedcore-site.service" in checked.stderr) == (0, False), checked.stderr
+        assert (checked.returncode, "fedcore-site.service" in checked.stderr) == (0, False), (
+            checked.stderr
+        )
 
 
 def test_the_unit_keeps_proxies_and_paths_and_hides_passwords(site, tmp_path, monkeypatch):
@@ -131,10 +185,16 @@ def test_the_unit_keeps_proxies_and_paths_and_hides_passwords(site, tmp_path, mo
     ("words", "message"),
     [
         (["run", "--key", "other.key"], "other.key: No such file"),
-        (["run", "--hub", "https://other.example.org"], "pass --hub-key, or list https://other.example.org"),
+        (
+            ["run", "--hub", "https://other.example.org"],
+            "pass --hub-key, or list https://other.example.org",
+        ),
         (["run", "--hub", "fl.example.org", "--hub-key", KEY], 'invalid address "fl.example.org"'),
         (["run", "--hub", "https://a", "--hub-key", "ssh-rsa"], "is not a public key"),
-        (["run", "--hub", "http://fl.example.org", "--hub-key", KEY], "anyone on the network path could read"),
+        (
+            ["run", "--hub", "http://fl.example.org", "--hub-key", KEY],
+            "anyone on the network path could read",
+        ),
         (["run", "--policy", "job.yaml"], "job.yaml:1: apiVersion: Extra inputs are not permitted"),
         (["jobs"], "start fedcore site run"),
         (["approve", "study"], "start fedcore site run"),
@@ -154,7 +214,12 @@ def test_a_folder_with_two_keys_needs_a_name(site):
 
 
 TREES = {"target": "ill", "objective": "binary", "features": "age"}
-CURVES = {"model": "kaplan-meier", "formula": "Surv(age, ill) ~ 1", "binWidth": "7", "maxTime": "70"}
+CURVES = {
+    "model": "kaplan-meier",
+    "formula": "Surv(age, ill) ~ 1",
+    "binWidth": "7",
+    "maxTime": "70",
+}
 
 
 @pytest.mark.slow
@@ -168,18 +233,30 @@ CURVES = {"model": "kaplan-meier", "formula": "Surv(age, ill) ~ 1", "binWidth": 
         ("fedcore.analyses.boosting:task.BoostingTask", TREES, "boosting reveals"),
     ],
 )
-def test_the_level_of_an_analysis_depends_on_neither_spelling_nor_declaration(site, tmp_path, entrypoint, parameters, warning):
-    job, policy, task = yaml.safe_load(JOB), yaml.safe_load(POLICY), {"entrypoint": entrypoint, "parameters": parameters}
+def test_the_level_of_an_analysis_depends_on_neither_spelling_nor_declaration(
+    site, tmp_path, entrypoint, parameters, warning
+):
+    job, policy, task = (
+        yaml.safe_load(JOB),
+        yaml.safe_load(POLICY),
+        {"entrypoint": entrypoint, "parameters": parameters},
+    )
     job["spec"]["task"] = task | {"disclosure": "aggregate"}
     policy["jobs"][0] |= task
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(job))
     (tmp_path / "site.yaml").write_text(yaml.safe_dump(policy))
-    assert ("level detailed, but only aggregate is allowed" in site("check", "job.yaml")[1]) == bool(warning)
-    (tmp_path / "site.yaml").write_text(yaml.safe_dump(policy | {"datasets": {"stays": {"allow": "detailed"}}}))
+    assert (
+        "level detailed, but only aggregate is allowed" in site("check", "job.yaml")[1]
+    ) == bool(warning)
+    (tmp_path / "site.yaml").write_text(
+        yaml.safe_dump(policy | {"datasets": {"stays": {"allow": "detailed"}}})
+    )
     code, said = site("check", "job.yaml")
     assert (code, f"warning      {warning}" in said) == (0, bool(warning))
     assert f"disclosure   {'detailed' if warning else 'aggregate'} (built-in analysis)" in said
-    offer = Offer.of(load_job(tmp_path / "job.yaml").spec, None, uid="0", name="study", coordinator_key="")
+    offer = Offer.of(
+        load_job(tmp_path / "job.yaml").spec, None, uid="0", name="study", coordinator_key=""
+    )
     rules = read_policy(tmp_path / "site.yaml")
     with pytest.raises(ValueError, match="would count more than once"):
         rules.admit_offer(rules.jobs[0], offer.model_copy(update={"indexes": (0, 1)}))
@@ -191,7 +268,10 @@ def test_a_dataset_is_checked_and_keeps_the_rules_that_are_not_given(site, tmp_p
     table = [
         "stays",
         "stays.csv",
-        *(f"--format={one}" for one in ("columns=[id, age, no]", "separator=;", "decimal=,", "missingIn={no: [-9]}")),
+        *(
+            f"--format={one}"
+            for one in ("columns=[id, age, no]", "separator=;", "decimal=,", "missingIn={no: [-9]}")
+        ),
     ]
     for words, message in [
         (["stays"], "needs a path"),
@@ -203,27 +283,54 @@ def test_a_dataset_is_checked_and_keeps_the_rules_that_are_not_given(site, tmp_p
     ]:
         code, said = site("add-dataset", *words)
         assert (code, message in said) == (2, True), said
-        assert ((tmp_path / "site.yaml").read_text(), list(tmp_path.glob("*.format.yaml"))) == (POLICY, [])
-    assert site("add-dataset", *table, "--person", "id", "--epsilon", "3")[0] == site("add-dataset", "stays", "--min-count", "20")[0] == 0
+        assert ((tmp_path / "site.yaml").read_text(), list(tmp_path.glob("*.format.yaml"))) == (
+            POLICY,
+            [],
+        )
+    assert (
+        site("add-dataset", *table, "--person", "id", "--epsilon", "3")[0]
+        == site("add-dataset", "stays", "--min-count", "20")[0]
+        == 0
+    )
     assert read_table(tmp_path / "stays.csv").rows() == [(1, 63.5, None), (2, 44.0, 200)]
     dataset = read_policy(tmp_path / "site.yaml").datasets["stays"]
-    assert (dataset.person, dataset.min_count, dataset.privacy.epsilon, dataset.privacy.unit) == ("id", 20, 3, "patient")
-    assert "the same data must have one set of rules" in site("add-dataset", "again", "stays.csv")[1], "or it would lose its budget"
+    assert (dataset.person, dataset.min_count, dataset.privacy.epsilon, dataset.privacy.unit) == (
+        "id",
+        20,
+        3,
+        "patient",
+    )
+    assert (
+        "the same data must have one set of rules" in site("add-dataset", "again", "stays.csv")[1]
+    ), "or it would lose its budget"
     (tmp_path / "stays.csv").rename(tmp_path / "moved.csv")
     assert "would no longer apply" in site("add-dataset", "stays", "moved.csv")[1]
     assert (tmp_path / "site.yaml.old").read_text() == POLICY
 
 
 def test_adding_a_dataset_says_which_columns_are_offered(site, tmp_path):
-    (tmp_path / "stays.csv").write_text("id,age,ward\n007,63,a\n")  # only the person column may have leading zeros
-    assert "offers the columns age, ward and withholds id" in site("add-dataset", "stays", "stays.csv", "--person", "id")[1]
-    assert "offers the columns age and withholds id, ward" in site("add-dataset", "stays", "--columns", "age")[1]
+    # Only the person column may have leading zeros.
+    (tmp_path / "stays.csv").write_text("id,age,ward\n007,63,a\n")
+    assert (
+        "offers the columns age, ward and withholds id"
+        in site("add-dataset", "stays", "stays.csv", "--person", "id")[1]
+    )
+    assert (
+        "offers the columns age and withholds id, ward"
+        in site("add-dataset", "stays", "--columns", "age")[1]
+    )
 
 
 def test_code_from_the_hub_is_turned_on_and_off(site, tmp_path):
     assert "no sandbox" in site("allow-code", "Head of IT")[1]
-    assert (site("allow-code")[0], read_policy(tmp_path / "site.yaml").code_reviewers) == (2, ("Head of IT",))
-    assert (site("allow-code", "--off")[0], read_policy(tmp_path / "site.yaml").code_reviewers) == (0, ())
+    assert (site("allow-code")[0], read_policy(tmp_path / "site.yaml").code_reviewers) == (
+        2,
+        ("Head of IT",),
+    )
+    assert (site("allow-code", "--off")[0], read_policy(tmp_path / "site.yaml").code_reviewers) == (
+        0,
+        (),
+    )
 
 
 @pytest.mark.slow
@@ -231,11 +338,20 @@ def test_code_from_the_hub_is_turned_on_and_off(site, tmp_path):
 def test_a_privacy_budget_stays_with_its_data_whatever_a_later_job_is_called(site, tmp_path, name):
     job = yaml.safe_load(JOB) | {"metadata": {"name": name}}
     if name != "study":  # no rule names it
-        job["spec"]["task"] = {"entrypoint": "fedcore.analyses.regression:task", "parameters": {"model": "linear", "formula": "a ~ b"}}
+        job["spec"]["task"] = {
+            "entrypoint": "fedcore.analyses.regression:task",
+            "parameters": {"model": "linear", "formula": "a ~ b"},
+        }
     (tmp_path / "job.yaml").write_text(json.dumps(job))
     for export in "old", "new":
         (tmp_path / export).mkdir()
     assert site("add-dataset", "scans", "old")[0] == site("check", "job.yaml")[0] == 0
-    assert site("add-dataset", "scans", "--epsilon", "3")[0] == site("add-dataset", "scans", "new")[0] == 0
+    assert (
+        site("add-dataset", "scans", "--epsilon", "3")[0]
+        == site("add-dataset", "scans", "new")[0]
+        == 0
+    )
     assert "only noisy is allowed" in site("check", "job.yaml")[1]
-    assert "set privacy.unit" in site("add-dataset", "scans", "--person", "id")[1], "what was spent on records says nothing about people"
+    assert "set privacy.unit" in site("add-dataset", "scans", "--person", "id")[1], (
+        "what was spent on records says nothing about people"
+    )

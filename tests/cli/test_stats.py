@@ -54,19 +54,32 @@ def stays(seed, patients):
 
 @pytest.fixture
 def job(tmp_path):
-    """Start a `fedcore site run` for each of three sites, and return what starts a coordinator for them."""
+    """Start a `fedcore site run` for each of three sites, and return what starts a coordinator for
+    them.
+    """
     text, started = JOB + "    sites:\n", []
     for index in range(3):
         (folder := tmp_path / f"site-{index}").mkdir()
         create_site_key(key := folder / f"site-{index}.key")
-        text += f'      - {{name: site-{index}, indexes: "{index}", publicKey: "{public_text(read_site_key(key))}"}}\n'
+        text += (
+            f'      - {{name: site-{index}, indexes: "{index}", publicKey: '
+            f'"{public_text(read_site_key(key))}"}}\n'
+        )
         (folder / "site.yaml").write_text(POLICY)
 
     def start(name):
         (tmp_path / name).mkdir()
         coordinator, sites = start_coordinator(tmp_path / name, text), []
         started.append((coordinator, sites))
-        words = [FEDCORE, "site", "run", "--hub", coordinator.url, "--hub-key", Challenger(KEY).public]
+        words = [
+            FEDCORE,
+            "site",
+            "run",
+            "--hub",
+            coordinator.url,
+            "--hub-key",
+            Challenger(KEY).public,
+        ]
         sites += [warm.start(words, cwd=tmp_path / f"site-{index}") for index in range(3)]
         return coordinator
 
@@ -80,45 +93,79 @@ def job(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_job_gives_the_pooled_statistics_after_a_site_has_approved_its_new_release(job, fedcore, tmp_path):
+def test_a_job_gives_the_pooled_statistics_after_a_site_has_approved_its_new_release(
+    job, fedcore, tmp_path
+):
     tables = [stays(index, 60 + 20 * index) for index in range(3)]
     for index, table in enumerate(tables):
         table.write_csv(tmp_path / f"site-{index}/table.csv")
-    tables[1].write_csv(tmp_path / "site-1/table.csv", include_header=False, separator=";", null_value="-9")
-    (tmp_path / "site-1/table.format.yaml").write_text(f"columns: {tables[1].columns}\nmissing: [-9]")
+    tables[1].write_csv(
+        tmp_path / "site-1/table.csv", include_header=False, separator=";", null_value="-9"
+    )
+    (tmp_path / "site-1/table.format.yaml").write_text(
+        f"columns: {tables[1].columns}\nmissing: [-9]"
+    )
     earlier, question = tables[0].head(90), {"age": "number"}
     policy = DatasetRules("patient")
-    release = Release.of(tmp_path / "old.csv", earlier, policy, question, summarize(earlier, "patient", 10, question))
+    release = Release.of(
+        tmp_path / "old.csv", earlier, policy, question, summarize(earlier, "patient", 10, question)
+    )
     ReleaseLog(tmp_path / "site-0/site/releases/stays").wait_for(release, print)
 
     coordinator = job("study")
     until(ReleaseLog(tmp_path / "site-0/site/releases/stays").pending)
     until((tmp_path / "site-0/site/private/jobs.json").exists)
-    assert "see fedcore site release" in fedcore("site", "jobs", "--state-dir", "site-0/site").output
+    assert (
+        "see fedcore site release" in fedcore("site", "jobs", "--state-dir", "site-0/site").output
+    )
     assert not coordinator.events("round_closed")
     approved = fedcore("site", "release", "--state-dir", "site-0/site", "--yes")
-    assert (approved.exit_code, "180 records of 60 people" in approved.output) == (0, True), approved.output
+    assert (approved.exit_code, "180 records of 60 people" in approved.output) == (0, True), (
+        approved.output
+    )
     assert coordinator.process.wait(timeout=HANG_SECONDS) == 0
 
     shown = fedcore("stats", coordinator.run_dir, "--schema", "schema.json")
     assert shown.output.startswith("720 records of 240 people at 3 sites\n"), shown.output
-    columns, everyone = Schema.read(tmp_path / "schema.json").columns, pl.concat(tables).with_columns(pl.col("admitted").dt.epoch("s"))
+    columns, everyone = (
+        Schema.read(tmp_path / "schema.json").columns,
+        pl.concat(tables).with_columns(pl.col("admitted").dt.epoch("s")),
+    )
     for name in "age", "temperature", "admitted":
         values = everyone[name].drop_nulls().to_numpy()
         assert (columns[name].count, columns[name].missing) == (len(values), 720 - len(values))
-        assert (columns[name].mean, columns[name].std) == pytest.approx((values.mean(), values.std()), rel=1e-12)
-        assert np.quantile(values, 0.45) <= round(columns[name].quantiles[0.5], 4) <= np.quantile(values, 0.55)
+        assert (columns[name].mean, columns[name].std) == pytest.approx(
+            (values.mean(), values.std()), rel=1e-12
+        )
+        assert (
+            np.quantile(values, 0.45)
+            <= round(columns[name].quantiles[0.5], 4)
+            <= np.quantile(values, 0.55)
+        )
     assert columns["sex"].categories == dict(everyone["sex"].value_counts().iter_rows())
-    assert not [file for file in coordinator.run_dir.rglob("*") if file.is_file() and b"Example" in file.read_bytes()]
+    assert not [
+        file
+        for file in coordinator.run_dir.rglob("*")
+        if file.is_file() and b"Example" in file.read_bytes()
+    ]
 
 
 def test_the_format_beside_a_table_and_the_outcome_reach_the_schema(fedcore, tmp_path):
-    (tmp_path / "births.csv").write_text("".join(f'"{grams:,}",{grams % 100},{grams // 500}\n' for grams in range(900, 4401, 50)))
+    (tmp_path / "births.csv").write_text(
+        "".join(f'"{grams:,}",{grams % 100},{grams // 500}\n' for grams in range(900, 4401, 50))
+    )
     (tmp_path / "births.format.yaml").write_text("columns: [weight, dose, days]")
     refused = fedcore("stats", "births.csv")
-    assert (refused.exit_code, 'column "weight"' in refused.output, "thousands" in refused.output) == (2, True, True), refused.output
+    assert (
+        refused.exit_code,
+        'column "weight"' in refused.output,
+        "thousands" in refused.output,
+    ) == (2, True, True), refused.output
     (tmp_path / "births.format.yaml").write_text('columns: [weight, dose, days]\nthousands: ","')
-    assert fedcore("stats", "births.csv", "--schema", "schema.json", "--outcome", "days").exit_code == 0
+    assert (
+        fedcore("stats", "births.csv", "--schema", "schema.json", "--outcome", "days").exit_code
+        == 0
+    )
     schema = Schema.read(tmp_path / "schema.json")
     assert (schema.columns["weight"].mean, schema.features()) == (2650, ["weight", "dose"])
     assert fedcore("stats", "births.csv", "--outcome", "day").exit_code == 2
@@ -133,7 +180,9 @@ def test_local_files_need_no_policy(fedcore, tmp_path):
     assert "dose is suppressed at 1 site: it is constant or almost constant\n" in shown
     assert shown.endswith("not at all sites: dose (at 1)\n")
     assert "Example" not in shown
-    columns = json.loads(fedcore("stats", "0.csv", "1.csv", "2.csv", "--min-count", "1", "--json").output)["columns"]
+    columns = json.loads(
+        fedcore("stats", "0.csv", "1.csv", "2.csv", "--min-count", "1", "--json").output
+    )["columns"]
     assert columns["age"]["means"] == pytest.approx([table["age"].mean() for table in tables])
     assert columns["dose"]["mean"] == 0
 
@@ -142,8 +191,16 @@ def test_local_files_need_no_policy(fedcore, tmp_path):
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("model.safetensors", b"\x02\0\0\0\0\0\0\0{}", "has no statistics; the job's entrypoint must be"),
-        ("table.csv", b"1961-03-17,187.25\n" + b"1950-05-01,100.5\n" * 59, "seems to have no header"),
+        (
+            "model.safetensors",
+            b"\x02\0\0\0\0\0\0\0{}",
+            "has no statistics; the job's entrypoint must be",
+        ),
+        (
+            "table.csv",
+            b"1961-03-17,187.25\n" + b"1950-05-01,100.5\n" * 59,
+            "seems to have no header",
+        ),
         ("table.csv", b"", "cannot read"),
     ],
     ids=["another job", "no header", "empty"],
@@ -151,7 +208,9 @@ def test_local_files_need_no_policy(fedcore, tmp_path):
 def test_a_file_without_statistics_is_refused(fedcore, tmp_path, name, content, message):
     (tmp_path / name).write_bytes(content)
     done = fedcore("stats", name)
-    assert (done.exit_code, message in done.output, "187.25" in done.output) == (2, True, False), done.output
+    assert (done.exit_code, message in done.output, "187.25" in done.output) == (2, True, False), (
+        done.output
+    )
     assert fedcore("stats", "nowhere").exit_code == 2
 
 

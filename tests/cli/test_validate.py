@@ -43,15 +43,26 @@ def test_a_valid_job(folder, capsys):
 
 @pytest.mark.slow
 def test_all_problems_are_told_at_once_the_entrypoint_among_them(folder, capsys):
-    text = JOB.replace("my_validated_task", "my_other.task") + "  workload:\n    polcy: aimd\n  quorum: {percent: 150}\n"
+    text = (
+        JOB.replace("my_validated_task", "my_other.task")
+        + "  workload:\n    polcy: aimd\n  quorum: {percent: 150}\n"
+    )
     assert check(text) == 2
     out, err = capsys.readouterr()
     assert not out
     assert err.splitlines() == [
-        "job.yaml:7: spec.task.entrypoint: cannot import \"my_other.task\": No module named 'my_other'"
-        f" (searched {folder} and the Python path)",
-        'job.yaml:10: spec.workload.polcy: unknown field, did you mean "policy"? allowed: policy, epochs, minEpochs, maxEpochs',
-        "job.yaml:11: spec.quorum.percent: 150 is out of range; allowed: a whole number from 1 to 100",
+        (
+            'job.yaml:7: spec.task.entrypoint: cannot import "my_other.task": No module named '
+            f"'my_other' (searched {folder} and the Python path)"
+        ),
+        (
+            'job.yaml:10: spec.workload.polcy: unknown field, did you mean "policy"? allowed: '
+            "policy, epochs, minEpochs, maxEpochs"
+        ),
+        (
+            "job.yaml:11: spec.quorum.percent: 150 is out of range; allowed: a whole number from "
+            "1 to 100"
+        ),
         "error: 3 problems in job.yaml",
     ]
 
@@ -80,9 +91,17 @@ def test_the_entrypoint_is_looked_for_beside_the_job_file(folder, capsys, monkey
 
 @pytest.mark.slow
 def test_an_override_is_checked_in_its_place(folder, capsys):
-    assert check(JOB, overrides=[("spec.task.entrypoint", "my_validated_task:mke"), ("spec.rounds", "0")]) == 2
+    assert (
+        check(
+            JOB, overrides=[("spec.task.entrypoint", "my_validated_task:mke"), ("spec.rounds", "0")]
+        )
+        == 2
+    )
     *problems, _ = sorted(capsys.readouterr().err.splitlines())
-    assert [problem.split(": ")[0] for problem in problems] == ["--set spec.rounds", "--set spec.task.entrypoint"]
+    assert [problem.split(": ")[0] for problem in problems] == [
+        "--set spec.rounds",
+        "--set spec.task.entrypoint",
+    ]
 
 
 def test_another_kind_of_file_is_one_problem(folder, capsys):
@@ -92,9 +111,18 @@ def test_another_kind_of_file_is_one_problem(folder, capsys):
 
 @pytest.mark.slow
 def test_a_misspelt_name_below_metadata_is_refused_and_what_a_cluster_writes_is_not(folder, capsys):
-    assert check(JOB.replace("name: mine", "name: mine, lables: {a: b}, resourceVersion: '1', managedFields: []")) == 2
+    assert (
+        check(
+            JOB.replace(
+                "name: mine", "name: mine, lables: {a: b}, resourceVersion: '1', managedFields: []"
+            )
+        )
+        == 2
+    )
     problem, _ = capsys.readouterr().err.splitlines()
-    assert problem.startswith('job.yaml:3: metadata.lables: unknown field, did you mean "labels"? allowed: name, ')
+    assert problem.startswith(
+        'job.yaml:3: metadata.lables: unknown field, did you mean "labels"? allowed: name, '
+    )
 
 
 @pytest.mark.slow
@@ -104,7 +132,12 @@ def test_each_file_has_its_own_lines_whatever_is_wrong_with_others(folder, capsy
     assert validate([Path("none.yaml"), Path("b.yaml"), Path("a.yaml")], resolved=False) == 2
     out, err = capsys.readouterr()
     assert out == f"a.yaml: {VALID}"
-    assert [line.split(": ")[0] for line in err.splitlines()] == ["none.yaml", "error", "b.yaml:5", "error"]
+    assert [line.split(": ")[0] for line in err.splitlines()] == [
+        "none.yaml",
+        "error",
+        "b.yaml:5",
+        "error",
+    ]
 
 
 @pytest.mark.slow
@@ -117,7 +150,10 @@ def test_resolved_prints_yaml_alone_with_the_origin_of_each_value(folder, capsys
     assert "epochs: 1.0  # default" in lines
     assert any(line.startswith("percent: 50  # --set") for line in lines)
     Path("resolved.yaml").write_text(out)
-    assert load_job(Path("resolved.yaml")).spec == load_job(Path("job.yaml"), [("spec.quorum.percent", "50")]).spec
+    assert (
+        load_job(Path("resolved.yaml")).spec
+        == load_job(Path("job.yaml"), [("spec.quorum.percent", "50")]).spec
+    )
 
 
 @pytest.mark.slow
@@ -158,14 +194,21 @@ def test_a_trial_trains_one_batch(folder, capfd):
 
 @pytest.mark.slow
 def test_a_trial_tells_error_and_line_of_a_task_that_fails(folder, capfd):
-    Path("my_validated_task.py").write_text(TASK.replace('"w": weights["w"] + 1', '"w": weights["v"]'))
+    Path("my_validated_task.py").write_text(
+        TASK.replace('"w": weights["w"] + 1', '"w": weights["v"]')
+    )
     assert check(JOB, trial=True) == 2
-    assert "error: training failed: KeyError at my_validated_task.py:13 in train: 'v'" in capfd.readouterr().err
+    assert (
+        "error: training failed: KeyError at my_validated_task.py:13 in train: 'v'"
+        in capfd.readouterr().err
+    )
 
 
 @pytest.mark.slow
 def test_a_trial_refuses_an_update_of_another_shape(folder, capfd):
-    Path("my_validated_task.py").write_text(TASK.replace('weights["w"] + 1', "np.zeros(9, np.float32)"))
+    Path("my_validated_task.py").write_text(
+        TASK.replace('weights["w"] + 1', "np.zeros(9, np.float32)")
+    )
     assert check(JOB, trial=True) == 2
     assert 'returned tensor "w" as float32 [9], but was given float32 [3]' in capfd.readouterr().err
 
@@ -174,7 +217,9 @@ def test_a_trial_refuses_an_update_of_another_shape(folder, capfd):
 def test_initial_weights_are_looked_for_beside_the_job_file(folder, capsys):
     text = JOB.replace("    entrypoint", "    initialWeights: start.safetensors\n    entrypoint")
     assert check(text) == 2
-    assert capsys.readouterr().err.startswith(f"job.yaml:7: spec.task.initialWeights: there is no file {folder}/start.safetensors")
+    assert capsys.readouterr().err.startswith(
+        f"job.yaml:7: spec.task.initialWeights: there is no file {folder}/start.safetensors"
+    )
     Path("start.safetensors").write_bytes(b"")
     assert check(text) == 0
 
@@ -182,14 +227,29 @@ def test_initial_weights_are_looked_for_beside_the_job_file(folder, capsys):
 @pytest.mark.parametrize(
     ("fields", "level", "warning"),
     [
-        ({"task.disclosure": "detailed", "aggregation.maxNorm": "1"}, "level: detailed (declared by the author)", None),
+        (
+            {"task.disclosure": "detailed", "aggregation.maxNorm": "1"},
+            "level: detailed (declared by the author)",
+            None,
+        ),
         ({"privacy.epsilon": "3"}, "level: noisy", None),
-        ({"privacy.epsilon": "3", "workers.evaluators": "1"}, "only evaluate, the level is aggregate", None),
-        ({"security.secureAggregation.mode": "required", "aggregation.maxNorm": "1"}, "level: aggregate", "aggregation.maxNorm"),
+        (
+            {"privacy.epsilon": "3", "workers.evaluators": "1"},
+            "only evaluate, the level is aggregate",
+            None,
+        ),
+        (
+            {"security.secureAggregation.mode": "required", "aggregation.maxNorm": "1"},
+            "level: aggregate",
+            "aggregation.maxNorm",
+        ),
     ],
 )
-def test_the_disclosure_level_and_the_limits_that_sites_refuse(folder, capsys, monkeypatch, fields, level, warning):
-    monkeypatch.setattr("fedcore.cli.validate.check_entrypoint", lambda *_, **__: None)  # it would start a process
+def test_the_disclosure_level_and_the_limits_that_sites_refuse(
+    folder, capsys, monkeypatch, fields, level, warning
+):
+    # It would start a process.
+    monkeypatch.setattr("fedcore.cli.validate.check_entrypoint", lambda *_, **__: None)
     assert check(JOB, overrides=[(f"spec.{name}", value) for name, value in fields.items()]) == 0
     out, err = capsys.readouterr()
     assert level in out

@@ -32,19 +32,27 @@ class Counting:
 
 def start(task, folder, terms=None, **given):
     job = welcome(**terms or {})
-    return Client(TaskRunner(task, job, options(folder, **given), folder), Pipeline.of_job(job), folder)
+    return Client(
+        TaskRunner(task, job, options(folder, **given), folder), Pipeline.of_job(job), folder
+    )
 
 
 def sent(contribution):
     return load(bytes(contribution.body))["w"].item()
 
 
-@pytest.mark.parametrize("restarts", [False, True], ids=["one process", "restarted before each order"])
+@pytest.mark.parametrize(
+    "restarts", [False, True], ids=["one process", "restarted before each order"]
+)
 def test_state_is_kept_only_if_the_update_has_counted(tmp_path, restarts):
-    # Round and last counted round: 2 is rejected and repeated, 3 is missed, and the coordinator returns to its checkpoint before 5.
+    # Round and last counted round: 2 is rejected and repeated, 3 is missed, and the coordinator
+    # returns to its checkpoint before 5.
     orders = [(1, 0), (2, 1), (2, 1), (3, 2), (4, 2), (5, 4), (6, 5), (5, 4)]
     client = start(Counting, tmp_path)
-    counts = [sent(train(start(Counting, tmp_path) if restarts else client, ZERO, number, counted=last)) for number, last in orders]
+    counts = [
+        sent(train(start(Counting, tmp_path) if restarts else client, ZERO, number, counted=last))
+        for number, last in orders
+    ]
     assert counts == [1, 2, 2, 3, 3, 4, 5, 4]
 
 
@@ -102,8 +110,13 @@ def initial(weights, tmp_path, **order):
 
 @pytest.mark.parametrize("layout_only", [False, True])
 def test_tensors_keep_the_order_of_the_task(tmp_path, layout_only):
-    weights = {str(number): np.zeros(2, dtype) for number, dtype in enumerate([np.float16, np.float64, np.int8] * 4)}
-    assert list(WeightsFile(bytearray(initial(weights, tmp_path, layout_only=layout_only).body)).tensors()) == list(weights)
+    weights = {
+        str(number): np.zeros(2, dtype)
+        for number, dtype in enumerate([np.float16, np.float64, np.int8] * 4)
+    }
+    assert list(
+        WeightsFile(bytearray(initial(weights, tmp_path, layout_only=layout_only).body)).tensors()
+    ) == list(weights)
 
 
 def test_a_task_may_rely_on_the_start_file(tmp_path):
@@ -116,5 +129,8 @@ def test_a_model_without_tensors_is_refused(tmp_path):
 
 
 def test_an_unsupported_dtype_is_reported_in_full(tmp_path):
-    with pytest.raises(WorkerExitError, match=r'tensor "z" of shape \[3\] has the dtype complex128; supported: float32'):
+    with pytest.raises(
+        WorkerExitError,
+        match=r'tensor "z" of shape \[3\] has the dtype complex128; supported: float32',
+    ):
         initial({"z": np.zeros(3, complex)}, tmp_path)

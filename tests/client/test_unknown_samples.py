@@ -11,7 +11,9 @@ SIMULATED = {"workers.replicas": 2, "simulation.clients": 4}
 
 
 class Late:
-    """Client i has 10 * (i + 1) samples of the value i, so the weighted mean of four clients is 2."""
+    """Client i has 10 * (i + 1) samples of the value i, so the weighted mean of four clients
+    is 2.
+    """
 
     def __init__(self, context):
         self.index = context.index
@@ -32,7 +34,9 @@ class Late:
 
 
 def run(folder, options):
-    spec = expand({"task.entrypoint": "tests.client.test_unknown_samples:Late", "rounds": 2, **options})
+    spec = expand(
+        {"task.entrypoint": "tests.client.test_unknown_samples:Late", "rounds": 2, **options}
+    )
     return run_job(Scenario(0, spec, Faults()), folder)
 
 

@@ -5,7 +5,7 @@ python -m tests.cluster status       what runs, and what is left of clusters tha
 python -m tests.cluster load FILE    give its nodes the images of an archive
 python -m tests.cluster cut NODE     take a node off the network; heal NODE puts it back
 python -m tests.cluster down         remove it, and what killed test runs left
-python -m tests.cluster build        only install, compile and build what tests need, images included
+python -m tests.cluster build        only prepare the programs and images that tests need
 """
 
 import argparse
@@ -54,13 +54,17 @@ def _up(nodes: int) -> None:
     prepare_cluster()
     started = time.monotonic()
     cluster = start_kept(nodes)
-    print(f"# Kubernetes with {nodes} nodes, started in {time.monotonic() - started:.1f} s. To use it from this shell:")
+    print(
+        f"# Kubernetes with {nodes} nodes, started in {time.monotonic() - started:.1f} s. To use "
+        "it from this shell:"
+    )
     print(f"export KUBECONFIG={cluster.kubeconfig} PATH={cluster.kubectl_program.parent}:$PATH")
     print("# To stop it: python -m tests.cluster down")
 
 
 def _build() -> int:
-    # Before the tests, so that its progress is seen. Where it cannot be done, they are skipped with the same reason.
+    # Before the tests, so that its progress is seen. Where it cannot be done, they are skipped with
+    # the same reason.
     try:
         if os.environ.get("FEDCORE_E2E_KUBECONFIG"):
             prepare_apiserver()
@@ -77,11 +81,15 @@ def _build() -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m tests.cluster", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="python -m tests.cluster",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("build")
-    commands.add_parser("up").add_argument("--nodes", type=int, default=DEFAULT_NODES, choices=range(1, 10), metavar="1..9")
+    commands.add_parser("up").add_argument(
+        "--nodes", type=int, default=DEFAULT_NODES, choices=range(1, 10), metavar="1..9"
+    )
     commands.add_parser("status")
     commands.add_parser("load").add_argument("archive", type=Path)
     commands.add_parser("cut").add_argument("node")

@@ -1,4 +1,6 @@
-"""An API server alone, with etcd and the controllers that keep its objects in order, on loopback: no root, no nodes."""
+"""An API server alone, with etcd and the controllers that keep its objects in order, on loopback:
+no root, no nodes.
+"""
 
 import os
 import subprocess
@@ -19,13 +21,15 @@ CONTROLLERS = (
     "garbage-collector-controller",
     "clusterrole-aggregation-controller",
 )
-"""Without them namespaces never end, pods are refused for want of an account, and owned objects stay. None of them makes a
-pod run: tests play kubelet themselves."""
+"""Without them namespaces never end, pods are refused for want of an account, and owned objects
+stay. None of them makes a pod run: tests play kubelet themselves."""
 
 
 @contextmanager
 def apiserver(folder: Path, extra: Sequence[str] = ()) -> Iterator[Kubernetes]:
-    """Run one, with all its files in ``folder``, a new folder. It ends with this process, however that ends.
+    """Run one, with all its files in ``folder``, a new folder.
+
+    It ends with this process, however that ends.
 
     Parameters
     ----------
@@ -36,16 +40,36 @@ def apiserver(folder: Path, extra: Sequence[str] = ()) -> Iterator[Kubernetes]:
     etcd_port, peer_port, port = free_port(), free_port(), free_port()
     authority = make_authority(folder / "authority")
     server = ApiServer(built, authority, "127.0.0.1", port, etcd_port)
-    kubeconfig = authority.kubeconfig(folder / "admin.kubeconfig", server.url, "/O=system:masters/CN=admin")
+    kubeconfig = authority.kubeconfig(
+        folder / "admin.kubeconfig", server.url, "/O=system:masters/CN=admin"
+    )
     ending, lifeline = os.pipe()
     started: list[subprocess.Popen[bytes]] = []
     try:
-        started.append(guard(built, etcd(built, folder / "etcd", etcd_port, peer_port), folder / "etcd.log", ending))
-        # No endpoint of Service default/kubernetes: loopback addresses are not allowed there, and nobody asks for it.
-        unadvertised = ["--bind-address=127.0.0.1", "--advertise-address=192.0.2.1", "--endpoint-reconciler-type=none"]
-        started.append(guard(built, server.arguments([*unadvertised, *extra]), folder / "apiserver.log", ending))
+        started.append(
+            guard(
+                built,
+                etcd(built, folder / "etcd", etcd_port, peer_port),
+                folder / "etcd.log",
+                ending,
+            )
+        )
+        # No endpoint of Service default/kubernetes: loopback addresses are not allowed there, and
+        # nobody asks for it.
+        unadvertised = [
+            "--bind-address=127.0.0.1",
+            "--advertise-address=192.0.2.1",
+            "--endpoint-reconciler-type=none",
+        ]
+        started.append(
+            guard(
+                built, server.arguments([*unadvertised, *extra]), folder / "apiserver.log", ending
+            )
+        )
         server.wait(log=folder / "apiserver.log")
-        loops = controllers(server, folder, [f"--controllers={','.join(CONTROLLERS)}", "--secure-port=0"])
+        loops = controllers(
+            server, folder, [f"--controllers={','.join(CONTROLLERS)}", "--secure-port=0"]
+        )
         started.append(guard(built, loops, folder / "controllers.log", ending))
         yield Kubernetes(kubeconfig, built / "kubectl", built / "helm")
     finally:
@@ -60,5 +84,9 @@ def guard(built: Path, arguments: Sequence[str], log: Path, ending: int) -> subp
     """Start a program that ends when the pipe's other end is closed."""
     with log.open("wb") as output:
         return subprocess.Popen(
-            [built / "init", "-until-eof", *arguments], stdin=ending, stdout=output, stderr=subprocess.STDOUT, start_new_session=True
+            [built / "init", "-until-eof", *arguments],
+            stdin=ending,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
         )

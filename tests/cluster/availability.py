@@ -1,7 +1,9 @@
-"""Whether this machine can run what a test asks for, and making it so: packages, kernel modules, programs.
+"""Whether this machine can run what a test asks for, and making it so: packages, kernel modules,
+programs.
 
-What a cluster does with the kernel is tried here first, one thing after the other, since a container or a hardened machine may
-allow some of it and not the rest. The answer names what is missing; found out later, it would be a kubelet that does not start.
+What a cluster does with the kernel is tried here first, one thing after the other, since a
+container or a hardened machine may allow some of it and not the rest. The answer names what is
+missing; found out later, it would be a kubelet that does not start.
 """
 
 import os
@@ -22,20 +24,28 @@ from tests.cluster.slots import probe_control_groups
 
 MODULES = ("overlay", "br_netfilter", "veth", "bridge", "ip_tables", "ip_set", "nf_conntrack")
 
-# What is tried inside of new namespaces, in which nothing of it is seen outside, and how it is called when it fails. $1: a folder
-# on the disk that clusters use.
+# What is tried inside of new namespaces, in which nothing of it is seen outside, and how it is
+# called when it fails. $1: a folder on the disk that clusters use.
 TRIALS = {
     "make namespaces of mounts, networks and processes": ":",
-    "mount file systems": "mount --make-rshared / && mount -t tmpfs tmpfs /run && mount --bind /run /var/lib",
-    f"mount an overlay file system below {STATES.parent}": (
-        'cd "$1" && mkdir -p lower upper work top && mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=work overlay top'
+    "mount file systems": (
+        "mount --make-rshared / && mount -t tmpfs tmpfs /run && mount --bind /run /var/lib"
     ),
-    "make bridges and pairs of network devices": "ip link add b0 type bridge && ip link add v0 type veth peer name v1",
+    f"mount an overlay file system below {STATES.parent}": (
+        'cd "$1" && mkdir -p lower upper work top && mount -t overlay -o '
+        "lowerdir=lower,upperdir=upper,workdir=work overlay top"
+    ),
+    "make bridges and pairs of network devices": (
+        "ip link add b0 type bridge && ip link add v0 type veth peer name v1"
+    ),
     "forward packets": "sysctl -qw net.ipv4.ip_forward=1",
-    "filter what crosses a bridge (kernel module br_netfilter)": "sysctl -qw net.bridge.bridge-nf-call-iptables=1",
+    "filter what crosses a bridge (kernel module br_netfilter)": (
+        "sysctl -qw net.bridge.bridge-nf-call-iptables=1"
+    ),
     "filter and translate packets (iptables, conntrack)": (
-        "iptables -w -A INPUT -m conntrack --ctstate NEW -m comment --comment probe -j ACCEPT"
-        " && iptables -w -t nat -A POSTROUTING -m statistic --mode random --probability 0.5 -j MASQUERADE"
+        "iptables -w -A INPUT -m conntrack --ctstate NEW -m comment --comment probe -j ACCEPT && "
+        "iptables -w -t nat -A POSTROUTING -m statistic --mode random --probability 0.5 -j "
+        "MASQUERADE"
     ),
     "keep sets of addresses (ipset)": "ipset create probe hash:ip",
 }
@@ -69,12 +79,17 @@ def prepare_cluster() -> None:
 
 
 def refusals() -> list[str]:
-    """What of all that a cluster does cannot be done here, each with what the kernel said; the rest is not tried without namespaces."""
+    """What of all that a cluster does cannot be done here, each with what the kernel said; the rest
+    is not tried without namespaces.
+    """
     found: list[str] = []
     with tempfile.TemporaryDirectory(prefix="fedcore-probe-", dir=STATES.parent) as folder:
         for what, script in TRIALS.items():
             try:
-                run([*NAMESPACES, "sh", "-ec", script, "sh", Path(folder)], environment={**os.environ, "PATH": search_path()})
+                run(
+                    [*NAMESPACES, "sh", "-ec", script, "sh", Path(folder)],
+                    environment={**os.environ, "PATH": search_path()},
+                )
             except ClusterError as error:
                 found.append(f"{what} ({str(error).strip().splitlines()[-1]})")
                 if script == ":":
@@ -87,8 +102,12 @@ def refusals() -> list[str]:
 
 
 def _load_modules() -> None:
-    # Most kernels load them on demand or have them built in; a failure shows in what is tried afterwards.
+    # Most kernels load them on demand or have them built in; a failure shows in what is tried
+    # afterwards.
     if shutil.which("modprobe", path=search_path()):
         for module in MODULES:
             with suppress(ClusterError):
-                run(["modprobe", "--quiet", module], environment={**os.environ, "PATH": search_path()})
+                run(
+                    ["modprobe", "--quiet", module],
+                    environment={**os.environ, "PATH": search_path()},
+                )

@@ -1,10 +1,13 @@
-"""Provide the cluster's programs, once per machine: Kubernetes itself, and the tools that every version of it can use.
+"""Provide the cluster's programs, once per machine: Kubernetes itself, and the tools that every
+version of it can use.
 
-The default version of Kubernetes comes from conda-forge. Other versions and the tools are compiled from Go modules.
+The default version of Kubernetes comes from conda-forge. Other versions and the tools are compiled
+from Go modules.
 
-The result is a folder of the cache, named by a hash over its inputs. It is built under another name and renamed at the end, so it is
-neither stale nor incomplete. A file lock keeps two runs from building at once. Each module has an entry of its own, so that another version
-of Kubernetes compiles nothing else. Go's build cache has what they share.
+The result is a folder of the cache, named by a hash over its inputs. It is built under another name
+and renamed at the end, so it is neither stale nor incomplete. A file lock keeps two runs from
+building at once. Each module has an entry of its own, so that another version of Kubernetes
+compiles nothing else. Go's build cache has what they share.
 """
 
 import fcntl
@@ -30,10 +33,24 @@ BUILD_SECONDS = 3600
 
 ENVIRONMENT = {"CGO_ENABLED": "0", "GOFLAGS": "-trimpath -buildvcs=false -mod=readonly"}
 
-TOOLS = ("./coredns", "./init", "./registry", "github.com/cloudnativelabs/kube-router/v2/cmd/kube-router", "helm.sh/helm/v4/cmd/helm")
+TOOLS = (
+    "./coredns",
+    "./init",
+    "./registry",
+    "github.com/cloudnativelabs/kube-router/v2/cmd/kube-router",
+    "helm.sh/helm/v4/cmd/helm",
+)
 """Go packages, each compiled to a program named by its last part."""
 
-KUBERNETES = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy", "kubectl")
+KUBERNETES = (
+    "etcd",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kubelet",
+    "kube-proxy",
+    "kubectl",
+)
 """The programs of Kubernetes. Compiled, they are links to one program, ``kubernetes``."""
 
 DEFAULT_VERSION = "1.34"
@@ -53,13 +70,19 @@ class Module:
     def fingerprint(self) -> str:
         """Return a hash over requirements, sources, and how they are built."""
         digest = hashlib.sha256(repr((ENVIRONMENT, self.packages, self.linker_flags)).encode())
-        for path in (self.requirements, self.requirements.with_suffix(".sum"), *sorted(self.folder.rglob("*.go"))):
+        for path in (
+            self.requirements,
+            self.requirements.with_suffix(".sum"),
+            *sorted(self.folder.rglob("*.go")),
+        ):
             digest.update(f"{path.name} {hashlib.sha256(path.read_bytes()).hexdigest()}\n".encode())
         return digest.hexdigest()[:16]
 
 
 def kubernetes_version() -> str:
-    """Return the version to test on, such as ``1.31``: that of ``FEDCORE_KUBERNETES``, or else the default."""
+    """Return the version to test on, such as ``1.31``: that of ``FEDCORE_KUBERNETES``, or else the
+    default.
+    """
     return os.environ.get("FEDCORE_KUBERNETES") or DEFAULT_VERSION
 
 
@@ -79,9 +102,13 @@ def kubernetes_module() -> Module:
     folder = COMPONENTS / "kubernetes"
     requirements = folder / f"{kubernetes_version()}.mod"
     if not requirements.exists():
-        known = ", ".join(sorted([DEFAULT_VERSION, *(path.stem for path in folder.glob("1.*.mod"))]))
+        known = ", ".join(
+            sorted([DEFAULT_VERSION, *(path.stem for path in folder.glob("1.*.mod"))])
+        )
         raise ClusterError(f"FEDCORE_KUBERNETES={kubernetes_version()}: the tests have {known}")
-    found = re.search(r"^\s*k8s\.io/kubernetes (v(\d+)\.(\d+)\S+)", requirements.read_text(), re.MULTILINE)
+    found = re.search(
+        r"^\s*k8s\.io/kubernetes (v(\d+)\.(\d+)\S+)", requirements.read_text(), re.MULTILINE
+    )
     assert found, f"{requirements} does not require k8s.io/kubernetes"
     # Clients and API server compare the version that the linker sets.
     version = " ".join(
@@ -138,9 +165,14 @@ def _add_kubernetes(folder: Path) -> None:
         for name in KUBERNETES:
             (folder / name).symlink_to("kubernetes")
         return
-    environment = install_from_conda_forge("-".join(DEFAULT_PACKAGES).replace("=", "-"), DEFAULT_PACKAGES)
+    environment = install_from_conda_forge(
+        "-".join(DEFAULT_PACKAGES).replace("=", "-"), DEFAULT_PACKAGES
+    )
     if environment is None:
-        raise Unavailable("micromamba is not installed; install it, or set FEDCORE_KUBERNETES=1.35 to compile Kubernetes instead")
+        raise Unavailable(
+            "micromamba is not installed; install it, or set FEDCORE_KUBERNETES=1.35 to compile "
+            "Kubernetes instead"
+        )
     for name in KUBERNETES:
         os.link(environment / "bin" / name, folder / name)
 
@@ -166,10 +198,29 @@ def _compile(module: Module) -> Path:
     if not shutil.which("go"):
         raise Unavailable("Go is not installed, and the cluster's programs are not built")
     started = time.monotonic()
-    print(f"compiling {module.requirements.relative_to(COMPONENTS)} (up to 20 minutes, once) ... ", end="", file=sys.stderr, flush=True)
+    print(
+        f"compiling {module.requirements.relative_to(COMPONENTS)} (up to 20 minutes, once) ... ",
+        end="",
+        file=sys.stderr,
+        flush=True,
+    )
     with _appearing(folder) as partial:
-        command = ["go", "build", f"-modfile={module.requirements}", "-ldflags", module.linker_flags, "-o", f"{partial}/", *module.packages]
-        run(command, directory=module.folder, environment={**os.environ, **ENVIRONMENT}, seconds=BUILD_SECONDS)
+        command = [
+            "go",
+            "build",
+            f"-modfile={module.requirements}",
+            "-ldflags",
+            module.linker_flags,
+            "-o",
+            f"{partial}/",
+            *module.packages,
+        ]
+        run(
+            command,
+            directory=module.folder,
+            environment={**os.environ, **ENVIRONMENT},
+            seconds=BUILD_SECONDS,
+        )
     print(f"{time.monotonic() - started:.0f} s", file=sys.stderr, flush=True)
     return folder
 

@@ -25,7 +25,9 @@ CONTROL_PLANE = "control-plane"
 
 @dataclass(frozen=True)
 class LocalCluster(Kubernetes):
-    """A cluster of this machine, with what a foreign one does not allow: its machines can be reached and its cables cut."""
+    """A cluster of this machine, with what a foreign one does not allow: its machines can be
+    reached and its cables cut.
+    """
 
     slot: Slot
     machines: tuple[Machine, ...]
@@ -65,7 +67,10 @@ class LocalCluster(Kubernetes):
 
 
 def start(nodes: int, images: Path | None = None, *, ipv6: bool = False) -> LocalCluster:
-    """Start a cluster that ends with this process, however that ends. Its nodes have the images of an `image_store`."""
+    """Start a cluster that ends with this process, however that ends.
+
+    Its nodes have the images of an `image_store`.
+    """
     sandbox_archive()
     reap()
     slot = take_free()
@@ -93,7 +98,9 @@ def start_kept(nodes: int) -> LocalCluster:
     reap()
     slot = take(KEPT_SLOT)
     if slot is None or slot.kept.exists():
-        raise ClusterError("a cluster runs already, or is being started; `python -m tests.cluster down` removes it")
+        raise ClusterError(
+            "a cluster runs already, or is being started; `python -m tests.cluster down` removes it"
+        )
     try:
         cluster = _start(slot, nodes, None)
     except BaseException:
@@ -114,7 +121,10 @@ def find_kept() -> LocalCluster:
     slot = take(KEPT_SLOT)
     if slot is None or not slot.kept.exists():
         raise ClusterError("no cluster runs; `python -m tests.cluster up` starts one")
-    machines = tuple(Machine(name, slot.state / name, pid) for name, pid in json.loads(slot.kept.read_text()).items())
+    machines = tuple(
+        Machine(name, slot.state / name, pid)
+        for name, pid in json.loads(slot.kept.read_text()).items()
+    )
     return _handle(slot, machines, None)
 
 
@@ -128,24 +138,37 @@ def stop_kept() -> None:
     reap()
 
 
-def _start(slot: Slot, nodes: int, pipe: tuple[int, int] | None, images: Path | None = None, *, ipv6: bool = False) -> LocalCluster:
+def _start(
+    slot: Slot,
+    nodes: int,
+    pipe: tuple[int, int] | None,
+    images: Path | None = None,
+    *,
+    ipv6: bool = False,
+) -> LocalCluster:
     slot.state.mkdir(parents=True)
     folder, addresses = programs(), Addresses(slot.number, ipv6)
     names = [CONTROL_PLANE, *(f"node-{number}" for number in range(1, nodes + 1))]
     with ThreadPoolExecutor() as pool:
         ending = pipe[0] if pipe else None
-        machines = list(pool.map(lambda name: start_machine(name, slot.state, folder / "init", ending), names))
+        machines = list(
+            pool.map(lambda name: start_machine(name, slot.state, folder / "init", ending), names)
+        )
         control_plane, *workers = machines
         build_switch(control_plane, addresses)
         for number, machine in enumerate(workers, 1):
             plug_in(control_plane, machine, number, addresses)
         authority = make_authority(slot.state / "authority")
         server = start_control_plane(control_plane, folder, authority, addresses)
-        authority.kubeconfig(slot.state / "admin.kubeconfig", server.url, "/O=system:masters/CN=admin")
+        authority.kubeconfig(
+            slot.state / "admin.kubeconfig", server.url, "/O=system:masters/CN=admin"
+        )
         numbered = list(enumerate(workers, 1))
         list(pool.map(lambda node: start_node(node[1], node[0], slot, server, images), numbered))
         cluster = _handle(slot, tuple(machines), pipe[1] if pipe else None)
-        wait_until("nodes", lambda: _are_ready(cluster, nodes), log=slot.state / "node-1/kubelet.log")
+        wait_until(
+            "nodes", lambda: _are_ready(cluster, nodes), log=slot.state / "node-1/kubelet.log"
+        )
         list(pool.map(lambda node: start_policies(node[1], node[0], server, addresses), numbered))
     _offer_storage(cluster, workers)
     return cluster
@@ -153,12 +176,27 @@ def _start(slot: Slot, nodes: int, pipe: tuple[int, int] | None, images: Path | 
 
 def _handle(slot: Slot, machines: tuple[Machine, ...], lifeline: int | None) -> LocalCluster:
     folder = programs()
-    return LocalCluster(slot.state / "admin.kubeconfig", folder / "kubectl", folder / "helm", slot, machines, lifeline)
+    return LocalCluster(
+        slot.state / "admin.kubeconfig",
+        folder / "kubectl",
+        folder / "helm",
+        slot,
+        machines,
+        lifeline,
+    )
 
 
 def _are_ready(cluster: Kubernetes, nodes: int) -> bool:
-    conditions = [condition for node in cluster.get("nodes")["items"] for condition in node["status"].get("conditions", [])]
-    ready = [condition for condition in conditions if condition["type"] == "Ready" and condition["status"] == "True"]
+    conditions = [
+        condition
+        for node in cluster.get("nodes")["items"]
+        for condition in node["status"].get("conditions", [])
+    ]
+    ready = [
+        condition
+        for condition in conditions
+        if condition["type"] == "Ready" and condition["status"] == "True"
+    ]
     return len(ready) == nodes
 
 
@@ -166,7 +204,10 @@ def _offer_storage(cluster: Kubernetes, nodes: Sequence[Machine]) -> None:
     storage_class = {
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",
-        "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+        "metadata": {
+            "name": "local",
+            "annotations": {"storageclass.kubernetes.io/is-default-class": "true"},
+        },
         "provisioner": "kubernetes.io/no-provisioner",
         "volumeBindingMode": "WaitForFirstConsumer",
     }

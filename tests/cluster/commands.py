@@ -1,4 +1,6 @@
-"""Run a program to its end, and wait for a condition: each with a deadline, each with a message that helps."""
+"""Run a program to its end, and wait for a condition: each with a deadline, each with a message
+that helps.
+"""
 
 import subprocess
 import time
@@ -8,7 +10,8 @@ from pathlib import Path
 from tests.cluster.errors import ClusterError
 
 PATIENCE = 180.0
-"""Seconds for what takes a few on an idle machine. Long, since a deadline costs nothing where all is well, and machines are shared."""
+"""Seconds for what takes a few on an idle machine. Long, since a deadline costs nothing where all
+is well, and machines are shared."""
 
 
 def run(
@@ -24,7 +27,8 @@ def run(
     Raises
     ------
     ClusterError
-        Not there, ended with another code than 0, or not done in time; the message holds what it said.
+        Not there, ended with another code than 0, or not done in time; the message holds what it
+        said.
     """
     words = [str(word) for word in arguments]
     try:
@@ -44,19 +48,26 @@ def run(
     except subprocess.TimeoutExpired as error:
         raise ClusterError(f"not done after {seconds:.0f} s: {' '.join(words)}") from error
     if done.returncode:
-        raise ClusterError(f"{' '.join(words)}\nended with {done.returncode}: {(done.stderr or done.stdout).strip()[-4000:]}")
+        raise ClusterError(
+            f"{' '.join(words)}\nended with {done.returncode}: "
+            f"{(done.stderr or done.stdout).strip()[-4000:]}"
+        )
     return done.stdout
 
 
-def wait_until(what: str, ready: Callable[[], object], *, seconds: float = PATIENCE, log: Path | None = None) -> None:
+def wait_until(
+    what: str, ready: Callable[[], object], *, seconds: float = PATIENCE, log: Path | None = None
+) -> None:
     """Ask again and again until ``ready()`` is true.
 
-    The pause is 0.1 s, and up to 1 s after a slow answer: kubectl in a tight loop takes a core from what is waited for.
+    The pause is 0.1 s, and up to 1 s after a slow answer: kubectl in a tight loop takes a core from
+    what is waited for.
 
     Raises
     ------
     ClusterError
-        It was not within ``seconds``; the message ends with the end of ``log``, which may be gone by the time it is read.
+        It was not within ``seconds``; the message ends with the end of ``log``, which may be gone
+        by the time it is read.
     """
     asked = time.monotonic()
     deadline = asked + seconds

@@ -1,4 +1,7 @@
-"""The control plane: etcd, API server, controllers, scheduler, DNS. How each is called, and when it is ready."""
+"""The control plane: etcd, API server, controllers, scheduler, DNS.
+
+How each is called, and when it is ready.
+"""
 
 import ssl
 import urllib.request
@@ -13,10 +16,12 @@ from tests.cluster.machine import Machine
 from tests.cluster.network import Addresses
 
 NODE_GRACE = "16s"
-"""A node that was cut off is marked after this long, the least that controllers accept beside a report each 5 s."""
+"""A node that was cut off is marked after this long, the least that controllers accept beside a
+report each 5 s."""
 
 TOLERATION_SECONDS = 10
-"""Pods of a lost node are replaced after this long unless they say otherwise; the default, 300, is too long for a test."""
+"""Pods of a lost node are replaced after this long unless they say otherwise; the default, 300, is
+too long for a test."""
 
 
 def etcd(programs: Path, data: Path, client_port: int = 2379, peer_port: int = 2380) -> list[str]:
@@ -32,7 +37,8 @@ def etcd(programs: Path, data: Path, client_port: int = 2379, peer_port: int = 2
         f"--initial-cluster=default={peer}",
         "--unsafe-no-fsync",
         "--log-level=warn",
-        # A test with 10,000 pods writes more than the 2 GiB that etcd allows by default before it compacts.
+        # A test with 10,000 pods writes more than the 2 GiB that etcd allows by default before it
+        # compacts.
         "--quota-backend-bytes=6442450944",
     ]
 
@@ -57,7 +63,9 @@ class ApiServer:
         """Arguments of kube-apiserver."""
         names = "DNS:kubernetes,DNS:kubernetes.default,DNS:kubernetes.default.svc,DNS:localhost"
         certificate, key = self.authority.issue(
-            "apiserver", "/CN=kube-apiserver", f"{names},IP:{self.network.first_service},IP:{self.address}"
+            "apiserver",
+            "/CN=kube-apiserver",
+            f"{names},IP:{self.network.first_service},IP:{self.address}",
         )
         return [
             f"{self.programs}/kube-apiserver",
@@ -85,7 +93,9 @@ class ApiServer:
 
         def ready() -> bool:
             try:
-                with urllib.request.urlopen(f"{self.url}/readyz", timeout=2, context=context) as answer:
+                with urllib.request.urlopen(
+                    f"{self.url}/readyz", timeout=2, context=context
+                ) as answer:
                     return bool(answer.status == 200)
             except OSError:
                 return False
@@ -95,7 +105,9 @@ class ApiServer:
 
 def controllers(server: ApiServer, folder: Path, extra: Sequence[str]) -> list[str]:
     """Arguments of kube-controller-manager; its kubeconfig is written into ``folder``."""
-    kubeconfig = server.authority.kubeconfig(folder / "controllers.kubeconfig", server.url, "/CN=system:kube-controller-manager")
+    kubeconfig = server.authority.kubeconfig(
+        folder / "controllers.kubeconfig", server.url, "/CN=system:kube-controller-manager"
+    )
     return [
         f"{server.programs}/kube-controller-manager",
         f"--kubeconfig={kubeconfig}",
@@ -107,10 +119,14 @@ def controllers(server: ApiServer, folder: Path, extra: Sequence[str]) -> list[s
     ]
 
 
-def start_control_plane(machine: Machine, programs: Path, authority: Authority, addresses: Addresses) -> ApiServer:
+def start_control_plane(
+    machine: Machine, programs: Path, authority: Authority, addresses: Addresses
+) -> ApiServer:
     """Start everything on the machine and return when the API server is ready."""
     server = ApiServer(programs, authority, addresses.control_plane, network=addresses)
-    kubelet_certificate, kubelet_key = authority.issue("apiserver-kubelet", "/O=system:masters/CN=apiserver")
+    kubelet_certificate, kubelet_key = authority.issue(
+        "apiserver-kubelet", "/O=system:masters/CN=apiserver"
+    )
     machine.start("etcd", etcd(programs, machine.home / "etcd"))
     machine.start(
         "apiserver",
@@ -126,19 +142,37 @@ def start_control_plane(machine: Machine, programs: Path, authority: Authority, 
         ),
     )
     server.wait(log=machine.home / "apiserver.log")
-    signing = [f"--cluster-signing-cert-file={authority.certificate}", f"--cluster-signing-key-file={authority.key}"]
+    signing = [
+        f"--cluster-signing-cert-file={authority.certificate}",
+        f"--cluster-signing-key-file={authority.key}",
+    ]
     machine.start(
         "controllers",
-        controllers(server, machine.home, [f"--cluster-cidr={addresses.all_pods}", f"--node-monitor-grace-period={NODE_GRACE}", *signing]),
+        controllers(
+            server,
+            machine.home,
+            [
+                f"--cluster-cidr={addresses.all_pods}",
+                f"--node-monitor-grace-period={NODE_GRACE}",
+                *signing,
+            ],
+        ),
     )
-    scheduler = authority.kubeconfig(machine.home / "scheduler.kubeconfig", server.url, "/CN=system:kube-scheduler")
-    machine.start("scheduler", [f"{programs}/kube-scheduler", f"--kubeconfig={scheduler}", "--leader-elect=false"])
+    scheduler = authority.kubeconfig(
+        machine.home / "scheduler.kubeconfig", server.url, "/CN=system:kube-scheduler"
+    )
+    machine.start(
+        "scheduler",
+        [f"{programs}/kube-scheduler", f"--kubeconfig={scheduler}", "--leader-elect=false"],
+    )
     _start_dns(machine, server, addresses)
     return server
 
 
 def _start_dns(machine: Machine, server: ApiServer, addresses: Addresses) -> None:
-    kubeconfig = server.authority.kubeconfig(machine.home / "dns.kubeconfig", server.url, "/O=system:masters/CN=dns")
+    kubeconfig = server.authority.kubeconfig(
+        machine.home / "dns.kubeconfig", server.url, "/O=system:masters/CN=dns"
+    )
     corefile = machine.home / "Corefile"
     # Records and answers are kept for a second: pods come and go all the time here.
     corefile.write_text(

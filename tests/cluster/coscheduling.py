@@ -19,7 +19,9 @@ def suits_the_cluster() -> bool:
 
 
 def start_coscheduler(cluster: LocalCluster) -> None:
-    """Install the CRD and start the scheduler as its chart configures it. It runs until the cluster ends.
+    """Install the CRD and start the scheduler as its chart configures it.
+
+    It runs until the cluster ends.
 
     Raises
     ------
@@ -31,7 +33,12 @@ def start_coscheduler(cluster: LocalCluster) -> None:
     cluster.wait_for_crds("podgroups.scheduling.x-k8s.io")
     profile = {
         "schedulerName": SCHEDULER,
-        "plugins": {"multiPoint": {"enabled": [{"name": "Coscheduling"}], "disabled": [{"name": "PrioritySort"}]}},
+        "plugins": {
+            "multiPoint": {
+                "enabled": [{"name": "Coscheduling"}],
+                "disabled": [{"name": "PrioritySort"}],
+            }
+        },
         "pluginConfig": [{"name": "Coscheduling", "args": {"permitWaitingTimeSeconds": 10}}],
     }
     configuration = {
@@ -43,16 +50,23 @@ def start_coscheduler(cluster: LocalCluster) -> None:
     }
     machine = cluster.machine(CONTROL_PLANE)
     (machine.home / "coscheduler.json").write_text(json.dumps(configuration))
-    machine.start("coscheduler", [coscheduler(), f"--config={machine.home}/coscheduler.json", "--secure-port=0"])
+    machine.start(
+        "coscheduler",
+        [coscheduler(), f"--config={machine.home}/coscheduler.json", "--secure-port=0"],
+    )
 
 
 @contextmanager
 def simulated_gpus(cluster: LocalCluster, by_node: Mapping[str, int]) -> Iterator[None]:
-    """Give nodes GPUs as an extended resource, which schedulers and kubelets count like that of a device plugin."""
+    """Give nodes GPUs as an extended resource, which schedulers and kubelets count like that of a
+    device plugin.
+    """
 
     def advertise(node: str, amount: str | None) -> None:
         patch = json.dumps({"status": {"capacity": {GPU: amount}, "allocatable": {GPU: amount}}})
-        cluster.kubectl("patch", "node", node, "--subresource=status", "--type=merge", f"--patch={patch}")
+        cluster.kubectl(
+            "patch", "node", node, "--subresource=status", "--type=merge", f"--patch={patch}"
+        )
 
     try:
         for node, amount in by_node.items():

@@ -3,18 +3,21 @@
 ``apiserver``
     An API server alone: for the CRD, CEL, RBAC, dry runs, scale. Mark such tests ``apiserver``.
 ``cluster``
-    A cluster with three nodes, or the one that ``FEDCORE_E2E_KUBECONFIG`` and ``FEDCORE_E2E_CONTEXT`` name. Mark ``e2e``.
+    A cluster with three nodes, or the one that ``FEDCORE_E2E_KUBECONFIG`` and
+    ``FEDCORE_E2E_CONTEXT`` name. Mark ``e2e``.
 ``local_cluster``
     The same, where the test cuts cables or reaches into nodes: skipped on a foreign cluster.
-``coordinator_image``, ``numpy_worker_image``, ``torch_worker_image``, ``operator_image``, ``gateway_image``
-    Names of FedCore's images, which every node has: built from this checkout, or those of ``FEDCORE_E2E_REGISTRY``.
+``coordinator_image``, ``numpy_worker_image``, ``torch_worker_image``, ``operator_image``,
+``gateway_image``
+    Names of FedCore's images, which every node has: built from this checkout, or those of
+    ``FEDCORE_E2E_REGISTRY``.
 ``prometheus_image``
     Name of an image of Debian's Prometheus, which every node of ``local_cluster`` has.
 ``namespace``
     A namespace of ``cluster`` for one test, at pod security level restricted.
 
-All but ``namespace`` live as long as the session. Where one cannot run, tests are skipped with the reason; with ``CI`` set
-they fail.
+All but ``namespace`` live as long as the session. Where one cannot run, tests are skipped with the
+reason; with ``CI`` set they fail.
 """
 
 import fcntl
@@ -46,19 +49,26 @@ MARKERS = ("apiserver", "e2e")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run tests on a cluster last, so that a mistake shows early, and give them their own time: starting one is not charged to it."""
-    # Among them, those that share the operator's release come last. Others install releases of their own; see `without_release`.
+    """Run tests on a cluster last, so that a mistake shows early, and give them their own time:
+    starting one is not charged to it.
+    """
+    # Among them, those that share the operator's release come last. Others install releases of
+    # their own; see `without_release`.
     with_operator = {item.path for item in items if "operator" in getattr(item, "fixturenames", ())}
     items.sort(key=lambda item: (_rank(item), item.path in with_operator))
     for item in items:
         if _rank(item) and not item.get_closest_marker("timeout"):
             seconds = LONG_SECONDS if item.get_closest_marker("long") else TEST_SECONDS
-            # By a signal: the test fails and the rest goes on. The other method ends the whole process, and the cluster with it.
+            # By a signal: the test fails and the rest goes on. The other method ends the whole
+            # process, and the cluster with it.
             item.add_marker(pytest.mark.timeout(seconds, func_only=True, method="signal"))
 
 
 def _rank(item: pytest.Item) -> int:
-    return max((rank for rank, marker in enumerate(MARKERS, 1) if item.get_closest_marker(marker)), default=0)
+    return max(
+        (rank for rank, marker in enumerate(MARKERS, 1) if item.get_closest_marker(marker)),
+        default=0,
+    )
 
 
 @pytest.fixture(scope="session")
@@ -73,12 +83,20 @@ def apiserver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
 
 
 @pytest.fixture(scope="session")
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
+def cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Kubernetes]:
     """A cluster with nodes."""
     if given := os.environ.get("FEDCORE_E2E_KUBECONFIG"):
-        yield existing_cluster(Path(given), os.environ.get("FEDCORE_E2E_CONTEXT", ""), tmp_path_factory.mktemp("kubeconfig"))
+        yield existing_cluster(
+            Path(given),
+            os.environ.get("FEDCORE_E2E_CONTEXT", ""),
+            tmp_path_factory.mktemp("kubeconfig"),
+        )
         return
-    torch = any("torch_worker_image" in getattr(item, "fixturenames", ()) for item in request.session.items)
+    torch = any(
+        "torch_worker_image" in getattr(item, "fixturenames", ()) for item in request.session.items
+    )
     with own_cluster(NODES, torch=torch) as running:
         yield running
 
@@ -87,7 +105,10 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 def local_cluster(cluster: Kubernetes) -> LocalCluster:
     """The cluster, if it is ours."""
     if not isinstance(cluster, LocalCluster):
-        pytest.skip("reaches into the machines of the cluster; the one of FEDCORE_E2E_KUBECONFIG is not ours")
+        pytest.skip(
+            "reaches into the machines of the cluster; the one of FEDCORE_E2E_KUBECONFIG is not "
+            "ours"
+        )
     return cluster
 
 
@@ -105,7 +126,9 @@ def numpy_worker_image(cluster: Kubernetes) -> str:
 
 @pytest.fixture(scope="session")
 def torch_worker_image(cluster: Kubernetes) -> str:
-    """A worker's with torch: minutes to build the first time, so the nodes have it only if a test of the session has this argument."""
+    """A worker's with torch: minutes to build the first time, so the nodes have it only if a test
+    of the session has this argument.
+    """
     return _image(cluster, "worker")
 
 
@@ -136,9 +159,13 @@ def namespace(cluster: Kubernetes) -> Iterator[str]:
 
 @contextmanager
 def without_release(cluster: Kubernetes) -> Iterator[LocalCluster]:
-    """Lend the session's cluster to tests that install the chart themselves, and remove afterwards what they have added."""
+    """Lend the session's cluster to tests that install the chart themselves, and remove afterwards
+    what they have added.
+    """
     if not isinstance(cluster, LocalCluster):
-        pytest.skip("installs and removes the CRDs; the cluster of FEDCORE_E2E_KUBECONFIG is not ours")
+        pytest.skip(
+            "installs and removes the CRDs; the cluster of FEDCORE_E2E_KUBECONFIG is not ours"
+        )
     assert not _releases(cluster), "this test has to run before those with the fixture `operator`"
     namespaces = set(cluster.kubectl("get", "namespaces", "--output=name").split())
     try:
@@ -155,8 +182,20 @@ def uninstall_all(cluster: Kubernetes) -> None:
     if "federatedjobs" in cluster.kubectl("get", "crd", "--output=name"):
         cluster.kubectl("delete", "federatedjobs", "--all", "--all-namespaces", "--wait=false")
     for release in _releases(cluster):
-        cluster.helm("uninstall", release["name"], f"--namespace={release['namespace']}", "--wait", "--timeout=180s")
-    cluster.kubectl("delete", "crd", "federatedjobs.fedcore.dev", "federatedsites.fedcore.dev", "--ignore-not-found")
+        cluster.helm(
+            "uninstall",
+            release["name"],
+            f"--namespace={release['namespace']}",
+            "--wait",
+            "--timeout=180s",
+        )
+    cluster.kubectl(
+        "delete",
+        "crd",
+        "federatedjobs.fedcore.dev",
+        "federatedsites.fedcore.dev",
+        "--ignore-not-found",
+    )
 
 
 def _releases(cluster: Kubernetes) -> list[dict[str, str]]:
@@ -165,7 +204,10 @@ def _releases(cluster: Kubernetes) -> list[dict[str, str]]:
 
 @contextmanager
 def own_cluster(nodes: int, *, torch: bool = False, ipv6: bool = False) -> Iterator[LocalCluster]:
-    """A further cluster, for tests of what there can be only once. Its nodes have the images, with ``torch`` also that with PyTorch."""
+    """A further cluster, for tests of what there can be only once.
+
+    Its nodes have the images, with ``torch`` also that with PyTorch.
+    """
     if os.environ.get("FEDCORE_E2E_KUBECONFIG"):
         pytest.skip("needs a cluster of its own; the one of FEDCORE_E2E_KUBECONFIG is in use")
     try:
@@ -183,7 +225,10 @@ def own_cluster(nodes: int, *, torch: bool = False, ipv6: bool = False) -> Itera
 
 @contextmanager
 def start_lock(mode: int) -> Iterator[None]:
-    """Hold the lock that starts of clusters share. A start clears and takes free slots, so a test that looks at one holds it alone."""
+    """Hold the lock that starts of clusters share.
+
+    A start clears and takes free slots, so a test that looks at one holds it alone.
+    """
     with (cache() / "starts.lock").open("w") as lock:
         fcntl.flock(lock, mode)
         yield
@@ -200,7 +245,10 @@ def existing_cluster(kubeconfig: Path, context: str, folder: Path) -> Kubernetes
         No context was named, or the file has no such context.
     """
     if not context:
-        raise ClusterError("FEDCORE_E2E_KUBECONFIG is set: FEDCORE_E2E_CONTEXT has to name the context that tests may use")
+        raise ClusterError(
+            "FEDCORE_E2E_KUBECONFIG is set: FEDCORE_E2E_CONTEXT has to name the context that "
+            "tests may use"
+        )
     kubectl, helm = _tool("kubectl"), _tool("helm")
     return Kubernetes(minified(kubeconfig, context, kubectl, folder / "kubeconfig"), kubectl, helm)
 
@@ -210,7 +258,10 @@ def _image(cluster: Kubernetes, name: str) -> str:
         return reference(name)
     registry = os.environ.get("FEDCORE_E2E_REGISTRY")
     if not registry:
-        pytest.skip("FEDCORE_E2E_REGISTRY does not say where the cluster finds images; `make images REGISTRY=... PUSH=1` pushes them")
+        pytest.skip(
+            "FEDCORE_E2E_REGISTRY does not say where the cluster finds images; `make images "
+            "REGISTRY=... PUSH=1` pushes them"
+        )
     return IMAGES[name].reference(registry, os.environ.get("FEDCORE_E2E_TAG") or version())
 
 

@@ -1,8 +1,9 @@
 """The images that nodes start with, unpacked once for all nodes of all clusters.
 
-Importing them into three nodes takes a minute and a half of processor time, for each cluster. So one containerd imports them, and its
-folder is kept in the cache. A node gets copies of the two databases, and symbolic links to the layers and blobs, which containerd never
-changes. What a node pulls or writes later is its own.
+Importing them into three nodes takes a minute and a half of processor time, for each cluster. So
+one containerd imports them, and its folder is kept in the cache. A node gets copies of the two
+databases, and symbolic links to the layers and blobs, which containerd never changes. What a node
+pulls or writes later is its own.
 """
 
 import fcntl
@@ -25,7 +26,11 @@ _SHARED = (Path("io.containerd.content.v1.content/blobs/sha256"), _SNAPSHOTTER /
 
 
 def image_store(archives: Sequence[Path]) -> Path:
-    """Return a folder of containerd with the images of these archives, whose names must say what is in them. It is made if need be."""
+    """Return a folder of containerd with the images of these archives, whose names must say what is
+    in them.
+
+    It is made if need be.
+    """
     inputs = (run(["containerd", "--version"]), sorted(archive.name for archive in archives))
     store = cache() / "stores" / hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]
     store.parent.mkdir(parents=True, exist_ok=True)
@@ -53,15 +58,23 @@ def link_images(store: Path, machine: Machine) -> None:
 def start_containerd(machine: Machine, configuration: str) -> None:
     """Start containerd with the text of its configuration file, and wait until it answers."""
     path = machine.home / "containerd.toml"
-    path.write_text(f'version = 2\n[plugins."io.containerd.internal.v1.opt"]\n  path = "/var/lib/containerd/opt"\n{configuration}')
+    path.write_text(
+        'version = 2\n[plugins."io.containerd.internal.v1.opt"]\n'
+        f'  path = "/var/lib/containerd/opt"\n{configuration}'
+    )
     machine.start("containerd", ["containerd", "--config", path])
-    wait_until(f"containerd of {machine.name}", lambda: machine.answers("ctr", "version"), log=machine.home / "containerd.log")
+    wait_until(
+        f"containerd of {machine.name}",
+        lambda: machine.answers("ctr", "version"),
+        log=machine.home / "containerd.log",
+    )
 
 
 def import_image(machine: Machine, archive: Path) -> None:
     """Give a machine the images of an archive, as if it had pulled them.
 
-    They are unpacked now. Left to pods that start together, that can outlast the kubelet's two minutes for a container, again and again.
+    They are unpacked now. Left to pods that start together, that can outlast the kubelet's two
+    minutes for a container, again and again.
     """
     machine.run("ctr", "--namespace=k8s.io", "images", "import", archive, seconds=600)
 

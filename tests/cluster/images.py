@@ -1,7 +1,9 @@
-"""FedCore's images for tests: built as users build them, on a Debian base made here, since no registry may be in reach.
+"""FedCore's images for tests: built as users build them, on a Debian base made here, since no
+registry may be in reach.
 
-Base images, layers and archives are kept in the cache; only what changed is built again. An archive is named by a hash over all
-that goes into its image, so that nothing at all is done for one that is there.
+Base images, layers and archives are kept in the cache; only what changed is built again. An archive
+is named by a hash over all that goes into its image, so that nothing at all is done for one that is
+there.
 """
 
 import fcntl
@@ -42,22 +44,37 @@ class Base:
     def recipe(self) -> list[str]:
         """Options of mmdebstrap."""
         left_out = [f"--dpkgopt=path-exclude={pattern}" for pattern in UNUSED_FILES]
-        create = f'micromamba create --yes --quiet --prefix "$1{CONDA}" --relocate-prefix {CONDA} --always-copy'
-        conda = f"{create} --override-channels --channel conda-forge {shlex.join(self.conda_packages)}"
+        create = (
+            f'micromamba create --yes --quiet --prefix "$1{CONDA}" --relocate-prefix {CONDA} '
+            "--always-copy"
+        )
+        conda = (
+            f"{create} --override-channels --channel conda-forge {shlex.join(self.conda_packages)}"
+        )
         hooks = [f"--customize-hook={conda}"] if self.conda_packages else []
-        return ["--mode=root", "--variant=essential", f"--include={','.join(self.packages)}", *left_out, *hooks, _suite()]
+        return [
+            "--mode=root",
+            "--variant=essential",
+            f"--include={','.join(self.packages)}",
+            *left_out,
+            *hooks,
+            _suite(),
+        ]
 
     @property
     def reference(self) -> str:
         """Name of the image, which changes with the recipe."""
-        return f"localhost/fedcore-test-base:{hashlib.sha256(repr(self.recipe()).encode()).hexdigest()[:12]}"
+        return f"localhost/fedcore-test-base:{hashlib.sha256(repr(self.recipe()).encode()).hexdigest()[:12]}"  # noqa: E501
 
 
 PYTHON = Base(("python3", "python3-venv", "libstdc++6", "ca-certificates"))
 PROMETHEUS = Base(("prometheus",))
 """What scrapes jobs in tests; Debian's package is all of the image."""
 HAPROXY = Base(("haproxy",))
-TORCH = Base(("libstdc++6", "ca-certificates"), ("python=3.12", "pytorch-cpu=2.13", "torchvision", "libblas=*=*openblas"))
+TORCH = Base(
+    ("libstdc++6", "ca-certificates"),
+    ("python=3.12", "pytorch-cpu=2.13", "torchvision", "libblas=*=*openblas"),
+)
 
 TEST_IMAGES: dict[str, tuple[Image, Base]] = {
     "operator": (IMAGES["operator"], PYTHON),
@@ -80,9 +97,14 @@ def node_images(*, torch: bool = False) -> Path:
     The worker with PyTorch is there on request only, as it takes minutes to build.
     """
     names = [name for name in TEST_IMAGES if torch or name != "worker"]
-    if not any(map(is_archived, names)):  # before the builds, since the tests of `make images` need their layers
+    # Before the builds, since the tests of `make images` need their layers.
+    if not any(map(is_archived, names)):
         with storage() as buildah:
-            prune_layers(buildah, {reference(one) for one in TEST_IMAGES} | {one.reference for _, one in TEST_IMAGES.values()})
+            prune_layers(
+                buildah,
+                {reference(one) for one in TEST_IMAGES}
+                | {one.reference for _, one in TEST_IMAGES.values()},
+            )
     return image_store([*map(archive, names), base_archive(PROMETHEUS)])
 
 
@@ -114,7 +136,9 @@ def archive(name: str) -> Path:
 
 
 def base_archive(base: Base) -> Path:
-    """Make a base image that is used as it is, or find it, and return an archive of it; raises as `archive`."""
+    """Make a base image that is used as it is, or find it, and return an archive of it; raises as
+    `archive`.
+    """
     name, _, recipe = base.reference.rpartition("/")[2].partition(":")
     path = _folder() / f"{name}-{recipe}.tar"
     with suppress(FileNotFoundError):
@@ -134,18 +158,35 @@ def is_archived(name: str) -> bool:
 
 
 def fingerprint(name: str) -> str:
-    """Hash over all that goes into an image: how it is made, its base, and every file of the build context."""
+    """Hash over all that goes into an image: how it is made, its base, and every file of the build
+    context.
+    """
     image, base = TEST_IMAGES[name]
     digest = hashlib.sha256(repr((image, base.recipe(), reference(name))).encode())
-    for path in [ROOT / "images/build.py", ROOT / "images" / image.folder / "Dockerfile", *context()]:
-        digest.update(f"{path.relative_to(ROOT)} {hashlib.sha256(path.read_bytes()).hexdigest()}\n".encode())
+    for path in [
+        ROOT / "images/build.py",
+        ROOT / "images" / image.folder / "Dockerfile",
+        *context(),
+    ]:
+        digest.update(
+            f"{path.relative_to(ROOT)} {hashlib.sha256(path.read_bytes()).hexdigest()}\n".encode()
+        )
     return digest.hexdigest()[:12]
 
 
 def context() -> list[Path]:
     """Files that builds see, as .dockerignore says: it leaves out all but what it names."""
-    tops = [ROOT / line[1:] for line in (ROOT / ".dockerignore").read_text(encoding="utf-8").splitlines() if line.startswith("!")]
-    files = [file for top in tops for file in ([top] if top.is_file() else top.rglob("*")) if file.is_file()]
+    tops = [
+        ROOT / line[1:]
+        for line in (ROOT / ".dockerignore").read_text(encoding="utf-8").splitlines()
+        if line.startswith("!")
+    ]
+    files = [
+        file
+        for top in tops
+        for file in ([top] if top.is_file() else top.rglob("*"))
+        if file.is_file()
+    ]
     return sorted(file for file in files if "__pycache__" not in file.parts)
 
 
@@ -175,9 +216,14 @@ def storage() -> Iterator[list[str]]:
 
 
 def storage_environment(folder: Path) -> dict[str, str]:
-    """The same storage for a program that calls buildah itself; its configuration is written into ``folder``."""
+    """The same storage for a program that calls buildah itself; its configuration is written into
+    ``folder``.
+    """
     configuration = folder / "storage.conf"
-    configuration.write_text(f'[storage]\ndriver = "overlay"\ngraphroot = "{_folder()}/storage"\nrunroot = "{_folder()}/run"\n')
+    configuration.write_text(
+        f'[storage]\ndriver = "overlay"\ngraphroot = "{_folder()}/storage"\n'
+        f'runroot = "{_folder()}/run"\n'
+    )
     return {**os.environ, "CONTAINERS_STORAGE_CONF": str(configuration)}
 
 
@@ -194,20 +240,43 @@ def ensure_base(base: Base, buildah: list[str]) -> None:
         return
     tree = _folder() / "base.tar"
     run(["mmdebstrap", *base.recipe(), tree, *_sources()], seconds=BASE_SECONDS)
-    recipe = f"FROM scratch\nADD {tree.name} /\n" + (f"ENV PATH={CONDA}/bin:/usr/bin:/bin\n" if base.conda_packages else "")
-    run([*buildah, "build", f"--tag={base.reference}", "--isolation=chroot", "--file=-", tree.parent], stdin=recipe, seconds=600)
+    recipe = f"FROM scratch\nADD {tree.name} /\n" + (
+        f"ENV PATH={CONDA}/bin:/usr/bin:/bin\n" if base.conda_packages else ""
+    )
+    run(
+        [
+            *buildah,
+            "build",
+            f"--tag={base.reference}",
+            "--isolation=chroot",
+            "--file=-",
+            tree.parent,
+        ],
+        stdin=recipe,
+        seconds=600,
+    )
     tree.unlink()
 
 
 def _suite() -> str:
-    """This machine's own release if it is Debian, so that its package sources fit; else the one that tests know."""
+    """This machine's own release if it is Debian, so that its package sources fit; else the one
+    that tests know.
+    """
     release = Path("/etc/os-release").read_text(encoding="utf-8")
     codename = re.search(r"^VERSION_CODENAME=(\w+)", release, re.MULTILINE)
-    return codename[1] if codename and re.search(r"^ID=debian$", release, re.MULTILINE) else "bookworm"
+    return (
+        codename[1] if codename and re.search(r"^ID=debian$", release, re.MULTILINE) else "bookworm"
+    )
 
 
 def _sources() -> list[Path]:
     """Where this Debian gets packages from; elsewhere mmdebstrap's default is right."""
-    if not re.search(r"^ID=debian$", Path("/etc/os-release").read_text(encoding="utf-8"), re.MULTILINE):
+    if not re.search(
+        r"^ID=debian$", Path("/etc/os-release").read_text(encoding="utf-8"), re.MULTILINE
+    ):
         return []
-    return [path for path in (Path("/etc/apt/sources.list.d/debian.sources"), Path("/etc/apt/sources.list")) if path.exists()][:1]
+    return [
+        path
+        for path in (Path("/etc/apt/sources.list.d/debian.sources"), Path("/etc/apt/sources.list"))
+        if path.exists()
+    ][:1]

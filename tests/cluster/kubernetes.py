@@ -1,4 +1,6 @@
-"""A handle on a Kubernetes API for tests: kubectl and helm with the right cluster, and little more."""
+"""A handle on a Kubernetes API for tests: kubectl and helm with the right cluster, and
+little more.
+"""
 
 import json
 import os
@@ -16,7 +18,8 @@ from tests.cluster.errors import ClusterError
 Manifest = dict[str, Any]
 
 BRIEF_GO_PROGRAM = {"GOGC": "1000", "GOMAXPROCS": "1"}
-"""kubectl and helm start thousands of times. With less garbage collection and one thread they take a third less processor time."""
+"""kubectl and helm start thousands of times. With less garbage collection and one thread they take
+a third less processor time."""
 
 
 @dataclass(frozen=True)
@@ -27,9 +30,16 @@ class Kubernetes:
     kubectl_program: Path
     helm_program: Path
 
-    def kubectl(self, *arguments: str | Path, stdin: str | None = None, seconds: float = PATIENCE) -> str:
+    def kubectl(
+        self, *arguments: str | Path, stdin: str | None = None, seconds: float = PATIENCE
+    ) -> str:
         """Run kubectl and return what it printed, or raise ClusterError with what it said."""
-        return run([self.kubectl_program, *arguments], stdin=stdin, environment=self.environment(), seconds=seconds)
+        return run(
+            [self.kubectl_program, *arguments],
+            stdin=stdin,
+            environment=self.environment(),
+            seconds=seconds,
+        )
 
     def helm(self, *arguments: str | Path, seconds: float = 2 * PATIENCE) -> str:
         """Run helm likewise."""
@@ -40,7 +50,9 @@ class Kubernetes:
         return json.loads(self.kubectl("get", *arguments, "--output=json"))
 
     def poll_job(self, namespace: str, name: str) -> Any:
-        """Return a FederatedJob like `get`, but without starting kubectl, which would take a quarter of a core while a test waits."""
+        """Return a FederatedJob like `get`, but without starting kubectl, which would take a
+        quarter of a core while a test waits.
+        """
         return self._custom_objects.get_namespaced_custom_object(
             "fedcore.dev", "v1alpha1", namespace, "federatedjobs", name, _request_timeout=PATIENCE
         )
@@ -54,23 +66,40 @@ class Kubernetes:
     def apply(self, *objects: Manifest, namespace: str = "default") -> None:
         """Apply objects on the server's side; unknown fields are errors."""
         items = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
-        self.kubectl("apply", "--server-side", "--validate=strict", f"--namespace={namespace}", "--filename=-", stdin=items)
+        self.kubectl(
+            "apply",
+            "--server-side",
+            "--validate=strict",
+            f"--namespace={namespace}",
+            "--filename=-",
+            stdin=items,
+        )
 
     def wait_for_crds(self, *names: str) -> None:
         """Wait until the named CustomResourceDefinitions are established.
 
-        A new CRD has ``conditions: null``, on which ``kubectl wait --for=condition`` fails instead of waiting.
+        A new CRD has ``conditions: null``, on which ``kubectl wait --for=condition`` fails instead
+        of waiting.
         """
-        wait_until(f"CRDs {', '.join(names)}", lambda: all(is_established(self.get("crd", name)) for name in names))
+        wait_until(
+            f"CRDs {', '.join(names)}",
+            lambda: all(is_established(self.get("crd", name)) for name in names),
+        )
 
     @contextmanager
     def namespace(self, *, level: str = "restricted") -> Iterator[str]:
-        """A namespace of its own, which enforces a level of pod security; deleted at the end, without waiting for it."""
+        """A namespace of its own, which enforces a level of pod security; deleted at the end,
+        without waiting for it.
+        """
         name = f"test-{secrets.token_hex(4)}"
         labels = {"pod-security.kubernetes.io/enforce": level}
-        self.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}})
+        self.apply(
+            {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
+        )
         # Until a controller has made the account, the API server refuses pods.
-        wait_until(f"service account of {name}", lambda: self._exists("serviceaccount/default", name))
+        wait_until(
+            f"service account of {name}", lambda: self._exists("serviceaccount/default", name)
+        )
         try:
             yield name
         finally:
@@ -93,11 +122,15 @@ class Kubernetes:
 def is_established(crd: Manifest) -> bool:
     """Whether the API server serves the resource that ``crd`` defines."""
     conditions = crd["status"].get("conditions") or []
-    return any(condition["type"] == "Established" and condition["status"] == "True" for condition in conditions)
+    return any(
+        condition["type"] == "Established" and condition["status"] == "True"
+        for condition in conditions
+    )
 
 
 def minified(kubeconfig: Path, context: str, kubectl: Path, target: Path) -> Path:
-    """Write a kubeconfig with nothing but ``context`` in it, so that no test can meet another cluster by mistake.
+    """Write a kubeconfig with nothing but ``context`` in it, so that no test can meet another
+    cluster by mistake.
 
     Raises
     ------
@@ -105,7 +138,16 @@ def minified(kubeconfig: Path, context: str, kubectl: Path, target: Path) -> Pat
         The file cannot be read or has no such context.
     """
     config = run(
-        [kubectl, f"--kubeconfig={kubeconfig}", "config", "view", f"--context={context}", "--minify", "--flatten"], environment=os.environ
+        [
+            kubectl,
+            f"--kubeconfig={kubeconfig}",
+            "config",
+            "view",
+            f"--context={context}",
+            "--minify",
+            "--flatten",
+        ],
+        environment=os.environ,
     )
     target.touch(mode=0o600)
     target.write_text(config)

@@ -9,7 +9,8 @@ from tests.cluster.machine import Machine
 
 @dataclass(frozen=True)
 class Addresses:
-    """Addresses of the cluster in one slot; those of pods and services repeat in each, as they cannot be seen from outside.
+    """Addresses of the cluster in one slot; those of pods and services repeat in each, as they
+    cannot be seen from outside.
 
     A cluster has either IPv4 or IPv6, never both.
     """
@@ -57,7 +58,14 @@ class Addresses:
 
     def assign(self, address: str, device: str) -> list[str]:
         """Command that gives a device the address of a machine, for use at once."""
-        return ["ip", "addr", "add", *([f"{address}/64", "nodad"] if self.ipv6 else [f"{address}/24"]), "dev", device]
+        return [
+            "ip",
+            "addr",
+            "add",
+            *([f"{address}/64", "nodad"] if self.ipv6 else [f"{address}/24"]),
+            "dev",
+            device,
+        ]
 
     def _machine(self, number: int) -> str:
         return f"fdfc:123:{self.slot}::{number}" if self.ipv6 else f"10.123.{self.slot}.{number}"
@@ -69,7 +77,21 @@ def build_switch(control_plane: Machine, addresses: Addresses) -> None:
     control_plane.network("ip", "link", "add", "switch", "type", "bridge")
     control_plane.network(*addresses.assign(addresses.control_plane, "switch"))
     control_plane.network("ip", "link", "set", "switch", "up")
-    run(["ip", "link", "add", addresses.host_device, "type", "veth", "peer", "name", "host", "netns", str(control_plane.pid)])
+    run(
+        [
+            "ip",
+            "link",
+            "add",
+            addresses.host_device,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "host",
+            "netns",
+            str(control_plane.pid),
+        ]
+    )
     control_plane.network("ip", "link", "set", "host", "master", "switch", "up")
     run(addresses.assign(addresses.host, addresses.host_device))
     run(["ip", "link", "set", addresses.host_device, "up"])
@@ -78,16 +100,38 @@ def build_switch(control_plane: Machine, addresses: Addresses) -> None:
 def plug_in(control_plane: Machine, node: Machine, number: int, addresses: Addresses) -> None:
     """Connect a node to the switch; the control plane routes to its pods."""
     _forward_ipv6(node, addresses)
-    control_plane.network("ip", "link", "add", node.name, "type", "veth", "peer", "name", "eth0", "netns", str(node.pid))
+    control_plane.network(
+        "ip",
+        "link",
+        "add",
+        node.name,
+        "type",
+        "veth",
+        "peer",
+        "name",
+        "eth0",
+        "netns",
+        str(node.pid),
+    )
     control_plane.network("ip", "link", "set", node.name, "master", "switch", "up")
     node.network(*addresses.assign(addresses.node(number), "eth0"))
     node.network("ip", "link", "set", "eth0", "up")
     node.network("ip", "route", "add", "default", "via", addresses.control_plane)
     # Traffic between pods of one node crosses its bridge; policies have to see it too.
-    node.network("sysctl", "-qw", f"net.bridge.bridge-nf-call-{'ip6tables' if addresses.ipv6 else 'iptables'}=1")
-    control_plane.network("ip", "route", "add", addresses.pods(number), "via", addresses.node(number))
+    node.network(
+        "sysctl",
+        "-qw",
+        f"net.bridge.bridge-nf-call-{'ip6tables' if addresses.ipv6 else 'iptables'}=1",
+    )
+    control_plane.network(
+        "ip", "route", "add", addresses.pods(number), "via", addresses.node(number)
+    )
 
 
 def _forward_ipv6(machine: Machine, addresses: Addresses) -> None:
-    if addresses.ipv6:  # without duplicate address detection, which keeps a new device from routing for a second or two
-        machine.network("sysctl", "-qw", "net.ipv6.conf.all.forwarding=1", "net.ipv6.conf.default.accept_dad=0")
+    # Without duplicate address detection, which keeps a new device from routing for a second or
+    # two.
+    if addresses.ipv6:
+        machine.network(
+            "sysctl", "-qw", "net.ipv6.conf.all.forwarding=1", "net.ipv6.conf.default.accept_dad=0"
+        )

@@ -1,4 +1,6 @@
-"""A node: containerd, kubelet, kube-proxy, and kube-router for network policies, on a machine of its own."""
+"""A node: containerd, kubelet, kube-proxy, and kube-router for network policies, on a machine of
+its own.
+"""
 
 import json
 import textwrap
@@ -18,16 +20,26 @@ from tests.cluster.slots import Slot, control_groups
 POLICIES_HEALTH_PORT = 20244
 
 VOLUMES = 25
-"""Local volumes that each node offers. Each is used once, so one node must have enough for all claims of a session."""
+"""Local volumes that each node offers. Each is used once, so one node must have enough for all
+claims of a session."""
 
 
-def start_node(machine: Machine, number: int, slot: Slot, server: ApiServer, images: Path | None) -> None:
-    """Start containerd, kubelet and kube-proxy of node ``number``, with the images of a store. It is ready when the API says so."""
+def start_node(
+    machine: Machine, number: int, slot: Slot, server: ApiServer, images: Path | None
+) -> None:
+    """Start containerd, kubelet and kube-proxy of node ``number``, with the images of a store.
+
+    It is ready when the API says so.
+    """
     addresses = server.network
     home = machine.home
     _start_runtime(machine, number, addresses, images)
-    kubeconfig = server.authority.kubeconfig(home / "kubelet.kubeconfig", server.url, f"/O=system:nodes/CN=system:node:{machine.name}")
-    proxy = server.authority.kubeconfig(home / "proxy.kubeconfig", server.url, "/CN=system:kube-proxy")
+    kubeconfig = server.authority.kubeconfig(
+        home / "kubelet.kubeconfig", server.url, f"/O=system:nodes/CN=system:node:{machine.name}"
+    )
+    proxy = server.authority.kubeconfig(
+        home / "proxy.kubeconfig", server.url, "/CN=system:kube-proxy"
+    )
     machine.start(
         "kubelet",
         [
@@ -52,14 +64,22 @@ def start_node(machine: Machine, number: int, slot: Slot, server: ApiServer, ima
 
 
 def start_policies(machine: Machine, number: int, server: ApiServer, addresses: Addresses) -> None:
-    """Start what enforces network policies on a node that is known to the API, and wait until it does.
+    """Start what enforces network policies on a node that is known to the API, and wait until it
+    does.
 
-    kube-router looks for its node once and gives up. Unnoticed, that would leave every policy without effect. It comes after kube-proxy's
-    first pass: if both change the packet filter at once, that pass fails, and may not be repeated for minutes.
+    kube-router looks for its node once and gives up. Unnoticed, that would leave every policy
+    without effect. It comes after kube-proxy's first pass: if both change the packet filter at
+    once, that pass fails, and may not be repeated for minutes.
     """
     save = "ip6tables-save" if addresses.ipv6 else "iptables-save"
-    wait_until(f"services of {machine.name}", lambda: f"{addresses.first_service}/" in machine.run(save, "--table=nat"), seconds=60)
-    kubeconfig = server.authority.kubeconfig(machine.home / "router.kubeconfig", server.url, "/O=system:masters/CN=kube-router")
+    wait_until(
+        f"services of {machine.name}",
+        lambda: f"{addresses.first_service}/" in machine.run(save, "--table=nat"),
+        seconds=60,
+    )
+    kubeconfig = server.authority.kubeconfig(
+        machine.home / "router.kubeconfig", server.url, "/O=system:masters/CN=kube-router"
+    )
     machine.start(
         "router",
         [
@@ -74,7 +94,8 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
             f"--service-cluster-ip-range={addresses.services}",
             *(["--enable-ipv6=true", "--enable-ipv4=false"] if addresses.ipv6 else []),
             f"--health-port={POLICIES_HEALTH_PORT}",
-            "--iptables-sync-period=30s",  # it also follows every change; a pass starts dozens of processes
+            # It also follows every change; a pass starts dozens of processes.
+            "--iptables-sync-period=30s",
         ],
     )
     url = f"http://{host_port(addresses.node(number), POLICIES_HEALTH_PORT)}/healthz"
@@ -92,19 +113,26 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
 def _repair_ipv6_policies(machine: Machine) -> list[str]:
     """Work around two bugs of kube-router 2.1 with IPv6, and return the command to start it with.
 
-    Its rules name the ipsets without the prefix that it gives them, and reject neighbor discovery. So they are edited on their way.
+    Its rules name the ipsets without the prefix that it gives them, and reject neighbor discovery.
+    So they are edited on their way.
     """
     edits = "s/--match-set KUBE/--match-set inet6:KUBE/g; s/-j REJECT *$/! -p icmpv6 -j REJECT/"
     wrapper = machine.home / "bin/ip6tables-restore"
     wrapper.parent.mkdir()
-    wrapper.write_text(f"#!/bin/sh\nsed '{edits}' | PATH='{search_path()}' ip6tables-restore \"$@\"\n")
+    wrapper.write_text(
+        f"#!/bin/sh\nsed '{edits}' | PATH='{search_path()}' ip6tables-restore \"$@\"\n"
+    )
     wrapper.chmod(0o755)
     return ["env", f"PATH={wrapper.parent}:{search_path()}"]
 
 
 def volumes(machine: Machine) -> list[dict[str, object]]:
     """Make the folders of a node's local volumes and return the PersistentVolumes."""
-    term = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [machine.name]}]}
+    term = {
+        "matchExpressions": [
+            {"key": "kubernetes.io/hostname", "operator": "In", "values": [machine.name]}
+        ]
+    }
     made: list[dict[str, object]] = []
     for index in range(1, VOLUMES + 1):
         folder = machine.home / f"volume-{index}"
@@ -117,14 +145,24 @@ def volumes(machine: Machine) -> list[dict[str, object]]:
             "local": {"path": str(folder)},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
         }
-        made.append({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"{machine.name}-{index}"}, "spec": spec})
+        made.append(
+            {
+                "apiVersion": "v1",
+                "kind": "PersistentVolume",
+                "metadata": {"name": f"{machine.name}-{index}"},
+                "spec": spec,
+            }
+        )
     return made
 
 
-def _start_runtime(machine: Machine, number: int, addresses: Addresses, images: Path | None) -> None:
+def _start_runtime(
+    machine: Machine, number: int, addresses: Addresses, images: Path | None
+) -> None:
     home = machine.home
     if images is not None:
-        # Little is left to write. On a disk, the end of each container would wait for all that any process has written to it.
+        # Little is left to write. On a disk, the end of each container would wait for all that any
+        # process has written to it.
         machine.run("mount", "--types=tmpfs", "tmpfs", "/var/lib/containerd")
         link_images(images, machine)
     (home / "cni-configuration").mkdir()
@@ -135,10 +173,16 @@ def _start_runtime(machine: Machine, number: int, addresses: Addresses, images: 
         "isGateway": True,
         "hairpinMode": True,
         "ipMasq": False,
-        "ipam": {"type": "host-local", "ranges": [[{"subnet": addresses.pods(number)}]], "routes": [{"dst": everywhere}]},
+        "ipam": {
+            "type": "host-local",
+            "ranges": [[{"subnet": addresses.pods(number)}]],
+            "routes": [{"dst": everywhere}],
+        },
     }
     plugins = [bridge, {"type": "portmap", "capabilities": {"portMappings": True}}]
-    (home / "cni-configuration/10-pods.conflist").write_text(json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": plugins}))
+    (home / "cni-configuration/10-pods.conflist").write_text(
+        json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": plugins})
+    )
     configuration = textwrap.dedent(f"""\
         [plugins."io.containerd.grpc.v1.cri"]
           sandbox_image = "{SANDBOX_IMAGE}"
@@ -152,7 +196,9 @@ def _start_runtime(machine: Machine, number: int, addresses: Addresses, images: 
     import_image(machine, sandbox_archive())
 
 
-def _kubelet_configuration(machine: Machine, slot: Slot, server: ApiServer, addresses: Addresses) -> Path:
+def _kubelet_configuration(
+    machine: Machine, slot: Slot, server: ApiServer, addresses: Addresses
+) -> Path:
     (machine.home / "resolv.conf").write_text("")
     group = control_groups(slot, machine.name)
     configuration = {
@@ -172,7 +218,8 @@ def _kubelet_configuration(machine: Machine, slot: Slot, server: ApiServer, addr
         "clusterDNS": [addresses.control_plane],
         "clusterDomain": "cluster.local",
         "resolvConf": str(machine.home / "resolv.conf"),
-        # All nodes share one disk and memory; a full disk of the host is no reason to evict the pods of a test.
+        # All nodes share one disk and memory; a full disk of the host is no reason to evict the
+        # pods of a test.
         "evictionHard": {"memory.available": "100Mi", "nodefs.available": "1%"},
         "imageGCHighThresholdPercent": 100,
         "serializeImagePulls": False,

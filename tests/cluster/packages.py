@@ -1,4 +1,6 @@
-"""Debian packages that the cluster needs beside its own programs: installed when missing and when we may."""
+"""Debian packages that the cluster needs beside its own programs: installed when missing and when
+we may.
+"""
 
 import os
 import shutil
@@ -50,14 +52,22 @@ def install(needed: dict[str, str]) -> None:
     apt = ["apt-get", "-qq", "-o", "DPkg::Lock::Timeout=300"]
     try:
         run([*apt, "update"], environment=environment, seconds=300)
-        run([*apt, "install", "-y", "--no-install-recommends", *packages], environment=environment, seconds=900)
+        run(
+            [*apt, "install", "-y", "--no-install-recommends", *packages],
+            environment=environment,
+            seconds=900,
+        )
     except ClusterError as error:
         raise Unavailable(f"apt cannot install {' '.join(packages)}: {error}") from error
 
 
 def _there(program: str) -> bool:
     # Some of them live in /usr/sbin, which an ordinary user's PATH lacks.
-    return Path(program).exists() if program.startswith("/") else bool(shutil.which(program, path=search_path()))
+    return (
+        Path(program).exists()
+        if program.startswith("/")
+        else bool(shutil.which(program, path=search_path()))
+    )
 
 
 def search_path() -> str:

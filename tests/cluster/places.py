@@ -1,4 +1,6 @@
-"""Where the test cluster keeps what: built programs and images in a cache that lasts, running clusters aside from it."""
+"""Where the test cluster keeps what: built programs and images in a cache that lasts, running
+clusters aside from it.
+"""
 
 import os
 from pathlib import Path
@@ -9,9 +11,15 @@ COMPONENTS = Path(__file__).resolve().parent / "components"
 REPOSITORY = COMPONENTS.parents[2]
 
 STATES = Path("/var/tmp/fedcore-cluster")
-"""One folder per running cluster, named by its slot. A fixed place, so that any later run finds what a killed one left."""
+"""One folder per running cluster, named by its slot. A fixed place, so that any later run finds
+what a killed one left."""
 
 
 def cache() -> Path:
-    """Outside of the checkout, so that a fresh clone on the same machine finds what an earlier one has built."""
-    return Path(os.environ.get("FEDCORE_CACHE") or Path.home() / ".cache" / "fedcore").absolute() / "cluster"
+    """Outside of the checkout, so that a fresh clone on the same machine finds what an earlier one
+    has built.
+    """
+    return (
+        Path(os.environ.get("FEDCORE_CACHE") or Path.home() / ".cache" / "fedcore").absolute()
+        / "cluster"
+    )

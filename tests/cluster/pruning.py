@@ -1,7 +1,8 @@
-"""Keep the cache from growing for ever: what was not used for long goes, and so do images of code that is no more.
+"""Keep the cache from growing for ever: what was not used for long goes, and so do images of code
+that is no more.
 
-Whoever uses an entry marks it with the time. Runs beside each other, of other checkouts too, share the cache: an entry that was
-used within the hour stays, since somebody may be reading it.
+Whoever uses an entry marks it with the time. Runs beside each other, of other checkouts too, share
+the cache: an entry that was used within the hour stays, since somebody may be reading it.
 """
 
 import json
@@ -32,7 +33,8 @@ ARCHIVES = 3
 """So many of each image stay: as many versions of the code as are worked on at a time."""
 
 LAYERS = 200
-"""Beyond so many intermediate images, about 5 GB, all go: the next build makes those that it needs in two minutes."""
+"""Beyond so many intermediate images, about 5 GB, all go: the next build makes those that it needs
+in two minutes."""
 
 
 def mark_used(entry: Path) -> None:
@@ -43,12 +45,18 @@ def mark_used(entry: Path) -> None:
 def prune_programs(folder: Path) -> None:
     """Remove programs that nobody used for long."""
     for entry in folder.iterdir():
-        if entry.is_dir() and re.fullmatch("[0-9a-f]{16}(-[0-9a-f]{16})?", entry.name) and _unused_seconds(entry) > UNUSED_DAYS * 86400:
+        if (
+            entry.is_dir()
+            and re.fullmatch("[0-9a-f]{16}(-[0-9a-f]{16})?", entry.name)
+            and _unused_seconds(entry) > UNUSED_DAYS * 86400
+        ):
             shutil.rmtree(entry)
 
 
 def prune_image_stores(folder: Path) -> None:
-    """Remove unpacked images that are not in use: they take twice the space of their archives, and half a minute to unpack again."""
+    """Remove unpacked images that are not in use: they take twice the space of their archives, and
+    half a minute to unpack again.
+    """
     for rank, store in enumerate(sorted(folder.glob("[0-9a-f]" * 16), key=_unused_seconds)):
         if _unused_seconds(store) > (STORE_SECONDS if rank < STORES else RUN_SECONDS):
             shutil.rmtree(store)
@@ -64,7 +72,9 @@ def prune_archives(folder: Path, name: str) -> None:
 
 
 def prune_layers(buildah: Sequence[str], kept: set[str]) -> None:
-    """Remove all intermediate images once there are too many, and images with names that are not ``kept``."""
+    """Remove all intermediate images once there are too many, and images with names that are not
+    ``kept``.
+    """
     images = json.loads(run([*buildah, "images", "--all", "--json"]))
     if sum(not image.get("names") for image in images) <= LAYERS:
         return

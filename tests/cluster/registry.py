@@ -1,8 +1,10 @@
-"""An image registry, as users push to: on loopback of this machine, and from the same folder on loopback of every node.
+"""An image registry, as users push to: on loopback of this machine, and from the same folder on
+loopback of every node.
 
-So an image has one name, ``localhost:PORT/...``, for who pushes it and for who pulls it, and no program has to be told about
-certificates: they all allow plain HTTP to localhost. Rejected: one registry for all, which needs an authority in buildah and in each
-containerd; how they reach a registry over TLS is not ours to test.
+So an image has one name, ``localhost:PORT/...``, for who pushes it and for who pulls it, and no
+program has to be told about certificates: they all allow plain HTTP to localhost. Rejected: one
+registry for all, which needs an authority in buildah and in each containerd; how they reach a
+registry over TLS is not ours to test.
 """
 
 import json
@@ -21,7 +23,10 @@ from tests.cluster.build import programs
 from tests.cluster.cluster import LocalCluster
 from tests.cluster.commands import wait_until
 
-ACCEPTED = "application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json"
+ACCEPTED = (
+    "application/vnd.oci.image.manifest.v1+json, "
+    "application/vnd.docker.distribution.manifest.v2+json"
+)
 
 
 @dataclass(frozen=True)
@@ -64,19 +69,28 @@ class Registry:
         for node in cluster.nodes:
             machine = cluster.machine(node)
             machine.start("registry", self.command)
-            wait_until(f"registry on {node}", lambda machine=machine: machine.answers(*self._probe()), seconds=30)
+            wait_until(
+                f"registry on {node}",
+                lambda machine=machine: machine.answers(*self._probe()),
+                seconds=30,
+            )
 
     def _probe(self) -> list[str]:
         return ["bash", "-c", f"exec 3<>/dev/tcp/127.0.0.1/{self.port}"]
 
     def _get(self, path: str) -> Any:
-        request = urllib.request.Request(f"http://127.0.0.1:{self.port}/v2/{path}", headers={"Accept": ACCEPTED})
+        request = urllib.request.Request(
+            f"http://127.0.0.1:{self.port}/v2/{path}", headers={"Accept": ACCEPTED}
+        )
         return urllib.request.urlopen(request, timeout=60)
 
 
 @contextmanager
 def registry(folder: Path) -> Iterator[Registry]:
-    """Run one on this machine's loopback, with all it holds in ``folder``. It ends with this process, however that ends."""
+    """Run one on this machine's loopback, with all it holds in ``folder``.
+
+    It ends with this process, however that ends.
+    """
     port = free_port()
     running = Registry(folder, port)
     configuration = {

@@ -15,7 +15,9 @@ ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def sandbox_archive() -> Path:
-    """Archive of the image in which nothing but init runs: it holds a pod's network while its containers come and go."""
+    """Archive of the image in which nothing but init runs: it holds a pod's network while its
+    containers come and go.
+    """
     folder = programs()
     path = folder / "sandbox.tar"
     if not path.exists():
@@ -36,8 +38,12 @@ def _write_archive(path: Path, name: str, program: str, content: bytes) -> None:
             "rootfs": {"type": "layers", "diff_ids": [f"sha256:{_digest(layer)}"]},
         }
     ).encode()
-    manifest = json.dumps([{"Config": f"{_digest(config)}.json", "RepoTags": [name], "Layers": [layer_name]}]).encode()
-    path.write_bytes(_tar({f"{_digest(config)}.json": config, layer_name: layer, "manifest.json": manifest}))
+    manifest = json.dumps(
+        [{"Config": f"{_digest(config)}.json", "RepoTags": [name], "Layers": [layer_name]}]
+    ).encode()
+    path.write_bytes(
+        _tar({f"{_digest(config)}.json": config, layer_name: layer, "manifest.json": manifest})
+    )
 
 
 def _tar(files: dict[str, bytes]) -> bytes:

@@ -1,8 +1,10 @@
-"""Which clusters run on this machine, whose they are, and how what is left of a dead one is removed.
+"""Which clusters run on this machine, whose they are, and how what is left of a dead one is
+removed.
 
-A cluster sits in a numbered slot: its network, state folder and control groups are named by it. Slot 0 is for the cluster
-that a person keeps (``python -m tests.cluster up``), the others are for runs of tests. The owner holds a lock on the slot
-as long as it lives: an abstract Unix socket, which the kernel frees at the owner's death and which leaves no file.
+A cluster sits in a numbered slot: its network, state folder and control groups are named by it.
+Slot 0 is for the cluster that a person keeps (``python -m tests.cluster up``), the others are for
+runs of tests. The owner holds a lock on the slot as long as it lives: an abstract Unix socket,
+which the kernel frees at the owner's death and which leaves no file.
 """
 
 import os
@@ -86,13 +88,19 @@ def reap() -> list[int]:
 
 
 def clear(slot: Slot) -> None:
-    """Kill what runs in the slot and remove all that it left: processes, network device, control groups, files."""
+    """Kill what runs in the slot and remove all that it left: processes, network device, control
+    groups, files.
+    """
     _kill(slot.state)
     device = Addresses(slot.number).host_device
     if (Path("/sys/class/net") / device).exists():
-        with suppress(ClusterError):  # the kernel may be faster: the device goes with the network at its other end
+        # The kernel may be faster: the device goes with the network at its other end.
+        with suppress(ClusterError):
             run(["ip", "link", "delete", device])
-    wait_until(f"control groups of slot {slot.number} to be empty", lambda: _remove_control_groups(slot.number))
+    wait_until(
+        f"control groups of slot {slot.number} to be empty",
+        lambda: _remove_control_groups(slot.number),
+    )
     if slot.state.exists():
         shutil.rmtree(slot.state)
     with suppress(OSError):  # others still run
@@ -100,23 +108,37 @@ def clear(slot: Slot) -> None:
 
 
 def leftovers(number: int | None = None) -> list[str]:
-    """What on this machine belongs to the cluster in a slot, or to any, in words; empty when it is gone without a trace."""
+    """What on this machine belongs to the cluster in a slot, or to any, in words; empty when it is
+    gone without a trace.
+    """
     slot = "*" if number is None else str(number)
     state = f"{STATES}/" if number is None else f"{STATES}/{number}\0"
     found = [f"process {pid}: {_command(pid)[:100]}" for pid in _marked(state.encode())]
     found += [f"device {device.name}" for device in Path("/sys/class/net").glob(f"fedcore{slot}")]
-    found += [f"control group {group}" for root in control_group_roots() for group in root.glob(f"fedcore-test-{slot}-*")]
+    found += [
+        f"control group {group}"
+        for root in control_group_roots()
+        for group in root.glob(f"fedcore-test-{slot}-*")
+    ]
     mounted = state.rstrip("\0").rstrip("/")
-    found += [f"mount {line.split()[1]}" for line in Path("/proc/mounts").read_text().splitlines() if f" {mounted}" in line]
+    found += [
+        f"mount {line.split()[1]}"
+        for line in Path("/proc/mounts").read_text().splitlines()
+        if f" {mounted}" in line
+    ]
     found += [f"folder {folder}" for folder in STATES.glob(slot)]
     return found
 
 
 def control_group_roots() -> list[Path]:
-    """One folder per controller with version 1 of control groups, the one hierarchy with version 2."""
+    """One folder per controller with version 1 of control groups, the one hierarchy with
+    version 2.
+    """
     if (CONTROL_GROUPS / "cgroup.controllers").exists():
         return [CONTROL_GROUPS]
-    return [folder for folder in CONTROL_GROUPS.iterdir() if folder.is_dir() and not folder.is_symlink()]
+    return [
+        folder for folder in CONTROL_GROUPS.iterdir() if folder.is_dir() and not folder.is_symlink()
+    ]
 
 
 def control_groups(slot: Slot, machine: str) -> str:
@@ -144,15 +166,22 @@ def probe_control_groups() -> None:
 
 
 def _enable_controllers() -> None:
-    # Version 1 has one hierarchy for each, and all are on. In version 2 this fails inside a container whose processes sit in its root.
+    # Version 1 has one hierarchy for each, and all are on. In version 2 this fails inside a
+    # container whose processes sit in its root.
     if (CONTROL_GROUPS / "cgroup.controllers").exists():
-        enabled = " ".join(f"+{controller}" for controller in (CONTROL_GROUPS / "cgroup.controllers").read_text().split())
+        enabled = " ".join(
+            f"+{controller}"
+            for controller in (CONTROL_GROUPS / "cgroup.controllers").read_text().split()
+        )
         (CONTROL_GROUPS / "cgroup.subtree_control").write_text(enabled)
 
 
 def _occupied() -> list[int]:
     with_state = {int(folder.name) for folder in STATES.glob("*") if folder.name.isdecimal()}
-    with_device = {int(device.name.removeprefix("fedcore")) for device in Path("/sys/class/net").glob("fedcore[0-9]*")}
+    with_device = {
+        int(device.name.removeprefix("fedcore"))
+        for device in Path("/sys/class/net").glob("fedcore[0-9]*")
+    }
     return sorted(with_state | with_device)
 
 
@@ -183,7 +212,13 @@ def _kill(state: Path) -> None:
 def _remove_control_groups(number: int) -> bool:
     for root in control_group_roots():
         for group in root.glob(f"fedcore-test-{number}-*"):
-            for folder in [*sorted((path for path in group.rglob("*") if path.is_dir()), key=lambda path: -len(path.parts)), group]:
+            for folder in [
+                *sorted(
+                    (path for path in group.rglob("*") if path.is_dir()),
+                    key=lambda path: -len(path.parts),
+                ),
+                group,
+            ]:
                 with suppress(OSError):  # busy for as long as the last process in it takes to end
                     folder.rmdir()
             if group.exists():
@@ -193,6 +228,8 @@ def _remove_control_groups(number: int) -> bool:
 
 def _command(pid: int) -> str:
     try:
-        return " ".join(Path(f"/proc/{pid}/cmdline").read_text(errors="replace").replace("\0", " ").split())
+        return " ".join(
+            Path(f"/proc/{pid}/cmdline").read_text(errors="replace").replace("\0", " ").split()
+        )
     except OSError:
         return ""

@@ -17,7 +17,9 @@ with apiserver(pathlib.Path(sys.argv[1])):
 """
 
 
-@pytest.mark.parametrize("ending", [pytest.param("closed", id="closed"), pytest.param("killed", id="its owner killed")])
+@pytest.mark.parametrize(
+    "ending", [pytest.param("closed", id="closed"), pytest.param("killed", id="its owner killed")]
+)
 def test_no_process_outlives_the_owner(ending, tmp_path, apiserver):
     folder = tmp_path / "apiserver"
     command = [sys.executable, "-c", STARTER, str(folder)]
@@ -33,5 +35,7 @@ def test_no_process_outlives_the_owner(ending, tmp_path, apiserver):
 
 
 def _using(folder):
-    found = subprocess.run(["pgrep", "--full", "--", f"={folder}/"], capture_output=True, text=True).stdout.split()
+    found = subprocess.run(
+        ["pgrep", "--full", "--", f"={folder}/"], capture_output=True, text=True
+    ).stdout.split()
     return [int(pid) for pid in found]

@@ -24,12 +24,18 @@ def modules():
 
 
 def test_programs_are_compiled_anew_if_their_module_changes(components, tmp_path):
-    files = [*components.glob("tools/**/*.*"), *components.glob("kubernetes/1.31.*"), components / "kubernetes/main.go"]
+    files = [
+        *components.glob("tools/**/*.*"),
+        *components.glob("kubernetes/1.31.*"),
+        components / "kubernetes/main.go",
+    ]
     for file in files:
         before = [module.fingerprint() for module in modules()]
         assert build.target().parent == tmp_path / "cache/cluster"
         file.write_text(file.read_text() + "\n// changed\n")
-        changed = [old != module.fingerprint() for old, module in zip(before, modules(), strict=True)]
+        changed = [
+            old != module.fingerprint() for old, module in zip(before, modules(), strict=True)
+        ]
         assert changed == [folder in file.parts for folder in ("tools", "kubernetes")], file
 
 
@@ -43,7 +49,10 @@ def test_other_versions_and_other_files_change_nothing(components):
 def test_another_version_of_kubernetes_keeps_the_tools(monkeypatch):
     monkeypatch.setenv("FEDCORE_KUBERNETES", "1.31")
     old = build.target().name.split("-")
-    assert "gitMajor=1 -X k8s.io/component-base/version.gitMinor=31" in build.kubernetes_module().linker_flags
+    assert (
+        "gitMajor=1 -X k8s.io/component-base/version.gitMinor=31"
+        in build.kubernetes_module().linker_flags
+    )
     monkeypatch.delenv("FEDCORE_KUBERNETES")
     default = build.target().name.split("-")
     assert old[0] == default[0]
@@ -55,10 +64,15 @@ def test_another_version_of_kubernetes_keeps_the_tools(monkeypatch):
 
 def test_the_long_tests_run_on_the_version_of_the_eks_example():
     example = yaml.safe_load((REPOSITORY / "examples/eks/cluster.yaml").read_text())
-    assert f"EKS_VERSION := {example['metadata']['version']}\n" in (REPOSITORY / "Makefile").read_text()
+    assert (
+        f"EKS_VERSION := {example['metadata']['version']}\n"
+        in (REPOSITORY / "Makefile").read_text()
+    )
 
 
 def test_the_oldest_version_is_that_of_the_chart():
     chart = yaml.safe_load((REPOSITORY / "charts/fedcore/Chart.yaml").read_text())
-    oldest = min(COMPONENTS.glob("kubernetes/1.*.mod"), key=lambda path: int(path.stem.split(".")[1]))
+    oldest = min(
+        COMPONENTS.glob("kubernetes/1.*.mod"), key=lambda path: int(path.stem.split(".")[1])
+    )
     assert chart["kubeVersion"] == f">={oldest.stem}.0-0"

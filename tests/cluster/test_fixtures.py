@@ -14,8 +14,14 @@ def test_an_existing_cluster_needs_its_context_named(tmp_path):
 @pytest.fixture
 def kubeconfig(tmp_path):
     """Two clusters of which tests may use one; the current context is the other."""
-    clusters = [{"name": name, "cluster": {"server": f"https://{name}.invalid"}} for name in ("kind", "production")]
-    contexts = [{"name": name, "context": {"cluster": name, "user": "me"}} for name in ("kind", "production")]
+    clusters = [
+        {"name": name, "cluster": {"server": f"https://{name}.invalid"}}
+        for name in ("kind", "production")
+    ]
+    contexts = [
+        {"name": name, "context": {"cluster": name, "user": "me"}}
+        for name in ("kind", "production")
+    ]
     users = [{"name": "me", "user": {"token": "t"}}]
     config = {
         "apiVersion": "v1",
@@ -40,10 +46,14 @@ def test_an_unknown_context_is_refused(kubeconfig, tmp_path, apiserver, monkeypa
 
 @pytest.mark.long
 @pytest.mark.apiserver
-def test_nothing_but_the_named_context_is_visible_to_tests(kubeconfig, tmp_path, apiserver, monkeypatch):
+def test_nothing_but_the_named_context_is_visible_to_tests(
+    kubeconfig, tmp_path, apiserver, monkeypatch
+):
     monkeypatch.setattr(fixtures, "_tool", apiserver.kubectl_program.with_name)
     handle = fixtures.existing_cluster(kubeconfig, "kind", tmp_path)
     config = json.loads(handle.kubectl("config", "view", "--output=json"))
     assert config["current-context"] == "kind"
-    assert [cluster["cluster"]["server"] for cluster in config["clusters"]] == ["https://kind.invalid"]
+    assert [cluster["cluster"]["server"] for cluster in config["clusters"]] == [
+        "https://kind.invalid"
+    ]
     assert handle.kubeconfig.stat().st_mode & 0o077 == 0

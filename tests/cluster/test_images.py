@@ -24,7 +24,13 @@ def checkout(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_an_image_is_another_one_when_anything_that_enters_it_changes(checkout):
     seen = {images.fingerprint("operator")}
-    for name in ("fedcore/spec/models.py", "requirements.lock", "images/install.py", "images/build.py", "images/operator/Dockerfile"):
+    for name in (
+        "fedcore/spec/models.py",
+        "requirements.lock",
+        "images/install.py",
+        "images/build.py",
+        "images/operator/Dockerfile",
+    ):
         (checkout / name).write_text((checkout / name).read_text() + "\n# changed\n")
         assert images.fingerprint("operator") not in seen, name
         seen.add(images.fingerprint("operator"))
@@ -40,4 +46,13 @@ def test_an_image_is_the_same_when_something_else_changes(checkout):
 
 def test_what_builds_see_is_what_dockerignore_names():
     seen = {path.relative_to(images.ROOT).parts[0] for path in images.context()}
-    assert seen == {"fedcore", "operator", "images", "pyproject.toml", "hatch_build.py", "requirements.lock", "README.md", "LICENSE"}
+    assert seen == {
+        "fedcore",
+        "operator",
+        "images",
+        "pyproject.toml",
+        "hatch_build.py",
+        "requirements.lock",
+        "README.md",
+        "LICENSE",
+    }

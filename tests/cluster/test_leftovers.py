@@ -1,4 +1,6 @@
-"""A cluster leaves nothing behind, whether it is stopped, its owner is killed, or its start is cut short."""
+"""A cluster leaves nothing behind, whether it is stopped, its owner is killed, or its start is cut
+short.
+"""
 
 import fcntl
 import os
@@ -28,7 +30,7 @@ with cluster.namespace(level="privileged") as namespace:
     print(cluster.slot.number, flush=True)
     sys.stdin.read()
 cluster.stop()
-"""
+"""  # noqa: E501
 
 UNFINISHED = """
 import sys
@@ -46,7 +48,9 @@ def starter(local_cluster):
     started = []
 
     def start(script):
-        process = subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        process = subprocess.Popen(
+            [sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
         started.append(process)
         return process
 
@@ -65,13 +69,32 @@ def host():
     """What of this machine no cluster may change."""
 
     def look():
-        rules = [subprocess.run([tool], capture_output=True, text=True).stdout for tool in ("iptables-save", "ip6tables-save")]
+        rules = [
+            subprocess.run([tool], capture_output=True, text=True).stdout
+            for tool in ("iptables-save", "ip6tables-save")
+        ]
         return {
-            "rules": [[line for line in text.splitlines() if line.startswith(("-", ":"))] for text in rules],
-            "mounts": [line for line in Path("/proc/mounts").read_text().splitlines() if "fedcore" in line or "containerd" in line],
-            "settings": [Path(f"/proc/sys/{name}").read_text() for name in ("kernel/panic", "vm/overcommit_memory", "net/ipv4/ip_forward")],
-            "folders": {str(path) for top in ("/run", "/var/lib", "/var/log", "/etc/cni") for path in Path(top).glob("*")},
-            "namespaces": subprocess.run(["ip", "netns", "list"], capture_output=True, text=True).stdout,
+            "rules": [
+                [line for line in text.splitlines() if line.startswith(("-", ":"))]
+                for text in rules
+            ],
+            "mounts": [
+                line
+                for line in Path("/proc/mounts").read_text().splitlines()
+                if "fedcore" in line or "containerd" in line
+            ],
+            "settings": [
+                Path(f"/proc/sys/{name}").read_text()
+                for name in ("kernel/panic", "vm/overcommit_memory", "net/ipv4/ip_forward")
+            ],
+            "folders": {
+                str(path)
+                for top in ("/run", "/var/lib", "/var/log", "/etc/cni")
+                for path in Path(top).glob("*")
+            },
+            "namespaces": subprocess.run(
+                ["ip", "netns", "list"], capture_output=True, text=True
+            ).stdout,
         }
 
     return look
@@ -97,7 +120,10 @@ def test_a_killed_owner_takes_its_machines_along_and_the_rest_is_reaped(starter,
     process.kill()
     process.wait(timeout=PATIENCE)
     gone = ("process", "device", "mount")
-    wait_until("the kernel to clean up", lambda: not [line for line in leftovers(number) if line.startswith(gone)])
+    wait_until(
+        "the kernel to clean up",
+        lambda: not [line for line in leftovers(number) if line.startswith(gone)],
+    )
     assert number in reap()
     assert leftovers(number) == []
     assert host() == before
@@ -105,7 +131,9 @@ def test_a_killed_owner_takes_its_machines_along_and_the_rest_is_reaped(starter,
 
 @pytest.mark.parametrize("sign", [signal.SIGKILL, signal.SIGTERM])
 def test_a_start_cut_short_is_cleaned_up_by_the_next_one(starter, sign):
-    """Even one of a cluster that shall run without an owner, and so has nobody whose death would end it."""
+    """Even one of a cluster that shall run without an owner, and so has nobody whose death would
+    end it.
+    """
     process = starter(UNFINISHED)
     number = int(process.stdout.readline())
     wait_until("a machine to run", lambda: any("etcd" in line for line in leftovers(number)))

@@ -27,15 +27,29 @@ def entry(tmp_path):
 
 def test_programs_that_nobody_used_for_long_go(entry, tmp_path):
     old, together, used = (
-        entry(name, days * DAY, folder=True) for name, days in (("0" * 16, 31), ("0" * 16 + "-" + "3" * 16, 31), ("1" * 16, 29))
+        entry(name, days * DAY, folder=True)
+        for name, days in (("0" * 16, 31), ("0" * 16 + "-" + "3" * 16, 31), ("1" * 16, 29))
     )
-    images, partial = entry("images", 99 * DAY, folder=True), entry("2" * 16 + ".partial", 99 * DAY, folder=True)
+    images, partial = (
+        entry("images", 99 * DAY, folder=True),
+        entry("2" * 16 + ".partial", 99 * DAY, folder=True),
+    )
     pruning.prune_programs(tmp_path)
-    assert [path.exists() for path in (old, together, used, images, partial)] == [False, False, True, True, True]
+    assert [path.exists() for path in (old, together, used, images, partial)] == [
+        False,
+        False,
+        True,
+        True,
+        True,
+    ]
 
 
 def test_unpacked_images_stay_while_a_cluster_may_use_them(entry, tmp_path):
-    old, used, lock = entry("0" * 16, 7 * HOUR, folder=True), entry("1" * 16, 2 * HOUR, folder=True), entry("lock", DAY)
+    old, used, lock = (
+        entry("0" * 16, 7 * HOUR, folder=True),
+        entry("1" * 16, 2 * HOUR, folder=True),
+        entry("lock", DAY),
+    )
     pruning.prune_image_stores(tmp_path)
     assert [path.exists() for path in (old, used, lock)] == [False, True, True]
 
@@ -55,6 +69,9 @@ def test_of_archives_the_newest_stay_and_what_was_used_within_the_hour(entry, tm
 
 
 def test_frequent_changes_of_the_code_do_not_fill_the_disk_with_unpacked_images(entry, tmp_path):
-    stores = [entry(f"{number:016x}", hours * HOUR, folder=True) for number, hours in enumerate((0, 0.5, 1, 2, 3))]
+    stores = [
+        entry(f"{number:016x}", hours * HOUR, folder=True)
+        for number, hours in enumerate((0, 0.5, 1, 2, 3))
+    ]
     pruning.prune_image_stores(tmp_path)
     assert [path.exists() for path in stores] == [True, True, True, False, False]

@@ -1,4 +1,6 @@
-"""Files of weights that pass the coordinator's checks, and a coordinator in a process of its own."""
+"""Files of weights that pass the coordinator's checks, and a coordinator in a process of
+its own.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +35,15 @@ def base(data):
 
 
 def weights(value=0.0, values=1000):
-    return save({"bias": np.arange(3, dtype=np.float32), "weight": np.full((values,), value, np.float32)})
+    return save(
+        {"bias": np.arange(3, dtype=np.float32), "weight": np.full((values,), value, np.float32)}
+    )
 
 
 def body(data, optimizer=None):
-    """What `CheckpointStore.create` takes: writes the bytes in two pieces, and those of the algorithm's state if there are any."""
+    """What `CheckpointStore.create` takes: writes the bytes in two pieces, and those of the
+    algorithm's state if there are any.
+    """
 
     def write_all(write, write_optimizer):
         write(memoryview(data)[:100])

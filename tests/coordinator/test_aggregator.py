@@ -19,14 +19,19 @@ from fedcore.spec import Spec
 
 SHAPE = (301, 257)
 WORKERS = 8
-SPEC = Spec.model_validate({"task": {"entrypoint": "a:b"}, "rounds": 1, "workers": {"replicas": WORKERS}})
+SPEC = Spec.model_validate(
+    {"task": {"entrypoint": "a:b"}, "rounds": 1, "workers": {"replicas": WORKERS}}
+)
 
 
 def update(worker):
     """Values of many magnitudes, so that a float sum would depend on the order."""
     numbers = np.random.default_rng(worker)
     weight = numbers.standard_normal(SHAPE) * 10.0 ** numbers.integers(-6, 2, SHAPE)
-    return {"bias": numbers.standard_normal(5).astype(np.float32), "weight": weight.astype(np.float32)}
+    return {
+        "bias": numbers.standard_normal(5).astype(np.float32),
+        "weight": weight.astype(np.float32),
+    }
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +45,10 @@ def samples(worker):
 
 @pytest.fixture
 def start(tmp_path, bodies, monkeypatch):
-    """Open a collector on version 0, which is all zeros, with what it gives back. It takes each update for a large one."""
+    """Open a collector on version 0, which is all zeros, with what it gives back.
+
+    It takes each update for a large one.
+    """
     monkeypatch.setattr(module, "_WORTH_A_THREAD_BYTES", 0)
     made = []
 
@@ -66,12 +74,16 @@ async def close_round(collector, uploads, order, version=1):
 
 def test_mean_is_numpys(start, upload, updates):
     collector, released = start()
-    uploads = [upload(save(tensors), f"s{worker}", f"u{worker}") for worker, tensors in enumerate(updates)]
+    uploads = [
+        upload(save(tensors), f"s{worker}", f"u{worker}") for worker, tensors in enumerate(updates)
+    ]
     written = asyncio.run(close_round(collector, uploads, range(WORKERS)))
     mean = load(written.stored.path.read_bytes())
     share = [samples(worker) for worker in range(WORKERS)]
     for name in ("bias", "weight"):
-        expected = np.average([tensors[name].astype(np.float64) for tensors in updates], axis=0, weights=share)
+        expected = np.average(
+            [tensors[name].astype(np.float64) for tensors in updates], axis=0, weights=share
+        )
         np.testing.assert_allclose(mean[name], expected, rtol=1e-6, atol=1e-9)
     assert released == uploads
     assert written.stored.base == xxhash.xxh3_128_hexdigest(written.stored.path.read_bytes())
@@ -98,7 +110,9 @@ def test_version_is_the_same_bytes_in_any_order_of_arrival(start, upload, update
 
 def test_next_round_starts_from_the_version_just_written(start, upload, updates):
     collector, _ = start()
-    uploads = [upload(save(tensors), f"s{worker}", f"u{worker}") for worker, tensors in enumerate(updates)]
+    uploads = [
+        upload(save(tensors), f"s{worker}", f"u{worker}") for worker, tensors in enumerate(updates)
+    ]
 
     async def two_rounds():
         first = await close_round(collector, uploads, [0, 1])
@@ -111,9 +125,13 @@ def test_next_round_starts_from_the_version_just_written(start, upload, updates)
     np.testing.assert_allclose(mean["weight"], updates[2]["weight"], rtol=1e-6, atol=1e-7)
 
 
-def test_small_updates_wait_for_each_other_and_give_the_same_bytes(start, upload, updates, monkeypatch):
+def test_small_updates_wait_for_each_other_and_give_the_same_bytes(
+    start, upload, updates, monkeypatch
+):
     bodies = [save(tensors) for tensors in updates]
-    expected = asyncio.run(close_round(start("at once")[0], [upload(body) for body in bodies], range(WORKERS)))
+    expected = asyncio.run(
+        close_round(start("at once")[0], [upload(body) for body in bodies], range(WORKERS))
+    )
     monkeypatch.setattr(module, "_WORTH_A_THREAD_BYTES", 3 * len(bodies[0]))
     aggregator, released = start()
 
@@ -156,14 +174,20 @@ def test_events_are_durable_before_the_state_is(start, upload, updates, tmp_path
 
     async def close():
         collector.merge(upload(save(updates[0])), "worker-0", 1, 0)
-        await collector.close(1, {}, lambda: seen.extend(path.name for path in (tmp_path / "versions").glob("000001.*")))
+        await collector.close(
+            1,
+            {},
+            lambda: seen.extend(path.name for path in (tmp_path / "versions").glob("000001.*")),
+        )
 
     asyncio.run(close())
     assert "000001.json" not in seen
     assert (tmp_path / "versions" / "000001.json").exists()
 
 
-def test_update_that_closes_the_round_is_added_in_the_pass_that_divides(start, upload, updates, monkeypatch):
+def test_update_that_closes_the_round_is_added_in_the_pass_that_divides(
+    start, upload, updates, monkeypatch
+):
     collector, _ = start()
     summed = []
     monkeypatch.setattr(collector._aggregation, "add", lambda *added: summed.append(added))
@@ -176,7 +200,9 @@ def test_update_that_closes_the_round_is_added_in_the_pass_that_divides(start, u
 
     written = asyncio.run(close())
     assert summed == []
-    np.testing.assert_allclose(load(written.stored.path.read_bytes())["weight"], updates[0]["weight"], rtol=1e-6, atol=1e-6)
+    np.testing.assert_allclose(
+        load(written.stored.path.read_bytes())["weight"], updates[0]["weight"], rtol=1e-6, atol=1e-6
+    )
 
 
 def failing_once(monkeypatch, error):
@@ -200,8 +226,12 @@ def failing_once(monkeypatch, error):
     monkeypatch.setitem(ALGORITHMS, "fedavg", Failing())
 
 
-@pytest.mark.parametrize("error", [UpdateRefusedError("an update that should not be"), OSError(5, "Input/output error")])
-def test_update_that_could_not_be_merged_is_never_left_out_in_silence(start, upload, updates, monkeypatch, error):
+@pytest.mark.parametrize(
+    "error", [UpdateRefusedError("an update that should not be"), OSError(5, "Input/output error")]
+)
+def test_update_that_could_not_be_merged_is_never_left_out_in_silence(
+    start, upload, updates, monkeypatch, error
+):
     failing_once(monkeypatch, error)
     collector, _ = start()
 
@@ -229,7 +259,9 @@ def test_first_weights_become_version_0(start, upload, bodies):
     assert released == [sent]
 
 
-def test_algorithm_that_keeps_updates_gets_their_files_to_the_close(start, upload, updates, monkeypatch):
+def test_algorithm_that_keeps_updates_gets_their_files_to_the_close(
+    start, upload, updates, monkeypatch
+):
     class Keeping(type(ALGORITHMS["fedavg"])):
         keeps_updates = True
 

@@ -25,7 +25,9 @@ class SlowUpload:
 
 
 @pytest.mark.parametrize("refuse", [False, True])
-def test_inline_body_whose_sender_disconnects_is_discarded_when_the_thread_has_written_it(monkeypatch, refuse):
+def test_inline_body_whose_sender_disconnects_is_discarded_when_the_thread_has_written_it(
+    monkeypatch, refuse
+):
     async def disconnect():
         incoming, api, discarded = SlowUpload(refuse=refuse), Api(None, ""), asyncio.Queue()
 

@@ -28,10 +28,14 @@ def job(request, tmp_path):
             return workers
 
         def model(self, value):
-            return save({"w": np.full(self.values, value, np.float32), "mask": np.float32([0, -np.inf])})
+            return save(
+                {"w": np.full(self.values, value, np.float32), "mask": np.float32([0, -np.inf])}
+            )
 
         def deliver(self, worker, task, value):
-            assert worker.deliver(task["round"], task["base"]["id"], self.model(value)) == "accepted"
+            assert (
+                worker.deliver(task["round"], task["base"]["id"], self.model(value)) == "accepted"
+            )
 
         def version(self, number):
             weights = load_file(self.coordinator.run_dir / f"versions/{number:06d}.safetensors")

@@ -9,8 +9,15 @@ import pytest
 from fedcore._util.process.options import InvalidOptionsError
 from fedcore.coordinator.config import CoordinatorOptions
 
-NEEDED = {"FEDCORE_JOB_FILE": "/etc/fedcore/job/job.json", "FEDCORE_RUN_DIR": "/var/lib/fedcore/mnist"}
-SECURED = {"FEDCORE_TOKEN_KEY_FILE": "/k", "FEDCORE_TLS_CERT_FILE": "/c", "FEDCORE_TLS_KEY_FILE": "/t"}
+NEEDED = {
+    "FEDCORE_JOB_FILE": "/etc/fedcore/job/job.json",
+    "FEDCORE_RUN_DIR": "/var/lib/fedcore/mnist",
+}
+SECURED = {
+    "FEDCORE_TOKEN_KEY_FILE": "/k",
+    "FEDCORE_TLS_CERT_FILE": "/c",
+    "FEDCORE_TLS_KEY_FILE": "/t",
+}
 
 
 def test_defaults_are_those_of_a_pod():
@@ -35,14 +42,19 @@ def test_other_machines_are_served_with_tokens_and_tls_or_on_request(missing, ho
 
 
 def test_flags_win_over_the_environment():
-    options = CoordinatorOptions.read({**NEEDED, **SECURED, "FEDCORE_PORT": "1", "FEDCORE_JOB": "mnist"}, {"port": 2, "host": None})
+    options = CoordinatorOptions.read(
+        {**NEEDED, **SECURED, "FEDCORE_PORT": "1", "FEDCORE_JOB": "mnist"},
+        {"port": 2, "host": None},
+    )
     assert options.port == 2
     assert options.job == Path(NEEDED["FEDCORE_JOB_FILE"])
 
 
 def test_all_problems_are_named_at_once():
     with pytest.raises(InvalidOptionsError) as caught:
-        CoordinatorOptions.read({"FEDCORE_RUN_DIR": "/r", "FEDCORE_PORT": "70000", "FEDCORE_ATTEMPT": "0"})
+        CoordinatorOptions.read(
+            {"FEDCORE_RUN_DIR": "/r", "FEDCORE_PORT": "70000", "FEDCORE_ATTEMPT": "0"}
+        )
     assert [line.split(":")[0].split(" is")[0] for line in str(caught.value).splitlines()] == [
         "--job (or FEDCORE_JOB_FILE)",
         "--port (or FEDCORE_PORT)",
@@ -51,5 +63,7 @@ def test_all_problems_are_named_at_once():
 
 
 def test_a_certificate_needs_its_key():
-    with pytest.raises(InvalidOptionsError, match="--tls-cert and --tls-key must be given together"):
+    with pytest.raises(
+        InvalidOptionsError, match="--tls-cert and --tls-key must be given together"
+    ):
         CoordinatorOptions.read({**NEEDED, "FEDCORE_TLS_CERT_FILE": "/c"})

@@ -11,7 +11,12 @@ from fedcore.protocol.reasons import EndReason
 from fedcore.spec.loading import InvalidJobError
 
 SPEC = {"rounds": 3, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 4}}
-JOB = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "demo"}, "spec": SPEC}
+JOB = {
+    "apiVersion": "fedcore.dev/v1alpha1",
+    "kind": "FederatedJob",
+    "metadata": {"name": "demo"},
+    "spec": SPEC,
+}
 INPUT = {"name": "demo", "namespace": "ns", "uid": "abc", "generation": 7, "spec": SPEC}
 
 
@@ -53,8 +58,17 @@ def test_plain_job_has_nothing_beside_it(read, name):
 
 
 def test_input_is_the_job_and_what_the_supervisor_says(read):
-    full = read({**INPUT, "gone": "3,1, 3", "end": {"reason": "BackoffLimitExceeded", "message": "enough"}} | {"end": None})
-    assert (full.job.name, full.uid, full.generation, full.gone, full.end) == ("demo", "abc", 7, frozenset({1, 3}), None)
+    full = read(
+        {**INPUT, "gone": "3,1, 3", "end": {"reason": "BackoffLimitExceeded", "message": "enough"}}
+        | {"end": None}
+    )
+    assert (full.job.name, full.uid, full.generation, full.gone, full.end) == (
+        "demo",
+        "abc",
+        7,
+        frozenset({1, 3}),
+        None,
+    )
     assert full.job.spec == read(JOB).job.spec
 
 
@@ -75,7 +89,9 @@ def test_what_a_supervisor_need_not_say(job_input, read, missing):
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        pytest.param({**INPUT, "spec": {**SPEC, "rounds": 0}}, "spec.rounds", id="value out of bounds"),
+        pytest.param(
+            {**INPUT, "spec": {**SPEC, "rounds": 0}}, "spec.rounds", id="value out of bounds"
+        ),
         pytest.param({**INPUT, "spec": {**SPEC, "polcy": 1}}, "spec.polcy", id="unknown field"),
         pytest.param({**INPUT, "spec": None}, "spec", id="no spec"),
         pytest.param({**INPUT, "spec": [1]}, "spec", id="spec a list"),
@@ -84,7 +100,9 @@ def test_what_a_supervisor_need_not_say(job_input, read, missing):
         pytest.param({**INPUT, "generation": [1]}, "generation", id="generation a list"),
         pytest.param({**INPUT, "generation": "new"}, "generation", id="generation a word"),
         pytest.param({**INPUT, "end": "now"}, "end", id="end a word"),
-        pytest.param({**INPUT, "end": {}, "generation": {"a": 1}}, "generation", id="generation an object"),
+        pytest.param(
+            {**INPUT, "end": {}, "generation": {"a": 1}}, "generation", id="generation an object"
+        ),
         pytest.param({**INPUT, "end": {"message": "x"}}, "end", id="end without reason"),
         pytest.param({**INPUT, "end": {"reason": "Whim"}}, "end", id="end for a reason of its own"),
         pytest.param({**INPUT, "end": [1]}, "end", id="end a list"),
@@ -113,7 +131,7 @@ def test_file_that_is_no_text_is_invalid(tmp_path, name):
         read_job_input(tmp_path / name)
 
 
-# -- changes ----------------------------------------------------------------------------------------------------------------------------
+# -- changes ---------------------------------------------------------------------------------------
 
 
 def test_equal_inputs_change_nothing(job_input):
@@ -154,7 +172,13 @@ def test_workers_that_are_tried_again_are_told_too(job_input):
 
 
 def test_ends_of_workers_are_told_to_viewers_and_not_to_the_engine(job_input):
-    ended = {"event": "worker_exited", "time": "2026-11-24T09:11:03Z", "worker": "worker-1", "attempt": 1, "exit_code": 137}
+    ended = {
+        "event": "worker_exited",
+        "time": "2026-11-24T09:11:03Z",
+        "worker": "worker-1",
+        "attempt": 1,
+        "exit_code": 137,
+    }
     after = job_input(exits=[ended, ended | {"event": "worker_gave_up", "worker": "worker-2"}])
     assert [type(exited) for exited in after.exits] == [WorkerExited, WorkerGaveUp]
     assert changes(job_input(), after) == []
@@ -168,4 +192,8 @@ def test_end_is_asked_for_once(job_input):
 
 def test_spec_comes_first_and_the_workers_last(job_input):
     after = job_input(spec={**SPEC, "rounds": 9}, gone="0", end={"reason": "DeadlineExceeded"})
-    assert [type(event) for event in changes(job_input(), after)] == [ChangeSpec, EndJob, GiveUpWorker]
+    assert [type(event) for event in changes(job_input(), after)] == [
+        ChangeSpec,
+        EndJob,
+        GiveUpWorker,
+    ]

@@ -1,4 +1,6 @@
-"""The coordinator as a process: how it starts or refuses to, stops, and goes on where another has been killed."""
+"""The coordinator as a process: how it starts or refuses to, stops, and goes on where another has
+been killed.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +56,11 @@ spec:
 
 
 def job(rounds=2, replicas=1, percent=100, initial=None, active=None):
-    text = JOB.replace("ROUNDS", str(rounds)).replace("REPLICAS", str(replicas)).replace("PERCENT", str(percent))
+    text = (
+        JOB.replace("ROUNDS", str(rounds))
+        .replace("REPLICAS", str(replicas))
+        .replace("PERCENT", str(percent))
+    )
     if active is not None:
         text += f"  activeDeadlineSeconds: {active}\n"
     return text.replace("INITIAL", "" if initial is None else f', initialWeights: "{initial}"')
@@ -73,7 +79,7 @@ def start(tmp_path):
         yield start
 
 
-# -- what it refuses --------------------------------------------------------------------------------------------------------------------
+# -- what it refuses -------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -84,10 +90,19 @@ def refused(tmp_path, capsys):
         if text is None:
             text = job()
         (tmp_path / "job.yaml").write_text(text)
-        given = {"job": tmp_path / "job.yaml", "run_dir": tmp_path / "run", "host": "127.0.0.1", "port": 0, "metrics_port": 0, **options}
+        given = {
+            "job": tmp_path / "job.yaml",
+            "run_dir": tmp_path / "run",
+            "host": "127.0.0.1",
+            "port": 0,
+            "metrics_port": 0,
+            **options,
+        }
         end = tmp_path / "end.json"
         assert run(CoordinatorOptions(**given, termination_file=end)) == 2
-        errors = [line for line in capsys.readouterr().err.splitlines() if line.startswith("error: ")]
+        errors = [
+            line for line in capsys.readouterr().err.splitlines() if line.startswith("error: ")
+        ]
         assert len(errors) == 1
         said = json.loads(end.read_text())
         assert (said["schema"], said["final"], said["reason"]) == (1, False, reason)
@@ -124,21 +139,35 @@ def test_job_file_that_is_not_there_is_refused(refused, tmp_path):
 @pytest.mark.parametrize(
     ("other", "said"),
     [
-        pytest.param(("{name: demo}", "{name: other}"), 'a run of "demo", not of "other"', id="another job"),
-        pytest.param(("rounds: 2", "rounds: 2\n  seed: 7"), "a different spec.seed", id="another seed"),
+        pytest.param(
+            ("{name: demo}", "{name: other}"), 'a run of "demo", not of "other"', id="another job"
+        ),
+        pytest.param(
+            ("rounds: 2", "rounds: 2\n  seed: 7"), "a different spec.seed", id="another seed"
+        ),
         pytest.param(("nobody:", "somebody:"), "a different spec.task", id="another task"),
-        pytest.param(("rounds: 2", "rounds: 1"), "spec.rounds (can only be increased, from 2)", id="fewer rounds"),
+        pytest.param(
+            ("rounds: 2", "rounds: 1"),
+            "spec.rounds (can only be increased, from 2)",
+            id="fewer rounds",
+        ),
     ],
 )
-def test_run_directory_of_another_run_is_refused_and_left_alone(refused, start, tmp_path, other, said):
+def test_run_directory_of_another_run_is_refused_and_left_alone(
+    refused, start, tmp_path, other, said
+):
     coordinator = start()
     stop_coordinator(coordinator)
 
-    before = {path: path.read_bytes() for path in sorted(coordinator.run_dir.rglob("*")) if path.is_file()}
+    before = {
+        path: path.read_bytes() for path in sorted(coordinator.run_dir.rglob("*")) if path.is_file()
+    }
     message = refused(job().replace(*other))
     assert said in message
     assert str(coordinator.run_dir) in message
-    assert {path: path.read_bytes() for path in sorted(coordinator.run_dir.rglob("*")) if path.is_file()} == before
+    assert {
+        path: path.read_bytes() for path in sorted(coordinator.run_dir.rglob("*")) if path.is_file()
+    } == before
 
 
 def test_run_directory_with_a_job_that_cannot_be_read_is_refused(refused, tmp_path):
@@ -182,7 +211,10 @@ def test_port_in_use_is_refused(refused, flag):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         message = refused(**{flag: port})
-    assert message == f"--{flag.replace('_', '-')}: 127.0.0.1:{port} is in use; choose another one, or 0 for any free port"
+    assert message == (
+        f"--{flag.replace('_', '-')}: 127.0.0.1:{port} is in use; choose another one, or 0 "
+        "for any free port"
+    )
 
 
 @pytest.mark.parametrize(
@@ -190,7 +222,11 @@ def test_port_in_use_is_refused(refused, flag):
     [
         pytest.param(None, "No such file or directory", id="missing"),
         pytest.param("", "has 0 characters", id="empty: would admit everybody"),
-        pytest.param(f" {'x' * 31}\n", "has 31 characters, and a key needs 32", id="a worker could find it by trying"),
+        pytest.param(
+            f" {'x' * 31}\n",
+            "has 31 characters, and a key needs 32",
+            id="a worker could find it by trying",
+        ),
         pytest.param(b"\xff\xfe", "is not a text file", id="no text"),
     ],
 )
@@ -208,7 +244,10 @@ def test_token_key_that_cannot_be_used_is_refused(refused, tmp_path, content, sa
 def test_certificate_that_cannot_be_used_is_refused_before_anything_is_made(refused, tmp_path):
     files = certificate_files(tmp_path / "tls")
     files.key.unlink()
-    assert refused(tls_cert=files.cert, tls_key=files.key) == f"--tls-key: {files.key}: No such file or directory"
+    assert (
+        refused(tls_cert=files.cert, tls_key=files.key)
+        == f"--tls-key: {files.key}: No such file or directory"
+    )
     assert not (tmp_path / "run").exists()
 
 
@@ -243,23 +282,34 @@ def test_refused_start_can_be_tried_again(refused, tmp_path, start):
 @pytest.mark.slow
 def test_first_weights_in_half_precision_become_float32(start, tmp_path):
     values = np.linspace(-2, 2, 300_000).astype(np.float16)
-    (tmp_path / "first.safetensors").write_bytes(save({"half": values, "step": np.array(3)}, metadata={"format": "pt"}))
+    (tmp_path / "first.safetensors").write_bytes(
+        save({"half": values, "step": np.array(3)}, metadata={"format": "pt"})
+    )
     coordinator = start(initial=tmp_path / "first.safetensors")
     assert Worker(coordinator, 0).register(tasks=["train"]).task()["round"] == 1
     first = load((coordinator.run_dir / "versions" / "000000.safetensors").read_bytes())
-    assert {name: value.dtype for name, value in first.items()} == {"half": np.float32, "step": np.int64}
+    assert {name: value.dtype for name, value in first.items()} == {
+        "half": np.float32,
+        "step": np.int64,
+    }
     assert (first["half"] == values).all()
 
 
 @pytest.mark.slow
 def test_start_file_gets_roles_and_tensor_order_from_the_task(start, tmp_path):
-    given = {"a": np.arange(300_000, dtype=np.float32), "b": np.array(3), "c": np.ones(2, np.float32)}
+    given = {
+        "a": np.arange(300_000, dtype=np.float32),
+        "b": np.array(3),
+        "c": np.ones(2, np.float32),
+    }
     (tmp_path / "first.safetensors").write_bytes(save(given))
     coordinator = start(initial=tmp_path / "first.safetensors")
     worker = Worker(coordinator, 0).register()
     assert worker.task()["layout_only"]
     roles = {"b": TensorRole.STATISTIC, "unknown": TensorRole.CONSTANT}
-    empty = Layout((), 0, 0, roles).replaced(Tensor(name, "F32", (0,), 0, 0) for name in ("c", "unknown", "a", "b"))
+    empty = Layout((), 0, 0, roles).replaced(
+        Tensor(name, "F32", (0,), 0, 0) for name in ("c", "unknown", "a", "b")
+    )
     assert worker.deliver(0, "", empty.encode()) == "accepted"
     for version in (0, 1):
         task = worker.task()
@@ -278,15 +328,20 @@ def test_a_refused_worker_of_another_build_is_told_both_versions(tmp_path):
             Worker(coordinator, 0).register(protocol="2", client="fedcore/9.0")
     finally:
         stop_coordinator(coordinator)
-    assert f"the worker has FedCore 9.0, the coordinator {build_version()}" in refused.value.faultString
+    assert (
+        f"the worker has FedCore 9.0, the coordinator {build_version()}"
+        in refused.value.faultString
+    )
 
 
-# -- a whole job ------------------------------------------------------------------------------------------------------------------------
+# -- a whole job -----------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refused, monkeypatch):
-    """One worker that is a stock XML-RPC client; weights ride inline in round 1, and by HTTP afterwards."""
+    """One worker that is a stock XML-RPC client; weights ride inline in round 1, and by HTTP
+    afterwards.
+    """
     monkeypatch.setenv("FEDCORE_TERMINATION_FILE", str(tmp_path / "end.json"))
     first = save(model(0.5, values=1000), metadata={"from": "elsewhere"})
     (tmp_path / "first.safetensors").write_bytes(first)
@@ -301,10 +356,14 @@ def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refuse
 
     report = {"base": task["base"]["id"], "samples": 100, "metrics": {}, "seconds": 0.5}
     inline = {**report, "weights": xmlrpc.client.Binary(save(model(1.0, values=1000)))}
-    text = {**report, "weights": base64.encodebytes(inline["weights"].data).decode()}  # as clients without a type for base64 do
+    # As clients without a type for base64 do.
+    text = {**report, "weights": base64.encodebytes(inline["weights"].data).decode()}
     with pytest.raises(xmlrpc.client.Fault, match="bad_request: weights"):
         worker.rpc.fedcore.submit(worker.session, 1, {**report, "weights": "not base64!"})
-    assert worker.rpc.fedcore.submit(worker.session, 1, text) == {"result": "accepted", "reason": ""}
+    assert worker.rpc.fedcore.submit(worker.session, 1, text) == {
+        "result": "accepted",
+        "reason": "",
+    }
     assert worker.rpc.fedcore.submit(worker.session, 1, inline)["result"] == "duplicate"
     again = worker.task()
     assert (again["round"], again["base"]["version"]) == (2, 1)
@@ -313,7 +372,10 @@ def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refuse
 
     # Late: the answer comes though not one byte of the body has been sent.
     head = f"PUT /v1/uploads/1 HTTP/1.1\r\nHost: c\r\nAuthorization: Bearer {worker.session}\r\n"
-    assert coordinator.raw(f"{head}Fedcore-Base: {'0' * 64}\r\nContent-Length: 999\r\n\r\n".encode()) == 409
+    assert (
+        coordinator.raw(f"{head}Fedcore-Base: {'0' * 64}\r\nContent-Length: 999\r\n\r\n".encode())
+        == 409
+    )
     status, answer = worker.put(2, "0" * 64, b"", length=10**6)
     assert (status, answer["result"]) == (409, "stale")
     status, answer = worker.put(1, task["base"]["id"], b"", length=10**6)
@@ -327,9 +389,18 @@ def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refuse
     assert coordinator.process.wait(20) == 0
 
     assert json.loads((tmp_path / "end.json").read_text()) == {
-        "schema": 1, "final": True, "phase": "Succeeded", "reason": "Completed", "message": "", "rounds": 3, "metrics": {},
-        "artifact": "model.safetensors", "sha256": hashlib.sha256((coordinator.run_dir / "model.safetensors").read_bytes()).hexdigest(),
-    }  # fmt: skip
+        "schema": 1,
+        "final": True,
+        "phase": "Succeeded",
+        "reason": "Completed",
+        "message": "",
+        "rounds": 3,
+        "metrics": {},
+        "artifact": "model.safetensors",
+        "sha256": hashlib.sha256(
+            (coordinator.run_dir / "model.safetensors").read_bytes()
+        ).hexdigest(),
+    }
     assert set(load((coordinator.run_dir / "model.safetensors").read_bytes())["weight"]) == {3.0}
     assert json.loads((coordinator.run_dir / "summary.json").read_text())["rounds_completed"] == 3
     assert not list((coordinator.run_dir / "spool").iterdir())
@@ -338,7 +409,7 @@ def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refuse
     assert "contains a run of" in refused(job(rounds=3).replace("demo", "other"))
 
 
-# -- stop and go on ---------------------------------------------------------------------------------------------------------------------
+# -- stop and go on --------------------------------------------------------------------------------
 
 
 def first_round(coordinator):
@@ -366,8 +437,12 @@ def test_sigterm_ends_with_143_and_the_next_start_goes_on(start):
 
     resumed = start()
     events = list(read_events(resumed.run_dir / EVENTS))
-    assert [event.run_id for event in events if isinstance(event, RunStarted)] == [resumed.progress()["run_id"]]
-    assert [(event.resume, event.round) for event in events if isinstance(event, CoordinatorResumed)] == [(1, 2)]
+    assert [event.run_id for event in events if isinstance(event, RunStarted)] == [
+        resumed.progress()["run_id"]
+    ]
+    assert [
+        (event.resume, event.round) for event in events if isinstance(event, CoordinatorResumed)
+    ] == [(1, 2)]
     worker = Worker(resumed, 0, worker.session)
     with pytest.raises(xmlrpc.client.Fault, match="unknown_session"):
         worker.task()
@@ -397,7 +472,12 @@ def test_server_optimizer_goes_on_with_its_state_after_a_crash(tmp_path):
             assert worker.task()["kind"] == "init"
             assert worker.deliver(0, "", save(model(values=1000))) == "accepted"
             for number in range(1, 5):
-                assert worker.deliver(number, worker.task()["base"]["id"], save(model(number / 3, values=1000))) == "accepted"
+                assert (
+                    worker.deliver(
+                        number, worker.task()["base"]["id"], save(model(number / 3, values=1000))
+                    )
+                    == "accepted"
+                )
                 if number == crash_after:
                     assert worker.task()["round"] == number + 1
                     stop_coordinator(coordinator)
@@ -406,7 +486,8 @@ def test_server_optimizer_goes_on_with_its_state_after_a_crash(tmp_path):
             assert coordinator.process.wait(20) == 0
         models.append((coordinator.run_dir / "model.safetensors").read_bytes())
     assert hashlib.sha256(models[0]).digest() == hashlib.sha256(models[1]).digest()
-    assert load(models[0])["weight"][0] > 4 / 3  # the last mean: without momentum the model would be just that
+    # The last mean: without momentum the model would be just that.
+    assert load(models[0])["weight"][0] > 4 / 3
 
 
 def reported(base, sum64="", samples=100, **more):
@@ -421,11 +502,22 @@ def test_upload_that_brings_its_report_is_counted_once(start):
     worker, task = first_round(coordinator)
     base, body = task["base"]["id"], save(model(2.0, values=1000))
     status, answer = worker.put(2, base, body, headers=reported(base, sum64(body)))
-    assert (status, answer["result"], answer["upload"], answer["bytes"]) == (201, "accepted", "", len(body))
-    assert worker.put(2, base, body, headers=reported(base, sum64(body)))[1]["result"] == "duplicate"
+    assert (status, answer["result"], answer["upload"], answer["bytes"]) == (
+        201,
+        "accepted",
+        "",
+        len(body),
+    )
+    assert (
+        worker.put(2, base, body, headers=reported(base, sum64(body)))[1]["result"] == "duplicate"
+    )
     assert worker.task()["kind"] == "stop"
     assert coordinator.process.wait(20) == 0
-    counted = [event for event in coordinator.events("update") if event["result"] == "accepted" and event["round"] == 2]
+    counted = [
+        event
+        for event in coordinator.events("update")
+        if event["result"] == "accepted" and event["round"] == 2
+    ]
     assert [(event["samples"], event["train_s"]) for event in counted] == [(100, 0.5)]
 
 
@@ -443,7 +535,11 @@ def test_status_tells_a_worker_counts_only(start):
         assert worker.submit(1, base, upload, samples=most)["result"] == "accepted"
     assert workers[0].task()["round"] == 2
     counts = {"round": 2, "rounds": 2, "accepted": 0, "required": 5, "registered": 5}
-    assert workers[0].rpc.fedcore.status(workers[0].session) == {"phase": "Running", "reason": "", **counts}
+    assert workers[0].rpc.fedcore.status(workers[0].session) == {
+        "phase": "Running",
+        "reason": "",
+        **counts,
+    }
     [closed] = coordinator.progress()["recent_rounds"]
     assert (closed["outcome"], closed["samples"]) == ("full", 5 * most)
     assert coordinator.run_dir.stat().st_mode & 0o777 == 0o700
@@ -470,10 +566,16 @@ def test_upload_whose_report_is_refused_is_not_counted(start):
         (409, "stale"),
         (422, "rejected"),
     ]
-    assert [answer["reason"].partition(":")[0] for _, answer in refusals[:3]] == ["Fedcore-Report", "Fedcore-Report", "Fedcore-Sum64"]
+    assert [answer["reason"].partition(":")[0] for _, answer in refusals[:3]] == [
+        "Fedcore-Report",
+        "Fedcore-Report",
+        "Fedcore-Sum64",
+    ]
     assert "send it again" in refusals[3][1]["reason"]
     metric = "Gr\N{LATIN SMALL LETTER O WITH DIAERESIS}\N{LATIN SMALL LETTER SHARP S}e"
-    said = json.dumps({"base": base, "samples": 100, "metrics": {metric: 0.5}}, ensure_ascii=False).encode()
+    said = json.dumps(
+        {"base": base, "samples": 100, "metrics": {metric: 0.5}}, ensure_ascii=False
+    ).encode()
     headers = [("Fedcore-Report", said), ("Fedcore-Sum64", sum64(body).upper())]
     assert worker.put(2, base, body, headers=headers)[1]["result"] == "accepted"
     until(lambda: any(event["metrics"] == {metric: 0.5} for event in coordinator.events("update")))
@@ -484,7 +586,10 @@ def test_deadline_of_the_run_does_not_count_the_time_that_it_lay_interrupted(sta
     coordinator = start(active=60)
     _, task = first_round(coordinator)
     stop_coordinator(coordinator)
-    long_ago = [event.model_copy(update={"time": event.time.replace(year=2001)}) for event in read_events(coordinator.run_dir / EVENTS)]
+    long_ago = [
+        event.model_copy(update={"time": event.time.replace(year=2001)})
+        for event in read_events(coordinator.run_dir / EVENTS)
+    ]
     (coordinator.run_dir / EVENTS).write_bytes(b"".join(event.to_line() for event in long_ago))
     resumed = start(active=60)
     assert (resumed.progress()["phase"], resumed.progress()["reason"]) == ("Running", "")
@@ -493,7 +598,10 @@ def test_deadline_of_the_run_does_not_count_the_time_that_it_lay_interrupted(sta
 
 
 def closed(coordinator):
-    return [(event["round"], event["resume"], event["outcome"]) for event in coordinator.events("round_closed")]
+    return [
+        (event["round"], event["resume"], event["outcome"])
+        for event in coordinator.events("round_closed")
+    ]
 
 
 @pytest.mark.slow
@@ -504,7 +612,9 @@ def test_log_that_a_crash_cut_behind_a_durable_version_is_completed_once(start):
     assert closed(coordinator) == [(1, 0, "full")]
     lines = (coordinator.run_dir / EVENTS).read_bytes().splitlines(keepends=True)
     before = [line for line in lines if json.loads(line)["event"] == "round_closed"]
-    (coordinator.run_dir / EVENTS).write_bytes(b"".join(lines[: lines.index(before[0])]) + b'{"time":"2026-11-')
+    (coordinator.run_dir / EVENTS).write_bytes(
+        b"".join(lines[: lines.index(before[0])]) + b'{"time":"2026-11-'
+    )
     for _ in range(2):
         resumed = start()
         assert closed(resumed) == [(1, 0, "full")]
@@ -517,8 +627,18 @@ def test_log_that_a_crash_cut_behind_a_durable_version_is_completed_once(start):
 @pytest.mark.parametrize("written", range(3))
 def test_log_is_completed_from_where_it_ends(tmp_path, written):
     """A crash may come between any two of the lines, also of a start that was completing them."""
-    lines = [make_event("evaluated", version=6), make_event("round_closed", round=7, outcome="quorum")]
-    stored = StoredVersion(7, tmp_path, "", 0, None, {"closed": [[event.event, event.fields()] for event in lines], "resume": 0})
+    lines = [
+        make_event("evaluated", version=6),
+        make_event("round_closed", round=7, outcome="quorum"),
+    ]
+    stored = StoredVersion(
+        7,
+        tmp_path,
+        "",
+        0,
+        None,
+        {"closed": [[event.event, event.fields()] for event in lines], "resume": 0},
+    )
     journal = EventLog(tmp_path)
     journal.append(make_event("round_opened", round=7, version=6))
     for event in lines[:written]:
@@ -534,17 +654,31 @@ def test_log_is_completed_from_where_it_ends(tmp_path, written):
 
 @contextlib.contextmanager
 def late_first_weights(coordinator, maker, body):
-    """Send a body for round 0 that ends only after others have become the first weights; yields a call that ends it."""
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", coordinator.port, timeout=20)) as slow:
+    """Send a body for round 0 that ends only after others have become the first weights; yields a
+    call that ends it.
+    """
+    with contextlib.closing(
+        http.client.HTTPConnection("127.0.0.1", coordinator.port, timeout=20)
+    ) as slow:
         slow.putrequest("PUT", "/v1/uploads/0")
-        headers = {"Authorization": f"Bearer {maker.session}", "Fedcore-Base": "", "Content-Length": len(body), "Expect": "100-continue"}
+        headers = {
+            "Authorization": f"Bearer {maker.session}",
+            "Fedcore-Base": "",
+            "Content-Length": len(body),
+            "Expect": "100-continue",
+        }
         for name, value in headers.items():
             slow.putheader(name, str(value))
         slow.endheaders()
         assert slow.sock.recv(1000).startswith(b"HTTP/1.1 100")  # the body is expected from now on
         slow.send(body[:-1])
         weights = xmlrpc.client.Binary(save(model(values=1000)))
-        assert maker.rpc.fedcore.submit(maker.session, 0, {"base": "", "samples": 100, "weights": weights})["result"] == "accepted"
+        assert (
+            maker.rpc.fedcore.submit(
+                maker.session, 0, {"base": "", "samples": 100, "weights": weights}
+            )["result"]
+            == "accepted"
+        )
 
         def end():
             slow.send(body[-1:])
@@ -556,7 +690,9 @@ def late_first_weights(coordinator, maker, body):
 
 @pytest.mark.slow
 def test_body_of_the_first_weights_counts_for_no_round(start):
-    """Round 0 takes any layout: what was checked for it must not come into a sum by another name."""
+    """Round 0 takes any layout: what was checked for it must not come into a sum by
+    another name.
+    """
     coordinator = start(replicas=2, percent=50)
     maker, other = Worker(coordinator, 0).register(), Worker(coordinator, 1)
     assert maker.task()["kind"] == "init"
@@ -567,7 +703,9 @@ def test_body_of_the_first_weights_counts_for_no_round(start):
         assert status == 201
     refused = maker.submit(1, task["base"]["id"], answer["upload"])
     assert refused["result"] == "rejected"
-    assert other.register().deliver(1, task["base"]["id"], save(model(1.0, values=1000))) == "accepted"
+    assert (
+        other.register().deliver(1, task["base"]["id"], save(model(1.0, values=1000))) == "accepted"
+    )
     assert maker.task()["round"] == 2
 
 
@@ -584,7 +722,7 @@ def test_refused_body_of_first_weights_that_nobody_wants_any_more_ends_nothing(s
     assert maker.deliver(1, task["base"]["id"], save(model(1.0, values=1000))) == "accepted"
 
 
-# -- the job file while it runs ---------------------------------------------------------------------------------------------------------
+# -- the job file while it runs --------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -595,11 +733,16 @@ def test_changes_of_the_job_file_take_effect_and_broken_ones_do_not(start, tmp_p
 
     for number, broken in enumerate(["spec: {rounds: [", job(rounds=-1), ""], 1):
         (tmp_path / "job.yaml").write_text(broken)
-        until(lambda number=number: sum("job_file_ignored" in line for line in coordinator.log) == number)
+        until(
+            lambda number=number: (
+                sum("job_file_ignored" in line for line in coordinator.log) == number
+            )
+        )
     assert coordinator.progress()["required"] == 2
 
     (tmp_path / "job.yaml").write_text(job(rounds=5, replicas=2, percent=50))
-    until(lambda: worker.task()["kind"] == "init")  # one of two is enough now, after a while in which the other could start
+    # One of two is enough now, after a while in which the other could start.
+    until(lambda: worker.task()["kind"] == "init")
     assert coordinator.progress()["rounds"] == 5
     assert worker.deliver(0, "", save(model(values=1000))) == "accepted"
     assert worker.task()["round"] == 1
@@ -613,10 +756,14 @@ def test_changes_of_the_job_file_take_effect_and_broken_ones_do_not(start, tmp_p
 
 
 def test_change_while_the_coordinator_starts_is_not_missed(tmp_path):
-    """The file is read first, and before it is watched a large model may be read, which takes seconds."""
+    """The file is read first, and before it is watched a large model may be read, which takes
+    seconds.
+    """
     path = tmp_path / "job.yaml"
     path.write_text(job(rounds=2))
-    coordinator = main.Coordinator(CoordinatorOptions(job=path, run_dir=tmp_path / "run", host="127.0.0.1"))
+    coordinator = main.Coordinator(
+        CoordinatorOptions(job=path, run_dir=tmp_path / "run", host="127.0.0.1")
+    )
     path.write_text(job(rounds=30))
     handled = []
     coordinator._runtime = SimpleNamespace(generation=0, handle=handled.append)
@@ -624,15 +771,21 @@ def test_change_while_the_coordinator_starts_is_not_missed(tmp_path):
     assert [event.spec.rounds for event in handled] == [30]
 
 
-# -- the termination file ---------------------------------------------------------------------------------------------------------------
+# -- the termination file --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("message", "metrics"),
     [
         pytest.param("", {"accuracy": 0.5}, id="short"),
-        pytest.param("\N{SMILING FACE WITH SUNGLASSES}" * 600, {"accuracy": 0.5}, id="message of many bytes"),
-        pytest.param("enough", {"m" * 200 + str(number): 0.1 for number in range(32)}, id="long names of metrics"),
+        pytest.param(
+            "\N{SMILING FACE WITH SUNGLASSES}" * 600, {"accuracy": 0.5}, id="message of many bytes"
+        ),
+        pytest.param(
+            "enough",
+            {"m" * 200 + str(number): 0.1 for number in range(32)},
+            id="long names of metrics",
+        ),
     ],
 )
 def test_termination_file_is_json_of_4_kib_at_most(tmp_path, message, metrics):
@@ -640,7 +793,11 @@ def test_termination_file_is_json_of_4_kib_at_most(tmp_path, message, metrics):
     journal.append(make_event("run_started"))
     journal.append(make_event("evaluated", metrics=metrics))
     end = JobEnd(Phase.FAILED, EndReason.QUORUM_LOST, message, 3)
-    journal.append(make_event("run_finished", phase="Failed", reason="QuorumLost", message=message, exit_code=3))
+    journal.append(
+        make_event(
+            "run_finished", phase="Failed", reason="QuorumLost", message=message, exit_code=3
+        )
+    )
     ResultWriter(tmp_path, journal, tmp_path / "end.json").write(end)
     journal.close()
     assert (tmp_path / "end.json").stat().st_size <= 4096
@@ -650,24 +807,40 @@ def test_termination_file_is_json_of_4_kib_at_most(tmp_path, message, metrics):
     assert len(said["message"]) >= min(len(message), 256)
 
 
-def test_the_operator_reads_the_main_metric_and_the_best_round_however_many_metrics_there_are(tmp_path):
+def test_the_operator_reads_the_main_metric_and_the_best_round_however_many_metrics_there_are(
+    tmp_path,
+):
     journal = EventLog(tmp_path)
     journal.append(make_event("run_started"))
     metrics = {"m" * 200 + str(number): 0.1 for number in range(31)} | {"f1": 0.5}
-    journal.append(make_event("evaluated", version=0, metrics=metrics, main_metric="f1", best_version=0))
-    ResultWriter(tmp_path, journal, tmp_path / "end.json").write(JobEnd(Phase.SUCCEEDED, EndReason.TARGET_REACHED, "", 0))
+    journal.append(
+        make_event("evaluated", version=0, metrics=metrics, main_metric="f1", best_version=0)
+    )
+    ResultWriter(tmp_path, journal, tmp_path / "end.json").write(
+        JobEnd(Phase.SUCCEEDED, EndReason.TARGET_REACHED, "", 0)
+    )
     journal.close()
     result = _parse_result(json.loads((tmp_path / "end.json").read_text()))
-    assert (result.metrics, result.main_metric, result.best_round, result.best_value) == ((("f1", 0.5),), "f1", 0, 0.5)
+    assert (result.metrics, result.main_metric, result.best_round, result.best_value) == (
+        (("f1", 0.5),),
+        "f1",
+        0,
+        0.5,
+    )
 
 
-@pytest.mark.parametrize("model", [pytest.param(b"weights", id="after rounds"), pytest.param(None, id="before the first")])
+@pytest.mark.parametrize(
+    "model",
+    [pytest.param(b"weights", id="after rounds"), pytest.param(None, id="before the first")],
+)
 def test_termination_file_names_the_model_by_its_digest(tmp_path, model):
     journal = EventLog(tmp_path)
     journal.append(make_event("run_started"))
     if model is not None:
         (tmp_path / "model.safetensors").write_bytes(model)
-    ResultWriter(tmp_path, journal, tmp_path / "end.json").write(JobEnd(Phase.FAILED, EndReason.QUORUM_LOST, "", 3))
+    ResultWriter(tmp_path, journal, tmp_path / "end.json").write(
+        JobEnd(Phase.FAILED, EndReason.QUORUM_LOST, "", 3)
+    )
     journal.close()
     said = json.loads((tmp_path / "end.json").read_text())
     assert said.get("sha256") == (hashlib.sha256(model).hexdigest() if model else None)
@@ -689,11 +862,20 @@ def test_an_end_that_was_not_told_is_told_by_the_next_attempt(tmp_path, told):
         (run_dir / "summary.json").write_text(json.dumps(said))
     journal.close()
     options = CoordinatorOptions(
-        job=tmp_path / "job.yaml", run_dir=run_dir, host="127.0.0.1", port=0, metrics_port=0, termination_file=end_file
+        job=tmp_path / "job.yaml",
+        run_dir=run_dir,
+        host="127.0.0.1",
+        port=0,
+        metrics_port=0,
+        termination_file=end_file,
     )
     for _ in range(2):
         assert run(options) == 3
         message = json.loads(end_file.read_text())
-        assert (message["final"], message["phase"], message["reason"]) == (True, "Failed", "QuorumLost")
+        assert (message["final"], message["phase"], message["reason"]) == (
+            True,
+            "Failed",
+            "QuorumLost",
+        )
         assert message["message"] == "nobody is left"
         assert json.loads((run_dir / "summary.json").read_text())["reason"] == "QuorumLost"

@@ -1,4 +1,6 @@
-"""Uploads in several requests, as docs/reference/protocol.md describes them, against a real coordinator."""
+"""Uploads in several requests, as docs/reference/protocol.md describes them, against a real
+coordinator.
+"""
 
 from __future__ import annotations
 
@@ -32,17 +34,29 @@ class Upload:
 
     def begin(self, method, length, **headers):
         connection = self.worker.coordinator.http(60)
-        connection.putrequest(method, f"/v1/uploads/{self.round}" + f"/{self.digest}" * (method != "PUT"))
-        common = {"Authorization": f"Bearer {self.worker.session}", "Fedcore-Base": self.base, "Content-Length": length}
+        connection.putrequest(
+            method, f"/v1/uploads/{self.round}" + f"/{self.digest}" * (method != "PUT")
+        )
+        common = {
+            "Authorization": f"Bearer {self.worker.session}",
+            "Fedcore-Base": self.base,
+            "Content-Length": length,
+        }
         report = {"Fedcore-Report": json.dumps({"base": self.base, "samples": 100})}
-        for name, value in (common | report | {name.replace("_", "-"): value for name, value in headers.items()}).items():
+        for name, value in (
+            common | report | {name.replace("_", "-"): value for name, value in headers.items()}
+        ).items():
             connection.putheader(name, value)
         connection.endheaders()
         return connection
 
     def interrupt(self, size):
-        """Send the beginning of the body, and return the open connection once the coordinator receives it."""
-        connection = self.begin("PUT", len(self.body), Fedcore_Digest=self.digest, Expect="100-continue")
+        """Send the beginning of the body, and return the open connection once the coordinator
+        receives it.
+        """
+        connection = self.begin(
+            "PUT", len(self.body), Fedcore_Digest=self.digest, Expect="100-continue"
+        )
         assert connection.sock.recv(100).startswith(b"HTTP/1.1 100")
         connection.send(self.body[:size])
         return closing(connection)
@@ -50,7 +64,13 @@ class Upload:
     def patch(self, start, stop=None, **headers):
         """Return the status, and the offset or else the result."""
         part = self.body[start:stop]
-        with closing(self.begin("PATCH", len(part), **{"Upload_Offset": start, "Upload_Length": len(self.body), **headers})) as connection:
+        with closing(
+            self.begin(
+                "PATCH",
+                len(part),
+                **{"Upload_Offset": start, "Upload_Length": len(self.body), **headers},
+            )
+        ) as connection:
             connection.send(part)
             response = connection.getresponse()
             offset = response.headers["Upload-Offset"]
@@ -64,7 +84,9 @@ class Upload:
 
 
 def open_round(tmp_path, workers, values):
-    job = JOB.replace("replicas: 2", f"replicas: {workers}").replace("percent: 100", "percent: 1, graceSeconds: 0")
+    job = JOB.replace("replicas: 2", f"replicas: {workers}").replace(
+        "percent: 100", "percent: 1, graceSeconds: 0"
+    )
     coordinator = start_coordinator(tmp_path, job.replace("rounds: 2", "rounds: 100"))
     try:
         everyone = [Worker(coordinator, index).register() for index in range(workers)]
@@ -90,16 +112,25 @@ def update(worker, values=200_000):
 def assert_counted(upload):
     assert upload.worker.task()["round"] == upload.round + 1
     with closing(upload.worker.coordinator.http(60)) as connection:
-        connection.request("GET", f"/v1/weights/{upload.round}", headers={"Authorization": f"Bearer {upload.worker.session}"})
-        assert (load(connection.getresponse().read())["weight"] == load(upload.body)["weight"]).all()
+        connection.request(
+            "GET",
+            f"/v1/weights/{upload.round}",
+            headers={"Authorization": f"Bearer {upload.worker.session}"},
+        )
+        assert (
+            load(connection.getresponse().read())["weight"] == load(upload.body)["weight"]
+        ).all()
 
 
 @pytest.mark.linux
 @pytest.mark.parametrize("size", [3, 1001, 600_003])
-def test_an_upload_continues_after_its_last_byte_although_the_coordinator_still_waits_for_more(workers, size):
+def test_an_upload_continues_after_its_last_byte_although_the_coordinator_still_waits_for_more(
+    workers, size
+):
     upload = update(workers[0])
     with upload.interrupt(size) as connection:
-        until(lambda: fcntl.ioctl(connection.sock, termios.TIOCOUTQ, bytes(4)) == bytes(4))  # all bytes are acknowledged
+        # All bytes are acknowledged.
+        until(lambda: fcntl.ioctl(connection.sock, termios.TIOCOUTQ, bytes(4)) == bytes(4))
         assert upload.offset() == size
     assert upload.patch(size) == (201, "accepted")
     assert_counted(upload)
@@ -107,7 +138,9 @@ def test_an_upload_continues_after_its_last_byte_although_the_coordinator_still_
 
 def test_a_short_part_is_kept_as_far_as_it_has_arrived(workers):
     upload = update(workers[0])
-    with closing(upload.begin("PATCH", 100, Upload_Offset=0, Upload_Length=len(upload.body))) as connection:
+    with closing(
+        upload.begin("PATCH", 100, Upload_Offset=0, Upload_Length=len(upload.body))
+    ) as connection:
         connection.send(upload.body[:37])
         connection.sock.shutdown(socket.SHUT_WR)
         assert connection.sock.recv(1) == b""
@@ -135,7 +168,11 @@ def test_an_upload_outlives_its_session(workers):
 
 def test_other_bytes_never_complete_an_upload(workers):
     """Swapped words would pass the checksum of a plain upload."""
-    upload = Upload(workers[0], workers[0].task(), save({**model(), "weight": np.arange(200_000, dtype=np.float32)}))
+    upload = Upload(
+        workers[0],
+        workers[0].task(),
+        save({**model(), "weight": np.arange(200_000, dtype=np.float32)}),
+    )
     right = upload.body
     assert upload.patch(0, 500) == (204, 500)
     upload.body = right[:-16] + right[-8:] + right[-16:-8]
@@ -148,7 +185,11 @@ def test_other_bytes_never_complete_an_upload(workers):
 def test_an_upload_belongs_to_its_worker_round_and_digest(workers):
     upload = update(workers[0])
     assert upload.patch(0, 500) == (204, 500)
-    for name, value in {"worker": workers[1], "round": upload.round + 1, "digest": "0" * 32}.items():
+    for name, value in {
+        "worker": workers[1],
+        "round": upload.round + 1,
+        "digest": "0" * 32,
+    }.items():
         other = copy(upload)
         setattr(other, name, value)
         assert other.offset() == 0
@@ -158,7 +199,15 @@ def test_an_upload_belongs_to_its_worker_round_and_digest(workers):
     assert upload.offset() == 0
 
 
-@pytest.mark.parametrize("headers", [{"Upload_Offset": "-1"}, {"Upload_Offset": ""}, {"Upload_Length": "1e9"}, {"Upload_Length": 9}])
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Upload_Offset": "-1"},
+        {"Upload_Offset": ""},
+        {"Upload_Length": "1e9"},
+        {"Upload_Length": 9},
+    ],
+)
 def test_invalid_positions_are_refused(workers, headers):
     assert update(workers[0]).patch(0, 10, **headers) == (400, "refused")
 

@@ -34,7 +34,12 @@ def in_service(tmp_path):
         async def whole():
             journal = EventLog(tmp_path)
             engine = build_engine(SPEC, "run", asyncio.get_running_loop().time())
-            parts = CheckpointStore(tmp_path / "versions", 3), journal, Spool(tmp_path / "spool"), ResultWriter(tmp_path, journal, None)
+            parts = (
+                CheckpointStore(tmp_path / "versions", 3),
+                journal,
+                Spool(tmp_path / "spool"),
+                ResultWriter(tmp_path, journal, None),
+            )
             service = Runtime(engine, *parts, Counters(), ScrapeTracker())
             try:
                 return await asyncio.wait_for(test(service), 10)
@@ -46,15 +51,22 @@ def in_service(tmp_path):
     return run
 
 
-def test_effect_that_fails_ends_the_job_and_loses_no_answer(in_service, tmp_path, monkeypatch, caplog):
+def test_effect_that_fails_ends_the_job_and_loses_no_answer(
+    in_service, tmp_path, monkeypatch, caplog
+):
     effect = msg.Merge("no such upload", "w", 1, 0)
 
     async def test(service):
-        parked = asyncio.ensure_future(service.call(lambda ticket: msg.SignOfLife("nobody")))  # waits for an answer of a later event
+        # Waits for an answer of a later event.
+        parked = asyncio.ensure_future(service.call(lambda ticket: msg.SignOfLife("nobody")))
         await asyncio.sleep(0)
         assert not parked.done()
         answers = [msg.Answer(1, msg.Empty()), msg.Answer(2, msg.Empty())]
-        monkeypatch.setattr(service.engine, "handle", lambda _event, _now: [answers[0], effect, answers[1], make_event("listening")])
+        monkeypatch.setattr(
+            service.engine,
+            "handle",
+            lambda _event, _now: [answers[0], effect, answers[1], make_event("listening")],
+        )
         assert await service.call(lambda ticket: msg.Tick()) == msg.Empty()
         assert await parked == msg.Empty()
         assert await service.done == 1
@@ -82,9 +94,15 @@ def test_a_job_that_cannot_even_say_so_ends(in_service, monkeypatch, caplog):
 def test_an_end_that_was_told_stays_the_end(in_service, tmp_path, monkeypatch, caplog):
     async def test(service):
         end = msg.JobEnd(Phase.FAILED, EndReason.QUORUM_LOST, "too few", 3)
-        said = make_event("run_finished", phase="Failed", reason="QuorumLost", message="too few", exit_code=3)
+        said = make_event(
+            "run_finished", phase="Failed", reason="QuorumLost", message="too few", exit_code=3
+        )
         service.engine.state.end = end
-        monkeypatch.setattr(service.engine, "handle", lambda _event, _now: [said, end, msg.Merge("no such upload", "w", 1, 0)])
+        monkeypatch.setattr(
+            service.engine,
+            "handle",
+            lambda _event, _now: [said, end, msg.Merge("no such upload", "w", 1, 0)],
+        )
         service.handle(msg.Tick())
         assert await service.done == 3
 
@@ -96,8 +114,14 @@ def test_an_end_that_was_told_stays_the_end(in_service, tmp_path, monkeypatch, c
 def test_progress_names_the_best_model(in_service):
     async def test(service):
         for version, accuracy in enumerate([0.5, 0.75, 0.625]):
-            service.engine.feature(ModelSelection).on_evaluated(make_event("evaluated", version=version, metrics={"accuracy": accuracy}))
+            service.engine.feature(ModelSelection).on_evaluated(
+                make_event("evaluated", version=version, metrics={"accuracy": accuracy})
+            )
         return service.progress()
 
     progress = in_service(test)
-    assert (progress.main_metric, progress.best_version, progress.best_value) == ("accuracy", 1, 0.75)
+    assert (progress.main_metric, progress.best_version, progress.best_value) == (
+        "accuracy",
+        1,
+        0.75,
+    )

@@ -1,7 +1,9 @@
-"""Makes the page that draws boards: packages from npm, once per machine, and a bundle of them and of viewer/src.
+"""Makes the page that draws boards: packages from npm, once per machine, and a bundle of them and
+of viewer/src.
 
-Both lie in the cache outside of the checkout, in folders named by a hash over all that goes in, and appear there whole or not at all.
-The first time costs 450 MB and half a minute, a change of the sources a few seconds, otherwise nothing.
+Both lie in the cache outside of the checkout, in folders named by a hash over all that goes in, and
+appear there whole or not at all. The first time costs 450 MB and half a minute, a change of the
+sources a few seconds, otherwise nothing.
 
 ``python -m tests.dashboards.bundle`` prepares it where it can be.
 """
@@ -25,9 +27,20 @@ SOURCES = VIEWER / "src"
 _PINS = ("package.json", "package-lock.json", ".npmrc")
 _LIMIT_SECONDS = 600
 _ESBUILD = (
-    *("--bundle", "--minify", "--format=esm", "--jsx=automatic", "--entry-names=[name]", "--log-level=error"),
+    *(
+        "--bundle",
+        "--minify",
+        "--format=esm",
+        "--jsx=automatic",
+        "--entry-names=[name]",
+        "--log-level=error",
+    ),
     *(f"--loader:.{kind}=dataurl" for kind in ("svg", "woff", "woff2", "ttf", "png")),
-    *("--loader:.html=copy", "--define:global=window", '--define:process.env.NODE_ENV="production"'),
+    *(
+        "--loader:.html=copy",
+        "--define:global=window",
+        '--define:process.env.NODE_ENV="production"',
+    ),
 )
 
 
@@ -48,7 +61,11 @@ def bundle() -> Path:
             raise MissingError(f"{program} is not installed")
     with _locked():
         packages = _made("packages", [VIEWER / name for name in _PINS], _install)
-        return _made("pages", [*(VIEWER / name for name in _PINS), *sorted(SOURCES.iterdir())], lambda folder: _build(folder, packages))
+        return _made(
+            "pages",
+            [*(VIEWER / name for name in _PINS), *sorted(SOURCES.iterdir())],
+            lambda folder: _build(folder, packages),
+        )
 
 
 def _install(folder: Path) -> None:
@@ -61,7 +78,11 @@ def _install(folder: Path) -> None:
 def _build(folder: Path, packages: Path) -> None:
     entries = [str(SOURCES / name) for name in ("main.jsx", "index.html")]
     program = packages / "node_modules/.bin/esbuild"
-    _run([str(program), *entries, f"--outdir={folder}", *_ESBUILD], folder, NODE_PATH=str(packages / "node_modules"))
+    _run(
+        [str(program), *entries, f"--outdir={folder}", *_ESBUILD],
+        folder,
+        NODE_PATH=str(packages / "node_modules"),
+    )
 
 
 def _made(kind: str, inputs: Iterable[Path], make: Callable[[Path], None]) -> Path:
@@ -85,7 +106,12 @@ def _made(kind: str, inputs: Iterable[Path], make: Callable[[Path], None]) -> Pa
 def _run(command: list[str], folder: Path, **environment: str) -> None:
     try:
         done = subprocess.run(
-            command, cwd=folder, env={**os.environ, **environment}, capture_output=True, text=True, timeout=_LIMIT_SECONDS
+            command,
+            cwd=folder,
+            env={**os.environ, **environment},
+            capture_output=True,
+            text=True,
+            timeout=_LIMIT_SECONDS,
         )
     except subprocess.TimeoutExpired as error:
         raise MissingError(f"{command[0]}: not done within {_LIMIT_SECONDS} s") from error

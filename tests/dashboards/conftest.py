@@ -17,30 +17,48 @@ RARELY_SECONDS = 5
 
 
 def wait_for_the_end(prometheus, job):
-    """Wait until Prometheus has put away what it was told last: the run's process does not wait for that."""
+    """Wait until Prometheus has put away what it was told last: the run's process does not wait for
+    that.
+    """
     ended = f'last_over_time(fedcore_run_end_timestamp_seconds{{federatedjob="{job}"}}[10m]) > 0'
     prometheus.wait_for(f"the end of {job}", lambda server: server.query(ended))
 
 
 @pytest.fixture(scope="session")
 def server(tmp_path_factory):
-    """A Prometheus with the rules that scrapes two ports, the second one rarely: the server, and the ports."""
+    """A Prometheus with the rules that scrapes two ports, the second one rarely: the server, and
+    the ports.
+    """
     often, rarely, seldom = free_port(), free_port(), f"{RARELY_SECONDS}s"
     jobs = [
         {"job_name": "often", "static_configs": [target(often)]},
-        {"job_name": "rarely", "scrape_interval": seldom, "scrape_timeout": seldom, "static_configs": [target(rarely)]},
+        {
+            "job_name": "rarely",
+            "scrape_interval": seldom,
+            "scrape_timeout": seldom,
+            "static_configs": [target(rarely)],
+        },
     ]
     with serve(tmp_path_factory.mktemp("prometheus"), jobs, [RULES]) as prometheus:
-        prometheus.wait_for("its first scrape", lambda server: server.query('up{job="often"}'))  # it takes up its targets after 5 s
+        # It takes up its targets after 5 s.
+        prometheus.wait_for("its first scrape", lambda server: server.query('up{job="often"}'))
         yield prometheus, often, rarely
 
 
 @pytest.fixture(scope="session")
 def brief_start(server, tmp_path_factory):
-    """A job that is scraped rarely, so that it ends between two scrapes. It waits for its first scrape beside the other."""
+    """A job that is scraped rarely, so that it ends between two scrapes.
+
+    It waits for its first scrape beside the other.
+    """
     runs = Runs(tmp_path_factory.mktemp("brief"), job={**JOB, "metadata": {"name": BRIEF}})
     start = time.time()
-    changes = {"spec.rounds": 6, "spec.workers.replicas": 2, "spec.quorum.percent": 100, "spec.quorum.roundTimeoutSeconds": 600}
+    changes = {
+        "spec.rounds": 6,
+        "spec.workers.replicas": 2,
+        "spec.quorum.percent": 100,
+        "spec.quorum.roundTimeoutSeconds": 600,
+    }
     held = hold(runs.folder, JOB["spec"]["task"]["entrypoint"], 6)
     yield runs, runs.start(changes, "--metrics-port", str(server[2]), *held), start
     runs.kill()
@@ -61,7 +79,11 @@ def watched(server, brief_start, tmp_path_factory):
 def brief(server, brief_start):
     """The brief job, seen to its end."""
     runs, process, start = brief_start
-    server[0].wait_for("a scrape of it", lambda prometheus: prometheus.query(f'fedcore_phase{{federatedjob="{BRIEF}"}}'), HANG_SECONDS)
+    server[0].wait_for(
+        "a scrape of it",
+        lambda prometheus: prometheus.query(f'fedcore_phase{{federatedjob="{BRIEF}"}}'),
+        HANG_SECONDS,
+    )
     release(runs.folder)
     run = runs.finish(process, HANG_SECONDS)
     assert run.exit_code == 0, run.stderr

@@ -18,7 +18,8 @@ from tests.dashboards.bundle import MissingError, bundle
 from tests.dashboards.queries import load
 
 _VIRTUAL_MILLISECONDS = 20_000
-"""Time as the page sees it, which stands still while answers are awaited: until then all has been drawn."""
+"""Time as the page sees it, which stands still while answers are awaited: until then all has been
+drawn."""
 _WIDTH, _ROW, _HEADER = 1600, 32, 44
 """In pixels, as in viewer/src/main.jsx."""
 
@@ -41,14 +42,18 @@ class Drawn:
 
 
 def page():
-    """Return the folder of the page that draws; where it cannot be made the test is skipped, with CI set it fails."""
+    """Return the folder of the page that draws; where it cannot be made the test is skipped, with
+    CI set it fails.
+    """
     try:
         return bundle()
     except MissingError as missing:
         leave_out(str(missing))
 
 
-def draw(uid, prometheus, picture, *, theme="dark", span_seconds=600, end=None, board=None, **variables):
+def draw(
+    uid, prometheus, picture, *, theme="dark", span_seconds=600, end=None, board=None, **variables
+):
     """Draw a board into a PNG file.
 
     Parameters
@@ -72,14 +77,31 @@ def draw(uid, prometheus, picture, *, theme="dark", span_seconds=600, end=None, 
     Drawn
     """
     board = board or load(uid)
-    height = _HEADER + _ROW * max(panel["gridPos"]["y"] + panel["gridPos"]["h"] for panel in board["panels"])
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as work, _served(page(), json.dumps(board)) as address:
+    height = _HEADER + _ROW * max(
+        panel["gridPos"]["y"] + panel["gridPos"]["h"] for panel in board["panels"]
+    )
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as work,
+        _served(page(), json.dumps(board)) as address,
+    ):
         asked = {"prom": prometheus, "dash": "board.json", "theme": theme, "span": span_seconds}
         asked |= {"to": end} if end else {}
         asked |= {f"var-{name}": value for name, value in variables.items()}
         command = [
-            *("chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--hide-scrollbars", "--no-first-run"),
-            *(f"--user-data-dir={work}/profile", f"--window-size={_WIDTH},{height}", f"--virtual-time-budget={_VIRTUAL_MILLISECONDS}"),
+            *(
+                "chromium",
+                "--headless",
+                "--no-sandbox",
+                "--disable-gpu",
+                "--disable-dev-shm-usage",
+                "--hide-scrollbars",
+                "--no-first-run",
+            ),
+            *(
+                f"--user-data-dir={work}/profile",
+                f"--window-size={_WIDTH},{height}",
+                f"--virtual-time-budget={_VIRTUAL_MILLISECONDS}",
+            ),
             *(f"--screenshot={picture}", "--dump-dom", f"{address}/index.html?{urlencode(asked)}"),
         ]
         done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
@@ -103,7 +125,9 @@ def _served(folder, board):
         def log_message(self, *_):
             pass
 
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(Handler, directory=folder))
+    server = http.server.ThreadingHTTPServer(
+        ("127.0.0.1", 0), functools.partial(Handler, directory=folder)
+    )
     thread = threading.Thread(target=server.serve_forever, daemon=True)
     thread.start()
     try:

@@ -1,7 +1,8 @@
 """Draws the pictures of docs/reference/dashboards.md: ``make dashboards-pictures``.
 
-Run and workers come from a run of some minutes on this machine, with all that the eventful run of the tests has in it and a coordinator
-that is killed besides. The overview needs an operator: tests/e2e/test_metrics.py draws it on the cluster.
+Run and workers come from a run of some minutes on this machine, with all that the eventful run of
+the tests has in it and a coordinator that is killed besides. The overview needs an operator:
+tests/e2e/test_metrics.py draws it on the cluster.
 """
 
 import sys
@@ -21,7 +22,12 @@ from tests.dashboards.drawing import draw  # noqa: E402
 
 FOLDER = ROOT / "docs/dashboards"
 ROUNDS = 40
-_CHANGES = {"spec.rounds": ROUNDS, "spec.workers.replicas": 8, "spec.quorum.percent": 75, "spec.quorum.graceSeconds": 2}
+_CHANGES = {
+    "spec.rounds": ROUNDS,
+    "spec.workers.replicas": 8,
+    "spec.quorum.percent": 75,
+    "spec.quorum.graceSeconds": 2,
+}
 _PACE = ("--slow", "worker-5=40", "--slow", "worker-6=120", "--slow", "worker-7=60")
 """Slow ones sleep: the run takes two minutes and hardly any CPU."""
 _FAULTS = ("--kill", "coordinator@20", "--kill", "worker-5@28")
@@ -36,16 +42,32 @@ def main() -> None:
         folders = [Path(work) / name for name in ("prometheus", "run")]
         for folder in folders:
             folder.mkdir()
-        with serve(folders[0], [{"job_name": "fedcore", "static_configs": [target(port)]}]) as prometheus:
+        with serve(
+            folders[0], [{"job_name": "fedcore", "static_configs": [target(port)]}]
+        ) as prometheus:
             start = time.time()
-            run = pool.submit(run_eventfully, folders[1], port, _CHANGES, *_PACE, *_FAULTS, limit=_LIMIT_SECONDS)
+            run = pool.submit(
+                run_eventfully, folders[1], port, _CHANGES, *_PACE, *_FAULTS, limit=_LIMIT_SECONDS
+            )
             almost = f"max(fedcore_current_round) >= {ROUNDS - 1}"
-            prometheus.wait_for("the last round but one", lambda server: run.done() or server.query(almost), _LIMIT_SECONDS)
+            prometheus.wait_for(
+                "the last round but one",
+                lambda server: run.done() or server.query(almost),
+                _LIMIT_SECONDS,
+            )
             end = time.time()
             for uid, theme in _PICTURES:
                 picture = FOLDER / f"{uid}-{theme}.png"
                 menus = {"federatedjob": NAME, "window": "30s"}
-                drawn = draw(uid, prometheus.url, picture, theme=theme, span_seconds=int(end - start), end=end, **menus)
+                drawn = draw(
+                    uid,
+                    prometheus.url,
+                    picture,
+                    theme=theme,
+                    span_seconds=int(end - start),
+                    end=end,
+                    **menus,
+                )
                 print(f"{picture.relative_to(ROOT)}: {drawn.ok} of {drawn.total} panels")
                 assert drawn.complete, drawn
             assert run.result().exit_code == 0, run.result().stderr

@@ -1,4 +1,6 @@
-"""Every query of a board, with its variables filled in: what the tests parse, and what they ask a real Prometheus."""
+"""Every query of a board, with its variables filled in: what the tests parse, and what they ask a
+real Prometheus.
+"""
 
 import json
 import re
@@ -21,8 +23,8 @@ class Source(StrEnum):
 class Query:
     """A query of a board.
 
-    A panel's and an annotation's ``expr`` is PromQL; a variable's is a selector, and asked is for the values that ``label`` has in it
-    (``/api/v1/label/LABEL/values?match[]=EXPR``).
+    A panel's and an annotation's ``expr`` is PromQL; a variable's is a selector, and asked is for
+    the values that ``label`` has in it (``/api/v1/label/LABEL/values?match[]=EXPR``).
     """
 
     board: str
@@ -50,7 +52,15 @@ def shipped():
     return {uid: load(uid) for uid in boards()}
 
 
-def values(*, namespace=".+", federatedjob=".+", worker=".+", window="30s", span_seconds=600, step_seconds=5):
+def values(
+    *,
+    namespace=".+",
+    federatedjob=".+",
+    worker=".+",
+    window="30s",
+    span_seconds=600,
+    step_seconds=5,
+):
     """Return what Grafana would fill in, for a time range of so many seconds."""
     return {
         "datasource": "prometheus",
@@ -87,17 +97,43 @@ def queries(board, filled=None):
     filled = filled or values()
     uid, menus, marks = board["uid"], board["templating"]["list"], board["annotations"]["list"]
     return [
-        *(_of_target(uid, panel["title"], target, filled) for panel in board["panels"] for target in panel["targets"]),
+        *(
+            _of_target(uid, panel["title"], target, filled)
+            for panel in board["panels"]
+            for target in panel["targets"]
+        ),
         *(_of_menu(uid, menu, filled) for menu in menus if menu["type"] == "query"),
-        *(Query(uid, Source.ANNOTATION, mark["name"], "", substitute(mark["expr"], filled), False, "") for mark in marks),
+        *(
+            Query(
+                uid,
+                Source.ANNOTATION,
+                mark["name"],
+                "",
+                substitute(mark["expr"], filled),
+                False,
+                "",
+            )
+            for mark in marks
+        ),
     ]
 
 
 def _of_target(uid, title, target, filled):
     expr = substitute(target["expr"], filled)
-    return Query(uid, Source.PANEL, title, target["refId"], expr, target["instant"], target["legendFormat"])
+    return Query(
+        uid, Source.PANEL, title, target["refId"], expr, target["instant"], target["legendFormat"]
+    )
 
 
 def _of_menu(uid, menu, filled):
     asked = _LABEL_VALUES.fullmatch(menu["query"]["query"])
-    return Query(uid, Source.VARIABLE, menu["name"], "", substitute(asked["selector"], filled), True, "", asked["label"])
+    return Query(
+        uid,
+        Source.VARIABLE,
+        menu["name"],
+        "",
+        substitute(asked["selector"], filled),
+        True,
+        "",
+        asked["label"],
+    )

@@ -18,7 +18,10 @@ def board(request):
     return request.param
 
 
-@pytest.fixture(params=[panel for board in shipped().values() for panel in board["panels"]], ids=lambda panel: panel["title"])
+@pytest.fixture(
+    params=[panel for board in shipped().values() for panel in board["panels"]],
+    ids=lambda panel: panel["title"],
+)
 def panel(request):
     return request.param
 
@@ -36,15 +39,21 @@ def test_files_and_pages_are_what_the_code_makes():
 def test_a_panel_says_what_it_shows_and_what_good_looks_like(panel):
     assert panel["type"] in KINDS
     assert panel["title"]
-    assert re.search(r"\b[Gg]ood(:| depends|, )|are good\b|is good\b", panel["description"]), panel["description"]
+    assert re.search(r"\b[Gg]ood(:| depends|, )|are good\b|is good\b", panel["description"]), panel[
+        "description"
+    ]
     assert panel["fieldConfig"]["defaults"]["unit"] in UNITS
     for override in panel["fieldConfig"]["overrides"]:
-        assert all(each["value"] in UNITS for each in override["properties"] if each["id"] == "unit")
+        assert all(
+            each["value"] in UNITS for each in override["properties"] if each["id"] == "unit"
+        )
 
 
 def test_a_panel_that_shows_one_moment_asks_for_one(panel):
     assert all(target["instant"] == (panel["type"] != "timeseries") for target in panel["targets"])
-    assert all((target["format"] == "table") == (panel["type"] == "table") for target in panel["targets"])
+    assert all(
+        (target["format"] == "table") == (panel["type"] == "table") for target in panel["targets"]
+    )
 
 
 def test_thresholds_mean_that_somebody_has_to_act(panel):
@@ -57,14 +66,18 @@ def test_rates_look_back_over_the_window(board):
     for panel in board["panels"]:
         for target in panel["targets"]:
             ranges = re.findall(r"(?:rate|increase)\([^\[]*\[([^\]]*)\]", target["expr"])
-            assert set(ranges) <= ({"$__range"} if target["instant"] else {"$window"}), panel["title"]
+            assert set(ranges) <= ({"$__range"} if target["instant"] else {"$window"}), panel[
+                "title"
+            ]
 
 
 def test_what_misleads_is_not_drawn(board):
     for query in queries(board):
-        assert "fedcore_quorum_accepted_updates" not in query.expr  # between 0 and N in every round, and looks like failure
+        # Between 0 and N in every round, and looks like failure.
+        assert "fedcore_quorum_accepted_updates" not in query.expr
         if query.source is Source.PANEL and not query.instant:
-            assert ("topk" in query.expr) == ("@ end()" in query.expr)  # else other ten at every step, in broken lines
+            # Else other ten at every step, in broken lines.
+            assert ("topk" in query.expr) == ("@ end()" in query.expr)
 
 
 def test_every_selector_of_a_job_is_narrowed_by_the_menus(board):
@@ -73,4 +86,6 @@ def test_every_selector_of_a_job_is_narrowed_by_the_menus(board):
     for panel in board["panels"]:
         for target in panel["targets"]:
             for selector in re.findall(r"\{([^}]*)\}", target["expr"]):
-                assert 'namespace=~"$namespace", federatedjob=~"$federatedjob"' in selector, panel["title"]
+                assert 'namespace=~"$namespace", federatedjob=~"$federatedjob"' in selector, panel[
+                    "title"
+                ]

@@ -1,4 +1,6 @@
-"""The boards of one job, drawn from what a real Prometheus has seen of a real run: every panel is there, with data."""
+"""The boards of one job, drawn from what a real Prometheus has seen of a real run: every panel is
+there, with data.
+"""
 
 import json
 import struct
@@ -26,7 +28,15 @@ def drawn(watched, tmp_path):
     def drawn(uid, board=None):
         picture = tmp_path / f"{uid}.png"
         menus = {"federatedjob": watched.job, "window": WINDOW}
-        found = draw(uid, watched.prometheus.url, picture, span_seconds=watched.span_seconds, end=watched.end, board=board, **menus)
+        found = draw(
+            uid,
+            watched.prometheus.url,
+            picture,
+            span_seconds=watched.span_seconds,
+            end=watched.end,
+            board=board,
+            **menus,
+        )
         return found, picture
 
     return drawn
@@ -46,7 +56,10 @@ def test_every_panel_is_drawn_with_data(drawn, uid):
 def test_planted_faults_are_seen(drawn):
     board = load("fedcore-run")
     faults = {
-        "Round duration": ("fedcore_round_duration_seconds_bucket", "fedcore_round_durations_bucket"),
+        "Round duration": (
+            "fedcore_round_duration_seconds_bucket",
+            "fedcore_round_durations_bucket",
+        ),
         "Loss": ("federatedjob=~", "federated_job=~"),
         "Payload": ("direction)", "direction"),
     }

@@ -1,4 +1,6 @@
-"""A real Prometheus scrapes real runs: each query of the boards of one job has data, and the figures are those of the files."""
+"""A real Prometheus scrapes real runs: each query of the boards of one job has data, and the
+figures are those of the files.
+"""
 
 import math
 from collections import Counter
@@ -31,13 +33,23 @@ def asked(watched, query):
 
 
 def filled(watched):
-    return values(namespace=NAMESPACE, federatedjob=watched.job, window=WINDOW, span_seconds=watched.span_seconds, step_seconds=1)
+    return values(
+        namespace=NAMESPACE,
+        federatedjob=watched.job,
+        window=WINDOW,
+        span_seconds=watched.span_seconds,
+        step_seconds=1,
+    )
 
 
 @cache
 def answers(watched):
     """Every query of the boards with its answer."""
-    return {query: asked(watched, query) for board in BOARDS.values() for query in queries(board, filled(watched))}
+    return {
+        query: asked(watched, query)
+        for board in BOARDS.values()
+        for query in queries(board, filled(watched))
+    }
 
 
 def test_every_panel_variable_and_annotation_has_data(watched):
@@ -58,7 +70,10 @@ def test_every_panel_but_those_listed_has_something_other_than_zero(watched):
 
 def test_the_table_of_workers_knows_who_is_gone(watched):
     state, *_ = (query for query in answers(watched) if query.title == "Workers")
-    found = {labels["worker"]: value for labels, value in watched.prometheus.query(state.expr, watched.end)}
+    found = {
+        labels["worker"]: value
+        for labels, value in watched.prometheus.query(state.expr, watched.end)
+    }
     assert found == {f"worker-{index}": float(index != DOOMED) for index in range(5)}
 
 
@@ -67,9 +82,15 @@ def test_a_mark_is_drawn_wherever_the_steps_fall(watched, name):
     """The end of a run is in one scrape alone."""
     seconds = 10
     given = filled(watched) | {"__interval": f"{seconds}s"}
-    (mark,) = [one for one in queries(BOARDS["fedcore-run"], given) if one.source is Source.ANNOTATION and one.title == name]
+    (mark,) = [
+        one
+        for one in queries(BOARDS["fedcore-run"], given)
+        if one.source is Source.ANNOTATION and one.title == name
+    ]
     for shift in range(seconds):
-        assert watched.prometheus.query_range(mark.expr, watched.start + shift, watched.end + seconds, step=seconds), shift
+        assert watched.prometheus.query_range(
+            mark.expr, watched.start + shift, watched.end + seconds, step=seconds
+        ), shift
 
 
 def counted(rows, column):
@@ -89,25 +110,39 @@ def test_rounds_and_updates_are_those_of_the_tables(watched):
     assert nonzero(watched.last("fedcore_rounds_total", "outcome")) == counted(rounds, "outcome")
     assert nonzero(watched.last("fedcore_updates_total", "result")) == counted(updates, "result")
     rejected = [row for row in updates if row["result"] == "rejected"]
-    assert nonzero(watched.last("fedcore_updates_rejected_total", "reason")) == counted(rejected, "reason") == {("non_finite",): 1}
+    assert (
+        nonzero(watched.last("fedcore_updates_rejected_total", "reason"))
+        == counted(rejected, "reason")
+        == {("non_finite",): 1}
+    )
     assert watched.last("fedcore_stragglers_total") == {(): total(rounds, "stragglers")}
     assert watched.last("fedcore_samples_total") == {(): total(rounds, "samples")}
-    assert watched.last("fedcore_quorum_deadlines_missed_total") == {(): total(rounds, "deadlines_missed")}
+    assert watched.last("fedcore_quorum_deadlines_missed_total") == {
+        (): total(rounds, "deadlines_missed")
+    }
     assert watched.last("fedcore_current_round") == {(): float(rounds[-1]["round"])}
     kinds = Counter(event["kind"] for event in watched.run.named("worker_registered"))
-    assert nonzero(watched.last("fedcore_worker_registrations_total", "kind")) == {(kind,): float(n) for kind, n in kinds.items()}
+    assert nonzero(watched.last("fedcore_worker_registrations_total", "kind")) == {
+        (kind,): float(n) for kind, n in kinds.items()
+    }
 
 
 def test_durations_and_trips_are_those_of_the_tables(watched):
     rounds, updates = watched.run.rounds, watched.run.updates
-    assert nonzero(watched.last("fedcore_round_duration_seconds_count", "outcome")) == counted(rounds, "outcome")
+    assert nonzero(watched.last("fedcore_round_duration_seconds_count", "outcome")) == counted(
+        rounds, "outcome"
+    )
     seconds = watched.last("fedcore_round_duration_seconds_sum", "outcome")
     for outcome in ("full", "quorum"):
-        assert seconds[outcome,] == pytest.approx(total([row for row in rounds if row["outcome"] == outcome], "duration_s"), abs=0.01)
+        assert seconds[outcome,] == pytest.approx(
+            total([row for row in rounds if row["outcome"] == outcome], "duration_s"), abs=0.01
+        )
     for result in ("accepted", "stale"):
         trips = [row for row in updates if row["result"] == result and row["round_trip_s"]]
         assert trips
-        assert watched.last("fedcore_worker_round_trip_seconds_count", "result")[result,] == len(trips)
+        assert watched.last("fedcore_worker_round_trip_seconds_count", "result")[result,] == len(
+            trips
+        )
         seconds = watched.last("fedcore_worker_round_trip_seconds_sum", "result")[result,]
         assert seconds == pytest.approx(total(trips, "round_trip_s"), abs=0.01 * len(trips))
 
@@ -116,8 +151,13 @@ def test_bytes_and_the_model_are_those_of_the_summary(watched):
     summary, rounds = watched.run.summary, watched.run.rounds
     sent = {(direction,): float(number) for direction, number in summary["bytes"].items()}
     assert watched.last("fedcore_payload_bytes_total", "direction") == sent
-    assert sent == {("sent",): total(rounds, "bytes_sent"), ("received",): total(rounds, "bytes_received")}
-    assert watched.last("fedcore_eval_accuracy_ratio")[()] == pytest.approx(summary["metrics"]["accuracy"])
+    assert sent == {
+        ("sent",): total(rounds, "bytes_sent"),
+        ("received",): total(rounds, "bytes_received"),
+    }
+    assert watched.last("fedcore_eval_accuracy_ratio")[()] == pytest.approx(
+        summary["metrics"]["accuracy"]
+    )
     assert watched.last("fedcore_eval_loss")[()] == pytest.approx(summary["metrics"]["loss"])
     assert watched.last("fedcore_eval_version") == {(): summary["rounds_completed"]}
 
@@ -128,7 +168,9 @@ def test_times_are_those_of_the_events(watched):
     assert watched.last("fedcore_run_start_timestamp_seconds")[()] == pytest.approx(
         datetime.fromisoformat(first["time"]).timestamp(), abs=0.1
     )
-    assert watched.last("fedcore_run_end_timestamp_seconds")[()] == pytest.approx(datetime.fromisoformat(last["time"]).timestamp(), abs=0.1)
+    assert watched.last("fedcore_run_end_timestamp_seconds")[()] == pytest.approx(
+        datetime.fromisoformat(last["time"]).timestamp(), abs=0.1
+    )
 
 
 def test_a_job_that_ends_between_two_scrapes_leaves_accuracy_and_reason_behind(brief):
@@ -138,9 +180,13 @@ def test_a_job_that_ends_between_two_scrapes_leaves_accuracy_and_reason_behind(b
     assert [value for _, value in seen] == [0.0] * (len(seen) - 1) + [1.0]
     (before, _), (after, _) = seen[-2:]
     assert before < ended < after  # it has waited for this scrape, and for no other
-    assert brief.last("fedcore_eval_accuracy_ratio")[()] == pytest.approx(brief.run.summary["metrics"]["accuracy"])
+    assert brief.last("fedcore_eval_accuracy_ratio")[()] == pytest.approx(
+        brief.run.summary["metrics"]["accuracy"]
+    )
     assert nonzero(brief.last("fedcore_finished", "reason")) == {("Completed",): 1.0}
-    assert nonzero(brief.last("fedcore_rounds_total", "outcome")) == counted(brief.run.rounds, "outcome")
+    assert nonzero(brief.last("fedcore_rounds_total", "outcome")) == counted(
+        brief.run.rounds, "outcome"
+    )
 
 
 def test_prometheus_evaluates_every_rule_and_the_runs_faults_are_alerted(watched):
@@ -148,9 +194,13 @@ def test_prometheus_evaluates_every_rule_and_the_runs_faults_are_alerted(watched
     rules = {rule["name"]: rule for group in groups for rule in group["rules"]}
     assert {name: rule["health"] for name, rule in rules.items() if rule["health"] != "ok"} == {}
     for record in RECORDS:
-        found = watched.prometheus.query_range(f'{record}{{federatedjob="{watched.job}"}}', watched.start, watched.end, step=1)
+        found = watched.prometheus.query_range(
+            f'{record}{{federatedjob="{watched.job}"}}', watched.start, watched.end, step=1
+        )
         assert any(math.isfinite(value) for _, line in found for value in line), record
-    seen = watched.prometheus.query_range(f'ALERTS{{federatedjob="{watched.job}"}}', watched.start, watched.end, step=1)
+    seen = watched.prometheus.query_range(
+        f'ALERTS{{federatedjob="{watched.job}"}}', watched.start, watched.end, step=1
+    )
     states = {(labels["alertname"], labels["alertstate"]) for labels, _ in seen}
     assert ("FedCoreUpdatesRejected", "firing") in states  # the visitor's
     assert ("FedCoreWorkerLost", "pending") in states  # who was given up

@@ -49,8 +49,14 @@ def test_names_that_overrides_look_for_are_names_that_series_have():
             possible = {query.legend for query in asked}
             for query in asked:
                 if label := re.fullmatch(r"\{\{(\w+)\}\}", query.legend):
-                    possible |= {value for name in check(query.expr).names for value in EXPORTED[name].labels.get(label[1], ())}
+                    possible |= {
+                        value
+                        for name in check(query.expr).names
+                        for value in EXPORTED[name].labels.get(label[1], ())
+                    }
             for rearranged in panel.get("transformations", []):
                 possible |= set(rearranged["options"].get("renameByName", {}).values())
-            named = {override["matcher"]["options"] for override in panel["fieldConfig"]["overrides"]}
+            named = {
+                override["matcher"]["options"] for override in panel["fieldConfig"]["overrides"]
+            }
             assert named <= possible, f"{board['uid']}, {panel['title']}"

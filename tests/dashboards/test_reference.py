@@ -18,7 +18,9 @@ def test_page_is_as_the_catalogues_make_it():
     assert page == reference(page), "run `make metrics`"
 
 
-@pytest.mark.parametrize("catalogue", [COORDINATOR, WORKER, OPERATOR], ids=["coordinator", "worker", "operator"])
+@pytest.mark.parametrize(
+    "catalogue", [COORDINATOR, WORKER, OPERATOR], ids=["coordinator", "worker", "operator"]
+)
 def test_names_follow_the_rules(catalogue):
     names = [metric.name for metric in catalogue]
     assert len(set(names)) == len(names)

@@ -1,4 +1,6 @@
-"""Recording and alert rules: what they ask for exists, each alert fires and clears, and each has a runbook that helps."""
+"""Recording and alert rules: what they ask for exists, each alert fires and clears, and each has a
+runbook that helps.
+"""
 
 import re
 import subprocess
@@ -20,7 +22,12 @@ HEADINGS = ["Meaning", "Impact", "What to check", "What to do"]
 
 
 def promtool(*arguments):
-    return subprocess.run([program("promtool"), *map(str, arguments)], capture_output=True, text=True, timeout=HANG_SECONDS)
+    return subprocess.run(
+        [program("promtool"), *map(str, arguments)],
+        capture_output=True,
+        text=True,
+        timeout=HANG_SECONDS,
+    )
 
 
 @pytest.mark.slow
@@ -40,8 +47,14 @@ def test_each_alert_has_a_history_in_which_it_is_silent_fires_and_clears():
     times = {}
     for history in yaml.safe_load(HISTORIES.read_text())["tests"]:
         for case in history["alert_rule_test"]:
-            times.setdefault((case["alertname"], history["name"]), []).append((int(case["eval_time"][:-1]), bool(case["exp_alerts"])))
-    whole = {alert for (alert, _), cases in times.items() if re.search("01+0", "".join(str(int(fires)) for _, fires in sorted(cases)))}
+            times.setdefault((case["alertname"], history["name"]), []).append(
+                (int(case["eval_time"][:-1]), bool(case["exp_alerts"]))
+            )
+    whole = {
+        alert
+        for (alert, _), cases in times.items()
+        if re.search("01+0", "".join(str(int(fires)) for _, fires in sorted(cases)))
+    }
     assert whole == set(ALERTS)
 
 
@@ -93,12 +106,17 @@ def test_an_alert_has_a_runbook(alert):
     assert "kubectl" in text
 
 
-PANELS = {board["title"]: {panel["title"] for panel in board["panels"]} for board in shipped().values()}
+PANELS = {
+    board["title"]: {panel["title"] for panel in board["panels"]} for board in shipped().values()
+}
 
 
 @pytest.mark.parametrize("alert", ALERTS)
 def test_a_runbook_names_boards_and_panels_that_exist(alert):
-    _, *parts = re.split(r"[Bb]oard \[(FedCore / \w+)\]\(\.\./reference/dashboards\.md#\w+\)", (RUNBOOKS / f"{alert}.md").read_text())
+    _, *parts = re.split(
+        r"[Bb]oard \[(FedCore / \w+)\]\(\.\./reference/dashboards\.md#\w+\)",
+        (RUNBOOKS / f"{alert}.md").read_text(),
+    )
     assert parts
     for board, text in zip(parts[::2], parts[1::2], strict=True):
         named = re.findall(r"\*([^*]+)\*", text.partition("\n")[0]) if text.startswith(":") else []
@@ -107,17 +125,28 @@ def test_a_runbook_names_boards_and_panels_that_exist(alert):
 
 def test_there_is_no_runbook_without_an_alert_and_the_list_has_all():
     assert {path.stem for path in RUNBOOKS.glob("*.md")} == {*ALERTS, "README"}
-    row = re.compile(r"^\| \[(\w+)\]\(\1\.md\) \| .+ \| (at once|\d+ min) \| (\w+) \|$", re.MULTILINE)
+    row = re.compile(
+        r"^\| \[(\w+)\]\(\1\.md\) \| .+ \| (at once|\d+ min) \| (\w+) \|$", re.MULTILINE
+    )
     listed = row.findall((RUNBOOKS / "README.md").read_text())
-    said = {alert: (rule.get("for", "").replace("m", " min") or "at once", rule["labels"]["severity"]) for alert, rule in ALERTS.items()}
+    said = {
+        alert: (rule.get("for", "").replace("m", " min") or "at once", rule["labels"]["severity"])
+        for alert, rule in ALERTS.items()
+    }
     assert {alert: (wait, severity) for alert, wait, severity in listed} == said
 
 
 def blocks(path, language):
-    return re.findall(rf"^```{language}(?: [^\n]*)?\n(.*?)^```$", path.read_text(), flags=re.MULTILINE | re.DOTALL)
+    return re.findall(
+        rf"^```{language}(?: [^\n]*)?\n(.*?)^```$", path.read_text(), flags=re.MULTILINE | re.DOTALL
+    )
 
 
-@pytest.mark.parametrize("path", [*sorted(RUNBOOKS.glob("*.md")), ROOT / "docs/guides/monitoring.md"], ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "path",
+    [*sorted(RUNBOOKS.glob("*.md")), ROOT / "docs/guides/monitoring.md"],
+    ids=lambda path: path.stem,
+)
 def test_expressions_to_paste_ask_for_what_is_exported(path):
     pasted = blocks(path, "promql")
     assert pasted or path.stem == "README"
@@ -135,7 +164,11 @@ def test_the_scrape_file_for_one_machine_is_read_and_labels_its_targets():
 
 
 def test_routes_and_inhibitions_in_the_docs_name_alerts_that_exist():
-    alertmanager = next(block for block in blocks(ROOT / "docs/guides/monitoring.md", "yaml") if "inhibit_rules" in block)
+    alertmanager = next(
+        block
+        for block in blocks(ROOT / "docs/guides/monitoring.md", "yaml")
+        if "inhibit_rules" in block
+    )
     named = set(re.findall(r"FedCore\w+", alertmanager))
     assert len(named) > 2
     assert named <= set(ALERTS)

@@ -1,4 +1,6 @@
-"""The documentation as data: pages with their blocks of code, links and headings, read by a Markdown parser."""
+"""The documentation as data: pages with their blocks of code, links and headings, read by a
+Markdown parser.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,14 @@ if TYPE_CHECKING:
     from markdown_it.token import Token
 
 _PARSER = MarkdownIt("commonmark").enable("table")
-_OUTSIDE = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md", "examples/ruby/README.md", "operator/fedcore_operator/README.md")
+_OUTSIDE = (
+    "README.md",
+    "CONTRIBUTING.md",
+    "CHANGELOG.md",
+    "SECURITY.md",
+    "examples/ruby/README.md",
+    "operator/fedcore_operator/README.md",
+)
 
 
 @dataclass(frozen=True)
@@ -58,13 +67,20 @@ class Page:
             if token.type == "fence":
                 language, _, rest = token.info.strip().partition(" ")
                 title = re.search(r'title="([^"]+)"', rest)
-                found.append(Block(self.path, token.map[0] + 1, language, title and title[1], token.content))
+                found.append(
+                    Block(self.path, token.map[0] + 1, language, title and title[1], token.content)
+                )
         return found
 
     @cached_property
     def links(self) -> list[str]:
         """Targets of links and pictures, as written."""
-        return [str(one.attrs[name]) for one in self._inline() for name in ("href", "src") if name in one.attrs]
+        return [
+            str(one.attrs[name])
+            for one in self._inline()
+            for name in ("href", "src")
+            if name in one.attrs
+        ]
 
     @cached_property
     def code(self) -> list[str]:
@@ -73,12 +89,16 @@ class Page:
 
     @cached_property
     def anchors(self) -> set[str]:
-        """What a forge makes of headings: small letters, no punctuation, a hyphen for each blank; a number from the second of a name on."""
+        """What a forge makes of headings: small letters, no punctuation, a hyphen for each blank; a
+        number from the second of a name on.
+        """
         seen: dict[str, int] = {}
         anchors = set()
         for opening, content in zip(self._tokens, self._tokens[1:], strict=False):
             if opening.type == "heading_open":
-                text = "".join(one.content for one in content.children if one.type in {"text", "code_inline"})
+                text = "".join(
+                    one.content for one in content.children if one.type in {"text", "code_inline"}
+                )
                 slug = re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-")
                 count = seen.get(slug, 0)
                 seen[slug] = count + 1
@@ -92,5 +112,10 @@ class Page:
 
 def pages() -> list[Page]:
     """Return every page: docs/, and those outside of it that readers are led to."""
-    paths = [*map(Path, _OUTSIDE), *(path.relative_to(REPOSITORY) for path in sorted((REPOSITORY / "docs").rglob("*.md")))]
-    return [Page(path.as_posix(), (REPOSITORY / path).read_text(encoding="utf-8")) for path in paths]
+    paths = [
+        *map(Path, _OUTSIDE),
+        *(path.relative_to(REPOSITORY) for path in sorted((REPOSITORY / "docs").rglob("*.md"))),
+    ]
+    return [
+        Page(path.as_posix(), (REPOSITORY / path).read_text(encoding="utf-8")) for path in paths
+    ]

@@ -1,4 +1,6 @@
-"""The functions that docs/development/architecture.md names exist, and an update's path through the code stays short."""
+"""The functions that docs/development/architecture.md names exist, and an update's path through the
+code stays short.
+"""
 
 import ast
 import re
@@ -24,13 +26,22 @@ def definitions(path):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             yield node.name
         if isinstance(node, ast.ClassDef):
-            yield from (f"{node.name}.{one.name}" for one in node.body if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef))
+            yield from (
+                f"{node.name}.{one.name}"
+                for one in node.body
+                if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)
+            )
 
 
 def test_functions_exist():
     named = list(steps(PAGE.read_text(encoding="utf-8")))
     assert len(named) > 30
-    assert [(path, name) for path, names in named for name in names if name not in set(definitions(path))] == []
+    assert [
+        (path, name)
+        for path, names in named
+        for name in names
+        if name not in set(definitions(path))
+    ] == []
 
 
 def test_an_update_passes_few_files_and_none_of_them_often():

@@ -1,4 +1,6 @@
-"""The files, make targets and variables, chart values and objects that docs/guides/eks.md names exist."""
+"""The files, make targets and variables, chart values and objects that docs/guides/eks.md names
+exist.
+"""
 
 import json
 import re
@@ -14,13 +16,28 @@ from tests.cluster.places import REPOSITORY
 
 PAGE = REPOSITORY / "docs/guides/eks.md"
 TEXT = PAGE.read_text(encoding="utf-8")
-COMMANDS = [line.strip() for block in re.findall(r"```sh\n(.*?)```", TEXT, re.DOTALL) for line in block.splitlines() if line.strip()]
+COMMANDS = [
+    line.strip()
+    for block in re.findall(r"```sh\n(.*?)```", TEXT, re.DOTALL)
+    for line in block.splitlines()
+    if line.strip()
+]
 INLINE = re.findall(r"`((?:make|helm|kubectl|fedcore|eksctl|aws) [^`]+)`", TEXT)
 ALL = [*COMMANDS, *INLINE]
 OFFERED_IN_EVERY_ZONE = {
-    "eu-west-1": {"m7i.large", "m6i.large", "m7i.xlarge", "m6i.xlarge", "m6a.xlarge", "m5.xlarge", "g5.xlarge", "g4dn.xlarge"},
+    "eu-west-1": {
+        "m7i.large",
+        "m6i.large",
+        "m7i.xlarge",
+        "m6i.xlarge",
+        "m6a.xlarge",
+        "m5.xlarge",
+        "g5.xlarge",
+        "g4dn.xlarge",
+    },
 }
-"""Before you add a type, check it with ``aws ec2 describe-instance-type-offerings --location-type availability-zone``."""
+"""Before you add a type, check it with ``aws ec2 describe-instance-type-offerings --location-type
+availability-zone``."""
 
 
 def of(program):
@@ -54,8 +71,16 @@ def test_make_knows_the_targets_and_variables():
 def test_the_images_of_the_first_step_are_images():
     (small,) = {word for words in of("make") for word in words if word.startswith("IMAGES=")}
     assert set(small.removeprefix("IMAGES=").split()) <= set(IMAGES)
-    loops = re.findall(r"for name in ([\w ]+); do aws ecr (?:create|delete)-repository --repository-name fedcore-\$name", TEXT)
-    assert [set(loop.split()) for loop in loops] == [{image.folder for image in IMAGES.values()}] * 2
+    loops = re.findall(
+        (
+            r"for name in ([\w ]+); do aws ecr (?:create|delete)-repository --repository-name "
+            r"fedcore-\$name"
+        ),
+        TEXT,
+    )
+    assert [set(loop.split()) for loop in loops] == [
+        {image.folder for image in IMAGES.values()}
+    ] * 2
 
 
 @pytest.mark.apiserver
@@ -66,21 +91,38 @@ def test_the_images_of_the_first_step_are_images():
         ("examples/eks/auto-mode", "karpenter.sh/capacity-type", "on-demand", "spot"),
     ],
 )
-def test_the_chart_takes_the_values_and_keeps_coordinators_off_spot_nodes(apiserver, tmp_path, folder, label, on_demand, spot):
+def test_the_chart_takes_the_values_and_keeps_coordinators_off_spot_nodes(
+    apiserver, tmp_path, folder, label, on_demand, spot
+):
     digests = {name: f"sha256:{place:064d}" for place, name in enumerate(IMAGES)}
     registry = "111122223333.dkr.ecr.eu-west-1.amazonaws.com"
-    (tmp_path / "images.yaml").write_text(json.dumps(chart_values(digests, registry)), encoding="utf-8")
+    (tmp_path / "images.yaml").write_text(
+        json.dumps(chart_values(digests, registry)), encoding="utf-8"
+    )
     assert f"export EKS={folder}" in COMMANDS
     (install,) = [words for words in of("helm") if words[1:3] == ["install", "fedcore"]]
-    assert [value for flag, value in pairwise(install) if flag == "--values"] == ["$EKS/values.yaml", "build/images.yaml"]
-    values = [f"--values={REPOSITORY / folder / 'values.yaml'}", f"--values={tmp_path / 'images.yaml'}"]
+    assert [value for flag, value in pairwise(install) if flag == "--values"] == [
+        "$EKS/values.yaml",
+        "build/images.yaml",
+    ]
+    values = [
+        f"--values={REPOSITORY / folder / 'values.yaml'}",
+        f"--values={tmp_path / 'images.yaml'}",
+    ]
     rendered = apiserver.helm("template", install[2], REPOSITORY / install[3], *values)
-    (deployment,) = [one for one in yaml.safe_load_all(rendered) if one and one["kind"] == "Deployment"]
+    (deployment,) = [
+        one for one in yaml.safe_load_all(rendered) if one and one["kind"] == "Deployment"
+    ]
     spec = deployment["spec"]["template"]["spec"]
     assert spec["containers"][0]["image"] == f"{registry}/fedcore-operator@{digests['operator']}"
     assert spec["nodeSelector"] == {label: on_demand}
-    profiles = OperatorSettings.read({one["name"]: one.get("value", "x") for one in spec["containers"][0]["env"]}).profiles
-    placed = {name: (one.coordinator.node_selector, one.workers.node_selector) for name, one in profiles.items()}
+    profiles = OperatorSettings.read(
+        {one["name"]: one.get("value", "x") for one in spec["containers"][0]["env"]}
+    ).profiles
+    placed = {
+        name: (one.coordinator.node_selector, one.workers.node_selector)
+        for name, one in profiles.items()
+    }
     assert placed == dict.fromkeys(["default", "gpu-spot"], ({label: on_demand}, {label: spot}))
     assert profiles["gpu-spot"].workers.image == f"{registry}/fedcore-worker@{digests['worker']}"
 
@@ -95,27 +137,56 @@ def test_names_in_the_page_are_those_in_the_files():
     irsa = {one["kind"]: one for one in documents(REPOSITORY / "examples/eks-irsa.yaml")}
     account = irsa["ServiceAccount"]["metadata"]["name"]
     for folder in ("examples/eks", "examples/eks/auto-mode"):
-        assert documents(REPOSITORY / folder / "values.yaml")[0]["jobs"]["allowed"]["serviceAccounts"] == [account]
-    assert [dict(pairwise(words))["--name"] for words in of("eksctl") if "iamserviceaccount" in words] == [account]
+        assert documents(REPOSITORY / folder / "values.yaml")[0]["jobs"]["allowed"][
+            "serviceAccounts"
+        ] == [account]
+    assert [
+        dict(pairwise(words))["--name"] for words in of("eksctl") if "iamserviceaccount" in words
+    ] == [account]
     stored = documents(REPOSITORY / "examples/eks/bucket.yaml")[0]["profiles"]["default"]
-    (association,) = [dict(pairwise(words)) for words in of("eksctl") if words[1:3] == ["create", "podidentityassociation"]]
+    (association,) = [
+        dict(pairwise(words))
+        for words in of("eksctl")
+        if words[1:3] == ["create", "podidentityassociation"]
+    ]
     assert association["--service-account-name"] == stored["coordinator"]["serviceAccountName"]
-    _, objects = json.loads((REPOSITORY / "examples/eks/s3-checkpoints.json").read_text(encoding="utf-8"))["Statement"]
-    assert objects["Resource"] == stored["bucket"].replace("s3://", "arn:aws:s3:::") + "/${aws:PrincipalTag/kubernetes-namespace}/*"
-    classes = [one["metadata"]["name"] for one in documents(REPOSITORY / "examples/eks/auto-mode/setup.yaml") if "provisioner" in one]
+    _, objects = json.loads(
+        (REPOSITORY / "examples/eks/s3-checkpoints.json").read_text(encoding="utf-8")
+    )["Statement"]
+    assert (
+        objects["Resource"]
+        == stored["bucket"].replace("s3://", "arn:aws:s3:::")
+        + "/${aws:PrincipalTag/kubernetes-namespace}/*"
+    )
+    classes = [
+        one["metadata"]["name"]
+        for one in documents(REPOSITORY / "examples/eks/auto-mode/setup.yaml")
+        if "provisioner" in one
+    ]
     auto_mode = documents(REPOSITORY / "examples/eks/auto-mode/values.yaml")[0]
     assert classes == [auto_mode["profiles"]["default"]["checkpointVolume"]["storageClass"]]
     selected = irsa["NetworkPolicy"]["spec"]["podSelector"]["matchLabels"]
-    assert selected == {"fedcore.dev/job": irsa["FederatedJob"]["metadata"]["name"], "fedcore.dev/role": "worker"}
+    assert selected == {
+        "fedcore.dev/job": irsa["FederatedJob"]["metadata"]["name"],
+        "fedcore.dev/role": "worker",
+    }
     bucket = "s3://my-bucket/mnist/"
-    assert bucket in irsa["FederatedJob"]["spec"]["workers"]["template"]["spec"]["initContainers"][0]["args"]
+    assert (
+        bucket
+        in irsa["FederatedJob"]["spec"]["workers"]["template"]["spec"]["initContainers"][0]["args"]
+    )
     policy = json.loads((REPOSITORY / "examples/eks/s3-read.json").read_text(encoding="utf-8"))
-    assert [statement["Resource"] for statement in policy["Statement"]] == ["arn:aws:s3:::my-bucket", "arn:aws:s3:::my-bucket/mnist/*"]
+    assert [statement["Resource"] for statement in policy["Statement"]] == [
+        "arn:aws:s3:::my-bucket",
+        "arn:aws:s3:::my-bucket/mnist/*",
+    ]
 
 
 def test_all_examples_use_one_region_that_offers_their_instance_types():
     """eksctl stops unless two zones offer every instance type of a cluster file."""
-    examples = [path.read_text(encoding="utf-8") for path in (REPOSITORY / "examples").rglob("*.yaml")]
+    examples = [
+        path.read_text(encoding="utf-8") for path in (REPOSITORY / "examples").rglob("*.yaml")
+    ]
     configuration = "\n".join([*COMMANDS, *examples])
     (region,) = set(re.findall(r"\b[a-z]{2}-[a-z]+-\d(?=[a-f]?\b)", configuration))
     instance_types = set(re.findall(r"\b[a-z]\d[a-z-]*\.\d*x?large\b", TEXT + configuration))
@@ -124,8 +195,19 @@ def test_all_examples_use_one_region_that_offers_their_instance_types():
 
 
 def test_conditions_and_events_in_the_page_exist():
-    source = "".join(path.read_text(encoding="utf-8") for path in REPOSITORY.glob("operator/fedcore_operator/**/*.py"))
-    source += "".join(path.read_text(encoding="utf-8") for path in REPOSITORY.glob("fedcore/protocol/*.py"))
-    for word in ("CoordinatorReady", "ImagePullFailed", "QuorumMet", "WorkerDisrupted", "StartupDeadlineExceeded"):
+    source = "".join(
+        path.read_text(encoding="utf-8")
+        for path in REPOSITORY.glob("operator/fedcore_operator/**/*.py")
+    )
+    source += "".join(
+        path.read_text(encoding="utf-8") for path in REPOSITORY.glob("fedcore/protocol/*.py")
+    )
+    for word in (
+        "CoordinatorReady",
+        "ImagePullFailed",
+        "QuorumMet",
+        "WorkerDisrupted",
+        "StartupDeadlineExceeded",
+    ):
         assert f"`{word}`" in TEXT
         assert f'"{word}"' in source, word

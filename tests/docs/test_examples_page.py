@@ -9,7 +9,12 @@ from fedcore.cli.init import templates
 from tests.cluster.places import REPOSITORY
 
 PAGE = (REPOSITORY / "docs/reference/templates.md").read_text(encoding="utf-8")
-ROWS = {cells[0]: cells for cells in (re.split(r" *\| *", row) for row in re.findall(r"^\| (`.*) \|$", PAGE, re.MULTILINE))}
+ROWS = {
+    cells[0]: cells
+    for cells in (
+        re.split(r" *\| *", row) for row in re.findall(r"^\| (`.*) \|$", PAGE, re.MULTILINE)
+    )
+}
 
 
 @pytest.mark.parametrize("template", templates())

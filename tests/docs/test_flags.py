@@ -1,4 +1,6 @@
-"""Flags of kubectl and helm in the pages, in blocks and in running text, are flags of theirs; values are values of the chart."""
+"""Flags of kubectl and helm in the pages, in blocks and in running text, are flags of theirs;
+values are values of the chart.
+"""
 
 import re
 import shlex
@@ -23,8 +25,12 @@ PLUGINS = {"fedjob", "krew"}
 
 
 def of_clusters(page):
-    """Blocks of a page with such commands, and what they need: files that the page shows, variables; nothing that trains."""
-    commands = [block for block in page.blocks if block.language in SHELL and not TRAINS.search(block.text)]
+    """Blocks of a page with such commands, and what they need: files that the page shows,
+    variables; nothing that trains.
+    """
+    commands = [
+        block for block in page.blocks if block.language in SHELL and not TRAINS.search(block.text)
+    ]
     files = [block for block in page.blocks if block.language == "yaml" and block.title]
     return [*files, *commands] if any(COMMAND.search(block.text) for block in commands) else []
 
@@ -41,13 +47,17 @@ def known(apiserver):
     def known(program, *words):
         key = (program, *words)
         if key not in cache:
-            said = subprocess.run([paths[program], *words], capture_output=True, text=True, timeout=HANG_SECONDS)
+            said = subprocess.run(
+                [paths[program], *words], capture_output=True, text=True, timeout=HANG_SECONDS
+            )
             assert said.returncode == 0, key
             cache[key] = set(re.findall(r"(?<![\w-])--?[a-z][\w-]*", said.stdout))
         return cache[key]
 
     def flags(program, *verbs):
-        return known(program, *verbs, "--help") | (known(program, "options") if program == "kubectl" else set())
+        return known(program, *verbs, "--help") | (
+            known(program, "options") if program == "kubectl" else set()
+        )
 
     return flags
 
@@ -76,14 +86,20 @@ def test_flags_are_those_of_the_program(page, known, tmp_path):
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
 def test_values_of_the_chart_are_values(page, apiserver, tmp_path):
-    """Those of each install and upgrade, by ``--set`` and by files: the chart refuses keys that it does not know."""
+    """Those of each install and upgrade, by ``--set`` and by files: the chart refuses keys that it
+    does not know.
+    """
     session = run(of_clusters(page), tmp_path / "checkout")
-    for words in [*session.commands, *(shlex.split(text) for text in page.code if text.startswith("helm "))]:
+    for words in [
+        *session.commands,
+        *(shlex.split(text) for text in page.code if text.startswith("helm ")),
+    ]:
         if words[0] == "helm" and words[1] in {"install", "upgrade"} and "charts/fedcore" in words:
             given = []
             for word, following in pairwise([*words, ""]):
                 if word.startswith("--set"):
                     given += [word] if "=" in word else [word, following]
-                elif word == "--values" and (session.folder / following).exists():  # what `make images` writes is not there
+                elif word == "--values" and (session.folder / following).exists():
+                    # What `make images` writes is not there.
                     given += [word, session.folder / following]
             apiserver.helm("template", "fedcore", session.folder / "charts/fedcore", *given)

@@ -14,16 +14,24 @@ TEXT = (REPOSITORY / "docs/reference/run-directory.md").read_text(encoding="utf-
 def rows(heading):
     """Cells of the table below a heading, without its head."""
     section = TEXT.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    return [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")][1:]
+    return [
+        line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")
+    ][1:]
 
 
-@pytest.mark.parametrize(("table", "columns"), [("rounds.csv", ROUND_COLUMNS), ("updates.csv", UPDATE_COLUMNS)])
+@pytest.mark.parametrize(
+    ("table", "columns"), [("rounds.csv", ROUND_COLUMNS), ("updates.csv", UPDATE_COLUMNS)]
+)
 def test_every_column_is_described_once(table, columns):
-    assert sorted(name for cells in rows(table) for name in re.findall(r"`(\w+)`", cells[0])) == sorted(columns)
+    assert sorted(
+        name for cells in rows(table) for name in re.findall(r"`(\w+)`", cells[0])
+    ) == sorted(columns)
 
 
 def test_every_end_reason_has_its_exit_code():
-    assert {reason.strip("`"): int(code) for code, reason, _ in rows("End reasons and exit codes")} == EXIT_CODE
+    assert {
+        reason.strip("`"): int(code) for code, reason, _ in rows("End reasons and exit codes")
+    } == EXIT_CODE
 
 
 def test_every_check_of_an_update_is_listed():

@@ -1,4 +1,6 @@
-"""The site: it builds without a warning, is whole by itself, and its search works from the disk, without a server or a network."""
+"""The site: it builds without a warning, is whole by itself, and its search works from the disk,
+without a server or a network.
+"""
 
 import os
 import re
@@ -19,7 +21,16 @@ from tests.test_public_api import PUBLIC_MODULES
 
 pytestmark = pytest.mark.slow
 
-LOADED_RELATIONS = {"stylesheet", "icon", "preload", "modulepreload", "prefetch", "preconnect", "dns-prefetch", "manifest"}
+LOADED_RELATIONS = {
+    "stylesheet",
+    "icon",
+    "preload",
+    "modulepreload",
+    "prefetch",
+    "preconnect",
+    "dns-prefetch",
+    "manifest",
+}
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +38,14 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("site")
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(folder)]
     environment = {**os.environ, "NO_MKDOCS_2_WARNING": "1"}
-    done = subprocess.run(command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
+    done = subprocess.run(
+        command,
+        cwd=REPOSITORY,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=HANG_SECONDS,
+    )
     assert done.returncode == 0, done.stderr
     assert "WARNING" not in done.stderr
     return folder
@@ -62,12 +80,21 @@ class Html(HTMLParser):
 def read(text):
     page = Html()
     page.feed(text)
-    page.loads += [one for style in re.findall(r"<style[^>]*>(.*?)</style>", text, re.DOTALL) for one in stylesheet_loads(style)]
+    page.loads += [
+        one
+        for style in re.findall(r"<style[^>]*>(.*?)</style>", text, re.DOTALL)
+        for one in stylesheet_loads(style)
+    ]
     return page
 
 
 def stylesheet_loads(text):
-    return [one.strip("\"'") for pair in re.findall(r"url\(([^)]*)\)|@import\s+([^;]+)", text) for one in pair if one]
+    return [
+        one.strip("\"'")
+        for pair in re.findall(r"url\(([^)]*)\)|@import\s+([^;]+)", text)
+        for one in pair
+        if one
+    ]
 
 
 def foreign(loads):
@@ -86,16 +113,21 @@ def test_every_page_of_docs_is_in_the_site(site):
 
 
 def test_the_api_reference_covers_every_public_name(site, built):
-    public = {f"{module}.{name}" for module in PUBLIC_MODULES for name in import_module(module).__all__}
+    public = {
+        f"{module}.{name}" for module in PUBLIC_MODULES for name in import_module(module).__all__
+    }
     assert "fedcore.tasks.TorchTask" in public
     assert public - built[site / "reference/api.html"].anchors == set()
 
 
 def test_a_page_loads_nothing_from_elsewhere(site, built):
-    assert {path.name: foreign(page.loads) for path, page in built.items() if foreign(page.loads)} == {}
+    assert {
+        path.name: foreign(page.loads) for path, page in built.items() if foreign(page.loads)
+    } == {}
     for sheet in site.rglob("*.css"):
         assert foreign(stylesheet_loads(sheet.read_text(encoding="utf-8"))) == [], sheet.name
-    # The theme's script fetches from elsewhere for diagrams in mermaid and for the star count of a repository.
+    # The theme's script fetches from elsewhere for diagrams in mermaid and for the star count of a
+    # repository.
     for path, page in built.items():
         assert not page.classes & {"mermaid", "md-source"}, path
 
@@ -103,7 +135,8 @@ def test_a_page_loads_nothing_from_elsewhere(site, built):
 def test_what_a_page_loads_is_there(built):
     for path, page in built.items():
         for one in page.loads:
-            if not one.startswith("data:") and path.name != "404.html":  # which is written for the root of a server
+            # Which is written for the root of a server.
+            if not one.startswith("data:") and path.name != "404.html":
                 assert (path.parent / unquote(urlsplit(one).path)).exists(), (path, one)
 
 
@@ -125,7 +158,13 @@ def test_links_and_anchors_of_the_site_resolve(site, built):
 
 def test_the_search_works_from_the_disk_without_a_network(site, tmp_path):
     browser = program("chromium")
-    flags = ["--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}", "--host-resolver-rules=MAP * ~NOTFOUND"]
+    flags = [
+        "--headless",
+        "--no-sandbox",
+        "--disable-gpu",
+        f"--user-data-dir={tmp_path}",
+        "--host-resolver-rules=MAP * ~NOTFOUND",
+    ]
     address = f"{Path(site, 'explanation/concepts.html').as_uri()}?q=lossGracePeriodSeconds"
     command = [browser, *flags, "--virtual-time-budget=20000", "--dump-dom", address]
     shown = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS).stdout

@@ -29,10 +29,22 @@ class Audit:
     def arguments(self) -> list[str]:
         """Write the policy; return the arguments of the API server."""
         self.folder.mkdir(parents=True)
-        rules = [{"level": "Metadata", "userGroups": [f"system:serviceaccounts:{self.namespace}"]}, {"level": "None"}]
-        policy = {"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "omitStages": ["RequestReceived", "ResponseStarted"], "rules": rules}
+        rules = [
+            {"level": "Metadata", "userGroups": [f"system:serviceaccounts:{self.namespace}"]},
+            {"level": "None"},
+        ]
+        policy = {
+            "apiVersion": "audit.k8s.io/v1",
+            "kind": "Policy",
+            "omitStages": ["RequestReceived", "ResponseStarted"],
+            "rules": rules,
+        }
         (self.folder / "policy.json").write_text(json.dumps(policy), "utf-8")
-        return [f"--audit-policy-file={self.folder}/policy.json", f"--audit-log-path={self._log}", "--audit-log-maxsize=4096"]
+        return [
+            f"--audit-policy-file={self.folder}/policy.json",
+            f"--audit-log-path={self._log}",
+            "--audit-log-maxsize=4096",
+        ]
 
     def since(self) -> list[Call]:
         """Return the calls since this was asked last. Watches count when they end."""
@@ -51,21 +63,32 @@ class Audit:
 def per_job(calls: list[Call], jobs: int, minutes: float = 1.0) -> dict[str, float]:
     """Return how many calls of each kind there were for each job (and minute), most frequent first.
 
-    Those that a process makes whatever the number of jobs are one figure for it: Lease, its rights, discovery, watches, the list of jobs.
+    Those that a process makes whatever the number of jobs are one figure for it: Lease, its rights,
+    discovery, watches, the list of jobs.
     """
     own = [call for call in calls if _is_own(call)]
     counted = Counter(call.what for call in calls if not _is_own(call)).most_common()
     rates = {what: round(count / jobs / minutes, 3) for what, count in counted}
-    return {"all": round((len(calls) - len(own)) / jobs / minutes, 2)} | rates | {"of_the_process": round(len(own) / minutes, 1)}
+    return (
+        {"all": round((len(calls) - len(own)) / jobs / minutes, 2)}
+        | rates
+        | {"of_the_process": round(len(own) / minutes, 1)}
+    )
 
 
 def _is_own(call: Call) -> bool:
     verb, _, resource = call.what.partition(" ")
-    return resource in {"", "leases", "selfsubjectaccessreviews"} or verb == "watch" or call.what == "list federatedjobs"
+    return (
+        resource in {"", "leases", "selfsubjectaccessreviews"}
+        or verb == "watch"
+        or call.what == "list federatedjobs"
+    )
 
 
 def most_creations_in_a_second(calls: list[Call]) -> int:
-    """Return the most objects that were made within any second; events, which tell of something, are not counted."""
+    """Return the most objects that were made within any second; events, which tell of something,
+    are not counted.
+    """
     times = sorted(call.at.timestamp() for call in calls if _makes(call))
     most, first = 0, 0
     for last, at in enumerate(times):
@@ -76,13 +99,21 @@ def most_creations_in_a_second(calls: list[Call]) -> int:
 
 
 def _makes(call: Call) -> bool:
-    return call.what.startswith("create ") and not call.what.startswith("create events") and not call.dry_run
+    return (
+        call.what.startswith("create ")
+        and not call.what.startswith("create events")
+        and not call.dry_run
+    )
 
 
 def _call(event: dict[str, object]) -> Call:
     reference = event.get("objectRef") or {}
     assert isinstance(reference, dict)
-    resource = "/".join(part for part in (str(reference.get("resource", "")), str(reference.get("subresource", ""))) if part)
+    resource = "/".join(
+        part
+        for part in (str(reference.get("resource", "")), str(reference.get("subresource", "")))
+        if part
+    )
     dry_run = "dryRun=" in str(event["requestURI"])
     answer = event.get("responseStatus") or {}
     assert isinstance(answer, dict)

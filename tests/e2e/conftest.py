@@ -26,7 +26,9 @@ class Installed:
 
     def kill(self):
         """Take the operator's pod away at once; its Deployment makes another."""
-        self.cluster.kubectl("delete", "pods", *self._selected(), "--grace-period=0", "--force", "--wait=false")
+        self.cluster.kubectl(
+            "delete", "pods", *self._selected(), "--grace-period=0", "--force", "--wait=false"
+        )
 
     def pod(self):
         """Name of its pod."""
@@ -37,12 +39,18 @@ class Installed:
         return self._pod()["spec"]["nodeName"]
 
     def wait_leads(self):
-        """Wait until the Lease is its pod's: a successor of one that was killed waits for the Lease to expire."""
+        """Wait until the Lease is its pod's: a successor of one that was killed waits for the Lease
+        to expire.
+        """
 
         def leads():
             lease = self.cluster.get("lease/fedcore-operator", f"--namespace={self.namespace}")
             pods = self.cluster.get("pods", *self._selected())["items"]
-            living = [pod["metadata"]["name"] for pod in pods if "deletionTimestamp" not in pod["metadata"]]
+            living = [
+                pod["metadata"]["name"]
+                for pod in pods
+                if "deletionTimestamp" not in pod["metadata"]
+            ]
             holder = lease["spec"].get("holderIdentity") or ""
             return len(living) == 1 and holder.startswith(f"{living[0]}_")
 
@@ -51,18 +59,34 @@ class Installed:
     def scale(self, replicas):
         """Take the operator away, or bring it back: wait until that is so."""
         deployment = f"deployment/{self.release}"
-        self.cluster.kubectl("scale", deployment, f"--replicas={replicas}", f"--namespace={self.namespace}")
+        self.cluster.kubectl(
+            "scale", deployment, f"--replicas={replicas}", f"--namespace={self.namespace}"
+        )
         if replicas:
-            self.cluster.kubectl("rollout", "status", deployment, f"--namespace={self.namespace}", "--timeout=90s", seconds=100)
+            self.cluster.kubectl(
+                "rollout",
+                "status",
+                deployment,
+                f"--namespace={self.namespace}",
+                "--timeout=90s",
+                seconds=100,
+            )
         else:
-            wait_until("no operator", lambda: not self.cluster.get("pods", *self._selected())["items"])
+            wait_until(
+                "no operator", lambda: not self.cluster.get("pods", *self._selected())["items"]
+            )
 
     def log(self):
         """What it said."""
-        return self.cluster.kubectl("logs", f"deployment/{self.release}", f"--namespace={self.namespace}")
+        return self.cluster.kubectl(
+            "logs", f"deployment/{self.release}", f"--namespace={self.namespace}"
+        )
 
     def _selected(self):
-        return "--selector=app.kubernetes.io/component=operator,pod-template-hash", f"--namespace={self.namespace}"
+        return (
+            "--selector=app.kubernetes.io/component=operator,pod-template-hash",
+            f"--namespace={self.namespace}",
+        )
 
     def _pod(self):
         pods = self.cluster.get("pods", *self._selected())["items"]
@@ -73,7 +97,17 @@ INDEX_NAMESPACE, INDEX_PORT = "fedcore-test-index", 8000
 INDEX = {
     "url": f"http://index.{INDEX_NAMESPACE}.svc:{INDEX_PORT}/simple",
     "secret": "package-index",
-    "egress": [{"to": [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": INDEX_NAMESPACE}}}]}],
+    "egress": [
+        {
+            "to": [
+                {
+                    "namespaceSelector": {
+                        "matchLabels": {"kubernetes.io/metadata.name": INDEX_NAMESPACE}
+                    }
+                }
+            ]
+        }
+    ],
 }
 """The package index that the operator allows; test_submit.py runs it."""
 
@@ -85,7 +119,10 @@ def image_values(place, image):
 
 def own_images():
     """Return the flags of helm for the images that the nodes of `own_cluster` have."""
-    places = {".".join(path): "worker-numpy" if name == "worker" else name for name, path in CHART_VALUES.items()}
+    places = {
+        ".".join(path): "worker-numpy" if name == "worker" else name
+        for name, path in CHART_VALUES.items()
+    }
     return [flag for place, name in places.items() for flag in image_values(place, reference(name))]
 
 
@@ -100,12 +137,23 @@ def operator(cluster, operator_image, coordinator_image, numpy_worker_image):
             "--set=progress.pollSeconds=1,log.format=text",
             f"--set-json=jobs.projects.index={json.dumps(INDEX)}",
         ]
-        cluster.helm("install", "fedcore", CHART, f"--namespace={namespace}", "--take-ownership", "--wait", "--timeout=180s", *values)
+        cluster.helm(
+            "install",
+            "fedcore",
+            CHART,
+            f"--namespace={namespace}",
+            "--take-ownership",
+            "--wait",
+            "--timeout=180s",
+            *values,
+        )
         try:
             with checked_statuses(cluster) as statuses:
                 yield Installed(cluster, namespace, "fedcore", statuses)
         finally:
-            cluster.helm("uninstall", "fedcore", f"--namespace={namespace}", "--wait", "--timeout=180s")
+            cluster.helm(
+                "uninstall", "fedcore", f"--namespace={namespace}", "--wait", "--timeout=180s"
+            )
 
 
 @pytest.fixture(autouse=True)

@@ -29,16 +29,31 @@ class Fedjob:
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         """Start it in the background, with its output in pipes."""
-        return self.program([str(self.cluster.kubectl_program), "fedjob", *arguments, f"--namespace={self.namespace}"])
+        return self.program(
+            [
+                str(self.cluster.kubectl_program),
+                "fedjob",
+                *arguments,
+                f"--namespace={self.namespace}",
+            ]
+        )
 
     def program(self, command: list[str], **variables: str) -> subprocess.Popen[str]:
         """Start any program that is to find it on PATH."""
-        environment = {**self.cluster.environment(), "TZ": "UTC", "PYTHONPATH": str(REPOSITORY), **variables}
+        environment = {
+            **self.cluster.environment(),
+            "TZ": "UTC",
+            "PYTHONPATH": str(REPOSITORY),
+            **variables,
+        }
         environment["TMPDIR"] = str(self.folder)  # one that is killed leaves its folder
         environment["PATH"] = f"{self.folder}{os.pathsep}{environment['PATH']}"
         pipe = subprocess.PIPE
-        command = ["env", "--default-signal=INT", *command]  # what starts tests in the background has Ctrl-C ignored
-        return subprocess.Popen(command, env=environment, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
+        # What starts tests in the background has Ctrl-C ignored.
+        command = ["env", "--default-signal=INT", *command]
+        return subprocess.Popen(
+            command, env=environment, stdin=pipe, stdout=pipe, stderr=pipe, text=True
+        )
 
     def __call__(self, *arguments: str, code: int = 0) -> str:
         """Return what it prints; it has to end with ``code``."""

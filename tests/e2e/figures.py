@@ -1,6 +1,8 @@
-"""What tests on the cluster measured: lines of JSON in the file that ``FEDCORE_FIGURES`` names, and a table of them.
+"""What tests on the cluster measured: lines of JSON in the file that ``FEDCORE_FIGURES`` names, and
+a table of them.
 
-``python -m tests.e2e.figures FILE`` prints the table for docs/explanation/experiments.md. A figure is recorded, never asserted.
+``python -m tests.e2e.figures FILE`` prints the table for docs/explanation/experiments.md. A figure
+is recorded, never asserted.
 """
 
 import json
@@ -22,7 +24,9 @@ def record_figure(what: str, value: float, unit: str) -> None:
 
 
 def table(lines: list[str]) -> str:
-    """Lay out recorded lines as a table in Markdown, in order of first mention; several values of one figure as their range."""
+    """Lay out recorded lines as a table in Markdown, in order of first mention; several values of
+    one figure as their range.
+    """
     found: dict[tuple[str, str], list[float]] = defaultdict(list)
     for line in lines:
         one = json.loads(line)

@@ -1,4 +1,6 @@
-"""The organizer's side of a job with sites: a release whose gateway they reach from outside the cluster."""
+"""The organizer's side of a job with sites: a release whose gateway they reach from outside the
+cluster.
+"""
 
 import base64
 import sys
@@ -19,22 +21,41 @@ SYSTEM, STUDY = "fedcore-system", "study"
 class Gateway:
     """Installs the release in the namespace `SYSTEM`, and makes the namespace `STUDY` for its jobs.
 
-    The gateway's certificate is for the address of a node, ``host``, and for the name `FRONT`. ``ca`` is the authority that sites trust.
+    The gateway's certificate is for the address of a node, ``host``, and for the name `FRONT`.
+    ``ca`` is the authority that sites trust.
     """
 
     def __init__(self, cluster: Kubernetes) -> None:
         self.cluster = cluster
         (node, *_) = cluster.get("nodes")["items"]
-        self.host = next(one["address"] for one in node["status"]["addresses"] if one["type"] == "InternalIP")
+        self.host = next(
+            one["address"] for one in node["status"]["addresses"] if one["type"] == "InternalIP"
+        )
         self._signer = authority("fl", now=datetime.now(UTC), valid=timedelta(days=1))
         self.ca = self._signer.certificate
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         cluster.apply(
-            *({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}} for name in (SYSTEM, STUDY))
+            *(
+                {
+                    "apiVersion": "v1",
+                    "kind": "Namespace",
+                    "metadata": {"name": name, "labels": labels},
+                }
+                for name in (SYSTEM, STUDY)
+            )
         )
         self.renew_certificate()
-        settings = f"gateway.enabled=true,gateway.host={FRONT},gateway.tlsSecret=fl,gateway.service.type=NodePort,progress.pollSeconds=1"
-        cluster.helm("install", "fedcore", CHART, f"--namespace={SYSTEM}", "--wait", "--timeout=180s", *own_images(), f"--set={settings}")
+        settings = f"gateway.enabled=true,gateway.host={FRONT},gateway.tlsSecret=fl,gateway.service.type=NodePort,progress.pollSeconds=1"  # noqa: E501
+        cluster.helm(
+            "install",
+            "fedcore",
+            CHART,
+            f"--namespace={SYSTEM}",
+            "--wait",
+            "--timeout=180s",
+            *own_images(),
+            f"--set={settings}",
+        )
         data = cluster.get("secret/fedcore-gateway", f"--namespace={SYSTEM}")["data"]
         self.key = base64.b64decode(data["public"]).decode()
         (port,) = cluster.get("service/fedcore-gateway", f"--namespace={SYSTEM}")["spec"]["ports"]
@@ -43,14 +64,36 @@ class Gateway:
     def renew_certificate(self) -> None:
         """Write a new certificate into the Secret of the gateway."""
         now = datetime.now(UTC)
-        pair = issue(self._signer, "fl", dns_names=[FRONT], ip_addresses=[self.host], now=now, valid=timedelta(hours=9))
+        pair = issue(
+            self._signer,
+            "fl",
+            dns_names=[FRONT],
+            ip_addresses=[self.host],
+            now=now,
+            valid=timedelta(hours=9),
+        )
         data = {"tls.crt": pair.certificate.decode(), "tls.key": pair.key.decode()}
-        secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "fl"}, "type": "kubernetes.io/tls", "stringData": data}
+        secret = {
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "metadata": {"name": "fl"},
+            "type": "kubernetes.io/tls",
+            "stringData": data,
+        }
         self.cluster.apply(secret, namespace=SYSTEM)
 
     def admit(self, name: str, folder: Path) -> None:
-        """Make a site's key ``NAME.key`` in a folder, and let the site take part in the jobs of `STUDY`."""
-        (entry,) = yaml.safe_load(run([sys.executable, "-m", "fedcore.cli.main", "site", "init", name], directory=folder))
+        """Make a site's key ``NAME.key`` in a folder, and let the site take part in the jobs of
+        `STUDY`.
+        """
+        (entry,) = yaml.safe_load(
+            run([sys.executable, "-m", "fedcore.cli.main", "site", "init", name], directory=folder)
+        )
         spec = {"publicKey": entry["publicKey"]}
-        site = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedSite", "metadata": {"name": name}, "spec": spec}
+        site = {
+            "apiVersion": "fedcore.dev/v1alpha1",
+            "kind": "FederatedSite",
+            "metadata": {"name": name},
+            "spec": spec,
+        }
         self.cluster.apply(site, namespace=STUDY)

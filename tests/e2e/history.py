@@ -1,4 +1,6 @@
-"""Every version of a namespace's pods and jobs, as the API server told it, and what must hold over the whole of it."""
+"""Every version of a namespace's pods and jobs, as the API server told it, and what must hold over
+the whole of it.
+"""
 
 import json
 import subprocess
@@ -53,7 +55,11 @@ class History:
 
     def statuses(self, job: str) -> list[Status]:
         """All that its status ever was."""
-        return [Status.model_validate(one.thing.get("status") or {}) for one in list(self.jobs) if one.name == job]
+        return [
+            Status.model_validate(one.thing.get("status") or {})
+            for one in list(self.jobs)
+            if one.name == job
+        ]
 
     def made(self, job: str) -> list[str]:
         """Its pods, one entry for each creation, in order and without the job's name."""
@@ -61,9 +67,14 @@ class History:
 
     def first(self, pod: str, holds: Callable[[Manifest], object]) -> float:
         """When a pod was first told to be as it should."""
-        found = next((one.at for one in list(self.pods) if one.name == pod and holds(one.thing)), None)
+        found = next(
+            (one.at for one in list(self.pods) if one.name == pod and holds(one.thing)), None
+        )
         if found is None:
-            raise ClusterError(f"pod {pod} never was as expected; known are {sorted({one.name for one in self.pods})}")
+            raise ClusterError(
+                f"pod {pod} never was as expected; known are "
+                f"{sorted({one.name for one in self.pods})}"
+            )
         return found
 
     def ready(self, pod: str) -> float:
@@ -71,7 +82,10 @@ class History:
         return self.first(pod, is_ready)
 
     def check(self, job: str) -> None:
-        """Check what must hold for the pods of a job, whatever happened to it. `StatusChecker` checks its statuses."""
+        """Check what must hold for the pods of a job, whatever happened to it.
+
+        `StatusChecker` checks its statuses.
+        """
         self._check_pods(job)
         assert self.statuses(job), "nothing was told"
 
@@ -81,20 +95,29 @@ class History:
         attempts: dict[str, int] = {}
         for name in made:
             place, _, attempt = name.rpartition("-")
-            assert int(attempt) > attempts.get(place, 0), f"{name} was made after attempt {attempts[place]}"
+            assert int(attempt) > attempts.get(place, 0), (
+                f"{name} was made after attempt {attempts[place]}"
+            )
             attempts[place] = int(attempt)
         uids = {(one.name, one.thing["metadata"]["uid"]) for one in self.of(job)}
-        assert len(uids) == len({name for name, _ in uids}), f"a name was used twice: {sorted(uids)}"
+        assert len(uids) == len({name for name, _ in uids}), (
+            f"a name was used twice: {sorted(uids)}"
+        )
 
 
 def is_ready(pod: Manifest) -> bool:
     """Say whether a pod's condition Ready is true."""
-    return any(one["type"] == "Ready" and one["status"] == "True" for one in pod["status"].get("conditions", []))
+    return any(
+        one["type"] == "Ready" and one["status"] == "True"
+        for one in pod["status"].get("conditions", [])
+    )
 
 
 @dataclass
 class StatusChecker:
-    """Checks the invariants of every status of every job, and of every step from one to the next."""
+    """Checks the invariants of every status of every job, and of every step from one to
+    the next.
+    """
 
     told: list[Told] = field(default_factory=list)
     last: dict[str, Status] = field(default_factory=dict)
@@ -114,7 +137,9 @@ class StatusChecker:
 
 @contextmanager
 def checked_statuses(cluster: Kubernetes) -> Iterator[StatusChecker]:
-    """Watch the jobs of all namespaces from now on, and check their statuses at the end of the block."""
+    """Watch the jobs of all namespaces from now on, and check their statuses at the end of the
+    block.
+    """
     checker = StatusChecker()
     cluster.wait_for_crds("federatedjobs.fedcore.dev")
     with _watch(cluster, ALL_JOBS, checker.told):
@@ -124,16 +149,27 @@ def checked_statuses(cluster: Kubernetes) -> Iterator[StatusChecker]:
 
 @contextmanager
 def recorded(cluster: Kubernetes, namespace: str) -> Iterator[History]:
-    """Record a namespace's pods and jobs from now on. Nothing is left out: the API server tells each version to a watch."""
+    """Record a namespace's pods and jobs from now on.
+
+    Nothing is left out: the API server tells each version to a watch.
+    """
     history = History()
-    with _watch(cluster, PODS.format(namespace), history.pods), _watch(cluster, JOBS.format(namespace), history.jobs):
+    with (
+        _watch(cluster, PODS.format(namespace), history.pods),
+        _watch(cluster, JOBS.format(namespace), history.jobs),
+    ):
         yield history
 
 
 @contextmanager
 def _watch(cluster: Kubernetes, path: str, into: list[Told]) -> Iterator[None]:
     version = json.loads(cluster.kubectl("get", "--raw", path))["metadata"]["resourceVersion"]
-    arguments = [cluster.kubectl_program, "get", "--raw", f"{path}?watch=1&resourceVersion={version}&timeoutSeconds={_WATCH_SECONDS}"]
+    arguments = [
+        cluster.kubectl_program,
+        "get",
+        "--raw",
+        f"{path}?watch=1&resourceVersion={version}&timeoutSeconds={_WATCH_SECONDS}",
+    ]
     process = subprocess.Popen(arguments, stdout=subprocess.PIPE, env=cluster.environment())
     failures: list[Any] = []
 

@@ -18,8 +18,12 @@ SLOW_ROUNDS = 60
 ENDLESS_ROUNDS = 10_000
 """More than any test waits for."""
 NO_VOLUME = {"checkpoint": {"ephemeral": True}}
-"""For ``coordinator``. The test cluster's volumes are few, take a second to bind, and tie a pod to their node."""
-_ASK = "import urllib.request as r; print(r.urlopen('http://localhost:9464/progress', timeout=5).read().decode())"
+"""For ``coordinator``. The test cluster's volumes are few, take a second to bind, and tie a pod to
+their node."""
+_ASK = (
+    "import urllib.request as r; print(r.urlopen('http://localhost:9464/progress', "
+    "timeout=5).read().decode())"
+)
 
 
 @dataclass(frozen=True)
@@ -50,27 +54,41 @@ class Job:
 
     def patch(self, spec: Manifest) -> None:
         """Change fields of the job."""
-        self.kubectl("patch", "fj", self.name, "--type=merge", f"--patch={json.dumps({'spec': spec})}")
+        self.kubectl(
+            "patch", "fj", self.name, "--type=merge", f"--patch={json.dumps({'spec': spec})}"
+        )
 
     def release(self) -> None:
         """Let the jobs of its namespace go on that were applied with ``hold``."""
-        self.kubectl("patch", "configmap", "task", "--type=merge", '--patch={"data": {"released": ""}}')
+        self.kubectl(
+            "patch", "configmap", "task", "--type=merge", '--patch={"data": {"released": ""}}'
+        )
 
     def pods(self) -> list[Manifest]:
         """The job's pods."""
         return list(self.get("pods", f"--selector=fedcore.dev/job={self.name}")["items"])
 
     def evict(self, name: str) -> None:
-        """Ask the API for a pod's eviction, as a drain does; refused with 429 where the budget does not allow it."""
+        """Ask the API for a pod's eviction, as a drain does; refused with 429 where the budget does
+        not allow it.
+        """
         pod = f"{self.name}-{name}"
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/eviction"
-        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod, "namespace": self.namespace}}
+        eviction = {
+            "apiVersion": "policy/v1",
+            "kind": "Eviction",
+            "metadata": {"name": pod, "namespace": self.namespace},
+        }
         self.cluster.kubectl("create", "--raw", path, "--filename=-", stdin=json.dumps(eviction))
 
     def ask(self) -> Progress:
         """Ask the coordinator itself: the status has its answers ten seconds late."""
         pod = self.status().coordinator.pod_name
-        return Progress.model_validate_json(self.cluster.kubectl("exec", f"--namespace={self.namespace}", pod, "--", "python", "-c", _ASK))
+        return Progress.model_validate_json(
+            self.cluster.kubectl(
+                "exec", f"--namespace={self.namespace}", pod, "--", "python", "-c", _ASK
+            )
+        )
 
     def wait_asked(self, number: int, *, seconds: float = PATIENCE) -> None:
         """Wait until the coordinator itself says that a round is reached."""
@@ -97,12 +115,18 @@ class Job:
         found = next((one for one in self.status().conditions if one.type == kind), None)
         return ("", "", "") if found is None else (found.status, found.reason, found.message)
 
-    def wait(self, what: str, ready: Callable[[Status], object], *, seconds: float = PATIENCE) -> Status:
+    def wait(
+        self, what: str, ready: Callable[[Status], object], *, seconds: float = PATIENCE
+    ) -> Status:
         """Wait until the status is as it should be, and return it."""
         seen: list[Status] = []
 
         def look() -> bool:
-            seen[:] = [Status.model_validate(self.cluster.poll_job(self.namespace, self.name).get("status") or {})]
+            seen[:] = [
+                Status.model_validate(
+                    self.cluster.poll_job(self.namespace, self.name).get("status") or {}
+                )
+            ]
             check_status(seen[0])
             return bool(ready(seen[0]))
 
@@ -120,16 +144,26 @@ class Job:
 
     def wait_round(self, number: int) -> Status:
         """Wait until a round is reached."""
-        return self.wait(f"round {number}", lambda status: status.progress is not None and status.progress.round >= number)
+        return self.wait(
+            f"round {number}",
+            lambda status: status.progress is not None and status.progress.round >= number,
+        )
 
     def wait_end(self, *, seconds: float = PATIENCE) -> str:
         """Wait for the end, and return the reason."""
 
         def ended(status: Status) -> bool:
-            return any(one.type in {"Complete", "Failed"} and one.status == "True" for one in status.conditions)
+            return any(
+                one.type in {"Complete", "Failed"} and one.status == "True"
+                for one in status.conditions
+            )
 
         status = self.wait("end", ended, seconds=seconds)
-        return next(one.reason for one in status.conditions if one.type in {"Complete", "Failed"} and one.status == "True")
+        return next(
+            one.reason
+            for one in status.conditions
+            if one.type in {"Complete", "Failed"} and one.status == "True"
+        )
 
     def wait_event(self, reason: str) -> str:
         """Return the note of an event, which is posted a moment after the status."""
@@ -140,7 +174,11 @@ class Job:
         """Note of the last event of each reason."""
         items = self.get("events.v1.events.k8s.io")["items"]
         ours = {"kind": "FederatedJob", "name": self.name}
-        return {one["reason"]: one.get("note", "") for one in items if ours.items() <= one["regarding"].items()}
+        return {
+            one["reason"]: one.get("note", "")
+            for one in items
+            if ours.items() <= one["regarding"].items()
+        }
 
 
 def apply_slow_job(
@@ -154,14 +192,30 @@ def apply_slow_job(
     hold: int = 0,
     limits: Manifest | None = None,
 ) -> Job:
-    """Apply a job whose rounds last as long on any machine, so that faults find it running. Its task comes by the pod template.
+    """Apply a job whose rounds last as long on any machine, so that faults find it running.
 
-    ``pod`` is laid over the template's spec; ``command`` is what the workers run instead of their own. With ``hold``, that
-    round does not end before `Job.release`. ``limits`` are added to those of each worker.
+    Its task comes by the pod template.
+
+    ``pod`` is laid over the template's spec; ``command`` is what the workers run instead of their
+    own. With ``hold``, that round does not end before `Job.release`. ``limits`` are added to those
+    of each worker.
     """
-    names = ("canary_task", "drift_task", "doomed_task", "held_task", "momentum_strategy", "personal_task", "uneven_task")
-    sources = {f"{name}.py": (REPOSITORY / f"tests/support/{name}.py").read_text("utf-8") for name in names}
-    cluster.apply({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "task"}, "data": sources}, namespace=namespace)
+    names = (
+        "canary_task",
+        "drift_task",
+        "doomed_task",
+        "held_task",
+        "momentum_strategy",
+        "personal_task",
+        "uneven_task",
+    )
+    sources = {
+        f"{name}.py": (REPOSITORY / f"tests/support/{name}.py").read_text("utf-8") for name in names
+    }
+    cluster.apply(
+        {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "task"}, "data": sources},
+        namespace=namespace,
+    )
     container = {
         "name": "worker",
         **({} if command is None else {"command": command}),
@@ -169,18 +223,46 @@ def apply_slow_job(
         "volumeMounts": [{"name": "task", "mountPath": "/task", "readOnly": True}],
         "resources": {"limits": {"memory": "256Mi", **(limits or {})}, "requests": {"cpu": "10m"}},
     }
-    template = {"spec": {"containers": [container], "volumes": [{"name": "task", "configMap": {"name": "task"}}], **(pod or {})}}
-    task = {"entrypoint": "drift_task:task", "parameters": {"seconds": "0.4", "values": "100"}, **spec.get("task", {})}
+    template = {
+        "spec": {
+            "containers": [container],
+            "volumes": [{"name": "task", "configMap": {"name": "task"}}],
+            **(pod or {}),
+        }
+    }
+    task = {
+        "entrypoint": "drift_task:task",
+        "parameters": {"seconds": "0.4", "values": "100"},
+        **spec.get("task", {}),
+    }
     if hold:
-        task = {"entrypoint": "held_task:Held", "parameters": {**task["parameters"], "held": task["entrypoint"], "heldFrom": str(hold)}}
+        task = {
+            "entrypoint": "held_task:Held",
+            "parameters": {**task["parameters"], "held": task["entrypoint"], "heldFrom": str(hold)},
+        }
     workers = {"replicas": 3, **spec.get("workers", {}), "template": template}
-    return apply_job(cluster, namespace, name, {"rounds": SLOW_ROUNDS, **spec, "task": task, "workers": workers})
+    return apply_job(
+        cluster, namespace, name, {"rounds": SLOW_ROUNDS, **spec, "task": task, "workers": workers}
+    )
 
 
 def apply_job(cluster: Kubernetes, namespace: str, name: str, spec: Manifest) -> Job:
-    """Apply a job that trains digits without PyTorch, with changes. It has a volume only if ``spec`` has ``coordinator.checkpoint``."""
-    whole = {"rounds": 5, "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"}, "workers": {"replicas": 3}, **spec}
+    """Apply a job that trains digits without PyTorch, with changes.
+
+    It has a volume only if ``spec`` has ``coordinator.checkpoint``.
+    """
+    whole = {
+        "rounds": 5,
+        "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"},
+        "workers": {"replicas": 3},
+        **spec,
+    }
     whole["coordinator"] = {**NO_VOLUME, **spec.get("coordinator", {})}
-    manifest = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": name}, "spec": whole}
+    manifest = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": name},
+        "spec": whole,
+    }
     cluster.apply(manifest, namespace=namespace)
     return Job(cluster, namespace, name)

@@ -1,4 +1,5 @@
-"""A kubelet's part without nodes: pods are run by writing their status, and coordinators answer polls on a loopback address each.
+"""A kubelet's part without nodes: pods are run by writing their status, and coordinators answer
+polls on a loopback address each.
 
 No container runs. What the operator sees of a pod, it sees as if one did.
 """
@@ -73,14 +74,36 @@ class Kubelet:
     async def end(self, key: tuple[str, str]) -> None:
         """Let a job's coordinator complete it, and its workers stop."""
         job = self.jobs[key]
-        final = {"schema": 1, "final": True, "reason": "Completed", "message": f"{ROUNDS} rounds", "rounds": ROUNDS, "metrics": {}}
+        final = {
+            "schema": 1,
+            "final": True,
+            "reason": "Completed",
+            "message": f"{ROUNDS} rounds",
+            "rounds": ROUNDS,
+            "metrics": {},
+        }
         stopped = {"schema": 1, "reason": "stopped"}
         calls = []
         for name in sorted(name for name, phase in job.pods.items() if phase == "Running"):
             role = "coordinator" if "-coordinator-" in name else "worker"
             message = json.dumps(final if role == "coordinator" else stopped)
-            ended = {"exitCode": 0, "reason": "Completed", "message": message, "startedAt": _now(), "finishedAt": _now()}
-            calls.append(self._patch(key[0], name, {"phase": "Succeeded", "containerStatuses": [_container(role, {"terminated": ended})]}))
+            ended = {
+                "exitCode": 0,
+                "reason": "Completed",
+                "message": message,
+                "startedAt": _now(),
+                "finishedAt": _now(),
+            }
+            calls.append(
+                self._patch(
+                    key[0],
+                    name,
+                    {
+                        "phase": "Succeeded",
+                        "containerStatuses": [_container(role, {"terminated": ended})],
+                    },
+                )
+            )
         await asyncio.gather(*calls)
 
     async def start(self) -> None:
@@ -104,7 +127,9 @@ class Kubelet:
         version = listed["metadata"]["resourceVersion"]
         while True:
             watching = query | {"watch": "1", "resourceVersion": version, "timeoutSeconds": "300"}
-            async with self._session.get(f"{self._server}/api/v1/pods", params=watching, timeout=aiohttp.ClientTimeout()) as answer:
+            async with self._session.get(
+                f"{self._server}/api/v1/pods", params=watching, timeout=aiohttp.ClientTimeout()
+            ) as answer:
                 try:
                     async for line in answer.content:
                         event = json.loads(line)
@@ -114,14 +139,16 @@ class Kubelet:
                         self._see(event["type"], event["object"])
                 finally:
                     if answer.connection is not None and answer.connection.transport is not None:
-                        answer.connection.transport.abort()  # the server would go on sending: no farewell
+                        # The server would go on sending: no farewell.
+                        answer.connection.transport.abort()
 
     def _see(self, kind: str, pod: Manifest) -> None:
         metadata = pod["metadata"]
         key = metadata["namespace"], metadata["labels"][names.JOB_LABEL]
         if key not in self.jobs:
             number = len(self.jobs) + 2
-            network = 1 + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))  # all coordinators have the same port
+            # All coordinators have the same port.
+            network = 1 + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
             self.jobs[key] = Job(address=f"127.{network}.{number // 250}.{number % 250 + 1}")
         job = self.jobs[key]
         name = metadata["name"]
@@ -140,7 +167,10 @@ class Kubelet:
         labels, role = pod["metadata"]["labels"], pod["metadata"]["labels"][names.ROLE_LABEL]
         if role == "coordinator":
             first = not job.uid
-            job.attempt, job.uid = int(labels[names.ATTEMPT_LABEL]), pod["metadata"]["ownerReferences"][0]["uid"]
+            job.attempt, job.uid = (
+                int(labels[names.ATTEMPT_LABEL]),
+                pod["metadata"]["ownerReferences"][0]["uid"],
+            )
             if first:
                 await web.TCPSite(self._answering, job.address, names.METRICS_PORT).start()
         now = _now()
@@ -165,7 +195,12 @@ class Kubelet:
     async def _patch(self, namespace: str, pod: str, status: Manifest) -> None:
         headers = {"Content-Type": "application/merge-patch+json"}
         place = f"{self._server}/api/v1/namespaces/{namespace}/pods/{pod}/status"
-        async with self._slots, self._session.patch(place, data=json.dumps({"status": status}), headers=headers) as answer:
+        async with (
+            self._slots,
+            self._session.patch(
+                place, data=json.dumps({"status": status}), headers=headers
+            ) as answer,
+        ):
             if answer.status not in {200, 404}:
                 raise RuntimeError(f"{pod}: {answer.status} {await answer.text()}")
 
@@ -179,11 +214,40 @@ class Kubelet:
         job.polls += 1
         job.round += 1
         self.changed.set()
-        said = {"uid": job.uid, "attempt": job.attempt, "round": job.round, "accepted": 1, "metrics": {"accuracy": 1 - 1 / job.round}}
-        known = {"schema": 1, "run_id": "r", "phase": "Running", "rounds": ROUNDS, "required": 1, "registered": 1, "quorum_met": True}
-        last = {"round": job.round - 1, "outcome": "full", "duration_s": 9.5, "accepted": 1, "required": 1, "stragglers": 0}
-        rest = {"quorum_lost_seconds": 0, "late": 0, "metrics_version": 1, "slowest_workers": [], "checkpoint_version": 1}
-        return web.json_response(known | rest | said | {"recent_rounds": [last] if last["round"] else []})
+        said = {
+            "uid": job.uid,
+            "attempt": job.attempt,
+            "round": job.round,
+            "accepted": 1,
+            "metrics": {"accuracy": 1 - 1 / job.round},
+        }
+        known = {
+            "schema": 1,
+            "run_id": "r",
+            "phase": "Running",
+            "rounds": ROUNDS,
+            "required": 1,
+            "registered": 1,
+            "quorum_met": True,
+        }
+        last = {
+            "round": job.round - 1,
+            "outcome": "full",
+            "duration_s": 9.5,
+            "accepted": 1,
+            "required": 1,
+            "stragglers": 0,
+        }
+        rest = {
+            "quorum_lost_seconds": 0,
+            "late": 0,
+            "metrics_version": 1,
+            "slowest_workers": [],
+            "checkpoint_version": 1,
+        }
+        return web.json_response(
+            known | rest | said | {"recent_rounds": [last] if last["round"] else []}
+        )
 
 
 @asynccontextmanager
@@ -191,7 +255,9 @@ async def kubelet(cluster: Kubernetes) -> AsyncIterator[Kubelet]:
     """Run one."""
     server, context = _server(cluster)
     connector = aiohttp.TCPConnector(ssl=context, limit=AT_ONCE + 2)
-    async with aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=60), read_bufsize=2**20) as session:
+    async with aiohttp.ClientSession(
+        connector=connector, timeout=aiohttp.ClientTimeout(total=60), read_bufsize=2**20
+    ) as session:
         running = Kubelet(session, server)
         await running.start()
         watching = asyncio.create_task(running.watch())
@@ -206,13 +272,23 @@ async def kubelet(cluster: Kubernetes) -> AsyncIterator[Kubelet]:
 
 
 def _container(role: str, state: Manifest, *, ready: bool = False) -> Manifest:
-    return {"name": role, "image": "i", "imageID": "i", "restartCount": 0, "ready": ready, "started": ready, "state": state}
+    return {
+        "name": role,
+        "image": "i",
+        "imageID": "i",
+        "restartCount": 0,
+        "ready": ready,
+        "started": ready,
+        "state": state,
+    }
 
 
 def _server(cluster: Kubernetes) -> tuple[str, ssl.SSLContext]:
     config = json.loads(cluster.kubeconfig.read_text("utf-8"))
     place, user = config["clusters"][0]["cluster"], config["users"][0]["user"]
-    context = ssl.create_default_context(cadata=base64.b64decode(place["certificate-authority-data"]).decode())
+    context = ssl.create_default_context(
+        cadata=base64.b64decode(place["certificate-authority-data"]).decode()
+    )
     with tempfile.TemporaryDirectory() as folder:
         files = [Path(folder) / name for name in ("crt", "key")]
         for file, name in zip(files, ("client-certificate-data", "client-key-data"), strict=True):

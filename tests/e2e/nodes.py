@@ -10,7 +10,9 @@ def node_of(cluster: Kubernetes, namespace: str, pod: str) -> str:
 
 
 def kill_container(cluster: LocalCluster, namespace: str, pod: str) -> None:
-    """Send SIGKILL to the first container's process 1, which nobody inside can do: no last word, no grace."""
+    """Send SIGKILL to the first container's process 1, which nobody inside can do: no last word, no
+    grace.
+    """
     found = cluster.get(f"pod/{pod}", f"--namespace={namespace}")
     container = found["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
     machine = cluster.machine(found["spec"]["nodeName"])

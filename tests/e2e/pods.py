@@ -1,4 +1,6 @@
-"""Hand-written pods for tests: what a person would apply without an operator, at pod security level restricted."""
+"""Hand-written pods for tests: what a person would apply without an operator, at pod security level
+restricted.
+"""
 
 from dataclasses import dataclass, field
 
@@ -19,7 +21,9 @@ class Ended:
 
 @dataclass(frozen=True)
 class Pod:
-    """One container with a read-only root file system, as uid 65532, with /tmp and /var/lib/fedcore to write to."""
+    """One container with a read-only root file system, as uid 65532, with /tmp and /var/lib/fedcore
+    to write to.
+    """
 
     name: str
     image: str
@@ -34,15 +38,25 @@ class Pod:
 
     def manifest(self) -> Manifest:
         """The Pod, for ``kubectl apply``."""
-        volumes: list[Manifest] = [{"name": "tmp", "emptyDir": {}}, {"name": "data", "emptyDir": {}}]
-        mounts = [{"name": "tmp", "mountPath": "/tmp"}, {"name": "data", "mountPath": "/var/lib/fedcore"}]
+        volumes: list[Manifest] = [
+            {"name": "tmp", "emptyDir": {}},
+            {"name": "data", "emptyDir": {}},
+        ]
+        mounts = [
+            {"name": "tmp", "mountPath": "/tmp"},
+            {"name": "data", "mountPath": "/var/lib/fedcore"},
+        ]
         if self.config_map:
             volumes.append({"name": "job", "configMap": {"name": self.config_map}})
             mounts.append({"name": "job", "mountPath": "/etc/fedcore/job"})
         if self.claim:
             volumes.append({"name": "claim", "persistentVolumeClaim": {"claimName": self.claim}})
             mounts.append({"name": "claim", "mountPath": "/claim"})
-        restricted = {"allowPrivilegeEscalation": False, "readOnlyRootFilesystem": True, "capabilities": {"drop": ["ALL"]}}
+        restricted = {
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": True,
+            "capabilities": {"drop": ["ALL"]},
+        }
         container = {
             "name": "main",
             "image": self.image,
@@ -71,7 +85,12 @@ class Pod:
         }
         if self.node:
             spec["nodeSelector"] = {"kubernetes.io/hostname": self.node}
-        return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": self.name, "labels": self.labels}, "spec": spec}
+        return {
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": self.name, "labels": self.labels},
+            "spec": spec,
+        }
 
 
 def run(cluster: Kubernetes, namespace: str, pod: Pod) -> Ended:
@@ -87,14 +106,18 @@ def ended(cluster: Kubernetes, namespace: str, name: str, *, seconds: float = PA
     def terminated() -> bool:
         status = cluster.get(f"pod/{name}", f"--namespace={namespace}")["status"]
         seen[:] = [
-            container["state"]["terminated"] for container in status.get("containerStatuses", []) if "terminated" in container["state"]
+            container["state"]["terminated"]
+            for container in status.get("containerStatuses", [])
+            if "terminated" in container["state"]
         ]
         return bool(seen)
 
     try:
         wait_until(f"end of pod {name}", terminated, seconds=seconds)
     except Exception as error:
-        error.add_note(cluster.kubectl("describe", f"pod/{name}", f"--namespace={namespace}")[-3000:])
+        error.add_note(
+            cluster.kubectl("describe", f"pod/{name}", f"--namespace={namespace}")[-3000:]
+        )
         raise
     log = cluster.kubectl("logs", name, f"--namespace={namespace}")
     return Ended(seen[0]["exitCode"], seen[0].get("message", ""), log)
@@ -103,4 +126,11 @@ def ended(cluster: Kubernetes, namespace: str, name: str, *, seconds: float = PA
 def wait_ready(cluster: Kubernetes, namespace: str, *names: str) -> None:
     """Wait until pods run."""
     pods = [f"pod/{name}" for name in names]
-    cluster.kubectl("wait", "--for=condition=Ready", f"--timeout={PATIENCE:.0f}s", f"--namespace={namespace}", *pods, seconds=PATIENCE + 10)
+    cluster.kubectl(
+        "wait",
+        "--for=condition=Ready",
+        f"--timeout={PATIENCE:.0f}s",
+        f"--namespace={namespace}",
+        *pods,
+        seconds=PATIENCE + 10,
+    )

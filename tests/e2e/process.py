@@ -1,4 +1,6 @@
-"""The operator as a process of this machine, with the rights that the chart gives it and no others."""
+"""The operator as a process of this machine, with the rights that the chart gives it and
+no others.
+"""
 
 import json
 import os
@@ -30,7 +32,9 @@ READY_SECONDS = 180
 
 @dataclass(frozen=True)
 class Site:
-    """A namespace with a release of the chart whose Deployment has no pod: account, roles and CRD, and what a process needs to use them."""
+    """A namespace with a release of the chart whose Deployment has no pod: account, roles and CRD,
+    and what a process needs to use them.
+    """
 
     cluster: Kubernetes
     namespace: str
@@ -48,7 +52,11 @@ class Site:
             ``log_level`` is ``FEDCORE_LOG_LEVEL``, and so on.
         """
         health, metrics = free_port(), free_port()
-        environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy") and "FEDCORE" not in name}
+        environment = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.lower().endswith("_proxy") and "FEDCORE" not in name
+        }
         given = {
             "operator_namespace": self.namespace,
             "operator_pod": name,
@@ -59,15 +67,24 @@ class Site:
             **settings,
         }
         environment |= {f"FEDCORE_{field.upper()}": value for field, value in given.items()}
-        environment |= {"KUBECONFIG": str(self.folder / "kubeconfig"), "PYTHONPATH": f"{REPOSITORY}:{REPOSITORY / 'operator'}"}
+        environment |= {
+            "KUBECONFIG": str(self.folder / "kubeconfig"),
+            "PYTHONPATH": f"{REPOSITORY}:{REPOSITORY / 'operator'}",
+        }
         environment |= {"PYTHONDONTWRITEBYTECODE": "1"}
         log_file = self.folder / f"{name}.log"
         with log_file.open("ab") as output:
             process = subprocess.Popen(
-                [sys.executable, "-m", "fedcore_operator", "run"], env=environment, cwd="/", stdout=output, stderr=subprocess.STDOUT
+                [sys.executable, "-m", "fedcore_operator", "run"],
+                env=environment,
+                cwd="/",
+                stdout=output,
+                stderr=subprocess.STDOUT,
             )
         try:
-            yield Operator(process, log_file, health, metrics, settings.get("bind_address", "127.0.0.1"))
+            yield Operator(
+                process, log_file, health, metrics, settings.get("bind_address", "127.0.0.1")
+            )
         finally:
             if process.poll() is None:
                 process.kill()
@@ -85,10 +102,14 @@ class Operator:
     host: str
 
     def asked(self, path: str) -> tuple[int, str]:
-        """Status and text of ``/readyz``, ``/metrics`` or ``/healthz``; 0 while it does not listen."""
+        """Status and text of ``/readyz``, ``/metrics`` or ``/healthz``; 0 while it does
+        not listen.
+        """
         port = self.health_port if path == "/healthz" else self.metrics_port
         try:
-            with urllib.request.urlopen(f"http://{host_port(self.host, port)}{path}", timeout=10) as answer:
+            with urllib.request.urlopen(
+                f"http://{host_port(self.host, port)}{path}", timeout=10
+            ) as answer:
                 return answer.status, answer.read().decode().strip()
         except urllib.error.HTTPError as refused:
             return refused.code, refused.read().decode().strip()
@@ -97,8 +118,13 @@ class Operator:
 
     def scraped(self) -> bytes:
         """Answer to a scrape, packed, as Prometheus asks for it."""
-        accept = {"Accept": "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.3", "Accept-Encoding": "gzip"}
-        request = urllib.request.Request(f"http://{host_port(self.host, self.metrics_port)}/metrics", headers=accept)
+        accept = {
+            "Accept": "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.3",
+            "Accept-Encoding": "gzip",
+        }
+        request = urllib.request.Request(
+            f"http://{host_port(self.host, self.metrics_port)}/metrics", headers=accept
+        )
         with urllib.request.urlopen(request, timeout=30) as answer:
             return bytes(answer.read())
 
@@ -112,9 +138,13 @@ class Operator:
 
     def wait_ready(self, seconds: float = READY_SECONDS) -> None:
         """Until it leads and has looked at every job."""
-        self.wait_until("operator ready", lambda: self.asked("/readyz") == (200, "leader"), seconds=seconds)
+        self.wait_until(
+            "operator ready", lambda: self.asked("/readyz") == (200, "leader"), seconds=seconds
+        )
 
-    def wait_until(self, what: str, condition: Callable[[], object], seconds: float = READY_SECONDS) -> None:
+    def wait_until(
+        self, what: str, condition: Callable[[], object], seconds: float = READY_SECONDS
+    ) -> None:
         """Wait while it lives."""
 
         def holds() -> bool:
@@ -131,13 +161,25 @@ class Operator:
     def memory_kib(self, field: str = "VmHWM") -> int:
         """Its memory: ``VmHWM``, the most so far, or ``VmRSS``, now."""
         status = Path(f"/proc/{self.process.pid}/status").read_text("ascii")
-        return int(next(line for line in status.splitlines() if line.startswith(f"{field}:")).split()[1])
+        return int(
+            next(line for line in status.splitlines() if line.startswith(f"{field}:")).split()[1]
+        )
 
 
 @contextmanager
 def site(cluster: Kubernetes, folder: Path, namespace: str) -> Iterator[Site]:
-    """Install the chart without a pod into a namespace that is there. Every status that is written meanwhile is checked."""
-    cluster.helm("install", RELEASE, CHART, f"--namespace={namespace}", "--take-ownership", "--set=replicas=0")
+    """Install the chart without a pod into a namespace that is there.
+
+    Every status that is written meanwhile is checked.
+    """
+    cluster.helm(
+        "install",
+        RELEASE,
+        CHART,
+        f"--namespace={namespace}",
+        "--take-ownership",
+        "--set=replicas=0",
+    )
     try:
         _credentials(folder / "ca")
         _kubeconfig(cluster, namespace, folder / "kubeconfig")
@@ -148,7 +190,9 @@ def site(cluster: Kubernetes, folder: Path, namespace: str) -> Iterator[Site]:
 
 
 def _credentials(folder: Path) -> None:
-    """Write what the mounted Secret would hold; without it, only the first process of all would start."""
+    """Write what the mounted Secret would hold; without it, only the first process of all would
+    start.
+    """
     pair = authority("test", now=datetime.now(UTC), valid=timedelta(days=30))
     folder.mkdir(parents=True)
     (folder / "ca.crt").write_bytes(pair.certificate)
@@ -157,9 +201,13 @@ def _credentials(folder: Path) -> None:
 
 
 def _kubeconfig(cluster: Kubernetes, namespace: str, path: Path) -> None:
-    """Write a kubeconfig with the service account's token in place of the administrator's certificate."""
+    """Write a kubeconfig with the service account's token in place of the administrator's
+    certificate.
+    """
     config = json.loads(cluster.kubeconfig.read_text("utf-8"))
-    token = cluster.kubectl("create", "token", RELEASE, f"--namespace={namespace}", "--duration=2h").strip()
+    token = cluster.kubectl(
+        "create", "token", RELEASE, f"--namespace={namespace}", "--duration=2h"
+    ).strip()
     for user in config["users"]:
         user["user"] = {"token": token}
     path.touch(mode=0o600)

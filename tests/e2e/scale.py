@@ -1,8 +1,10 @@
-"""Many jobs before an API server without nodes: ``python -m tests.e2e.scale`` prints one JSON object.
+"""Many jobs before an API server without nodes: ``python -m tests.e2e.scale`` prints one JSON
+object.
 
-The operator is a process with the rights of its chart. Nobody runs containers: `kubelet` writes the status of each pod as if they ran, and
-answers polls. Calls are counted by the API server. Everything runs on this machine, so that its cores are shared by the operator, the API
-server, etcd, and the one who plays kubelet.
+The operator is a process with the rights of its chart. Nobody runs containers: `kubelet` writes the
+status of each pod as if they ran, and answers polls. Calls are counted by the API server.
+Everything runs on this machine, so that its cores are shared by the operator, the API server, etcd,
+and the one who plays kubelet.
 """
 
 import argparse
@@ -33,13 +35,22 @@ CREATION_SECONDS = 1800
 SECONDS = 600
 _SCRAPES = 21
 SETTLING_SECONDS = 10
-"""After a first pass, for the watches' first lists to be worked off too: the process is then as large as it gets."""
+"""After a first pass, for the watches' first lists to be worked off too: the process is then as
+large as it gets."""
 
 
 def measure(
-    jobs: int, pods: int, restarts: int, steady_seconds: int, folder: Path, *, settling_seconds: int = SETTLING_SECONDS
+    jobs: int,
+    pods: int,
+    restarts: int,
+    steady_seconds: int,
+    folder: Path,
+    *,
+    settling_seconds: int = SETTLING_SECONDS,
 ) -> dict[str, Any]:
-    """Apply ``jobs`` jobs of ``pods`` pods, restart the operator, let them run, end them; return the figures."""
+    """Apply ``jobs`` jobs of ``pods`` pods, restart the operator, let them run, end them; return
+    the figures.
+    """
     audit = Audit(folder / "audit", SYSTEM)
     with apiserver(folder / "apiserver", audit.arguments()) as cluster:
         cluster.kubectl("create", "namespace", SYSTEM)
@@ -49,7 +60,16 @@ def measure(
 
 
 class _Run:
-    def __init__(self, cluster: Kubernetes, namespace: str, place: Site, audit: Audit, jobs: int, pods: int, settling: int) -> None:
+    def __init__(
+        self,
+        cluster: Kubernetes,
+        namespace: str,
+        place: Site,
+        audit: Audit,
+        jobs: int,
+        pods: int,
+        settling: int,
+    ) -> None:
         self._cluster = cluster
         self._namespace = namespace
         self._place = place
@@ -59,7 +79,11 @@ class _Run:
         self._settling = settling
 
     async def whole(self, restarts: int, steady_seconds: int) -> dict[str, Any]:
-        figures: dict[str, Any] = {"jobs": self._jobs, "pods": self._jobs * self._pods, **_machine()}
+        figures: dict[str, Any] = {
+            "jobs": self._jobs,
+            "pods": self._jobs * self._pods,
+            **_machine(),
+        }
         async with kubelet(self._cluster) as nodes:
             with self._place.operator("first", log_level="debug", log_format="json") as first:
                 figures["applied"] = await self._applied(first, nodes)
@@ -67,7 +91,9 @@ class _Run:
                 _say(json.dumps(figures))
                 assert first.stop() == 0, first.log()[-4000:]
             self._audit.since()
-            figures["first_passes"] = [await self._restarted(f"restart-{number}") for number in range(1, restarts)]
+            figures["first_passes"] = [
+                await self._restarted(f"restart-{number}") for number in range(1, restarts)
+            ]
             with self._started(f"restart-{restarts}") as (last, began):
                 figures["first_passes"].append(await self._first_pass(last, began))
                 _say(json.dumps(figures["first_passes"]))
@@ -76,7 +102,11 @@ class _Run:
                 figures["ended"] = await self._ended(last, nodes)
                 assert last.stop() == 0, last.log()[-4000:]
         first_passes = [one["seconds"] for one in figures["first_passes"]]
-        figures["first_pass_s"] = {"median": statistics.median(first_passes), "least": min(first_passes), "most": max(first_passes)}
+        figures["first_pass_s"] = {
+            "median": statistics.median(first_passes),
+            "least": min(first_passes),
+            "most": max(first_passes),
+        }
         return figures
 
     async def _applied(self, operator: Operator, nodes: Kubelet) -> dict[str, Any]:
@@ -86,13 +116,19 @@ class _Run:
         await asyncio.to_thread(self._cluster.apply, *items, namespace=self._namespace)
         applied = time.monotonic() - began
         _say(f"{self._jobs} jobs applied")
-        await nodes.wait("all pods", lambda: nodes.running == self._jobs * self._pods, CREATION_SECONDS)
+        await nodes.wait(
+            "all pods", lambda: nodes.running == self._jobs * self._pods, CREATION_SECONDS
+        )
         created = time.monotonic() - began
         _say(f"all pods run after {created:.0f} s")
         await self._until("all jobs run", lambda phases: phases == {"Running": self._jobs})
         running = time.monotonic() - began
         calls = self._audit.since()
-        refused = [call for call in calls if call.code >= 400 and not call.what.startswith(("get", "create leases"))]
+        refused = [
+            call
+            for call in calls
+            if call.code >= 400 and not call.what.startswith(("get", "create leases"))
+        ]
         return {
             "kubectl_apply_s": round(applied, 1),
             "all_pods_s": round(created, 1),
@@ -117,7 +153,9 @@ class _Run:
 
     async def _first_pass(self, operator: Operator, began: float) -> dict[str, Any]:
         """From the start of the process until each job was looked at once."""
-        await asyncio.to_thread(operator.wait_until, "first pass", lambda: operator.events("first_pass_over"), SECONDS)
+        await asyncio.to_thread(
+            operator.wait_until, "first pass", lambda: operator.events("first_pass_over"), SECONDS
+        )
         seconds, spent = time.monotonic() - began, _cpu_seconds(operator)
         (said,) = operator.events("first_pass_over")
         assert said["jobs"] == self._jobs
@@ -154,7 +192,11 @@ class _Run:
         seconds = time.monotonic() - began
         calls = self._audit.since()
         _say(f"all complete after {seconds:.0f} s")
-        figures = {"pods_ended_s": round(told, 1), "all_complete_s": round(seconds, 1), "calls_per_job": per_job(calls, self._jobs)}
+        figures = {
+            "pods_ended_s": round(told, 1),
+            "all_complete_s": round(seconds, 1),
+            "calls_per_job": per_job(calls, self._jobs),
+        }
         return figures | {"complete": self._jobs, **_memory(operator)}
 
     async def _until(self, what: str, reached: Any) -> None:
@@ -163,13 +205,29 @@ class _Run:
             while not reached(phases):
                 await asyncio.sleep(1)
                 column = "jsonpath={range .items[*]}{.status.phase}{'\\n'}{end}"
-                said = await _in_thread(self._cluster.kubectl, "get", "fj", f"--namespace={self._namespace}", f"--output={column}")
+                said = await _in_thread(
+                    self._cluster.kubectl,
+                    "get",
+                    "fj",
+                    f"--namespace={self._namespace}",
+                    f"--output={column}",
+                )
                 phases = {phase: said.split().count(phase) for phase in set(said.split())}
         _say(f"{what}: {phases}")
 
     def _job(self, name: str) -> dict[str, Any]:
-        spec = {"rounds": 1000, "task": {"entrypoint": "my.task:make"}, "workers": {"replicas": self._pods - 1}, "coordinator": NO_VOLUME}
-        return {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": name}, "spec": spec}
+        spec = {
+            "rounds": 1000,
+            "task": {"entrypoint": "my.task:make"},
+            "workers": {"replicas": self._pods - 1},
+            "coordinator": NO_VOLUME,
+        }
+        return {
+            "apiVersion": "fedcore.dev/v1alpha1",
+            "kind": "FederatedJob",
+            "metadata": {"name": name},
+            "spec": spec,
+        }
 
 
 async def _in_thread(call: Any, *arguments: str) -> str:
@@ -177,10 +235,17 @@ async def _in_thread(call: Any, *arguments: str) -> str:
 
 
 def _passes(operator: Operator) -> dict[str, Any]:
-    """Return what passes over a job cost without their calls: processor time, from the operator's log at level debug."""
+    """Return what passes over a job cost without their calls: processor time, from the operator's
+    log at level debug.
+    """
     spent = sorted(1000 * one["cpu_s"] for one in operator.events("pass"))
     cuts = statistics.quantiles(spent, n=100)
-    return {"passes": len(spent), "p50": round(cuts[49], 2), "p99": round(cuts[98], 2), "most": round(spent[-1], 2)}
+    return {
+        "passes": len(spent),
+        "p50": round(cuts[49], 2),
+        "p99": round(cuts[98], 2),
+        "most": round(spent[-1], 2),
+    }
 
 
 def _scraped(operator: Operator) -> dict[str, Any]:
@@ -202,16 +267,25 @@ def _scraped(operator: Operator) -> dict[str, Any]:
 
 
 def _memory(operator: Operator) -> dict[str, float]:
-    return {"memory_peak_mib": round(operator.memory_kib() / 1024, 1), "memory_now_mib": round(operator.memory_kib("VmRSS") / 1024, 1)}
+    return {
+        "memory_peak_mib": round(operator.memory_kib() / 1024, 1),
+        "memory_now_mib": round(operator.memory_kib("VmRSS") / 1024, 1),
+    }
 
 
 def _cpu_seconds(operator: Operator) -> float:
-    fields = Path(f"/proc/{operator.process.pid}/stat").read_text("ascii").rpartition(")")[2].split()
+    fields = (
+        Path(f"/proc/{operator.process.pid}/stat").read_text("ascii").rpartition(")")[2].split()
+    )
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def _machine() -> dict[str, Any]:
-    return {"cpus": os.cpu_count(), "load": round(os.getloadavg()[0], 1), "python": platform.python_version()}
+    return {
+        "cpus": os.cpu_count(),
+        "load": round(os.getloadavg()[0], 1),
+        "python": platform.python_version(),
+    }
 
 
 def _say(text: str) -> None:
@@ -220,16 +294,37 @@ def _say(text: str) -> None:
 
 def main() -> None:
     """Measure, and print the figures."""
-    parser = argparse.ArgumentParser(prog="python -m tests.e2e.scale", description="The operator with many jobs, before a real API server.")
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.e2e.scale",
+        description="The operator with many jobs, before a real API server.",
+    )
     parser.add_argument("--jobs", type=int, default=200)
-    parser.add_argument("--pods", type=int, default=50, help="of each job, its coordinator among them (50)")
-    parser.add_argument("--restarts", type=int, default=3, help="of the operator, each with a first pass (3)")
-    parser.add_argument("--steady", type=int, default=120, help="seconds to count calls while all jobs run (120)")
-    parser.add_argument("--folder", type=Path, help="new folder that keeps the logs; by default they go")
+    parser.add_argument(
+        "--pods", type=int, default=50, help="of each job, its coordinator among them (50)"
+    )
+    parser.add_argument(
+        "--restarts", type=int, default=3, help="of the operator, each with a first pass (3)"
+    )
+    parser.add_argument(
+        "--steady", type=int, default=120, help="seconds to count calls while all jobs run (120)"
+    )
+    parser.add_argument(
+        "--folder", type=Path, help="new folder that keeps the logs; by default they go"
+    )
     given = parser.parse_args()
     prepare_apiserver()
     with tempfile.TemporaryDirectory(prefix="fedcore-scale-") as folder:
-        print(json.dumps(measure(given.jobs, given.pods, given.restarts, given.steady, given.folder or Path(folder))))
+        print(
+            json.dumps(
+                measure(
+                    given.jobs,
+                    given.pods,
+                    given.restarts,
+                    given.steady,
+                    given.folder or Path(folder),
+                )
+            )
+        )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""The CRD and the operator's objects before a real API server: what it stores, what it refuses, and in which words."""
+"""The CRD and the operator's objects before a real API server: what it stores, what it refuses, and
+in which words.
+"""
 
 import json
 import subprocess
@@ -30,7 +32,14 @@ class Kubectl:
     def __call__(self, *arguments, given=None):
         command = [self.kubernetes.kubectl_program, f"--namespace={self.namespace}", *arguments]
         text = None if given is None else given if isinstance(given, str) else json.dumps(given)
-        return subprocess.run(command, input=text, capture_output=True, text=True, timeout=180, env=self.kubernetes.environment())
+        return subprocess.run(
+            command,
+            input=text,
+            capture_output=True,
+            text=True,
+            timeout=180,
+            env=self.kubernetes.environment(),
+        )
 
     def done(self, *arguments, given=None):
         result = self(*arguments, given=given)
@@ -69,17 +78,29 @@ def job(changes=None, *, name="mnist"):
         for step in way:
             around = around.setdefault(step, {})
         around[last] = value
-    return {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": name}, "spec": spec}
+    return {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": name},
+        "spec": spec,
+    }
 
 
 def begun(kubectl):
     """Let the stored job be one that has started."""
     status = {"status": {"startTime": "2026-11-25T12:00:00Z"}}
-    kubectl.done("patch", "fj", "mnist", "--subresource=status", "--type=merge", "-p", json.dumps(status))
+    kubectl.done(
+        "patch", "fj", "mnist", "--subresource=status", "--type=merge", "-p", json.dumps(status)
+    )
 
 
 def test_a_job_with_a_script_is_stored_and_read(fresh):
-    fresh.done("create", "-f", "-", given=job({"task": {"script": {"path": "src/train.py", "args": ["--site", "{index}"]}}}))
+    fresh.done(
+        "create",
+        "-f",
+        "-",
+        given=job({"task": {"script": {"path": "src/train.py", "args": ["--site", "{index}"]}}}),
+    )
     assert fresh.job().spec.task.worker_parameters == {"args": "--site '{index}'", "processes": "1"}
 
 
@@ -87,8 +108,15 @@ def test_defaults_are_those_of_the_models(fresh):
     fresh.done("create", "-f", "-", given=job())
     stored = json.loads(fresh.done("get", "fj", "mnist", "-o", "json"))
     expected = parse_job(stored).spec.model_dump(mode="json", by_alias=True, exclude_none=True)
-    assert (expected.pop("startupDeadlineSeconds"), expected["quorum"].pop("lossGracePeriodSeconds")) == (1800, 900), "not for sites"
-    dependent = expected["transport"].pop("upload"), expected["quorum"].pop("percent"), expected["workload"].pop("minEpochs")
+    assert (
+        expected.pop("startupDeadlineSeconds"),
+        expected["quorum"].pop("lossGracePeriodSeconds"),
+    ) == (1800, 900), "not for sites"
+    dependent = (
+        expected["transport"].pop("upload"),
+        expected["quorum"].pop("percent"),
+        expected["workload"].pop("minEpochs"),
+    )
     assert dependent == ("weights", 75, 0.1), "not with secure aggregation"
     assert stored["spec"] == expected
 
@@ -100,37 +128,112 @@ def test_defaults_are_those_of_the_models(fresh):
         pytest.param({"rounds": "5"}, "spec.rounds", id="text for a number"),
         pytest.param({"rounds": 0}, "should be greater than or equal to 1", id="out of range"),
         pytest.param({"task.entrypoint": "my.task"}, "spec.task.entrypoint", id="no entrypoint"),
-        pytest.param({"task.script": {"path": "train.py"}}, "exactly one of entrypoint, script and analysis", id="entrypoint and script"),
-        pytest.param({"task": {"script": {"path": "../train.py"}}}, "spec.task.script.path", id="a script outside the project"),
-        pytest.param({"task": {"script": {"path": "a.py"}, "parameters": {"a": "b"}}}, "use script.args", id="a script with parameters"),
-        pytest.param({"quorum.minWorkers": 5}, "quorum.minWorkers must not be greater than workers.replicas", id="a quorum out of reach"),
-        pytest.param({"workload.minEpochs": 2}, "epochs must be between", id="epochs below the least"),
-        pytest.param({"workload.maxEpochs": 0.5}, "epochs must be between", id="epochs above the most"),
-        pytest.param({"quorum.graceSeconds": 700}, "graceSeconds must not be greater than", id="grace beyond the deadline"),
         pytest.param(
-            {"project": {"configMaps": ["a"], "sha256": "0" * 64, "requirements": ["a @ https://example.com/a.whl"]}},
+            {"task.script": {"path": "train.py"}},
+            "exactly one of entrypoint, script and analysis",
+            id="entrypoint and script",
+        ),
+        pytest.param(
+            {"task": {"script": {"path": "../train.py"}}},
+            "spec.task.script.path",
+            id="a script outside the project",
+        ),
+        pytest.param(
+            {"task": {"script": {"path": "a.py"}, "parameters": {"a": "b"}}},
+            "use script.args",
+            id="a script with parameters",
+        ),
+        pytest.param(
+            {"quorum.minWorkers": 5},
+            "quorum.minWorkers must not be greater than workers.replicas",
+            id="a quorum out of reach",
+        ),
+        pytest.param(
+            {"workload.minEpochs": 2}, "epochs must be between", id="epochs below the least"
+        ),
+        pytest.param(
+            {"workload.maxEpochs": 0.5}, "epochs must be between", id="epochs above the most"
+        ),
+        pytest.param(
+            {"quorum.graceSeconds": 700},
+            "graceSeconds must not be greater than",
+            id="grace beyond the deadline",
+        ),
+        pytest.param(
+            {
+                "project": {
+                    "configMaps": ["a"],
+                    "sha256": "0" * 64,
+                    "requirements": ["a @ https://example.com/a.whl"],
+                }
+            },
             "spec.project.requirements[0]",
             id="a requirement with a URL",
         ),
-        pytest.param({"coordinator.checkpoint": {"claimName": "a", "volumeClaimTemplate": {}}}, "not both", id="two checkpoint volumes"),
-        pytest.param({"coordinator.checkpoint": {"claimName": "a", "ephemeral": True}}, "has no storage", id="ephemeral on a volume"),
-        pytest.param({"coordinator.checkpoint": {"claimName": "a", "whenDeleted": "Delete"}}, "applies only to", id="the user's claim"),
         pytest.param(
-            {"workers.data": [{"indexes": "0", "claimName": "a", "volume": {"nfs": {}}, "mountPath": "/d"}]}, "not both", id="two"
-        ),
-        pytest.param({"workers.data": [{"indexes": "0", "claimName": "a"}]}, "set mountPath if, and only if,", id="nowhere to mount"),
-        pytest.param(
-            {"workers.data": [{"indexes": "0", "volume": {"hostPath": {"path": "/"}}, "mountPath": "/d"}]}, "hostPath", id="host path"
+            {"coordinator.checkpoint": {"claimName": "a", "volumeClaimTemplate": {}}},
+            "not both",
+            id="two checkpoint volumes",
         ),
         pytest.param(
-            {"strategy": {"entrypoint": "a:b", "methods": ["counts"]}, "aggregation": {"clipNorm": 1}},
+            {"coordinator.checkpoint": {"claimName": "a", "ephemeral": True}},
+            "has no storage",
+            id="ephemeral on a volume",
+        ),
+        pytest.param(
+            {"coordinator.checkpoint": {"claimName": "a", "whenDeleted": "Delete"}},
+            "applies only to",
+            id="the user's claim",
+        ),
+        pytest.param(
+            {
+                "workers.data": [
+                    {"indexes": "0", "claimName": "a", "volume": {"nfs": {}}, "mountPath": "/d"}
+                ]
+            },
+            "not both",
+            id="two",
+        ),
+        pytest.param(
+            {"workers.data": [{"indexes": "0", "claimName": "a"}]},
+            "set mountPath if, and only if,",
+            id="nowhere to mount",
+        ),
+        pytest.param(
+            {
+                "workers.data": [
+                    {"indexes": "0", "volume": {"hostPath": {"path": "/"}}, "mountPath": "/d"}
+                ]
+            },
+            "hostPath",
+            id="host path",
+        ),
+        pytest.param(
+            {
+                "strategy": {"entrypoint": "a:b", "methods": ["counts"]},
+                "aggregation": {"clipNorm": 1},
+            },
             "cannot be used with a strategy that does more than train",
             id="clipping replies that are no updates",
         ),
-        pytest.param({"privacy": {"epsilon": 1, "revealMetrics": True}}, "use privacy.metrics instead", id="exact metrics of records"),
-        pytest.param({"aggregation": {"clipNorm": 1.5, "maxNorm": 1}}, "clipNorm must not be greater", id="clipping too little"),
-        pytest.param({"transport.exactBytes": 0}, "need secure aggregation", id="exact bytes without masks"),
-        pytest.param({"workload.epochs": 0.05}, "epochs must be between", id="epochs below the default minimum"),
+        pytest.param(
+            {"privacy": {"epsilon": 1, "revealMetrics": True}},
+            "use privacy.metrics instead",
+            id="exact metrics of records",
+        ),
+        pytest.param(
+            {"aggregation": {"clipNorm": 1.5, "maxNorm": 1}},
+            "clipNorm must not be greater",
+            id="clipping too little",
+        ),
+        pytest.param(
+            {"transport.exactBytes": 0}, "need secure aggregation", id="exact bytes without masks"
+        ),
+        pytest.param(
+            {"workload.epochs": 0.05},
+            "epochs must be between",
+            id="epochs below the default minimum",
+        ),
         pytest.param({"metrics.perWorker": True}, "spec.metrics.perWorker", id="a boolean"),
     ],
 )
@@ -140,7 +243,9 @@ def test_what_is_wrong_is_refused_at_apply(fresh, changes, words):
 
 @pytest.mark.parametrize("name", ["9-first", "x" * 46, "with.dots"])
 def test_names_that_pods_could_not_have_are_refused(fresh, name):
-    assert "the name must have at most 45 lowercase letters" in fresh.refused("create", "-f", "-", given=job(name=name))
+    assert "the name must have at most 45 lowercase letters" in fresh.refused(
+        "create", "-f", "-", given=job(name=name)
+    )
 
 
 FROZEN = [
@@ -151,7 +256,14 @@ FROZEN = [
     ("coordinator.template", {"spec": {"nodeSelector": {"a": "b"}}}),
     ("coordinator.checkpoint.claimName", "c"),
     ("workers.image", "other:1"),
-    ("project", {"configMaps": ["a"], "sha256": "0" * 64, "requirements": ['a[b]>=1.*,!=2; python_version < "4"']}),
+    (
+        "project",
+        {
+            "configMaps": ["a"],
+            "sha256": "0" * 64,
+            "requirements": ['a[b]>=1.*,!=2; python_version < "4"'],
+        },
+    ),
     ("workers.template", {"metadata": {"labels": {"a": "b"}}}),
     ("security.tls", False),
     ("privacy", {"epsilon": 3}),
@@ -174,41 +286,70 @@ def test_pods_may_be_corrected_after_the_end(fresh):
     fresh.done("create", "-f", "-", given=job())
     begun(fresh)
     fresh.done(
-        "patch", "fj", "mnist", "--subresource=status", "--type=merge", "-p", '{"status": {"completionTime": "2026-11-25T12:00:00Z"}}'
+        "patch",
+        "fj",
+        "mnist",
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        '{"status": {"completionTime": "2026-11-25T12:00:00Z"}}',
     )
-    corrected = {"workers.image": "other:1", "coordinator.template": {"spec": {"nodeSelector": {"a": "b"}}}, "coordinator.maxRestarts": 9}
+    corrected = {
+        "workers.image": "other:1",
+        "coordinator.template": {"spec": {"nodeSelector": {"a": "b"}}},
+        "coordinator.maxRestarts": 9,
+    }
     fresh.done("replace", "-f", "-", given=job(corrected))
     for path, value in (("coordinator.checkpoint.claimName", "c"), ("seed", 7)):
-        assert "is immutable" in fresh.refused("replace", "-f", "-", given=job({**corrected, path: value}))
+        assert "is immutable" in fresh.refused(
+            "replace", "-f", "-", given=job({**corrected, path: value})
+        )
 
 
 def test_three_sites_get_masks_and_keep_them(fresh):
     sites = [{"name": name, "indexes": str(index)} for index, name in enumerate("abc")]
-    assert "with fewer than 3 sites" in fresh.refused("create", "-f", "-", given=job({"workers.sites": sites[:2]}))
+    assert "with fewer than 3 sites" in fresh.refused(
+        "create", "-f", "-", given=job({"workers.sites": sites[:2]})
+    )
     assert "int8 cannot be used with secure aggregation" in fresh.refused(
         "create", "-f", "-", given=job({"workers.sites": sites, "transport.upload": "int8"})
     )
     fresh.done("create", "-f", "-", given=job({"workers.sites": sites}))
     spec = fresh.job().spec
     assert (spec.security.secure_aggregation.mode, spec.transport.upload) == ("required", "fixed40")
-    assert (spec.quorum.percent, spec.workload.min_epochs) == (100, 0.5), "the API server has not filled in other defaults"
+    assert (spec.quorum.percent, spec.workload.min_epochs) == (100, 0.5), (
+        "the API server has not filled in other defaults"
+    )
     begun(fresh)
-    assert "workers.replicas and workersPerRound are immutable" in fresh.refused("scale", "fj/mnist", "--replicas=5")
-    assert "are immutable" in fresh.refused("patch", "fj/mnist", "--type=merge", "-p", '{"spec": {"quorum": {"workersPerRound": 3}}}')
-    assert "would turn secure aggregation on or off" in fresh.refused("replace", "-f", "-", given=job())
+    assert "workers.replicas and workersPerRound are immutable" in fresh.refused(
+        "scale", "fj/mnist", "--replicas=5"
+    )
+    assert "are immutable" in fresh.refused(
+        "patch", "fj/mnist", "--type=merge", "-p", '{"spec": {"quorum": {"workersPerRound": 3}}}'
+    )
+    assert "would turn secure aggregation on or off" in fresh.refused(
+        "replace", "-f", "-", given=job()
+    )
 
 
 def test_a_template_is_compared_down_to_its_leaves(fresh):
-    deep = {"spec": {"containers": [{"name": "worker", "resources": {"limits": {"memory": "1Gi"}}}]}}
+    deep = {
+        "spec": {"containers": [{"name": "worker", "resources": {"limits": {"memory": "1Gi"}}}]}
+    }
     fresh.done("create", "-f", "-", given=job({"workers.template": deep}))
     begun(fresh)
     deeper = json.loads(json.dumps(deep).replace("1Gi", "2Gi"))
-    assert "spec.workers.template is immutable" in fresh.refused("replace", "-f", "-", given=job({"workers.template": deeper}))
+    assert "spec.workers.template is immutable" in fresh.refused(
+        "replace", "-f", "-", given=job({"workers.template": deeper})
+    )
     assert "spec.workers.template is immutable" in fresh.refused("replace", "-f", "-", given=job())
 
 
 def test_what_may_change_while_the_job_runs(fresh):
-    one, two = ({"indexes": str(index), "claimName": f"site-{index}", "mountPath": "/data"} for index in (0, 1))
+    one, two = (
+        {"indexes": str(index), "claimName": f"site-{index}", "mountPath": "/data"}
+        for index in (0, 1)
+    )
     fresh.done("create", "-f", "-", given=job({"workers.data": [one]}))
     begun(fresh)
     allowed = {
@@ -220,9 +361,19 @@ def test_what_may_change_while_the_job_runs(fresh):
         "workers.data": [two, one],
     }
     fresh.done("replace", "-f", "-", given=job(allowed))
-    assert "rounds can only be increased" in fresh.refused("replace", "-f", "-", given=job({**allowed, "rounds": 8}))
-    assert "can only be added to" in fresh.refused("replace", "-f", "-", given=job({**allowed, "workers.data": [two]}))
-    refused = {"type": "Accepted", "status": "False", "reason": "InvalidJob", "message": "", "lastTransitionTime": "2026-11-25T12:00:00Z"}
+    assert "rounds can only be increased" in fresh.refused(
+        "replace", "-f", "-", given=job({**allowed, "rounds": 8})
+    )
+    assert "can only be added to" in fresh.refused(
+        "replace", "-f", "-", given=job({**allowed, "workers.data": [two]})
+    )
+    refused = {
+        "type": "Accepted",
+        "status": "False",
+        "reason": "InvalidJob",
+        "message": "",
+        "lastTransitionTime": "2026-11-25T12:00:00Z",
+    }
     patch = json.dumps({"status": {"conditions": [refused]}})
     fresh.done("patch", "fj", "mnist", "--subresource=status", "--type=merge", "-p", patch)
     fresh.done("replace", "-f", "-", given=job({**allowed, "workers.data": [two]}))
@@ -232,7 +383,9 @@ def test_scale_keeps_the_quorum_in_reach(fresh):
     fresh.done("create", "-f", "-", given=job({"quorum.minWorkers": 3}))
     fresh.done("scale", "fj/mnist", "--replicas=6")
     assert fresh.job().spec.workers.replicas == 6
-    assert "quorum.minWorkers must not be greater than" in fresh.refused("scale", "fj/mnist", "--replicas=2")
+    assert "quorum.minWorkers must not be greater than" in fresh.refused(
+        "scale", "fj/mnist", "--replicas=2"
+    )
 
 
 def test_a_status_is_stored_as_it_is_and_fills_the_columns(fresh):
@@ -241,15 +394,33 @@ def test_a_status_is_stored_as_it_is_and_fills_the_columns(fresh):
         {
             "phase": "Running",
             "startTime": "2026-11-25T12:00:00Z",
-            "progress": {"display": "7/20", "metricDisplay": "f1 0.962", "best": {"round": 5, "metric": "f1", "value": "0.97"}},
+            "progress": {
+                "display": "7/20",
+                "metricDisplay": "f1 0.962",
+                "best": {"round": 5, "metric": "f1", "value": "0.97"},
+            },
             "workers": {"display": "3/4"},
             "restarts": 2,
             "conditions": [
-                {"type": "QuorumMet", "status": "True", "reason": "Enough", "lastTransitionTime": "2026-11-25T12:00:00Z", "message": "m"}
+                {
+                    "type": "QuorumMet",
+                    "status": "True",
+                    "reason": "Enough",
+                    "lastTransitionTime": "2026-11-25T12:00:00Z",
+                    "message": "m",
+                }
             ],
         }
     )
-    fresh.done("patch", "fj", "mnist", "--subresource=status", "--type=merge", "-p", json.dumps({"status": status.to_api()}))
+    fresh.done(
+        "patch",
+        "fj",
+        "mnist",
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        json.dumps({"status": status.to_api()}),
+    )
     assert fresh.job().status == status
     line = fresh.done("get", "fj", "mnist", "--no-headers").split()
     assert line[:9] == ["mnist", "Running", "7/20", "3/4", "True", "f1", "0.962", "5", "2"]
@@ -258,12 +429,23 @@ def test_a_status_is_stored_as_it_is_and_fills_the_columns(fresh):
 def test_all_objects_of_a_job_are_taken(fresh):
     data = [
         {"indexes": "0", "claimName": "site-{index}", "mountPath": "/data"},
-        {"indexes": "1-2", "volume": {"configMap": {"name": "x"}}, "mountPath": "/data", "nodeSelector": {"zone": "a"}},
+        {
+            "indexes": "1-2",
+            "volume": {"configMap": {"name": "x"}},
+            "mountPath": "/data",
+            "nodeSelector": {"zone": "a"},
+        },
         {"indexes": "3", "resources": {"limits": {"memory": "1Gi"}}},
     ]
     claim = {"spec": {"resources": {"requests": {"storage": "1Gi"}}}}
-    template = {"spec": {"containers": [{"name": "worker", "resources": {"requests": {"cpu": "1"}}}]}}
-    changes = {"workers.data": data, "coordinator.checkpoint.volumeClaimTemplate": claim, "workers.template": template}
+    template = {
+        "spec": {"containers": [{"name": "worker", "resources": {"requests": {"cpu": "1"}}}]}
+    }
+    changes = {
+        "workers.data": data,
+        "coordinator.checkpoint.volumeClaimTemplate": claim,
+        "workers.template": template,
+    }
     fresh.done("create", "-f", "-", given=job(changes))
     stored = fresh.job()
     others = [
@@ -273,7 +455,9 @@ def test_all_objects_of_a_job_are_taken(fresh):
         key_secret(stored, "key"),
         join_secret(stored, "key", 0, 1),
         tls_secret(stored, 1, b"key"),
-        coordinator_pod(stored, SETTINGS, resolve_images(stored, SETTINGS), 2, job_input(stored, (1,), None)),
+        coordinator_pod(
+            stored, SETTINGS, resolve_images(stored, SETTINGS), 2, job_input(stored, (1,), None)
+        ),
     ]
     for manifest in [*dry_run_manifests(stored, SETTINGS), *others]:
         fresh.done("create", "--dry-run=server", "--validate=strict", "-f", "-", given=manifest)
@@ -282,22 +466,40 @@ def test_all_objects_of_a_job_are_taken(fresh):
 @pytest.mark.parametrize(
     ("template", "reason", "words"),
     [
-        pytest.param({"spec": {"containers": [{"name": "worker", "resorces": {}}]}}, "InvalidPodTemplate", "resorces", id="a typo"),
         pytest.param(
-            {"spec": {"containers": [{"name": "worker", "resources": {"limits": {"memory": "much"}}}]}},
+            {"spec": {"containers": [{"name": "worker", "resorces": {}}]}},
+            "InvalidPodTemplate",
+            "resorces",
+            id="a typo",
+        ),
+        pytest.param(
+            {
+                "spec": {
+                    "containers": [{"name": "worker", "resources": {"limits": {"memory": "much"}}}]
+                }
+            },
             "InvalidPodTemplate",
             "quantities must match",
             id="a value",
         ),
-        pytest.param({"spec": {"hostNetwork": True}}, "PodForbidden", "violates PodSecurity", id="more than the namespace allows"),
+        pytest.param(
+            {"spec": {"hostNetwork": True}},
+            "PodForbidden",
+            "violates PodSecurity",
+            id="more than the namespace allows",
+        ),
     ],
 )
 def test_a_dry_run_says_what_is_wrong_with_a_template(fresh, template, reason, words):
     fresh.done("create", "-f", "-", given=job({"workers.template": template}))
     stored = fresh.job()
     url = f"/api/v1/namespaces/{fresh.namespace}/pods?dryRun=All&fieldValidation=Strict"
-    worker = next(pod for pod in dry_run_manifests(stored, SETTINGS) if "worker" in pod["metadata"]["name"])
+    worker = next(
+        pod for pod in dry_run_manifests(stored, SETTINGS) if "worker" in pod["metadata"]["name"]
+    )
     said = fresh("create", "--raw", url, "-f", "-", given=worker).stderr
-    code = {"InvalidPodTemplate": 422 if "BadRequest" not in said else 400, "PodForbidden": 403}[reason]
+    code = {"InvalidPodTemplate": 422 if "BadRequest" not in said else 400, "PodForbidden": 403}[
+        reason
+    ]
     assert dry_run_result(ApiStatus(code, said)).reason == reason
     assert words in said

@@ -22,13 +22,19 @@ def test_the_text_of_an_error_is_in_the_log_of_its_pod_only(operator, cluster, n
     }
     job = apply_slow_job(cluster, namespace, "canary", spec)
     assert job.wait_end() == "Completed", operator.log()
-    wait_until("the start of all pods", lambda: all(pod["status"]["phase"] != "Pending" for pod in job.pods()))
-    objects = [job.get(kind) for kind in ("fj", "pods", "events", "configmaps", "secrets", "leases")]
+    wait_until(
+        "the start of all pods",
+        lambda: all(pod["status"]["phase"] != "Pending" for pod in job.pods()),
+    )
+    objects = [
+        job.get(kind) for kind in ("fj", "pods", "events", "configmaps", "secrets", "leases")
+    ]
     # The task's source has no such text, see there.
     assert CANARY not in json.dumps(objects)
     assert CANARY not in operator.log()
     pods = {pod["metadata"]["name"]: pod["status"]["phase"] for pod in job.pods()}
     told = {name for name in pods if CANARY in job.kubectl("logs", name)}
-    failed = {name for name, phase in pods.items() if phase == "Failed"}  # the job may end before the last workers have begun
+    # The job may end before the last workers have begun.
+    failed = {name for name, phase in pods.items() if phase == "Failed"}
     assert failed
     assert failed <= told <= {f"canary-worker-{index}-1" for index in range(len(FAILURES))}

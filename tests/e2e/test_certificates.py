@@ -1,4 +1,6 @@
-"""Another certificate authority for a running job, with the kubelets' own updates of Secrets and annotations."""
+"""Another certificate authority for a running job, with the kubelets' own updates of Secrets and
+annotations.
+"""
 
 import base64
 import json
@@ -28,17 +30,29 @@ def test_a_running_job_follows_a_change_of_authority(operator, cluster, namespac
     def trust(authorities):
         files = {"ca.crt": authorities, "ca.key": new.key.decode()}
         cluster.kubectl("patch", *secret, f"--patch={json.dumps({'stringData': files})}")
-        wait_until("the authorities in a worker's pod", lambda: certificates("worker-0-1") == authorities, seconds=300)
+        wait_until(
+            "the authorities in a worker's pod",
+            lambda: certificates("worker-0-1") == authorities,
+            seconds=300,
+        )
 
     def is_ready(name):
-        pod = next((pod for pod in job.pods() if pod["metadata"]["name"] == f"trust-{name}"), {"status": {}})
-        return any(one["type"] == "Ready" and one["status"] == "True" for one in pod["status"].get("conditions", ()))
+        pod = next(
+            (pod for pod in job.pods() if pod["metadata"]["name"] == f"trust-{name}"),
+            {"status": {}},
+        )
+        return any(
+            one["type"] == "Ready" and one["status"] == "True"
+            for one in pod["status"].get("conditions", ())
+        )
 
     issued = certificates("coordinator-1")
     trust(new.certificate.decode() + old)
     assert certificates("coordinator-1") == issued
     trust(new.certificate.decode())
-    wait_until("a certificate of the new authority", lambda: certificates("coordinator-1") != issued)
+    wait_until(
+        "a certificate of the new authority", lambda: certificates("coordinator-1") != issued
+    )
     job.delete_pod("worker-1-1")
     wait_until("a worker that trusts only the new authority", lambda: is_ready("worker-1-2"))
     status = job.wait("the job to be running again", lambda status: status.phase == "Running")

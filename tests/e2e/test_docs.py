@@ -1,6 +1,8 @@
-"""The pages for a cluster as a reader types them: quick start, install, and EKS as far as it goes without AWS.
+"""The pages for a cluster as a reader types them: quick start, install, and EKS as far as it goes
+without AWS.
 
-On a cluster of their own, as each makes a release that serves all namespaces; what cannot run there is rehearsed (tests/docs/session.py).
+On a cluster of their own, as each makes a release that serves all namespaces; what cannot run there
+is rehearsed (tests/docs/session.py).
 """
 
 import re
@@ -18,38 +20,69 @@ from tests.e2e.figures import record_figure
 
 pytestmark = pytest.mark.e2e
 
-IMAGES = {"operator": CHART_VALUES["operator"], "coordinator": CHART_VALUES["coordinator"], "worker-numpy": CHART_VALUES["worker"]}
+IMAGES = {
+    "operator": CHART_VALUES["operator"],
+    "coordinator": CHART_VALUES["coordinator"],
+    "worker-numpy": CHART_VALUES["worker"],
+}
 WATCH_SECONDS = 10
-"""A reader ends ``--watch`` when nothing more happens; so long it is looked at, then it is interrupted."""
+"""A reader ends ``--watch`` when nothing more happens; so long it is looked at, then it is
+interrupted."""
 SECONDS = 540.0
 PAGES = {page.path: page for page in pages()}
-EKS = ("## 1. What you need", "## 3. Images", "## 5. The operator", "## 6. A first job", "## Clean up")
+EKS = (
+    "## 1. What you need",
+    "## 3. Images",
+    "## 5. The operator",
+    "## 6. A first job",
+    "## Clean up",
+)
 """The other sections need AWS, or images from public registries."""
 
 
 @pytest.fixture(scope="module")
 def cluster(cluster):
     with without_release(cluster) as running:
-        for node, capacity in zip(running.nodes, ("ON_DEMAND", "SPOT", "SPOT"), strict=True):  # as on EKS
+        # As on EKS.
+        for node, capacity in zip(running.nodes, ("ON_DEMAND", "SPOT", "SPOT"), strict=True):
             running.kubectl("label", "node", node, f"eks.amazonaws.com/capacityType={capacity}")
         yield running
 
 
 @pytest.fixture
 def typed(cluster, tmp_path):
-    """Type blocks of a page, with kubectl and helm in place and the images of this checkout as those that were pushed."""
+    """Type blocks of a page, with kubectl and helm in place and the images of this checkout as
+    those that were pushed.
+    """
     environment = f"export KUBECONFIG={shlex.quote(str(cluster.kubeconfig))}"
-    kubectl, helm = (shlex.quote(str(path)) for path in (cluster.kubectl_program, cluster.helm_program))
-    watch = f'*--watch*) timeout --signal=INT {WATCH_SECONDS} {kubectl} "$@"; test $? -eq 124; exit;;'
+    kubectl, helm = (
+        shlex.quote(str(path)) for path in (cluster.kubectl_program, cluster.helm_program)
+    )
+    watch = (
+        f'*--watch*) timeout --signal=INT {WATCH_SECONDS} {kubectl} "$@"; test $? -eq 124; exit;;'
+    )
     programs = {
         "kubectl": f'{environment}\ncase "$*" in {watch} esac\nexec {kubectl} "$@"',
         # Where a page takes the images by their names alone, without a registry.
-        "helm": f'{environment}\ncase "$1" in install|upgrade) set -- "$@" --values build/images.yaml;; esac\nexec {helm} "$@"',
+        "helm": (
+            f'{environment}\ncase "$1" in install|upgrade) set -- "$@" --values '
+            f'build/images.yaml;; esac\nexec {helm} "$@"'
+        ),
     }
 
     def typed(blocks):
-        pushed = Block("the images that the nodes have", 0, "yaml", "build/images.yaml", yaml.safe_dump(values()))
-        wanted = [block for block in blocks if block.language in SHELL and not re.search("^fedcore ", block.text, re.MULTILINE)]
+        pushed = Block(
+            "the images that the nodes have",
+            0,
+            "yaml",
+            "build/images.yaml",
+            yaml.safe_dump(values()),
+        )
+        wanted = [
+            block
+            for block in blocks
+            if block.language in SHELL and not re.search("^fedcore ", block.text, re.MULTILINE)
+        ]
         assert wanted
         session = run([pushed, *wanted], tmp_path / "checkout", programs=programs, seconds=SECONDS)
         print(session.said)
@@ -63,7 +96,9 @@ def typed(cluster, tmp_path):
 
 
 def values():
-    """What ``make images`` would have written to build/images.yaml, by tags as the nodes have no registry."""
+    """What ``make images`` would have written to build/images.yaml, by tags as the nodes have no
+    registry.
+    """
     made = {}
     for name, way in IMAGES.items():
         around = made

@@ -1,4 +1,5 @@
-"""How jobs end, or do not begin: the condition, the event, and ``kubectl fedjob`` that says it in words.
+"""How jobs end, or do not begin: the condition, the event, and ``kubectl fedjob`` that says it in
+words.
 
 All jobs are applied at once, in one namespace, and end beside each other.
 """
@@ -17,26 +18,50 @@ from tests.e2e.jobs import ENDLESS_ROUNDS, apply_job, apply_slow_job
 
 pytestmark = pytest.mark.e2e
 
-FAILS = {"spec": {"containers": [{"name": "worker", "command": ["sh", "-c", "echo it does not work >&2; exit 1"]}]}}
-COORDINATOR_FAILS = {"spec": {"containers": [{"name": "coordinator", "command": ["sh", "-c", "echo no luck >&2; exit 1"]}]}}
+FAILS = {
+    "spec": {
+        "containers": [
+            {"name": "worker", "command": ["sh", "-c", "echo it does not work >&2; exit 1"]}
+        ]
+    }
+}
+COORDINATOR_FAILS = {
+    "spec": {
+        "containers": [{"name": "coordinator", "command": ["sh", "-c", "echo no luck >&2; exit 1"]}]
+    }
+}
 ONCE = '[ "$FEDCORE_ATTEMPT" = 1 ] && exec fedcore worker; exec sleep 600'
 """A worker whose later attempts never come: quorum is lost, and nobody is given up."""
 GOOD_ROUNDS = 5
 NOWHERE = "localhost/nowhere/nothing:typo"
 NOT_PULLED = "worker-0 and worker-1 are waiting: the image cannot be pulled"
-FILL = "import pathlib, time; pathlib.Path('/tmp/cache').write_bytes(bytes(2_000_000)); time.sleep(600)"
+FILL = (
+    "import pathlib, time; pathlib.Path('/tmp/cache').write_bytes(bytes(2_000_000)); "
+    "time.sleep(600)"
+)
 OVERFILLS = {
     "spec": {
         "containers": [{"name": "worker", "command": ["python", "-c", FILL]}],
         "volumes": [{"name": "tmp", "emptyDir": {"sizeLimit": "1Mi"}}],
     }
 }
-STORE = {"AWS_ENDPOINT_URL": "http://kubernetes.default.svc:9000", "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key"}
+STORE = {
+    "AWS_ENDPOINT_URL": "http://kubernetes.default.svc:9000",
+    "AWS_ACCESS_KEY_ID": "id",
+    "AWS_SECRET_ACCESS_KEY": "key",
+}
 """An address in the cluster that the job's network policy does not allow."""
 BLOCKED = {
     "checkpoint": {"url": "s3://bucket/run"},
     "template": {
-        "spec": {"containers": [{"name": "coordinator", "env": [{"name": name, "value": value} for name, value in STORE.items()]}]}
+        "spec": {
+            "containers": [
+                {
+                    "name": "coordinator",
+                    "env": [{"name": name, "value": value} for name, value in STORE.items()],
+                }
+            ]
+        }
     },
 }
 SOON = {"restartBackoffSeconds": 1}
@@ -61,9 +86,17 @@ def watchers():
 @pytest.fixture(scope="module")
 def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
     two = {"replicas": 2}
-    restricted = {"image": numpy_worker_image, "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}}
+    restricted = {
+        "image": numpy_worker_image,
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+    }
     fails = ["python", "-c", "import sys; sys.exit('s3: access denied')"]
-    fetch = {"name": "fetch", "command": fails, "terminationMessagePolicy": "FallbackToLogsOnError", **restricted}
+    fetch = {
+        "name": "fetch",
+        "command": fails,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        **restricted,
+    }
     # As a service mesh adds them: first in the pod, and for as long as it lives.
     goes_on = ["sh", "-c", "echo proxy; trap exit TERM; while :; do sleep 1; done"]
     proxy = {"name": "a-proxy", "restartPolicy": "Always", "command": goes_on, **restricted}
@@ -72,49 +105,122 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
             cluster,
             namespace,
             "lost",
-            {"workers": two, "rounds": ENDLESS_ROUNDS, "quorum": {"percent": 100, "lossGracePeriodSeconds": 5}},
+            {
+                "workers": two,
+                "rounds": ENDLESS_ROUNDS,
+                "quorum": {"percent": 100, "lossGracePeriodSeconds": 5},
+            },
             command=["sh", "-c", ONCE],
         ),
-        apply_slow_job(cluster, namespace, "good", {"workers": two, "rounds": GOOD_ROUNDS}, pod={"initContainers": [proxy]}, hold=2),
-        apply_slow_job(cluster, namespace, "late", {"workers": two, "rounds": ENDLESS_ROUNDS, "activeDeadlineSeconds": 15}),
-        apply_job(cluster, namespace, "spent", {"workers": two | {"template": FAILS, "maxRestartsPerWorker": 1}, "failurePolicy": SOON}),
+        apply_slow_job(
+            cluster,
+            namespace,
+            "good",
+            {"workers": two, "rounds": GOOD_ROUNDS},
+            pod={"initContainers": [proxy]},
+            hold=2,
+        ),
+        apply_slow_job(
+            cluster,
+            namespace,
+            "late",
+            {"workers": two, "rounds": ENDLESS_ROUNDS, "activeDeadlineSeconds": 15},
+        ),
+        apply_job(
+            cluster,
+            namespace,
+            "spent",
+            {
+                "workers": two | {"template": FAILS, "maxRestartsPerWorker": 1},
+                "failurePolicy": SOON,
+            },
+        ),
         apply_job(
             cluster,
             namespace,
             "headless",
-            {"workers": two, "coordinator": {"template": COORDINATOR_FAILS, "maxRestarts": 1}, "failurePolicy": SOON},
+            {
+                "workers": two,
+                "coordinator": {"template": COORDINATOR_FAILS, "maxRestarts": 1},
+                "failurePolicy": SOON,
+            },
         ),
         apply_job(
             cluster,
             namespace,
             "fetch",
-            {"workers": two | {"template": {"spec": {"initContainers": [fetch]}}, "maxRestartsPerWorker": 1}, "failurePolicy": SOON},
+            {
+                "workers": two
+                | {"template": {"spec": {"initContainers": [fetch]}}, "maxRestartsPerWorker": 1},
+                "failurePolicy": SOON,
+            },
         ),
-        apply_job(cluster, namespace, "absent", {"task": {"entrypoint": "no_such_module:task"}, "workers": two}),
-        apply_job(cluster, namespace, "typo", {"workers": two | {"image": NOWHERE}, "startupDeadlineSeconds": 0}),
-        apply_job(cluster, namespace, "stuck", {"workers": two | {"image": NOWHERE}, "startupDeadlineSeconds": 0}),
         apply_job(
-            cluster, namespace, "homeless", {"workers": two, "coordinator": {"template": {"spec": {"nodeSelector": {"no": "such-node"}}}}}
+            cluster,
+            namespace,
+            "absent",
+            {"task": {"entrypoint": "no_such_module:task"}, "workers": two},
+        ),
+        apply_job(
+            cluster,
+            namespace,
+            "typo",
+            {"workers": two | {"image": NOWHERE}, "startupDeadlineSeconds": 0},
+        ),
+        apply_job(
+            cluster,
+            namespace,
+            "stuck",
+            {"workers": two | {"image": NOWHERE}, "startupDeadlineSeconds": 0},
+        ),
+        apply_job(
+            cluster,
+            namespace,
+            "homeless",
+            {
+                "workers": two,
+                "coordinator": {"template": {"spec": {"nodeSelector": {"no": "such-node"}}}},
+            },
         ),
         apply_job(
             cluster,
             namespace,
             "wrong",
-            {"workers": two | {"template": {"spec": {"containers": [{"name": "worker", "resorces": {}}]}}}},
+            {
+                "workers": two
+                | {"template": {"spec": {"containers": [{"name": "worker", "resorces": {}}]}}}
+            },
         ),
-        apply_job(cluster, namespace, "blocked", {"workers": {"replicas": 1}, "coordinator": BLOCKED}),
-        apply_job(cluster, namespace, "full", {"workers": {"replicas": 1, "template": OVERFILLS, "maxRestartsPerWorker": 0}}),
-        apply_job(cluster, namespace, "forbidden", {"workers": two | {"template": {"spec": {"hostNetwork": True}}}}),
+        apply_job(
+            cluster, namespace, "blocked", {"workers": {"replicas": 1}, "coordinator": BLOCKED}
+        ),
+        apply_job(
+            cluster,
+            namespace,
+            "full",
+            {"workers": {"replicas": 1, "template": OVERFILLS, "maxRestartsPerWorker": 0}},
+        ),
+        apply_job(
+            cluster,
+            namespace,
+            "forbidden",
+            {"workers": two | {"template": {"spec": {"hostNetwork": True}}}},
+        ),
     ]
     by_name = {job.name: job for job in applied}
     for name in ("good", "spent"):
         watchers[name] = fedjob.start("watch", name, "--timeout=10m")
     by_name["lost"].wait_quorum()
     by_name["lost"].delete_pod("worker-1-1")
-    # The operator polls for progress, so on a busy machine it could miss every round of a job that is not held.
-    by_name["good"].wait("a closed round", lambda status: status.progress is not None and status.progress.recent_rounds)
+    # The operator polls for progress, so on a busy machine it could miss every round of a job that
+    # is not held.
+    by_name["good"].wait(
+        "a closed round",
+        lambda status: status.progress is not None and status.progress.recent_rounds,
+    )
     by_name["good"].release()
-    # The deadline comes only when the kubelet has tried to pull: before that, nobody can know the cause.
+    # The deadline comes only when the kubelet has tried to pull: before that, nobody can know the
+    # cause.
     wait_until("a failed pull", lambda: NOT_PULLED in fedjob("why", "typo"))
     by_name["typo"].patch({"startupDeadlineSeconds": 1})
     yield by_name
@@ -126,8 +232,18 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
 @pytest.mark.parametrize(
     ("name", "reason", "message", "words"),
     [
-        ("lost", "QuorumLost", "quorum lost for ", ["there were too few workers for longer than quorum.lossGracePeriodSeconds"]),
-        ("late", "DeadlineExceeded", "15 s", ["ran longer than activeDeadlineSeconds", "Increase activeDeadlineSeconds"]),
+        (
+            "lost",
+            "QuorumLost",
+            "quorum lost for ",
+            ["there were too few workers for longer than quorum.lossGracePeriodSeconds"],
+        ),
+        (
+            "late",
+            "DeadlineExceeded",
+            "15 s",
+            ["ran longer than activeDeadlineSeconds", "Increase activeDeadlineSeconds"],
+        ),
         (
             "spent",
             "QuorumUnreachable",
@@ -140,9 +256,24 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
             "no luck",
             ["more often than coordinator.maxRestarts allows", "fedjob logs headless -n"],
         ),
-        ("fetch", "QuorumUnreachable", "init container fetch ended with exit code 1: s3: access denied", ["in an init container"]),
-        ("absent", "NonRetryableExit", "no_such_module", ["Correct task.entrypoint", "has an invalid entrypoint"]),
-        ("typo", "StartupDeadlineExceeded", "0 of 2", ["too few workers were ready within startupDeadlineSeconds", NOWHERE]),
+        (
+            "fetch",
+            "QuorumUnreachable",
+            "init container fetch ended with exit code 1: s3: access denied",
+            ["in an init container"],
+        ),
+        (
+            "absent",
+            "NonRetryableExit",
+            "no_such_module",
+            ["Correct task.entrypoint", "has an invalid entrypoint"],
+        ),
+        (
+            "typo",
+            "StartupDeadlineExceeded",
+            "0 of 2",
+            ["too few workers were ready within startupDeadlineSeconds", NOWHERE],
+        ),
     ],
     ids=lambda value: value if isinstance(value, str) and value.islower() else "",
 )
@@ -167,7 +298,12 @@ def test_a_job_fails_and_says_why(jobs, operator, fedjob, namespace, name, reaso
     ("name", "reason", "message", "words"),
     [
         ("wrong", "InvalidPodTemplate", "resorces", ["a pod template", "no need to delete it"]),
-        ("forbidden", "PodForbidden", "hostNetwork", ["this namespace does not allow its pods", "host namespaces"]),
+        (
+            "forbidden",
+            "PodForbidden",
+            "hostNetwork",
+            ["this namespace does not allow its pods", "host namespaces"],
+        ),
     ],
     ids=lambda value: value if isinstance(value, str) and value.islower() else "",
 )
@@ -185,7 +321,10 @@ def test_a_job_is_not_accepted_and_says_why(jobs, operator, fedjob, name, reason
 
 
 def test_what_a_job_waits_for_is_said(jobs, fedjob):
-    jobs["stuck"].wait("image trouble", lambda _: "2 workers are pending (worker-0: " in jobs["stuck"].condition("QuorumMet")[2])
+    jobs["stuck"].wait(
+        "image trouble",
+        lambda _: "2 workers are pending (worker-0: " in jobs["stuck"].condition("QuorumMet")[2],
+    )
     wait_until("a failed pull", lambda: NOT_PULLED in fedjob("why", "stuck"))
     told = fedjob("why", "stuck")
     for words in (
@@ -196,7 +335,9 @@ def test_what_a_job_waits_for_is_said(jobs, fedjob):
         "Correct workers.image",
     ):
         assert words in told, told
-    jobs["homeless"].wait("no node", lambda _: jobs["homeless"].condition("CoordinatorReady")[1] == "Unschedulable")
+    jobs["homeless"].wait(
+        "no node", lambda _: jobs["homeless"].condition("CoordinatorReady")[1] == "Unschedulable"
+    )
     told = fedjob("why", "homeless")
     for words in (
         "No node can run the coordinator's pod (Unschedulable)",
@@ -211,7 +352,11 @@ def test_a_bucket_that_cannot_be_reached_is_named_with_the_remedy(jobs, fedjob):
     job = jobs["blocked"]
     job.wait("the bucket", lambda _: job.condition("CoordinatorReady")[1] == "BucketUnavailable")
     told = fedjob("why", "blocked")
-    for words in ("s3://bucket/run is unavailable", "NetworkPolicy blocked-coordinator", "profiles.default.coordinator.egress"):
+    for words in (
+        "s3://bucket/run is unavailable",
+        "NetworkPolicy blocked-coordinator",
+        "profiles.default.coordinator.egress",
+    ):
         assert words in told, told
 
 
@@ -240,10 +385,15 @@ def says(job, pod, word):
 
 def test_a_job_that_runs_is_reported_from_its_coordinator(jobs, fedjob, tmp_path):
     """One that never ends by itself; tests/e2e/test_faults.py reports those that have ended."""
-    wait_until("the coordinator's first event", lambda: says(jobs["stuck"], "stuck-coordinator-1", "run_started"))
+    wait_until(
+        "the coordinator's first event",
+        lambda: says(jobs["stuck"], "stuck-coordinator-1", "run_started"),
+    )
     told = fedjob("report", "stuck", f"--run-dir={tmp_path / 'stuck'}")
     assert told.startswith("Starting: 0 rounds of "), told
-    assert "The job was Starting when this was copied" in (tmp_path / "stuck/report.html").read_text()
+    assert (
+        "The job was Starting when this was copied" in (tmp_path / "stuck/report.html").read_text()
+    )
     assert '"event":"run_started"' in (tmp_path / "stuck/events.jsonl").read_text()
 
 
@@ -273,7 +423,9 @@ def test_the_exit_code_of_watching_is_that_of_the_job(jobs, fedjob, watchers):
 def test_logs_are_those_of_the_pods_each_line_with_its_name(jobs, fedjob):
     jobs["good"].wait_end()
     everyone = fedjob("logs", "good").splitlines()
-    workers = [f"[good-worker-{index}-1{container}" for index in (0, 1) for container in ("", "/a-proxy")]
+    workers = [
+        f"[good-worker-{index}-1{container}" for index in (0, 1) for container in ("", "/a-proxy")
+    ]
     assert {line.split("]")[0] for line in everyone} == {"[good-coordinator-1", *workers}
     followed = fedjob("logs", "good", "--role=coordinator", "--follow")
     assert "run_finished" in followed
@@ -291,7 +443,11 @@ def test_logs_are_those_of_the_pods_each_line_with_its_name(jobs, fedjob):
     ("arguments", "code", "words"),
     [
         (["why", "god"], 2, 'job "god" not found in namespace'),
-        (["logs", "good", "--attempt=7"], 2, "job good has no such pod; its pods are good-coordinator-1"),
+        (
+            ["logs", "good", "--attempt=7"],
+            2,
+            "job good has no such pod; its pods are good-coordinator-1",
+        ),
         (["logs", "wrong"], 2, "job wrong has no pods"),
         (["watch", "stuck", "--timeout=1s"], 124, "--timeout expired; job stuck continues"),
     ],
@@ -309,5 +465,9 @@ def test_a_worker_that_overfills_its_volume_has_failed(jobs, fedjob, operator):
     assert job.wait_end() == "QuorumUnreachable", operator.log()
     assert job.status().workers.disruptions == 0
     told = fedjob("why", "full")
-    for words in ("(EmptyDirLimitExceeded)", 'volume "tmp" exceeds the limit "1Mi"', "emptyDir.sizeLimit"):
+    for words in (
+        "(EmptyDirLimitExceeded)",
+        'volume "tmp" exceeds the limit "1Mi"',
+        "emptyDir.sizeLimit",
+    ):
         assert words in told, told

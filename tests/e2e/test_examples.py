@@ -1,4 +1,6 @@
-"""Every example as its users would apply it, before a real API server: with the CRDs of Karpenter, at the restricted level."""
+"""Every example as its users would apply it, before a real API server: with the CRDs of Karpenter,
+at the restricted level.
+"""
 
 import json
 import subprocess
@@ -25,7 +27,10 @@ EXAMPLES = REPOSITORY / "examples"
 JOBS = sorted(EXAMPLES.glob("*.yaml"))
 SETTINGS = make_settings(**{"gpu-spot": {"namespaces": ["*"]}})
 CRDS = {
-    modules.KARPENTER: ("pkg/apis/crds", ("karpenter.k8s.aws_ec2nodeclasses", "karpenter.sh_nodepools")),
+    modules.KARPENTER: (
+        "pkg/apis/crds",
+        ("karpenter.k8s.aws_ec2nodeclasses", "karpenter.sh_nodepools"),
+    ),
 }
 
 
@@ -43,7 +48,9 @@ def crds(apiserver):
     for module, (folder, names) in CRDS.items():
         files = of_module(module, folder)
         texts += [files[f"{name}.yaml"] for name in names]
-    apiserver.kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", stdin="\n---\n".join(texts))
+    apiserver.kubectl(
+        "apply", "--server-side", "--force-conflicts", "-f", "-", stdin="\n---\n".join(texts)
+    )
     names = [yaml.safe_load(text)["metadata"]["name"] for text in texts]
     apiserver.wait_for_crds(*names)
 
@@ -52,36 +59,52 @@ def crds(apiserver):
 def restricted(apiserver, crds):
     """kubectl in a namespace of its own."""
     with apiserver.namespace() as name:
-        yield lambda *arguments, **given: apiserver.kubectl(*arguments, f"--namespace={name}", **given)
+        yield lambda *arguments, **given: apiserver.kubectl(
+            *arguments, f"--namespace={name}", **given
+        )
 
 
 @pytest.mark.parametrize("path", JOBS, ids=lambda path: path.name)
 def test_an_example_is_taken_with_all_its_pods(path, restricted):
     restricted("apply", "--dry-run=server", "--validate=strict", "-f", str(path))
     restricted("apply", "--validate=strict", "-f", str(path))
-    name = next(one["metadata"]["name"] for one in yaml.safe_load_all(path.read_text()) if one["kind"] == "FederatedJob")
+    name = next(
+        one["metadata"]["name"]
+        for one in yaml.safe_load_all(path.read_text())
+        if one["kind"] == "FederatedJob"
+    )
     job = parse_job(json.loads(restricted("get", "fj", name, "-o", "json")))
     assert isinstance(job, Job), job
     assert template_problems(job.spec) == []
     for manifest in dry_run_manifests(job, SETTINGS):
-        restricted("create", "--dry-run=server", "--validate=strict", "-f", "-", stdin=json.dumps(manifest))
+        restricted(
+            "create", "--dry-run=server", "--validate=strict", "-f", "-", stdin=json.dumps(manifest)
+        )
 
 
 def test_the_pod_for_results_is_taken_at_the_restricted_level(restricted):
-    restricted("create", "--dry-run=server", "--validate=strict", "-f", str(EXAMPLES / "eks/results.yaml"))
+    restricted(
+        "create", "--dry-run=server", "--validate=strict", "-f", str(EXAMPLES / "eks/results.yaml")
+    )
 
 
 @pytest.mark.parametrize("name", ["karpenter.yaml", "auto-mode/setup.yaml"])
 def test_the_node_pools_are_valid(name, apiserver, crds):
-    apiserver.kubectl("create", "--dry-run=server", "--validate=strict", "-f", str(EXAMPLES / "eks" / name))
+    apiserver.kubectl(
+        "create", "--dry-run=server", "--validate=strict", "-f", str(EXAMPLES / "eks" / name)
+    )
 
 
 @pytest.fixture(scope="module")
 def eksctl(apiserver, tmp_path_factory):
-    """Check a cluster file by eksctl's own JSON schema. helm is the validator at hand: it checks a chart's values by a schema."""
+    """Check a cluster file by eksctl's own JSON schema. helm is the validator at hand: it checks a
+    chart's values by a schema.
+    """
     chart = tmp_path_factory.mktemp("eksctl")
     (chart / "Chart.yaml").write_text("{apiVersion: v2, name: eksctl, version: 0.0.1}")
-    (chart / "values.schema.json").write_text(of_module(modules.EKSCTL, "pkg/apis/eksctl.io/v1alpha5/assets")["schema.json"])
+    (chart / "values.schema.json").write_text(
+        of_module(modules.EKSCTL, "pkg/apis/eksctl.io/v1alpha5/assets")["schema.json"]
+    )
     (chart / "templates").mkdir()
 
     def check(text):
@@ -96,7 +119,11 @@ def test_the_cluster_file_is_one_that_eksctl_reads(eksctl):
     eksctl(text)
     eksctl((EXAMPLES / "eks/auto-mode/cluster.yaml").read_text())
     assert all(group["disablePodIMDS"] for group in yaml.safe_load(text)["managedNodeGroups"])
-    for change in (("volumeSize", "diskSize"), ("privateNetworking: true", "privateNetworking: perhaps"), ("addonsConfig", "addonConfig")):
+    for change in (
+        ("volumeSize", "diskSize"),
+        ("privateNetworking: true", "privateNetworking: perhaps"),
+        ("addonsConfig", "addonConfig"),
+    ):
         assert change[0] in text
         with pytest.raises(ClusterError):
             eksctl(text.replace(*change))
@@ -105,6 +132,11 @@ def test_the_cluster_file_is_one_that_eksctl_reads(eksctl):
 
 
 def test_fedcore_validate_takes_them_all():
-    done = subprocess.run([sys.executable, "-m", "fedcore.cli.main", "validate", *JOBS], capture_output=True, text=True, timeout=180)
+    done = subprocess.run(
+        [sys.executable, "-m", "fedcore.cli.main", "validate", *JOBS],
+        capture_output=True,
+        text=True,
+        timeout=180,
+    )
     assert (done.returncode, done.stderr) == (0, ""), done.stderr
     assert done.stdout.count(": valid\n") == len(JOBS)

@@ -1,4 +1,6 @@
-"""``kubectl fedjob`` before a real API server, with statuses as an operator writes them: the way there, the view, the errors."""
+"""``kubectl fedjob`` before a real API server, with statuses as an operator writes them: the way
+there, the view, the errors.
+"""
 
 import json
 import re
@@ -52,7 +54,9 @@ def job(apiserver, namespace):
     job = Written(apiserver, namespace)
     job.write(running()["status"])
     yield job
-    apiserver.kubectl("delete", "fj,pods", "--all", f"--namespace={namespace}", "--grace-period=0", "--force")
+    apiserver.kubectl(
+        "delete", "fj,pods", "--all", f"--namespace={namespace}", "--grace-period=0", "--force"
+    )
 
 
 class Written:
@@ -63,7 +67,16 @@ class Written:
 
     def write(self, status):
         text = json.dumps({"status": status})
-        self.cluster.kubectl("patch", "fj", NAME, "--subresource=status", "--type=merge", "-p", text, f"--namespace={self.namespace}")
+        self.cluster.kubectl(
+            "patch",
+            "fj",
+            NAME,
+            "--subresource=status",
+            "--type=merge",
+            "-p",
+            text,
+            f"--namespace={self.namespace}",
+        )
 
     def end(self, kind, reason, message=""):
         conditions = [one for one in running()["status"]["conditions"] if one["type"] != kind]
@@ -79,10 +92,26 @@ class Written:
     def add_pod(self, index):
         uid = self.cluster.get("fj", NAME, f"--namespace={self.namespace}")["metadata"]["uid"]
         made = pod(index)
-        owner = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "name": NAME, "uid": uid, "controller": True}
-        made["metadata"] = {"name": made["metadata"]["name"], "labels": made["metadata"]["labels"], "ownerReferences": [owner]}
-        spec = {"containers": [{"name": "worker", "image": "none"}], "schedulingGates": [{"name": "example.com/queue"}]}
-        self.cluster.apply({"apiVersion": "v1", "kind": "Pod", "metadata": made["metadata"], "spec": spec}, namespace=self.namespace)
+        owner = {
+            "apiVersion": "fedcore.dev/v1alpha1",
+            "kind": "FederatedJob",
+            "name": NAME,
+            "uid": uid,
+            "controller": True,
+        }
+        made["metadata"] = {
+            "name": made["metadata"]["name"],
+            "labels": made["metadata"]["labels"],
+            "ownerReferences": [owner],
+        }
+        spec = {
+            "containers": [{"name": "worker", "image": "none"}],
+            "schedulingGates": [{"name": "example.com/queue"}],
+        }
+        self.cluster.apply(
+            {"apiVersion": "v1", "kind": "Pod", "metadata": made["metadata"], "spec": spec},
+            namespace=self.namespace,
+        )
 
 
 class Lines:
@@ -108,15 +137,32 @@ def test_a_job_is_watched_from_one_status_to_the_next(job, fedjob):
     lines.until("job_status phase=Running reason=Enough")
     job.add_pod(2)
     lines.until(r"workers_waiting count=1 workers=worker-2 reason=SchedulingGated")
-    rounds = [{"round": number, "seconds": "1.5", "accepted": 3, "required": 3, "late": 1} for number in (1, 2)]
-    measured = {"accuracy": "0.91", "metrics": [{"name": "accuracy", "value": "0.91"}], "metricsVersion": 1}
-    progress = {"round": 3, "accepted": 1, "observedTime": running()["status"]["startTime"], **measured, "recentRounds": rounds}
+    rounds = [
+        {"round": number, "seconds": "1.5", "accepted": 3, "required": 3, "late": 1}
+        for number in (1, 2)
+    ]
+    measured = {
+        "accuracy": "0.91",
+        "metrics": [{"name": "accuracy", "value": "0.91"}],
+        "metricsVersion": 1,
+    }
+    progress = {
+        "round": 3,
+        "accepted": 1,
+        "observedTime": running()["status"]["startTime"],
+        **measured,
+        "recentRounds": rounds,
+    }
     job.write({"progress": progress})
-    lines.until(r"round_closed round=1/20 outcome=quorum accepted=3 required=3 stragglers=1 duration_s=1.5$")
+    lines.until(
+        r"round_closed round=1/20 outcome=quorum accepted=3 required=3 stragglers=1 duration_s=1.5$"
+    )
     lines.until(r"round_closed round=2/20 .* version=1 accuracy=0.91$")
     exit_ = {"reason": "OOMKilled", "exitCode": 137, "time": progress["observedTime"]}
     job.write({"workerIndexes": [{"index": 1, "attempt": 2, "restarts": 1, "lastExit": exit_}]})
-    lines.until(r"worker_exited worker=worker-1 attempt=1 exit_code=137 reason=OOMKilled restart=1 of=3")
+    lines.until(
+        r"worker_exited worker=worker-1 attempt=1 exit_code=137 reason=OOMKilled restart=1 of=3"
+    )
     job.cluster.kubectl("scale", "fj/mnist", "--replicas=6", f"--namespace={job.namespace}")
     lines.until(r"spec_changed rounds=20 workers=6 required=5")
     job.end("Failed", "QuorumUnreachable", "5 of 6 workers are required and 2 are given up")
@@ -139,15 +185,26 @@ def test_ctrl_c_ends_the_watching_alone_and_leaves_nothing(job, fedjob):
     assert any("proxy" in command for command in proxies.values()), proxies
     process.send_signal(signal.SIGINT)
     fedjob.ended(process, 130)
-    wait_until("end of the proxy", lambda: not any(Path(f"/proc/{pid}").exists() for pid in proxies))
-    assert job.cluster.get("fj", NAME, f"--namespace={job.namespace}")["metadata"].get("deletionTimestamp") is None
+    wait_until(
+        "end of the proxy", lambda: not any(Path(f"/proc/{pid}").exists() for pid in proxies)
+    )
+    assert (
+        job.cluster.get("fj", NAME, f"--namespace={job.namespace}")["metadata"].get(
+            "deletionTimestamp"
+        )
+        is None
+    )
 
 
 def test_on_a_terminal_it_draws_a_table_until_ctrl_c(job, fedjob):
     progress = {"round": 3, "accepted": 2, "observedTime": running()["status"]["startTime"]}
     job.write({"progress": progress})
     command = f"{job.cluster.kubectl_program} fedjob watch {NAME} --namespace={job.namespace}"
-    terminal = fedjob.program(["script", "--quiet", "--return", "--command", command, "/dev/null"], TERM="xterm", COLUMNS="120")
+    terminal = fedjob.program(
+        ["script", "--quiet", "--return", "--command", command, "/dev/null"],
+        TERM="xterm",
+        COLUMNS="120",
+    )
     shown = ""
     while "2 of 3 updates" not in shown or "worker-3" not in shown:
         read = terminal.stdout.read(1)
@@ -166,7 +223,9 @@ def test_killed_it_takes_its_proxy_along(job, fedjob):
     proxies = children_of(process.pid)
     process.kill()
     process.communicate()
-    wait_until("end of the proxy", lambda: not any(Path(f"/proc/{pid}").exists() for pid in proxies))
+    wait_until(
+        "end of the proxy", lambda: not any(Path(f"/proc/{pid}").exists() for pid in proxies)
+    )
 
 
 def test_a_job_that_is_deleted_ends_the_watching(job, fedjob):
@@ -192,7 +251,10 @@ def test_a_job_that_ends_and_is_deleted_at_once_has_ended(job, fedjob):
 def test_why_names_what_a_pod_waits_for(job, fedjob):
     job.add_pod(0)
     told = fedjob("why", NAME)
-    assert "worker-0 is waiting: another controller, for example Kueue, holds the pod back (SchedulingGated)" in told
+    assert (
+        "worker-0 is waiting: another controller, for example Kueue, holds the pod back "
+        "(SchedulingGated)" in told
+    )
 
 
 def test_logs_of_a_pod_that_never_ran_say_so(job, fedjob):
@@ -203,17 +265,36 @@ def test_logs_of_a_pod_that_never_ran_say_so(job, fedjob):
 
 def test_a_user_who_may_not_is_told_what(job, fedjob, apiserver, namespace):
     job.add_pod(0)
-    role = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": "jobs"}}
-    role["rules"] = [{"apiGroups": ["fedcore.dev"], "resources": ["federatedjobs"], "verbs": ["get", "list", "watch"]}]
-    binding = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding", "metadata": {"name": "jobs"}}
-    binding |= {"roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "jobs"}}
+    role = {
+        "apiVersion": "rbac.authorization.k8s.io/v1",
+        "kind": "Role",
+        "metadata": {"name": "jobs"},
+    }
+    role["rules"] = [
+        {
+            "apiGroups": ["fedcore.dev"],
+            "resources": ["federatedjobs"],
+            "verbs": ["get", "list", "watch"],
+        }
+    ]
+    binding = {
+        "apiVersion": "rbac.authorization.k8s.io/v1",
+        "kind": "RoleBinding",
+        "metadata": {"name": "jobs"},
+    }
+    binding |= {
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "jobs"}
+    }
     binding["subjects"] = [{"kind": "ServiceAccount", "name": "default", "namespace": namespace}]
     config = limited(apiserver, namespace, fedjob.folder / "limited")
     _, err = fedjob.ended(fedjob.start("why", NAME, f"--kubeconfig={config}"), 4)
     assert err.startswith("error: access denied: federatedjobs.fedcore.dev")
     apiserver.apply(role, binding, namespace=namespace)
     account = f"--as=system:serviceaccount:{namespace}:default"
-    wait_until("the right to see jobs", lambda: "yes" in can_i(apiserver, "list", "fj", account, f"--namespace={namespace}"))
+    wait_until(
+        "the right to see jobs",
+        lambda: "yes" in can_i(apiserver, "list", "fj", account, f"--namespace={namespace}"),
+    )
     out, err = fedjob.ended(fedjob.start("why", NAME, f"--kubeconfig={config}"))
     assert out.startswith("Job mnist is running")
     assert err.count("note: ") == 2
@@ -237,7 +318,10 @@ def limited(apiserver, namespace, folder):
     token = apiserver.kubectl("create", "token", "default", f"--namespace={namespace}").strip()
     config = folder / "config"
     config.write_text(apiserver.kubectl("config", "view", "--raw", "--minify", "--flatten"))
-    for change in (["set-credentials", "limited", f"--token={token}"], ["set-context", "--current", "--user=limited"]):
+    for change in (
+        ["set-credentials", "limited", f"--token={token}"],
+        ["set-context", "--current", "--user=limited"],
+    ):
         apiserver.kubectl("config", *change, f"--kubeconfig={config}")
     return config
 
@@ -245,7 +329,14 @@ def limited(apiserver, namespace, folder):
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
-        (["why", "mnst"], 2, r'job "mnst" not found in namespace \S+ of context \S+; its jobs are mnist; choose another'),
+        (
+            ["why", "mnst"],
+            2,
+            (
+                r'job "mnst" not found in namespace \S+ of context \S+; its jobs are mnist; '
+                r"choose another"
+            ),
+        ),
         (["watch", NAME, "--context=nowhere"], 2, 'context "nowhere" not found'),
         (["logs", NAME, "--kubeconfig=/nonexistent"], 2, "file /nonexistent not found"),
         (["logs", NAME], 2, "job mnist has no pods; `kubectl fedjob why mnist"),
@@ -263,7 +354,9 @@ def test_a_cluster_that_is_not_there(fedjob, apiserver, tmp_path):
     config = tmp_path / "config"
     config.write_text(apiserver.kubectl("config", "view", "--raw", "--minify", "--flatten"))
     cluster = apiserver.kubectl("config", "get-clusters", f"--kubeconfig={config}").split()[-1]
-    apiserver.kubectl("config", "set-cluster", cluster, "--server=https://127.0.0.1:1", f"--kubeconfig={config}")
+    apiserver.kubectl(
+        "config", "set-cluster", cluster, "--server=https://127.0.0.1:1", f"--kubeconfig={config}"
+    )
     _, err = fedjob.ended(fedjob.start("why", NAME, f"--kubeconfig={config}"), 4)
     assert "cannot be reached: dial tcp 127.0.0.1:1: connect: connection refused" in err
 
@@ -272,7 +365,9 @@ def test_completion_knows_commands_flags_and_jobs(job, fedjob, namespace):
     def completed(*words):
         program = [sys.executable, "-m", "fedcore.cli.fedjob.completion", *words]
         environment = dict(fedjob.cluster.environment())
-        return subprocess.run(program, env=environment, capture_output=True, text=True, timeout=180, check=True).stdout.splitlines()
+        return subprocess.run(
+            program, env=environment, capture_output=True, text=True, timeout=180, check=True
+        ).stdout.splitlines()
 
     assert [line.split("\t")[0] for line in completed("")] == [
         "submit",
@@ -319,15 +414,31 @@ def test_sites_are_listed_with_their_workers_and_what_they_refuse(job, fedjob):
     cluster, namespace = job.cluster, job.namespace
     assert fedjob("sites") == f"Namespace {namespace} has no FederatedSites.\n"
     kind = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedSite"}
-    for name, more in (("bank", {"notAfter": "2026-01-31"}), ("hospital", {}), ("lab", {"suspended": True})):
+    for name, more in (
+        ("bank", {"notAfter": "2026-01-31"}),
+        ("hospital", {}),
+        ("lab", {"suspended": True}),
+    ):
         spec = {"publicKey": f"ed25519:{'a' * 43}=", **more}
         cluster.apply({**kind, "metadata": {"name": name}, "spec": spec}, namespace=namespace)
     said = {"version": "1.2", "refused": [{"job": "other", "reason": "not\napproved"}]}
-    subresource = ("--subresource=status", "--type=merge", "-p", json.dumps({"status": said}), f"--namespace={namespace}")
+    subresource = (
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        json.dumps({"status": said}),
+        f"--namespace={namespace}",
+    )
     cluster.kubectl("patch", "fs", "hospital", *subresource)
     sites = [{"name": "hospital", "indexes": "1-2"}]
     cluster.kubectl(
-        "patch", "fj", NAME, "--type=merge", "-p", json.dumps({"spec": {"workers": {"sites": sites}}}), f"--namespace={namespace}"
+        "patch",
+        "fj",
+        NAME,
+        "--type=merge",
+        "-p",
+        json.dumps({"spec": {"workers": {"sites": sites}}}),
+        f"--namespace={namespace}",
     )
     job.write({"progress": {"sites": "2"}})
     assert [line.split() for line in fedjob("sites").splitlines()] == [
@@ -340,18 +451,35 @@ def test_sites_are_listed_with_their_workers_and_what_they_refuse(job, fedjob):
 
 
 def test_a_reply_cannot_replace_a_key_or_lift_a_suspension_unnoticed(fedjob, tmp_path):
-    hub = {"address": "https://fl.example.org", "hub_key": public_text(coordinator_key("hub")), "certificate_authority": ""}
+    hub = {
+        "address": "https://fl.example.org",
+        "hub_key": public_text(coordinator_key("hub")),
+        "certificate_authority": "",
+    }
     invitation = Invitation(**hub, sites=("north", "south"))
     (tmp_path / "invitation").write_text(invitation.text())
     with fedjob.cluster.namespace() as namespace:
 
         def admit(site, key, *flags, code=2):
             (tmp_path / "reply").write_text(Reply.to(invitation, site, coordinator_key(key)).text())
-            words = ("admit", str(tmp_path / "reply"), f"--invitation={tmp_path / 'invitation'}", *flags)
-            return fedjob.ended(Fedjob(fedjob.cluster, namespace, fedjob.folder).start(*words), code)[1]
+            words = (
+                "admit",
+                str(tmp_path / "reply"),
+                f"--invitation={tmp_path / 'invitation'}",
+                *flags,
+            )
+            return fedjob.ended(
+                Fedjob(fedjob.cluster, namespace, fedjob.folder).start(*words), code
+            )[1]
 
         admit("north", "first", code=0)
-        fedjob.cluster.kubectl("patch", "fs/north", f"--namespace={namespace}", "--type=merge", '--patch={"spec": {"suspended": true}}')
+        fedjob.cluster.kubectl(
+            "patch",
+            "fs/north",
+            f"--namespace={namespace}",
+            "--type=merge",
+            '--patch={"spec": {"suspended": true}}',
+        )
         assert "does not answer" in admit("west", "second")
         assert "the same key as north" in admit("south", "first")
         assert "--replace" in admit("north", "second")

@@ -4,7 +4,13 @@ import pytest
 
 from support.programs import leave_out
 from tests.cluster.commands import wait_until
-from tests.cluster.coscheduling import GPU, SCHEDULER, simulated_gpus, start_coscheduler, suits_the_cluster
+from tests.cluster.coscheduling import (
+    GPU,
+    SCHEDULER,
+    simulated_gpus,
+    start_coscheduler,
+    suits_the_cluster,
+)
 from tests.cluster.errors import Unavailable
 from tests.e2e.conftest import CHART
 from tests.e2e.fedjob import Fedjob
@@ -13,19 +19,31 @@ from tests.e2e.jobs import apply_slow_job
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.long,
-    pytest.mark.skipif(not suits_the_cluster(), reason="the gang scheduler is for another Kubernetes"),
+    pytest.mark.skipif(
+        not suits_the_cluster(), reason="the gang scheduler is for another Kubernetes"
+    ),
 ]
 
 
 @pytest.fixture(scope="module")
 def gang_cluster(local_cluster, operator):
     """A cluster with an operator that uses the gang scheduler."""
-    cluster, options = local_cluster, (f"--namespace={operator.namespace}", "--wait", "--timeout=180s")
+    cluster, options = (
+        local_cluster,
+        (f"--namespace={operator.namespace}", "--wait", "--timeout=180s"),
+    )
     try:
         start_coscheduler(cluster)
     except Unavailable as reason:
         leave_out(str(reason))
-    cluster.helm("upgrade", operator.release, CHART, *options, "--reset-then-reuse-values", f"--set=jobs.gangScheduler={SCHEDULER}")
+    cluster.helm(
+        "upgrade",
+        operator.release,
+        CHART,
+        *options,
+        "--reset-then-reuse-values",
+        f"--set=jobs.gangScheduler={SCHEDULER}",
+    )
     try:
         operator.wait_leads()
         yield cluster
@@ -42,10 +60,18 @@ def gpus():
 
 @pytest.fixture
 def apply(gang_cluster, namespace, gpus):
-    """Return a function that applies a suspended job with a GPU for each worker. Once started, it holds them until `Job.release`."""
+    """Return a function that applies a suspended job with a GPU for each worker.
+
+    Once started, it holds them until `Job.release`.
+    """
 
     def apply(name, replicas, percent, **pod):
-        spec = {"rounds": 2, "quorum": {"percent": percent}, "workers": {"replicas": replicas}, "suspend": True}
+        spec = {
+            "rounds": 2,
+            "quorum": {"percent": percent},
+            "workers": {"replicas": replicas},
+            "suspend": True,
+        }
         pod |= {"terminationGracePeriodSeconds": 1}
         return apply_slow_job(gang_cluster, namespace, name, spec, pod=pod, hold=2, limits={GPU: 1})
 
@@ -57,27 +83,50 @@ def apply(gang_cluster, namespace, gpus):
 
 def start_together(*jobs):
     """Start suspended jobs with one command, so that their pods are created at the same time."""
-    jobs[0].kubectl("patch", "fj", *(job.name for job in jobs), "--type=merge", '--patch={"spec": {"suspend": false}}')
+    jobs[0].kubectl(
+        "patch",
+        "fj",
+        *(job.name for job in jobs),
+        "--type=merge",
+        '--patch={"spec": {"suspend": false}}',
+    )
 
 
 def gpu_holders(job):
-    workers = (pod for pod in job.pods() if pod["metadata"]["labels"]["fedcore.dev/role"] == "worker")
-    return [pod["metadata"]["name"] for pod in workers if "nodeName" in pod["spec"] and pod["status"]["phase"] in {"Pending", "Running"}]
+    workers = (
+        pod for pod in job.pods() if pod["metadata"]["labels"]["fedcore.dev/role"] == "worker"
+    )
+    return [
+        pod["metadata"]["name"]
+        for pod in workers
+        if "nodeName" in pod["spec"] and pod["status"]["phase"] in {"Pending", "Running"}
+    ]
 
 
-@pytest.mark.parametrize("repetition", [1, *(pytest.param(number, marks=pytest.mark.long) for number in range(2, 11))])
-def test_two_jobs_that_do_not_fit_together_take_turns(apply, operator, namespace, tmp_path, repetition):
+@pytest.mark.parametrize(
+    "repetition", [1, *(pytest.param(number, marks=pytest.mark.long) for number in range(2, 11))]
+)
+def test_two_jobs_that_do_not_fit_together_take_turns(
+    apply, operator, namespace, tmp_path, repetition
+):
     jobs = [apply(name, replicas=3, percent=100) for name in ("one", "two")]
     start_together(*jobs)
     wait_until("a job that trains", lambda: any(job.status().phase == "Running" for job in jobs))
     second, first = sorted(jobs, key=lambda job: job.status().phase != "Queued")
-    second.wait("the scheduler's refusal", lambda _: "Unschedulable" in second.condition("Queued")[2])
+    second.wait(
+        "the scheduler's refusal", lambda _: "Unschedulable" in second.condition("Queued")[2]
+    )
     second.patch({"startupDeadlineSeconds": 1})
     generation = second.get("fj", second.name)["metadata"]["generation"]
-    assert second.wait("the change", lambda status: status.observed_generation == generation).phase == "Queued"
+    assert (
+        second.wait("the change", lambda status: status.observed_generation == generation).phase
+        == "Queued"
+    )
     second.patch({"startupDeadlineSeconds": 1800})
     assert (len(gpu_holders(first)), gpu_holders(second), len(second.pods())) == (3, [], 3)
-    assert "has been queued for" in Fedjob.installed(second.cluster, namespace, tmp_path)("why", second.name)
+    assert "has been queued for" in Fedjob.installed(second.cluster, namespace, tmp_path)(
+        "why", second.name
+    )
     first.release()
     assert (first.wait_end(), second.wait_end()) == ("Completed", "Completed"), operator.log()
 
@@ -95,10 +144,18 @@ def test_a_job_trains_when_only_its_quorum_fits_and_survives_the_loss_of_a_worke
 
 
 def test_without_the_scheduler_a_job_holds_gpus_below_its_quorum(apply, namespace, tmp_path):
-    jobs = [apply(name, replicas=3, percent=100, schedulerName="default-scheduler") for name in ("one", "two")]
+    jobs = [
+        apply(name, replicas=3, percent=100, schedulerName="default-scheduler")
+        for name in ("one", "two")
+    ]
     start_together(*jobs)
     wait_until("all GPUs taken", lambda: sum(len(gpu_holders(job)) for job in jobs) == 4)
     stuck = min(jobs, key=lambda job: len(gpu_holders(job)))
     assert len(gpu_holders(stuck)) in {1, 2}
     fedjob = Fedjob.installed(stuck.cluster, namespace, tmp_path)
-    wait_until("why to say so", lambda: "and cannot start, because there is no room for a quorum" in fedjob("why", stuck.name))
+    wait_until(
+        "why to say so",
+        lambda: (
+            "and cannot start, because there is no room for a quorum" in fedjob("why", stuck.name)
+        ),
+    )

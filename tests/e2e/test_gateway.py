@@ -1,4 +1,6 @@
-"""Organizations outside the cluster take part in its jobs through the gateway, with processes and keys of their own."""
+"""Organizations outside the cluster take part in its jobs through the gateway, with processes and
+keys of their own.
+"""
 
 import csv
 import json
@@ -45,29 +47,59 @@ class Outside:
     def __init__(self, gateway, folder):
         self.gateway, self.folder, self.started = gateway, folder, []
         self.url = f"https://{host_port(gateway.host, gateway.port)}"
-        self.environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-        self.environment["PYTHONPATH"] = f"{REPOSITORY}:{REPOSITORY / 'tests/support'}"  # where the task is
+        self.environment = {
+            name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")
+        }
+        # Where the task is.
+        self.environment["PYTHONPATH"] = f"{REPOSITORY}:{REPOSITORY / 'tests/support'}"
         (folder / "ca.pem").write_bytes(gateway.ca)
 
     def start(self, *words, **variables):
         command = [sys.executable, "-m", "fedcore.cli.main", *map(str, words)]
-        process = subprocess.Popen(command, cwd=self.folder, env=self.environment | variables, stderr=subprocess.PIPE, text=True)
+        process = subprocess.Popen(
+            command,
+            cwd=self.folder,
+            env=self.environment | variables,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
         self.started.append(process)
         return process
 
     def site(self, name, state=None, entrypoint="drift_task:task", **variables):
-        """Start the side of an organization that allows everything; it has to find its jobs itself."""
+        """Start the side of an organization that allows everything; it has to find its
+        jobs itself.
+        """
         hub = ["--hub", self.url, "--hub-key", self.gateway.key, "--ca-file", "ca.pem"]
         parameters = dict.fromkeys(("seconds", "values", "held", "heldFrom"), "any")
         allowed = {"parameters": parameters, "limits": {"epochs": 1, "rounds": SLOW_ROUNDS}}
         rule = {"name": "*", "approval": "none", "entrypoint": entrypoint, **allowed}
         (self.folder / "site.yaml").write_text(json.dumps({"jobs": [rule]}))
-        return self.start("site", "run", "--key", f"{name}.key", "--state-dir", state or name, *hub, "--console-port=0", **variables)
+        return self.start(
+            "site",
+            "run",
+            "--key",
+            f"{name}.key",
+            "--state-dir",
+            state or name,
+            *hub,
+            "--console-port=0",
+            **variables,
+        )
 
     def worker(self, job, site, index):
         """Start a worker of a site, without the rest of its side."""
-        key = job.wait("public key", lambda status: status.coordinator.public_key).coordinator.public_key
-        address = ["--coordinator", f"{self.url}/jobs/{STUDY}/{job.name}", "--ca-file", "ca.pem", "--coordinator-key", key]
+        key = job.wait(
+            "public key", lambda status: status.coordinator.public_key
+        ).coordinator.public_key
+        address = [
+            "--coordinator",
+            f"{self.url}/jobs/{STUDY}/{job.name}",
+            "--ca-file",
+            "ca.pem",
+            "--coordinator-key",
+            key,
+        ]
         identity = ["--site", site, "--site-key", f"{site}.key", "--index", str(index)]
         return self.start("worker", *address, *identity, "--entrypoint", "drift_task:task")
 
@@ -107,41 +139,79 @@ def apply_study(cluster, name, rounds=ENDLESS_ROUNDS, masks="off", **quorum):
 
 
 @pytest.mark.timeout(1800, func_only=True, method="signal")
-def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(cluster, outside, tmp_path, monkeypatch):
+def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
+    cluster, outside, tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     with cluster.namespace() as namespace, ExitStack() as stack:
         fedjob, tables = Fedjob.installed(cluster, namespace, tmp_path), tmp_path / "tables"
-        invite = ["invite", f"--sites={','.join(study.HOSPITALS)}", f"--address={outside.url}", f"--ca-file={outside.folder / 'ca.pem'}"]
+        invite = [
+            "invite",
+            f"--sites={','.join(study.HOSPITALS)}",
+            f"--address={outside.url}",
+            f"--ca-file={outside.folder / 'ca.pem'}",
+        ]
         fedjob.ended(fedjob.program(["kubectl", "fedjob", *invite]))
         said = {
-            name: study.set_up(tmp_path / name, tmp_path / "federation.invitation", tables / f"{name}.csv", options)
+            name: study.set_up(
+                tmp_path / name, tmp_path / "federation.invitation", tables / f"{name}.csv", options
+            )
             for name, options in study.write_tables(tables).items()
         }
         for line in fedjob("admit", *(f"{name}/{name}.reply" for name in said)).splitlines()[1:-1]:
             fingerprint, name = line.strip().split("  ")
             assert fingerprint in said[name]
         *machines, pod = (tmp_path / name for name in said)
-        sites = [*map(stack.enter_context, [*map(study.site_as_process, machines), study.site_from_chart(pod, tables, cluster)])]
+        sites = [
+            *map(
+                stack.enter_context,
+                [
+                    *map(study.site_as_process, machines),
+                    study.site_from_chart(pod, tables, cluster),
+                ],
+            )
+        ]
 
-        jobs = [Job(cluster, namespace, f"heart-{folder}") for folder in ("statistics", "regression", "network")]
+        jobs = [
+            Job(cluster, namespace, f"heart-{folder}")
+            for folder in ("statistics", "regression", "network")
+        ]
         for job in jobs:
             fedjob("submit", str(study.EXAMPLE / job.name.removeprefix("heart-")), "--detach")
         waiting = ("hospital-a, hospital-b, hospital-c", "it is waiting for approval at the site")
-        jobs[0].wait("the reports", lambda now: now.progress and waiting in [(one.workers, one.reason) for one in now.progress.missing])
-        assert f"{waiting[0]}: each is waiting for approval at the site" in " ".join(fedjob("why", jobs[0].name).split())
+        jobs[0].wait(
+            "the reports",
+            lambda now: (
+                now.progress
+                and waiting in [(one.workers, one.reason) for one in now.progress.missing]
+            ),
+        )
+        assert f"{waiting[0]}: each is waiting for approval at the site" in " ".join(
+            fedjob("why", jobs[0].name).split()
+        )
         with ThreadPoolExecutor() as stewards:
             for job in jobs:
-                pages = stewards.map(partial(approve, job=job.name, comparison=True), [console for console, _ in sites])
+                pages = stewards.map(
+                    partial(approve, job=job.name, comparison=True),
+                    [console for console, _ in sites],
+                )
                 assert all("Study office" in page for page in pages)
         for job in jobs:
             job.wait_end(seconds=400)
             assert job.status().phase == "Succeeded", fedjob("why", job.name)
-            job.wait("the results at all sites", lambda status: not (status.delivery and status.delivery.sites))
+            job.wait(
+                "the results at all sites",
+                lambda status: not (status.delivery and status.delivery.sites),
+            )
 
         for _, execute in sites:
             assert "age,number,3," in execute("cat heart-statistics-*/results/statistics.csv")
-            rows = csv.DictReader(execute("cat heart-regression-*/results/coefficients.csv").splitlines())
-            assert {row["term"]: float(row["coefficient"]) for row in rows} == pytest.approx(study.fit_pooled(tables), rel=1e-6)
+            rows = csv.DictReader(
+                execute("cat heart-regression-*/results/coefficients.csv").splitlines()
+            )
+            assert {row["term"]: float(row["coefficient"]) for row in rows} == pytest.approx(
+                study.fit_pooled(tables), rel=1e-6
+            )
             assert "accuracy" in (report := execute("cat heart-network-*/results/report.html"))
             assert "Training alone vs. federated training" not in report
             assert "alone" in execute("cat heart-network-*/report.json")
@@ -153,12 +223,18 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(cl
             approve(console, job=job.name)
         job.wait_end(seconds=400)
         assert job.status().phase == "Succeeded", fedjob("why", job.name)
-        job.wait("the results at both sites", lambda status: not (status.delivery and status.delivery.sites))
+        job.wait(
+            "the results at both sites",
+            lambda status: not (status.delivery and status.delivery.sites),
+        )
         model = load_model(tmp_path / "fit/model.safetensors")
         for folder in machines:
             table = read_table(tables / f"{folder.name}.csv")
             squares = (model.predict(table)["probability"] - (table["num"] > 0)) ** 2
-            wait_until("the site's own result", lambda folder=folder: any(folder.glob("site/*/validation.csv")))
+            wait_until(
+                "the site's own result",
+                lambda folder=folder: any(folder.glob("site/*/validation.csv")),
+            )
             found = read_table(*folder.glob("site/*/validation.csv")).filter(metric="brier_score")
             assert found["value"].item() == pytest.approx(squares.mean())
 
@@ -169,13 +245,18 @@ def test_two_organisations_and_the_cluster_train_one_model(cluster, outside):
     job = apply_study(cluster, "sepsis", rounds=4, masks="required", percent=100)
     assert job.wait_end() == "Completed"
     reports = [f"{name}/sepsis-*/report.json" for name in SITES]
-    wait_until("what the sites keep", lambda: all(any(outside.folder.glob(report)) for report in reports))
+    wait_until(
+        "what the sites keep", lambda: all(any(outside.folder.glob(report)) for report in reports)
+    )
     for site in sites:
         site.terminate()
         assert site.wait(timeout=60) == 0
     known = cluster.get("fs/hospital", f"--namespace={STUDY}")["status"]
     assert (known["version"], known.get("refused", [])) == (__version__, [])
-    assert {pod["metadata"]["name"] for pod in job.pods()} == {"sepsis-coordinator-1", "sepsis-worker-2-1"}
+    assert {pod["metadata"]["name"] for pod in job.pods()} == {
+        "sepsis-coordinator-1",
+        "sepsis-worker-2-1",
+    }
     assert job.status().result.rounds == 4
 
 
@@ -193,7 +274,10 @@ def test_a_site_that_is_suspended_is_out_and_the_others_go_on(cluster, outside):
         reached = job.ask().round
         job.wait_asked(reached + 3)
         assert bank.poll() is None
-        job.wait("one is missing", lambda status: (status.workers.ready, status.progress.sites) == (2, "1"))
+        job.wait(
+            "one is missing",
+            lambda status: (status.workers.ready, status.progress.sites) == (2, "1"),
+        )
     finally:
         cluster.kubectl(*suspend, json.dumps({"spec": {"suspended": False}}))
         cluster.kubectl("delete", "fj/stroke", f"--namespace={STUDY}")
@@ -204,7 +288,10 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside)
     site, state = outside.site("hospital", "away", "held_task:Held"), outside.folder / "away"
     workers = {"replicas": 2, "sites": [{"name": "hospital", "indexes": "0"}]}
     spec = {"rounds": 4, "quorum": {"percent": 50}, "workers": workers, "cleanPodPolicy": "All"}
-    spec |= {"security": {"secureAggregation": {"mode": "off"}}, "coordinator": {"checkpoint": {"volumeClaimTemplate": CLAIM}}}
+    spec |= {
+        "security": {"secureAggregation": {"mode": "off"}},
+        "coordinator": {"checkpoint": {"volumeClaimTemplate": CLAIM}},
+    }
     job = apply_slow_job(cluster, STUDY, "away", spec, hold=3)
     job.wait("both workers", lambda status: status.workers.ready == 2, seconds=400)
     site.terminate()
@@ -224,7 +311,9 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside)
     (report,) = state.glob("away-*/report.json")
     assert json.loads(report.read_text())["model"]["sha256"] == ended.result.sha256
     assert (report.parent / "results/report.html").exists()
-    assert after == ended.model_copy(update={"delivery": after.delivery, "coordinator": after.coordinator})
+    assert after == ended.model_copy(
+        update={"delivery": after.delivery, "coordinator": after.coordinator}
+    )
     assert "hospital" in job.wait_event("ModelDelivered")
     wait_until("the cleanup", lambda: not job.pods())
 
@@ -241,19 +330,31 @@ def test_a_renewed_certificate_is_used_without_a_restart(cluster, outside):
     outside.gateway.renew_certificate()
     wait_until("the new certificate", lambda: serial() not in {"", before})
     after = cluster.get("pods", f"--namespace={SYSTEM}")["items"]
-    assert [pod["status"]["containerStatuses"][0]["restartCount"] for pod in after] == [0] * len(pods)
+    assert [pod["status"]["containerStatuses"][0]["restartCount"] for pod in after] == [0] * len(
+        pods
+    )
     assert {pod["metadata"]["uid"] for pod in after} == {pod["metadata"]["uid"] for pod in pods}
 
 
 def apply_large(cluster, name, megabytes, replicas, places, **more):
-    """Apply a job with a large model. The workers that are not at the hospital's ``places`` are pods, which need no gateway."""
+    """Apply a job with a large model.
+
+    The workers that are not at the hospital's ``places`` are pods, which need no gateway.
+    """
     workers = {
         "replicas": replicas,
         "sites": [{"name": "hospital", "indexes": places}] if places else [],
         "data": [{"indexes": "0-3", "resources": {"limits": {"memory": "3Gi"}}}],
     }
     task = {"parameters": {"seconds": "0", "values": str(megabytes * 250_000)}}
-    spec = {"rounds": 4, "quorum": {"percent": 100}, "evaluation": {"everyRounds": 0}, "task": task, "workers": workers, **more}
+    spec = {
+        "rounds": 4,
+        "quorum": {"percent": 100},
+        "evaluation": {"everyRounds": 0},
+        "task": task,
+        "workers": workers,
+        **more,
+    }
     spec["security"] = {"secureAggregation": {"mode": "off"}}
     return apply_slow_job(cluster, STUDY, name, spec)
 
@@ -262,21 +363,35 @@ def apply_large(cluster, name, megabytes, replicas, places, **more):
 def test_large_updates_through_the_gateway(cluster, outside):
     for pair in range(3):
         seconds = {}
-        for way, places in (("directly", ""), ("through the gateway", "0-3"))[:: -1 if pair % 2 else 1]:
+        for way, places in (("directly", ""), ("through the gateway", "0-3"))[
+            :: -1 if pair % 2 else 1
+        ]:
             job = apply_large(cluster, f"large-{way[0]}{pair}", 100, 4, places)
             for index in range(4 if places else 0):
                 outside.worker(job, "hospital", index)
             assert job.wait_end(seconds=900) == "Completed"
-            seconds[way] = statistics.median(float(one.seconds) for one in job.status().progress.recent_rounds)
+            seconds[way] = statistics.median(
+                float(one.seconds) for one in job.status().progress.recent_rounds
+            )
             record_figure(f"a round with 4 times 100 MB {way}", seconds[way], "s")
             job.kubectl("delete", "fj", job.name, "--cascade=foreground")
-        record_figure("through the gateway against directly", seconds["through the gateway"] / seconds["directly"], "times")
+        record_figure(
+            "through the gateway against directly",
+            seconds["through the gateway"] / seconds["directly"],
+            "times",
+        )
 
 
 @contextmanager
 def halted_in_upload(site, audit, number):
-    """Hold the worker of a site still when it has sent a part of its 300 MB for a round, and yield its process."""
-    wait_until(f"the update of round {number}", lambda: audit.exists() and f'"round": {number},' in audit.read_text(), seconds=600)
+    """Hold the worker of a site still when it has sent a part of its 300 MB for a round, and yield
+    its process.
+    """
+    wait_until(
+        f"the update of round {number}",
+        lambda: audit.exists() and f'"round": {number},' in audit.read_text(),
+        seconds=600,
+    )
     _watchdog, worker = psutil.Process(site.pid).children(recursive=True)
     began = worker.io_counters().write_chars
     wait_until("a part of it", lambda: worker.io_counters().write_chars - began > 20e6)
@@ -294,19 +409,35 @@ def test_whatever_dies_during_an_upload_costs_no_round(cluster, outside):
     with ExitStack() as stack:
 
         def start_proxy(port=0):
-            return stack.enter_context(running("squid", forwarding("squid", ""), port=port, hosts=""))
+            return stack.enter_context(
+                running("squid", forwarding("squid", ""), port=port, hosts="")
+            )
 
         proxy, audit = start_proxy(), outside.folder / "faults/audit.jsonl"
-        site = outside.site("hospital", state="faults", HTTPS_PROXY=f"http://127.0.0.1:{proxy.port}")
-        job = apply_large(cluster, "larger", 300, 2, "0", coordinator={"checkpoint": {"volumeClaimTemplate": CLAIM}})
+        site = outside.site(
+            "hospital", state="faults", HTTPS_PROXY=f"http://127.0.0.1:{proxy.port}"
+        )
+        job = apply_large(
+            cluster,
+            "larger",
+            300,
+            2,
+            "0",
+            coordinator={"checkpoint": {"volumeClaimTemplate": CLAIM}},
+        )
         with halted_in_upload(site, audit, 1) as worker:
             worker.kill()
         with halted_in_upload(site, audit, 2):
             os.kill(proxy.pid, signal.SIGKILL)
-            wait_until("the end of the proxy", lambda: psutil.Process(proxy.pid).status() == psutil.STATUS_ZOMBIE)
+            wait_until(
+                "the end of the proxy",
+                lambda: psutil.Process(proxy.pid).status() == psutil.STATUS_ZOMBIE,
+            )
         start_proxy(proxy.port)
         with halted_in_upload(site, audit, 3):
-            for pod in cluster.get("pods", f"--namespace={SYSTEM}", "--selector=app.kubernetes.io/component=gateway")["items"]:
+            for pod in cluster.get(
+                "pods", f"--namespace={SYSTEM}", "--selector=app.kubernetes.io/component=gateway"
+            )["items"]:
                 kill_container(cluster, SYSTEM, pod["metadata"]["name"])
         with halted_in_upload(site, audit, 4):
             kill_container(cluster, STUDY, "larger-coordinator-1")

@@ -1,4 +1,6 @@
-"""What is in each image, and what must not be, seen from inside a pod with a read-only root file system."""
+"""What is in each image, and what must not be, seen from inside a pod with a read-only root file
+system.
+"""
 
 import json
 
@@ -32,7 +34,7 @@ print(json.dumps({
     "prefix": sys.prefix,
     "writable": [path for path in ("/", "/opt/fedcore", "/tmp", "/var/lib/fedcore") if writable(path)],
 }))
-"""
+"""  # noqa: E501
 
 
 def check_contents(cluster, namespace, image, modules):
@@ -57,9 +59,21 @@ def image(request):
 @pytest.mark.parametrize(
     ("image", "modules"),
     [
-        pytest.param("coordinator_image", {"fedcore", "numpy", "aiohttp"}, id="the coordinator has neither torch nor kopf"),
-        pytest.param("numpy_worker_image", {"fedcore", "numpy", "aiohttp"}, id="the small worker has no torch"),
-        pytest.param("operator_image", {"fedcore", "numpy", "kopf", "kubernetes", "aiohttp"}, id="the operator has kopf and no torch"),
+        pytest.param(
+            "coordinator_image",
+            {"fedcore", "numpy", "aiohttp"},
+            id="the coordinator has neither torch nor kopf",
+        ),
+        pytest.param(
+            "numpy_worker_image",
+            {"fedcore", "numpy", "aiohttp"},
+            id="the small worker has no torch",
+        ),
+        pytest.param(
+            "operator_image",
+            {"fedcore", "numpy", "kopf", "kubernetes", "aiohttp"},
+            id="the operator has kopf and no torch",
+        ),
     ],
     indirect=["image"],
 )
@@ -75,8 +89,17 @@ def test_fedcore_starts(image, cluster, namespace):
 
 @pytest.mark.long
 def test_the_worker_has_the_torch_of_its_base_image(torch_worker_image, cluster, namespace):
-    check_contents(cluster, namespace, torch_worker_image, {"fedcore", "numpy", "torch", "torchvision", "aiohttp", "pip"})  # conda has pip
-    script = "import numpy, torch; from fedcore.tasks.mnist import task; print(torch.tensor(numpy.ones(3)).numpy().sum())"
+    # Conda has pip.
+    check_contents(
+        cluster,
+        namespace,
+        torch_worker_image,
+        {"fedcore", "numpy", "torch", "torchvision", "aiohttp", "pip"},
+    )
+    script = (
+        "import numpy, torch; from fedcore.tasks.mnist import task; "
+        "print(torch.tensor(numpy.ones(3)).numpy().sum())"
+    )
     seen = run(cluster, namespace, Pod("torch", torch_worker_image, ["python", "-c", script]))
     assert seen.exit_code == 0, seen.log
     assert seen.log.split()[-1] == "3.0"

@@ -1,4 +1,6 @@
-"""Who reaches whom in a namespace that enforces ``restricted`` and denies all traffic by default: the same probe from every kind of pod."""
+"""Who reaches whom in a namespace that enforces ``restricted`` and denies all traffic by default:
+the same probe from every kind of pod.
+"""
 
 import base64
 import json
@@ -59,7 +61,7 @@ if metrics:
     with urllib.request.urlopen("http://" + metrics + "/progress", timeout=4) as answer:
         found["progress"] = json.load(answer)["phase"]
 print(json.dumps(found))
-"""
+"""  # noqa: E501
 LISTEN = """
 import socket
 listening = socket.create_server(("", 8080))
@@ -80,7 +82,9 @@ def policy(name, labels, **spec):
 
 @pytest.fixture
 def guarded(cluster, namespace):
-    """Nobody may talk to anybody, but for two pods of the tests: one that may reach all, and one that all may reach."""
+    """Nobody may talk to anybody, but for two pods of the tests: one that may reach all, and one
+    that all may reach.
+    """
     cluster.apply(
         policy("default-deny", {}, policyTypes=["Ingress", "Egress"]),
         policy("strangers", {"app": "stranger"}, policyTypes=["Egress"], egress=[{}]),
@@ -90,10 +94,17 @@ def guarded(cluster, namespace):
     return namespace
 
 
-def test_only_who_may_reaches_a_coordinator_and_only_with_the_token(operator, cluster, guarded, numpy_worker_image):
-    values = {"task": {"parameters": {"seconds": "0.4", "values": str(MODEL_BYTES // 4)}}, "rounds": ENDLESS_ROUNDS}
+def test_only_who_may_reaches_a_coordinator_and_only_with_the_token(
+    operator, cluster, guarded, numpy_worker_image
+):
+    values = {
+        "task": {"parameters": {"seconds": "0.4", "values": str(MODEL_BYTES // 4)}},
+        "rounds": ENDLESS_ROUNDS,
+    }
     job = apply_slow_job(cluster, guarded, "closed", values)
-    listener = Pod("listener", numpy_worker_image, ["python", "-c", LISTEN], labels={"app": "listener"})
+    listener = Pod(
+        "listener", numpy_worker_image, ["python", "-c", LISTEN], labels={"app": "listener"}
+    )
     cluster.apply(listener.manifest(), namespace=guarded)
     wait_ready(cluster, guarded, "listener")
     job.wait_quorum()
@@ -102,17 +113,29 @@ def test_only_who_may_reaches_a_coordinator_and_only_with_the_token(operator, cl
     elsewhere, api = f"{address}:8080", "kubernetes.default.svc:443"
     targets = {"TARGETS": f"{rpc} {metrics} {elsewhere} {api}"}
     uid = job.get("fj", "closed")["metadata"]["uid"]
-    token = base64.b64decode(job.get("secret", f"closed-{uid[:8]}-join-0-1")["data"]["worker-0"]).decode()
+    token = base64.b64decode(
+        job.get("secret", f"closed-{uid[:8]}-join-0-1")["data"]["worker-0"]
+    ).decode()
     worker_labels = {"fedcore.dev/job": "closed", "fedcore.dev/role": "worker"}
 
     def probe(name, labels, environment, namespace=guarded):
-        pod = Pod(name, numpy_worker_image, ["python", "-c", PROBE], {**targets, **environment}, labels=labels)
+        pod = Pod(
+            name,
+            numpy_worker_image,
+            ["python", "-c", PROBE],
+            {**targets, **environment},
+            labels=labels,
+        )
         cluster.apply(pod.manifest(), namespace=namespace)
         return name, namespace
 
     probes = [
         probe("stranger", {"app": "stranger"}, {"OPEN": elsewhere, "CLOSED": rpc}),
-        probe("like-a-worker", worker_labels, {"OPEN": rpc, "CLOSED": elsewhere, "RPC": rpc, "TOKEN": token}),
+        probe(
+            "like-a-worker",
+            worker_labels,
+            {"OPEN": rpc, "CLOSED": elsewhere, "RPC": rpc, "TOKEN": token},
+        ),
         probe(
             "like-the-operator",
             {**OPERATOR_LABELS, "app": "probe"},
@@ -123,21 +146,46 @@ def test_only_who_may_reaches_a_coordinator_and_only_with_the_token(operator, cl
     try:
         stranger, worker, scraper = (json.loads(_log(cluster, *one)) for one in probes)
     finally:
-        cluster.kubectl("delete", "pod", "like-the-operator", f"--namespace={operator.namespace}", "--wait=false")
+        cluster.kubectl(
+            "delete",
+            "pod",
+            "like-the-operator",
+            f"--namespace={operator.namespace}",
+            "--wait=false",
+        )
 
-    assert stranger["reached"] == {rpc: "blocked", metrics: "blocked", elsewhere: "open", api: "open"}, "it can reach what lets it in"
-    assert worker["reached"] == {rpc: "open", metrics: "blocked", elsewhere: "blocked", api: "blocked"}, "only the coordinator, and DNS"
+    assert stranger["reached"] == {
+        rpc: "blocked",
+        metrics: "blocked",
+        elsewhere: "open",
+        api: "open",
+    }, "it can reach what lets it in"
+    assert worker["reached"] == {
+        rpc: "open",
+        metrics: "blocked",
+        elsewhere: "blocked",
+        api: "blocked",
+    }, "only the coordinator, and DNS"
     assert (scraper["reached"][rpc], scraper["reached"][metrics]) == ("blocked", "open")
     assert scraper["progress"] == "Running"
 
     assert [status for status, _ in worker["http"]] == [401, 401, 401]
     assert max(size for _, size in worker["http"]) < 1000, "nothing of the model"
-    assert worker["no token"] == worker["wrong token"] == worker["token of another"] == FaultCode.UNAUTHORIZED
+    assert (
+        worker["no token"]
+        == worker["wrong token"]
+        == worker["token of another"]
+        == FaultCode.UNAUTHORIZED
+    )
     assert set(worker["guessed session"]) <= {FaultCode.UNAUTHORIZED, FaultCode.UNKNOWN_SESSION}
-    assert worker["right token"] == FaultCode.NAME_IN_USE, "the token is right, and its worker is live"
+    assert worker["right token"] == FaultCode.NAME_IN_USE, (
+        "the token is right, and its worker is live"
+    )
 
     status = job.status()
-    assert (status.phase, status.restarts, status.workers.disruptions) == ("Running", 0, 0), "it was there to be reached, and took no harm"
+    assert (status.phase, status.restarts, status.workers.disruptions) == ("Running", 0, 0), (
+        "it was there to be reached, and took no harm"
+    )
     job.wait("all workers in the progress", lambda status: status.progress.registered == 3)
 
 
@@ -149,7 +197,9 @@ def _log(cluster, name, namespace):
 
 @pytest.mark.long
 def test_a_secret_that_is_lost_comes_back_the_same(operator, cluster, guarded):
-    job = apply_slow_job(cluster, guarded, "keys", {"workers": {"replicas": 2}, "rounds": 5}, hold=2)
+    job = apply_slow_job(
+        cluster, guarded, "keys", {"workers": {"replicas": 2}, "rounds": 5}, hold=2
+    )
     job.wait_quorum()
     name = f"keys-{job.get('fj', 'keys')['metadata']['uid'][:8]}-join-0-1"
     before = job.get("secret", name)
@@ -175,7 +225,8 @@ def test_a_secret_that_is_lost_comes_back_the_same(operator, cluster, guarded):
 def test_a_worker_with_a_wrong_token_ends_the_job_in_words(operator, cluster, namespace):
     """On a node of its own: a kubelet keeps a Secret for as long as a pod there mounts it."""
     here, there = [
-        {"kubernetes.io/hostname": node["metadata"]["labels"]["kubernetes.io/hostname"]} for node in cluster.get("nodes")["items"][:2]
+        {"kubernetes.io/hostname": node["metadata"]["labels"]["kubernetes.io/hostname"]}
+        for node in cluster.get("nodes")["items"][:2]
     ]
     data = [{"indexes": "0", "nodeSelector": here}, {"indexes": "1", "nodeSelector": there}]
     spec = {
@@ -189,7 +240,10 @@ def test_a_worker_with_a_wrong_token_ends_the_job_in_words(operator, cluster, na
     name = f"wrong-{job.get('fj', 'wrong')['metadata']['uid'][:8]}-join-0-1"
     job.kubectl("delete", "secret", name)
     wrong = {"worker-1": base64.b64encode(b"wrong").decode()}
-    cluster.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": wrong}, namespace=namespace)
+    cluster.apply(
+        {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": wrong},
+        namespace=namespace,
+    )
     job.kubectl("scale", "fj", "wrong", "--replicas=2")
     assert job.wait_end() == "NonRetryableExit", operator.log()
     message = job.condition("Failed")[2]

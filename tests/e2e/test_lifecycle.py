@@ -1,4 +1,6 @@
-"""A release of the chart from an older version to its end, with jobs that outlive it, on a cluster of its own."""
+"""A release of the chart from an older version to its end, with jobs that outlive it, on a cluster
+of its own.
+"""
 
 import json
 import re
@@ -51,7 +53,9 @@ def old_chart(tmp_path):
     """The chart as an older version might have been, with a field less in the CRD."""
     chart = shutil.copytree(CHART, tmp_path / "fedcore")
     versions = yaml.safe_load((chart / "Chart.yaml").read_text())
-    (chart / "Chart.yaml").write_text(yaml.safe_dump(versions | {"version": OLD, "appVersion": OLD}))
+    (chart / "Chart.yaml").write_text(
+        yaml.safe_dump(versions | {"version": OLD, "appVersion": OLD})
+    )
     path = chart / "files/crds/federatedjobs.yaml"
     crd = yaml.safe_load(path.read_text())
     spec = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]
@@ -63,25 +67,53 @@ def old_chart(tmp_path):
 
 
 def values(*more):
-    return ["--wait", "--timeout=180s", *own_images(), "--set=progress.pollSeconds=1,log.format=text", *more]
+    return [
+        "--wait",
+        "--timeout=180s",
+        *own_images(),
+        "--set=progress.pollSeconds=1,log.format=text",
+        *more,
+    ]
 
 
 def make_namespaces(cluster, *names):
     labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-    cluster.apply(*({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}} for name in names))
+    cluster.apply(
+        *(
+            {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
+            for name in names
+        )
+    )
 
 
 def set_pace(cluster, seconds):
-    sources = {name: (REPOSITORY / "tests/support" / name).read_text("utf-8") for name in ("drift_task.py", "paced_task.py")}
-    config = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "task"}, "data": {**sources, "seconds": seconds}}
+    sources = {
+        name: (REPOSITORY / "tests/support" / name).read_text("utf-8")
+        for name in ("drift_task.py", "paced_task.py")
+    }
+    config = {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": "task"},
+        "data": {**sources, "seconds": seconds},
+    }
     cluster.apply(config, namespace=JOBS)
 
 
 def apply_paced_job(cluster, name):
     set_pace(cluster, SLOW)
     mount = {"name": "task", "mountPath": "/task", "readOnly": True}
-    container = {"name": "worker", "env": [{"name": "PYTHONPATH", "value": "/task"}], "volumeMounts": [mount]}
-    template = {"spec": {"containers": [container], "volumes": [{"name": "task", "configMap": {"name": "task"}}]}}
+    container = {
+        "name": "worker",
+        "env": [{"name": "PYTHONPATH", "value": "/task"}],
+        "volumeMounts": [mount],
+    }
+    template = {
+        "spec": {
+            "containers": [container],
+            "volumes": [{"name": "task", "configMap": {"name": "task"}}],
+        }
+    }
     claim = {"spec": {"storageClassName": "local", "resources": {"requests": {"storage": "10Mi"}}}}
     spec = {
         "rounds": ROUNDS,
@@ -94,11 +126,19 @@ def apply_paced_job(cluster, name):
 
 
 def uids(job):
-    return {pod["metadata"]["name"]: pod["metadata"]["uid"] for pod in job.get("pods", "--selector=fedcore.dev/job")["items"]}
+    return {
+        pod["metadata"]["name"]: pod["metadata"]["uid"]
+        for pod in job.get("pods", "--selector=fedcore.dev/job")["items"]
+    }
 
 
 def operator_uids(cluster, namespace):
-    return {pod["metadata"]["uid"] for pod in cluster.get("pods", f"--selector={OPERATOR}", f"--namespace={namespace}")["items"]}
+    return {
+        pod["metadata"]["uid"]
+        for pod in cluster.get("pods", f"--selector={OPERATOR}", f"--namespace={namespace}")[
+            "items"
+        ]
+    }
 
 
 @contextmanager
@@ -110,7 +150,9 @@ def timed(what):
 
 
 def trains_on(job):
-    """Wait until the coordinator closes rounds that it had not closed: it is asked, not the operator."""
+    """Wait until the coordinator closes rounds that it had not closed: it is asked, not the
+    operator.
+    """
 
     def closed():
         return job.kubectl("logs", f"{job.name}-coordinator-1").count("round_closed")
@@ -120,10 +162,20 @@ def trains_on(job):
 
 
 def accepts_new_field(cluster):
-    job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "new"}}
+    job = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "new"},
+    }
     spec = {"rounds": 1, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 1}, NEW_FIELD: 60}
     try:
-        cluster.kubectl("create", "--dry-run=server", "--validate=strict", "--filename=-", stdin=json.dumps(job | {"spec": spec}))
+        cluster.kubectl(
+            "create",
+            "--dry-run=server",
+            "--validate=strict",
+            "--filename=-",
+            stdin=json.dumps(job | {"spec": spec}),
+        )
     except ClusterError as error:
         if f'unknown field "spec.{NEW_FIELD}"' in str(error):
             return False
@@ -134,19 +186,31 @@ def accepts_new_field(cluster):
 def every_object(cluster):
     """All objects of all kinds that can be listed."""
     kinds = cluster.kubectl("api-resources", "--verbs=list,get", "--output=name").split()
-    return cluster.get(",".join(kind for kind in kinds if kind != "componentstatuses"), "--all-namespaces")["items"]
+    return cluster.get(
+        ",".join(kind for kind in kinds if kind != "componentstatuses"), "--all-namespaces"
+    )["items"]
 
 
 def assert_unmarked(cluster):
     """No finalizer but Kubernetes' own on any object, and no mark of kopf."""
     objects = every_object(cluster)
-    assert {"FederatedJob", "CustomResourceDefinition", "Pod", "Secret", "NetworkPolicy"} <= {one["kind"] for one in objects}
+    assert {"FederatedJob", "CustomResourceDefinition", "Pod", "Secret", "NetworkPolicy"} <= {
+        one["kind"] for one in objects
+    }
     for one in objects:
         metadata = one["metadata"]
         name = f"{one['kind']} {metadata.get('namespace', '')}/{metadata['name']}"
-        foreign = [one for one in metadata.get("finalizers", ()) if not re.search(r"\b(kubernetes|k8s)\.io(/|$)", one)]
+        foreign = [
+            one
+            for one in metadata.get("finalizers", ())
+            if not re.search(r"\b(kubernetes|k8s)\.io(/|$)", one)
+        ]
         assert foreign == [], name
-        assert not [mark for mark in {**metadata.get("annotations", {}), **metadata.get("labels", {})} if "kopf" in mark], name
+        assert not [
+            mark
+            for mark in {**metadata.get("annotations", {}), **metadata.get("labels", {})}
+            if "kopf" in mark
+        ], name
 
 
 @pytest.mark.long
@@ -160,7 +224,8 @@ def test_jobs_outlive_the_release_that_started_them(cluster, old_chart):
     pods, operator = uids(job), operator_uids(cluster, SYSTEM)
     assert len(pods) == 4
 
-    # An upgrade: the CRD has its new field, the operator is another one, the pods of the job are the same.
+    # An upgrade: the CRD has its new field, the operator is another one, the pods of the job are
+    # the same.
     with timed("helm upgrade with a changed CRD, until the new operator is ready"):
         cluster.helm("upgrade", *release, *values())
     assert accepts_new_field(cluster)
@@ -179,25 +244,46 @@ def test_jobs_outlive_the_release_that_started_them(cluster, old_chart):
     job.kubectl("delete", "pod", "long-worker-1-1", "--wait=true")
     trains_on(job)
 
-    # Another release, under another name, has to be told that the CRD is its own now, and goes on with the job.
+    # Another release, under another name, has to be told that the CRD is its own now, and goes on
+    # with the job.
     with pytest.raises(ClusterError, match="exists and cannot be imported"):
         cluster.helm("install", "other", CHART, f"--namespace={SYSTEM}", *values())
-    with timed("helm install of another release, until a worker that died without an operator is replaced"):
-        cluster.helm("install", "other", CHART, f"--namespace={SYSTEM}", "--take-ownership", *values())
-        job.wait("worker's replacement", lambda status: status.workers.ready == 3 and status.workers.disruptions == 1)
-    # Workers trust the authority that they knew from the start: the new coordinator's certificate is of the same.
+    with timed(
+        "helm install of another release, until a worker that died without an operator is replaced"
+    ):
+        cluster.helm(
+            "install", "other", CHART, f"--namespace={SYSTEM}", "--take-ownership", *values()
+        )
+        job.wait(
+            "worker's replacement",
+            lambda status: status.workers.ready == 3 and status.workers.disruptions == 1,
+        )
+    # Workers trust the authority that they knew from the start: the new coordinator's certificate
+    # is of the same.
     job.delete_pod("coordinator-1")
-    job.wait("second attempt", lambda status: status.coordinator.attempt == 2 and status.coordinator.ready)
+    job.wait(
+        "second attempt",
+        lambda status: status.coordinator.attempt == 2 and status.coordinator.ready,
+    )
     set_pace(cluster, FAST)
     assert job.wait_end() == "Completed"
     status = job.status()
     assert (status.result.rounds, status.restarts) == (ROUNDS, 0)
-    assert (status.workers.disruptions, status.coordinator.disruptions, status.workers.restarts) == (1, 1, 0)
-    kept = {name: uid for name, uid in pods.items() if name not in {"long-worker-1-1", "long-coordinator-1"}}
+    assert (
+        status.workers.disruptions,
+        status.coordinator.disruptions,
+        status.workers.restarts,
+    ) == (1, 1, 0)
+    kept = {
+        name: uid
+        for name, uid in pods.items()
+        if name not in {"long-worker-1-1", "long-coordinator-1"}
+    }
     assert kept.items() <= uids(job).items(), "workers that nobody touched"
     assert_unmarked(cluster)
 
-    # And nothing hangs: neither the job, nor its namespace with a running one, nor the release, nor the CRD with all jobs.
+    # And nothing hangs: neither the job, nor its namespace with a running one, nor the release, nor
+    # the CRD with all jobs.
     with timed("kubectl delete of a finished job"):
         job.kubectl("delete", "fj", "long", "--timeout=120s")
     running = apply_paced_job(cluster, "running")
@@ -205,16 +291,28 @@ def test_jobs_outlive_the_release_that_started_them(cluster, old_chart):
     with timed("kubectl delete of a namespace with a running job, until it is gone"):
         cluster.kubectl("delete", f"namespace/{JOBS}", "--timeout=120s")
     cluster.helm("uninstall", "other", f"--namespace={SYSTEM}", "--wait", "--timeout=180s")
-    cluster.kubectl("delete", "crd", "federatedjobs.fedcore.dev", "federatedsites.fedcore.dev", "--timeout=120s")
-    wait_until("all that was deleted to be gone", lambda: not any("deletionTimestamp" in one["metadata"] for one in every_object(cluster)))
+    cluster.kubectl(
+        "delete", "crd", "federatedjobs.fedcore.dev", "federatedsites.fedcore.dev", "--timeout=120s"
+    )
+    wait_until(
+        "all that was deleted to be gone",
+        lambda: not any("deletionTimestamp" in one["metadata"] for one in every_object(cluster)),
+    )
 
 
 @pytest.fixture
 def digest(cluster):
-    """Make the operator's image known to the nodes by its digest too, as a registry would; return that."""
+    """Make the operator's image known to the nodes by its digest too, as a registry would; return
+    that.
+    """
     known = reference("operator")
     images = ("ctr", "--namespace=k8s.io", "images")
-    digest = cluster.machine(cluster.nodes[0]).run(*images, "list", f"name=={known}").splitlines()[1].split()[2]
+    digest = (
+        cluster.machine(cluster.nodes[0])
+        .run(*images, "list", f"name=={known}")
+        .splitlines()[1]
+        .split()[2]
+    )
     for node in cluster.nodes:
         cluster.machine(node).run(*images, "tag", known, f"{known.rsplit(':', 1)[0]}@{digest}")
     return digest
@@ -235,34 +333,63 @@ def test_two_releases_serve_their_own_namespaces_and_nothing_else(cluster, diges
     make_namespaces(cluster, "one-system", "two-system", "y", "b", "nobody")
     cluster.kubectl("apply", "--server-side", f"--filename={REPOSITORY}/crds")
     pair = authority("ours", now=datetime.now(UTC), valid=timedelta(days=9))
-    given = {"ca.crt": pair.certificate.decode(), "ca.key": pair.key.decode(), "token.key": "0f" * 32}
-    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "given"}, "stringData": given}
+    given = {
+        "ca.crt": pair.certificate.decode(),
+        "ca.key": pair.key.decode(),
+        "token.key": "0f" * 32,
+    }
+    secret = {
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": {"name": "given"},
+        "stringData": given,
+    }
     cluster.apply(secret, namespace="one-system")
 
-    # Neither needs a right of the whole cluster: the CRD is there, and nothing is added to Kubernetes' own roles.
+    # Neither needs a right of the whole cluster: the CRD is there, and nothing is added to
+    # Kubernetes' own roles.
     lesser = "--set=crds.install=false,rbac.aggregate=false"
     served = {"one": "y", "two": "b"}
     own = {"one": ["--set=ca.existingSecret=given"], "two": [f"--set=image.digest={digest}"]}
 
     def install(name):
         cluster.helm(
-            "install", name, CHART, f"--namespace={name}-system", *values(lesser, f'--set-json=namespaces=["{served[name]}"]', *own[name])
+            "install",
+            name,
+            CHART,
+            f"--namespace={name}-system",
+            *values(lesser, f'--set-json=namespaces=["{served[name]}"]', *own[name]),
         )
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(install, served))
     jobs = {
-        namespace: apply_job(cluster, namespace, "digits", {"rounds": 2, "workers": {"replicas": 2}}) for namespace in ("nobody", "y", "b")
+        namespace: apply_job(
+            cluster, namespace, "digits", {"rounds": 2, "workers": {"replicas": 2}}
+        )
+        for namespace in ("nobody", "y", "b")
     }
-    assert [jobs[namespace].wait_end() for namespace in served.values()] == ["Completed", "Completed"]
+    assert [jobs[namespace].wait_end() for namespace in served.values()] == [
+        "Completed",
+        "Completed",
+    ]
     assert jobs["nobody"].get("fj", "digits")["status"] == {"observedGeneration": 0}
     assert jobs["nobody"].get("pods")["items"] == []
 
-    rights = {name: [place for place in jobs if allowed(cluster, f"system:serviceaccount:{name}-system:{name}", place)] for name in served}
+    rights = {
+        name: [
+            place
+            for place in jobs
+            if allowed(cluster, f"system:serviceaccount:{name}-system:{name}", place)
+        ]
+        for name in served
+    }
     assert rights == {name: [namespace] for name, namespace in served.items()}
     for kind in ("clusterroles", "clusterrolebindings"):
         assert cluster.get(kind, "--selector=app.kubernetes.io/name=fedcore")["items"] == []
-    secrets = [one["metadata"]["name"] for one in cluster.get("secrets", "--namespace=one-system")["items"]]
+    secrets = [
+        one["metadata"]["name"] for one in cluster.get("secrets", "--namespace=one-system")["items"]
+    ]
     assert "given" in secrets
     assert "fedcore-ca" not in secrets
     (pod,) = cluster.get("pods", f"--selector={OPERATOR}", "--namespace=two-system")["items"]

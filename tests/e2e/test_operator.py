@@ -1,4 +1,6 @@
-"""The operator on a real cluster: a job from apply to its end, and what is left of an operator that dies meanwhile: nothing."""
+"""The operator on a real cluster: a job from apply to its end, and what is left of an operator that
+dies meanwhile: nothing.
+"""
 
 import pytest
 
@@ -16,7 +18,11 @@ def test_a_job_is_applied_and_trained(operator, cluster, namespace):
     assert float(line[6]) > 0.85
     assert line[8] == "0", "no restarts"
     status = job.status()
-    assert (status.result.reason, status.result.rounds, len(status.result.sha256)) == ("Completed", 10, 64)
+    assert (status.result.reason, status.result.rounds, len(status.result.sha256)) == (
+        "Completed",
+        10,
+        64,
+    )
     job.wait_event("Completed")
     job.wait_event("Started")
     marks = job.get("fj", "mnist")["metadata"]
@@ -25,8 +31,12 @@ def test_a_job_is_applied_and_trained(operator, cluster, namespace):
 
 
 def test_the_charts_own_test_passes(operator, cluster):
-    """With the chart's default value for ``dns``, though the DNS of the test cluster is not a pod."""
-    said = cluster.helm("test", operator.release, f"--namespace={operator.namespace}", "--logs", "--timeout=300s")
+    """With the chart's default value for ``dns``, though the DNS of the test cluster is not
+    a pod.
+    """
+    said = cluster.helm(
+        "test", operator.release, f"--namespace={operator.namespace}", "--logs", "--timeout=300s"
+    )
     assert "ok: the operator is ready" in said
     assert "ok: profile default in namespace default: DNS resolves" in said
     assert "ok: profile default in namespace default: its volume is writable" in said
@@ -35,15 +45,26 @@ def test_the_charts_own_test_passes(operator, cluster):
 
 def test_a_template_with_a_typo_is_not_accepted_and_can_be_repaired(operator, cluster, namespace):
     template = {"spec": {"containers": [{"name": "worker", "resorces": {}}]}}
-    job = apply_job(cluster, namespace, "template", {"workers": {"replicas": 2, "template": template}})
+    job = apply_job(
+        cluster, namespace, "template", {"workers": {"replicas": 2, "template": template}}
+    )
     job.wait("verdict", lambda status: status.conditions)
     assert job.condition("Accepted")[:2] == ("False", "InvalidPodTemplate"), operator.log()
     assert job.get("pods")["items"] == []
-    job.kubectl("patch", "fj", "template", "--type=merge", "--patch", '{"spec": {"workers": {"template": null}}}')
+    job.kubectl(
+        "patch",
+        "fj",
+        "template",
+        "--type=merge",
+        "--patch",
+        '{"spec": {"workers": {"template": null}}}',
+    )
     assert job.wait_end() == "Completed", operator.log()
 
 
-def test_without_a_volume_an_evicted_coordinator_begins_again_and_says_so(operator, cluster, namespace):
+def test_without_a_volume_an_evicted_coordinator_begins_again_and_says_so(
+    operator, cluster, namespace
+):
     job = apply_slow_job(cluster, namespace, "slow", {"rounds": 5}, hold=2)
     job.wait_quorum()
     job.evict("coordinator-1")
@@ -64,7 +85,12 @@ def test_an_operator_killed_again_and_again_changes_nothing(operator, cluster, n
         operator.kill()
     assert job.wait_end() == "Completed", operator.log()
     status = job.status()
-    assert (status.workers.restarts, status.workers.disruptions, status.restarts, status.coordinator.attempt) == (0, 0, 0, 1)
+    assert (
+        status.workers.restarts,
+        status.workers.disruptions,
+        status.restarts,
+        status.coordinator.attempt,
+    ) == (0, 0, 0, 1)
     assert status.result.rounds == SLOW_ROUNDS
     pods = sorted(pod["metadata"]["name"] for pod in job.get("pods")["items"])
     assert pods == ["slow-coordinator-1", "slow-worker-0-1", "slow-worker-1-1", "slow-worker-2-1"]

@@ -1,4 +1,6 @@
-"""The operator killed at random instants, twenty times during a job to which faults happen: the end is that of a job without them."""
+"""The operator killed at random instants, twenty times during a job to which faults happen: the end
+is that of a job without them.
+"""
 
 import os
 import random
@@ -23,7 +25,9 @@ SUSPENDED = {6, 13}
 """Before these kills the job is suspended, and after them it is resumed."""
 
 
-def test_an_operator_killed_twenty_times_at_random_changes_nothing(operator, local_cluster, namespace, numpy_worker_image):
+def test_an_operator_killed_twenty_times_at_random_changes_nothing(
+    operator, local_cluster, namespace, numpy_worker_image
+):
     seed = int(os.environ.get("FEDCORE_SEED") or secrets.randbelow(2**31))
     print(f"FEDCORE_SEED={seed} repeats the choices")
     chance = random.Random(seed)
@@ -39,7 +43,10 @@ def test_an_operator_killed_twenty_times_at_random_changes_nothing(operator, loc
     with recorded(local_cluster, namespace) as history:
         calm = apply_slow_job(local_cluster, namespace, "calm", exact)
         hit = apply_slow_job(
-            local_cluster, namespace, "hit", {**exact, **volume, "workers": {"replicas": WORKERS, "maxRestartsPerWorker": 100}}
+            local_cluster,
+            namespace,
+            "hit",
+            {**exact, **volume, "workers": {"replicas": WORKERS, "maxRestartsPerWorker": 100}},
         )
         hit.wait_quorum()
         for number in range(KILLS):
@@ -55,7 +62,9 @@ def test_an_operator_killed_twenty_times_at_random_changes_nothing(operator, loc
             operator.kill()
             if number in SUSPENDED:
                 hit.patch({"suspend": False})
-        assert hit.status().completion_time is None, "it has ended before the last kill: raise ROUNDS"
+        assert hit.status().completion_time is None, (
+            "it has ended before the last kill: raise ROUNDS"
+        )
         for job in (calm, hit):
             assert job.wait_end(seconds=600) == "Completed", operator.log()
         run = read_run(hit, numpy_worker_image)
@@ -67,28 +76,53 @@ def test_an_operator_killed_twenty_times_at_random_changes_nothing(operator, loc
     assert status.result.sha256 == undisturbed.result.sha256
     assert status.workers.restarts == status.restarts == done["worker killed"]
     assert status.workers.disruptions == done["worker deleted"]
-    assert (status.coordinator.disruptions, status.coordinator.restarts) == (done["coordinator deleted"], 0)
-    assert (undisturbed.restarts, undisturbed.workers.disruptions, undisturbed.coordinator.attempt) == (0, 0, 1)
-    assert sorted(history.made("calm")) == ["coordinator-1", *(f"worker-{index}-1" for index in range(WORKERS))]
+    assert (status.coordinator.disruptions, status.coordinator.restarts) == (
+        done["coordinator deleted"],
+        0,
+    )
+    assert (
+        undisturbed.restarts,
+        undisturbed.workers.disruptions,
+        undisturbed.coordinator.attempt,
+    ) == (0, 0, 1)
+    assert sorted(history.made("calm")) == [
+        "coordinator-1",
+        *(f"worker-{index}-1" for index in range(WORKERS)),
+    ]
     record_figure("kills of the operator, every fifth by SIGKILL", KILLS, "kills")
-    record_figure("faults and suspensions of the job between them", sum(done.values()) + len(SUSPENDED), "faults")
-    record_figure("versions of status and pods checked", len(history.jobs) + len(history.pods), "versions")
+    record_figure(
+        "faults and suspensions of the job between them",
+        sum(done.values()) + len(SUSPENDED),
+        "faults",
+    )
+    record_figure(
+        "versions of status and pods checked", len(history.jobs) + len(history.pods), "versions"
+    )
 
 
 def _whole(job):
     """The pods of the job if the current attempts, and nobody else, are there and ready."""
     status = job.status()
     attempts = {one.index: one.attempt for one in status.worker_indexes}
-    current = {f"{job.name}-worker-{index}-{attempts.get(index, status.attempt_base)}" for index in range(WORKERS)}
+    current = {
+        f"{job.name}-worker-{index}-{attempts.get(index, status.attempt_base)}"
+        for index in range(WORKERS)
+    }
     living = [pod for pod in job.pods() if pod["status"]["phase"] in {"Pending", "Running"}]
     whole = [pod for pod in living if is_ready(pod) and "deletionTimestamp" not in pod["metadata"]]
     names = {pod["metadata"]["name"] for pod in whole}
-    is_whole = status.phase == "Running" and len(living) == len(whole) and names == current | {status.coordinator.pod_name}
+    is_whole = (
+        status.phase == "Running"
+        and len(living) == len(whole)
+        and names == current | {status.coordinator.pod_name}
+    )
     return whole if is_whole else []
 
 
 def _harm(job, cluster, chance):
-    """Do something to the job if it is whole, and say what: a fault on top of another could not be counted from here."""
+    """Do something to the job if it is whole, and say what: a fault on top of another could not be
+    counted from here.
+    """
     whole = _whole(job)
     if not whole:
         return None
@@ -104,7 +138,11 @@ def _harm(job, cluster, chance):
 
     def has_ended():
         found = [one for one in job.pods() if one["metadata"]["uid"] == uid]
-        return not found or found[0]["status"]["phase"] == "Failed" or "deletionTimestamp" in found[0]["metadata"]
+        return (
+            not found
+            or found[0]["status"]["phase"] == "Failed"
+            or "deletionTimestamp" in found[0]["metadata"]
+        )
 
     wait_until(f"end of {name}", has_ended)
     return what

@@ -1,4 +1,6 @@
-"""The operator as a process before an API server without nodes: what it logs, whether it is ready, and changes that no schema refuses."""
+"""The operator as a process before an API server without nodes: what it logs, whether it is ready,
+and changes that no schema refuses.
+"""
 
 import asyncio
 import gzip
@@ -30,8 +32,12 @@ AGAIN = {"indexes": "0", "claimName": "another", "mountPath": "/data"}
 
 @pytest.fixture(scope="module")
 def place(apiserver, tmp_path_factory):
-    with apiserver.namespace() as namespace, site(apiserver, tmp_path_factory.mktemp("operator"), namespace) as place:
-        apiserver.kubectl("delete", "fj", "--all", "--all-namespaces")  # other modules delete their namespaces without waiting
+    with (
+        apiserver.namespace() as namespace,
+        site(apiserver, tmp_path_factory.mktemp("operator"), namespace) as place,
+    ):
+        # Other modules delete their namespaces without waiting.
+        apiserver.kubectl("delete", "fj", "--all", "--all-namespaces")
         yield place
 
 
@@ -47,7 +53,12 @@ def test_one_leads_and_one_follows_and_both_log_as_they_are_told(place, namespac
         one.wait_ready()
         job = apply_job(place.cluster, namespace, "logged", {"suspend": True})
         job.wait("verdict", lambda status: status.conditions)
-        with place.operator("two", log_level="debug", log_format="text", bind_address="::1" if has_ipv6() else "127.0.0.1") as two:
+        with place.operator(
+            "two",
+            log_level="debug",
+            log_format="text",
+            bind_address="::1" if has_ipv6() else "127.0.0.1",
+        ) as two:
             two.wait_until("a follower", lambda: two.asked("/readyz") == (200, "follower"))
             two.wait_until("its watches", lambda: two.asked("/healthz")[0] == 200)
             assert "lease_taken" not in two.log()
@@ -60,7 +71,9 @@ def test_one_leads_and_one_follows_and_both_log_as_they_are_told(place, namespac
     assert said == ["lease_taken", "first_pass_over", "operator_ended"]
     assert one.events("first_pass_over")[0]["jobs"] == 0
     words = [line.split()[1] for line in two.log().splitlines()]
-    assert {"library", "lease_taken", "pass", "first_pass_over", "operator_ended"} <= set(words), "what kopf says looks alike"
+    assert {"library", "lease_taken", "pass", "first_pass_over", "operator_ended"} <= set(words), (
+        "what kopf says looks alike"
+    )
     assert "logger=kopf" in two.log()
     assert " first_pass_over jobs=1 " in two.log()
     place.cluster.kubectl("delete", "fj", "logged", f"--namespace={namespace}")
@@ -70,7 +83,13 @@ def test_one_leads_and_one_follows_and_both_log_as_they_are_told(place, namespac
 def metrics_server_away(place):
     name = "v1beta1.metrics.k8s.io"
     service = {"name": "metrics-server", "namespace": "kube-system"}
-    spec = {"group": "metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 100, "versionPriority": 100, "service": service}
+    spec = {
+        "group": "metrics.k8s.io",
+        "version": "v1beta1",
+        "groupPriorityMinimum": 100,
+        "versionPriority": 100,
+        "service": service,
+    }
     metadata = {"name": name}
     place.cluster.apply(
         {
@@ -81,7 +100,9 @@ def metrics_server_away(place):
         }
     )
     try:
-        place.cluster.kubectl("wait", "--for=condition=Available=False", f"apiservice/{name}", "--timeout=60s")
+        place.cluster.kubectl(
+            "wait", "--for=condition=Available=False", f"apiservice/{name}", "--timeout=60s"
+        )
         yield
     finally:
         place.cluster.kubectl("delete", "apiservice", name)
@@ -124,7 +145,8 @@ async def _poll_of_each_event(cluster, job):
         await nodes.wait("first poll", lambda: seen.polls, 60)
         before = seen.polls
         job.kubectl("annotate", "pod", f"{job.name}-coordinator-1", "a=b")
-        await nodes.wait("a poll", lambda: seen.polls > before, 60)  # the next one by the clock is five minutes away
+        # The next one by the clock is five minutes away.
+        await nodes.wait("a poll", lambda: seen.polls > before, 60)
 
 
 def test_an_event_of_the_coordinator_causes_a_poll(place, namespace):
@@ -150,7 +172,11 @@ def _check_metrics(operator, job):
     samples = [sample for family in parse_metrics(body) for sample in family.samples]
 
     def value(name, **labels):
-        found = [one.value for one in samples if one.name == f"fedcore_operator_{name}" and labels.items() <= one.labels.items()]
+        found = [
+            one.value
+            for one in samples
+            if one.name == f"fedcore_operator_{name}" and labels.items() <= one.labels.items()
+        ]
         return sum(found) if found else None
 
     of_job, status = {"namespace": job.namespace, "federatedjob": job.name}, job.status()
@@ -161,11 +187,19 @@ def _check_metrics(operator, job):
     assert value("progress_polls_total", result="ok") >= 2
     assert value("events_total") == len(job.events())
     assert value("kube_requests_total", verb="create", code="201") >= 4
-    assert value("watch_last_event_timestamp_seconds", resource="pods") > status.start_time.timestamp()
+    assert (
+        value("watch_last_event_timestamp_seconds", resource="pods") > status.start_time.timestamp()
+    )
     assert value("reconcile_duration_seconds_count", result="error") == 0
     assert 0 < value("reconcile_duration_seconds_count") <= value("queue_wait_seconds_count")
     plain = operator.asked("/metrics")[1]
-    done = subprocess.run([program("promtool"), "check", "metrics"], input=f"{plain}\n", capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [program("promtool"), "check", "metrics"],
+        input=f"{plain}\n",
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
 
 
@@ -175,17 +209,31 @@ async def _wrong_data(cluster, job: Job):
         await nodes.wait("pods", lambda: nodes.running == 3, 60)
         added = {"spec": {"workers": {"replicas": 3, "data": [SITE, AGAIN]}}}
         job.kubectl("patch", "fj", job.name, "--type=merge", f"--patch={json.dumps(added)}")
-        await nodes.wait("the third worker", lambda: nodes.jobs[key].pods.get("wrong-worker-2-1") == "Running", 60)
+        await nodes.wait(
+            "the third worker",
+            lambda: nodes.jobs[key].pods.get("wrong-worker-2-1") == "Running",
+            60,
+        )
         job.kubectl("delete", "pod", "wrong-worker-0-1")
-        await nodes.wait("the next attempt", lambda: nodes.jobs[key].pods.get("wrong-worker-0-2") == "Running", 60)
+        await nodes.wait(
+            "the next attempt",
+            lambda: nodes.jobs[key].pods.get("wrong-worker-0-2") == "Running",
+            60,
+        )
         pod = job.get("pod", "wrong-worker-0-2")
-        claims = [volume["persistentVolumeClaim"]["claimName"] for volume in pod["spec"]["volumes"] if "persistentVolumeClaim" in volume]
+        claims = [
+            volume["persistentVolumeClaim"]["claimName"]
+            for volume in pod["spec"]["volumes"]
+            if "persistentVolumeClaim" in volume
+        ]
         assert claims == ["site-0"], "what it had, and nothing of what is wrong"
         assert job.condition("Accepted")[:2] == ("False", "InvalidJob")
         assert "both match index 0" in job.condition("Accepted")[2]
         repaired = {"spec": {"workers": {"data": [SITE]}}}
         job.kubectl("patch", "fj", job.name, "--type=merge", f"--patch={json.dumps(repaired)}")
-        await asyncio.to_thread(job.wait, "acceptance", lambda _: job.condition("Accepted")[:2] == ("True", "Valid"))
+        await asyncio.to_thread(
+            job.wait, "acceptance", lambda _: job.condition("Accepted")[:2] == ("True", "Valid")
+        )
         await nodes.end(key)
         await asyncio.to_thread(job.wait_end)
 
@@ -193,7 +241,10 @@ async def _wrong_data(cluster, job: Job):
 def test_a_wrong_change_does_not_harm_a_job_that_runs(place, namespace):
     with place.operator("wrong", log_format="json") as operator:
         operator.wait_ready()
-        spec = {"workers": {"replicas": 2, "data": [SITE]}, "failurePolicy": {"restartBackoffSeconds": 1}}
+        spec = {
+            "workers": {"replicas": 2, "data": [SITE]},
+            "failurePolicy": {"restartBackoffSeconds": 1},
+        }
         job = apply_job(place.cluster, namespace, "wrong", spec)
         asyncio.run(_wrong_data(place.cluster, job))
         status = job.status()
@@ -205,14 +256,30 @@ def test_a_wrong_change_does_not_harm_a_job_that_runs(place, namespace):
 
 
 def test_helm_waits_for_the_verdict_on_a_job_and_not_for_its_end(place, namespace, tmp_path):
-    manifest = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "charted"}}
+    manifest = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "charted"},
+    }
     spec = {"task": {"entrypoint": "a:b"}, "workers": {"replicas": 1}, "coordinator": NO_VOLUME}
     spec |= {name: f"{{{{ .Values.{name} }}}}" for name in ("rounds", "profile", "cleanPodPolicy")}
     (tmp_path / "templates").mkdir()
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: charted, version: 0.1.0}")
-    (tmp_path / "templates/job.yaml").write_text(json.dumps({**manifest, "spec": spec}).replace('"{{', "{{").replace('}}"', "}}"))
-    (tmp_path / "values.yaml").write_text("{rounds: 1000, profile: default, cleanPodPolicy: Running}")
-    release = ("upgrade", "--install", "charted", tmp_path, f"--namespace={namespace}", "--wait", "--reset-values")
+    (tmp_path / "templates/job.yaml").write_text(
+        json.dumps({**manifest, "spec": spec}).replace('"{{', "{{").replace('}}"', "}}")
+    )
+    (tmp_path / "values.yaml").write_text(
+        "{rounds: 1000, profile: default, cleanPodPolicy: Running}"
+    )
+    release = (
+        "upgrade",
+        "--install",
+        "charted",
+        tmp_path,
+        f"--namespace={namespace}",
+        "--wait",
+        "--reset-values",
+    )
     job = Job(place.cluster, namespace, "charted")
 
     def fails(setting):
@@ -247,14 +314,32 @@ def test_pods_get_the_certificates_of_another_authority(place, namespace):
     job = apply_job(place.cluster, namespace, "trust", {"workers": {"replicas": 1}})
 
     def certificates(pod):
-        return next((one["metadata"]["annotations"][CERTIFICATES_ANNOTATION] for one in job.pods() if one["metadata"]["name"] == pod), None)
+        return next(
+            (
+                one["metadata"]["annotations"][CERTIFICATES_ANNOTATION]
+                for one in job.pods()
+                if one["metadata"]["name"] == pod
+            ),
+            None,
+        )
 
     with place.operator("trust", log_format="json") as operator:
         operator.wait_until("the last pod", lambda: certificates("trust-worker-0-1"))
-        issued, new = certificates("trust-coordinator-1"), authority("new", now=datetime.now(UTC), valid=timedelta(days=30))
-        write_volume(place.folder / "ca", {"ca.crt": new.certificate.decode(), "ca.key": new.key.decode(), "token.key": "0" * 64})
-        operator.wait_until("another authority", lambda: certificates("trust-worker-0-1") == new.certificate.decode())
-        operator.wait_until("another certificate", lambda: certificates("trust-coordinator-1") != issued)
+        issued, new = (
+            certificates("trust-coordinator-1"),
+            authority("new", now=datetime.now(UTC), valid=timedelta(days=30)),
+        )
+        write_volume(
+            place.folder / "ca",
+            {"ca.crt": new.certificate.decode(), "ca.key": new.key.decode(), "token.key": "0" * 64},
+        )
+        operator.wait_until(
+            "another authority",
+            lambda: certificates("trust-worker-0-1") == new.certificate.decode(),
+        )
+        operator.wait_until(
+            "another certificate", lambda: certificates("trust-coordinator-1") != issued
+        )
         assert operator.stop() == 0, operator.log()
     job.kubectl("delete", "fj", "trust")
 
@@ -267,11 +352,22 @@ def test_a_user_who_may_only_create_jobs_gets_no_further(place, namespace):
     pod = {
         "serviceAccountName": "admin",
         "volumes": [{"name": "root", "hostPath": {"path": "/"}}],
-        "containers": [{"name": "worker", "securityContext": {"privileged": True}, "env": [secret]}],
+        "containers": [
+            {"name": "worker", "securityContext": {"privileged": True}, "env": [secret]}
+        ],
     }
     data = [{"indexes": "0", "claimName": "their-claim", "mountPath": "/data"}]
-    spec = {"rounds": 1, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 1, "template": {"spec": pod}, "data": data}}
-    manifest = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "far"}, "spec": spec}
+    spec = {
+        "rounds": 1,
+        "task": {"entrypoint": "a:b"},
+        "workers": {"replicas": 1, "template": {"spec": pod}, "data": data},
+    }
+    manifest = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "far"},
+        "spec": spec,
+    }
     author = (f"--namespace={namespace}", "--as=author", "--filename=-")
     with place.operator("bound", templates="placement") as operator:
         operator.wait_ready()
@@ -279,7 +375,13 @@ def test_a_user_who_may_only_create_jobs_gets_no_further(place, namespace):
         job.wait("verdict", lambda _: job.condition("Accepted")[0])
         state, reason, message = job.condition("Accepted")
         assert (state, reason) == ("False", "JobForbidden")
-        for name in ("privileged", "hostPath", "serviceAccountName: admin", "their-secret", "claimName: their-claim"):
+        for name in (
+            "privileged",
+            "hostPath",
+            "serviceAccountName: admin",
+            "their-secret",
+            "claimName: their-claim",
+        ):
             assert name in message
         assert job.get("pods")["items"] == []
         assert operator.stop() == 0, operator.log()

@@ -1,4 +1,6 @@
-"""Profiles from the chart's values to the pods, and ``helm test`` with a cluster that lacks something."""
+"""Profiles from the chart's values to the pods, and ``helm test`` with a cluster that lacks
+something.
+"""
 
 import json
 import subprocess
@@ -23,8 +25,14 @@ EXAMPLE = REPOSITORY / "examples/eks-gpu-spot.yaml"
 
 def chart_profiles(cluster, *values):
     """Return the profiles that the chart gives the operator."""
-    deployment = yaml.safe_load(cluster.helm("template", "fedcore", CHART, "--show-only=templates/deployment.yaml", *values))
-    return next(one["value"] for one in deployment["spec"]["template"]["spec"]["containers"][0]["env"] if one["name"] == "FEDCORE_PROFILES")
+    deployment = yaml.safe_load(
+        cluster.helm("template", "fedcore", CHART, "--show-only=templates/deployment.yaml", *values)
+    )
+    return next(
+        one["value"]
+        for one in deployment["spec"]["template"]["spec"]["containers"][0]["env"]
+        if one["name"] == "FEDCORE_PROFILES"
+    )
 
 
 @pytest.mark.apiserver
@@ -37,21 +45,35 @@ def test_a_short_job_gets_its_profile_only_where_it_is_allowed(apiserver, tmp_pa
         apiserver.namespace() as other,
         site(apiserver, tmp_path, own) as place,
     ):
-        profiles = chart_profiles(apiserver, *files, f"--set=profiles.gpu-spot.namespaces={{{team}}}")
+        profiles = chart_profiles(
+            apiserver, *files, f"--set=profiles.gpu-spot.namespaces={{{team}}}"
+        )
         for namespace in (team, other):
             apiserver.kubectl("create", "serviceaccount", "checkpoints", f"--namespace={namespace}")
             apiserver.kubectl("apply", f"--filename={EXAMPLE}", f"--namespace={namespace}")
         allowed, refused = (Job(apiserver, namespace, "mnist-gpu") for namespace in (team, other))
-        with place.operator("profiles", profiles=profiles, namespaces=f"{team},{other}") as operator:
+        with place.operator(
+            "profiles", profiles=profiles, namespaces=f"{team},{other}"
+        ) as operator:
             operator.wait_until("all pods", lambda: len(allowed.pods()) == 5)
             refused.wait("verdict", lambda status: status.conditions)
 
         coordinator, *workers = sorted(allowed.pods(), key=lambda pod: pod["metadata"]["name"])
-        placed = [(pod["spec"]["nodeSelector"], pod["spec"]["serviceAccountName"]) for pod in (coordinator, *workers)]
+        placed = [
+            (pod["spec"]["nodeSelector"], pod["spec"]["serviceAccountName"])
+            for pod in (coordinator, *workers)
+        ]
         label = "eks.amazonaws.com/capacityType"
-        assert placed == [({label: "ON_DEMAND"}, "checkpoints"), *[({label: "SPOT"}, "default")] * 4]
-        assert [pod["spec"]["containers"][0]["resources"]["limits"]["nvidia.com/gpu"] for pod in workers] == ["1"] * 4
-        url = json.loads(coordinator["metadata"]["annotations"]["fedcore.dev/job-input"])["spec"]["coordinator"]["checkpoint"]["url"]
+        assert placed == [
+            ({label: "ON_DEMAND"}, "checkpoints"),
+            *[({label: "SPOT"}, "default")] * 4,
+        ]
+        assert [
+            pod["spec"]["containers"][0]["resources"]["limits"]["nvidia.com/gpu"] for pod in workers
+        ] == ["1"] * 4
+        url = json.loads(coordinator["metadata"]["annotations"]["fedcore.dev/job-input"])["spec"][
+            "coordinator"
+        ]["checkpoint"]["url"]
         assert url.startswith(f"s3://my-bucket/runs/{team}/mnist-gpu-")
         assert allowed.status().checkpoint_url == url
         assert refused.condition("Accepted")[:2] == ("False", "JobForbidden")
@@ -62,18 +84,33 @@ def test_a_short_job_gets_its_profile_only_where_it_is_allowed(apiserver, tmp_pa
 def failed_test(cluster):
     """Return the errors of a ``helm test`` that must fail, sorted by profile."""
     command = [cluster.helm_program, "test", "fedcore", "--namespace=system", "--logs"]
-    done = subprocess.run(command, env=cluster.environment(), capture_output=True, text=True, timeout=400)
+    done = subprocess.run(
+        command, env=cluster.environment(), capture_output=True, text=True, timeout=400
+    )
     assert done.returncode != 0, done.stdout
     return sorted(line for line in done.stdout.splitlines() if line.startswith("error: "))
 
 
 @contextmanager
 def object_store(cluster):
-    """Run an S3 server outside the cluster, at an address that its pods can reach; yield the variables for its clients."""
+    """Run an S3 server outside the cluster, at an address that its pods can reach; yield the
+    variables for its clients.
+    """
     if (program := find_seaweedfs()) is None:
         leave_out("SeaweedFS is not installed")
     addresses = Addresses(cluster.slot.number)
-    masquerade = ["-t", "nat", "-A", "POSTROUTING", "-s", addresses.all_pods, "-d", addresses.host, "-j", "MASQUERADE"]
+    masquerade = [
+        "-t",
+        "nat",
+        "-A",
+        "POSTROUTING",
+        "-s",
+        addresses.all_pods,
+        "-d",
+        addresses.host,
+        "-j",
+        "MASQUERADE",
+    ]
     cluster.machine("node-1").network("iptables", *masquerade)
     with start_seaweedfs(program, addresses.host) as variables:
         yield variables
@@ -85,17 +122,46 @@ def test_helm_test_names_what_is_missing_until_a_job_reaches_its_bucket(tmp_path
     with own_cluster(1) as cluster, object_store(cluster) as variables:
         cluster.kubectl("create", "namespace", "team")
         cluster.kubectl(
-            "create", "secret", "generic", "store", "--namespace=team", *(f"--from-literal={k}={v}" for k, v in variables.items())
+            "create",
+            "secret",
+            "generic",
+            "store",
+            "--namespace=team",
+            *(f"--from-literal={k}={v}" for k, v in variables.items()),
         )
-        env = [{"name": name, "valueFrom": {"secretKeyRef": {"name": "store", "key": name}}} for name in variables]
-        stored = {"namespaces": ["team"], "bucket": f"s3://{BUCKET}/runs", "coordinator": {"env": env}}
+        env = [
+            {"name": name, "valueFrom": {"secretKeyRef": {"name": "store", "key": name}}}
+            for name in variables
+        ]
+        stored = {
+            "namespaces": ["team"],
+            "bucket": f"s3://{BUCKET}/runs",
+            "coordinator": {"env": env},
+        }
 
         def install(*values):
-            release = ["fedcore", CHART, "--namespace=system", "--create-namespace", "--wait", "--timeout=180s"]
-            cluster.helm("upgrade", "--install", *release, *own_images(), f"--set-json=profiles.stored={json.dumps(stored)}", *values)
+            release = [
+                "fedcore",
+                CHART,
+                "--namespace=system",
+                "--create-namespace",
+                "--wait",
+                "--timeout=180s",
+            ]
+            cluster.helm(
+                "upgrade",
+                "--install",
+                *release,
+                *own_images(),
+                f"--set-json=profiles.stored={json.dumps(stored)}",
+                *values,
+            )
 
         install("--set=replicas=0")
-        assert failed_test(cluster) == ["error: the operator has no pod; check the value replicas, and `kubectl get events -n system`"]
+        assert failed_test(cluster) == [
+            "error: the operator has no pod; check the value replicas, and `kubectl get events -n "
+            "system`"
+        ]
 
         install("--set=profiles.default.checkpointVolume.storageClass=typo")
         volume, bucket = failed_test(cluster)
@@ -103,20 +169,30 @@ def test_helm_test_names_what_is_missing_until_a_job_reaches_its_bucket(tmp_path
         assert "egress, serviceAccountName and env in profiles.stored.coordinator" in bucket
 
         store = urlsplit(variables["AWS_ENDPOINT_URL"])
-        stored["coordinator"]["egress"] = [{"to": [{"ipBlock": {"cidr": f"{store.hostname}/32"}}], "ports": [{"port": store.port}]}]
+        stored["coordinator"]["egress"] = [
+            {"to": [{"ipBlock": {"cidr": f"{store.hostname}/32"}}], "ports": [{"port": store.port}]}
+        ]
         install("--set=jobs.logFormat=json")
-        assert "its bucket is writable" in cluster.helm("test", "fedcore", "--namespace=system", "--logs")
+        assert "its bucket is writable" in cluster.helm(
+            "test", "fedcore", "--namespace=system", "--logs"
+        )
         assert cluster.get("fj", "--all-namespaces")["items"] == []
 
         manifest = yaml.safe_load((REPOSITORY / "examples/minimal.yaml").read_text())
-        cluster.apply({**manifest, "spec": {**manifest["spec"], "profile": "stored"}}, namespace="team")
+        cluster.apply(
+            {**manifest, "spec": {**manifest["spec"], "profile": "stored"}}, namespace="team"
+        )
         job = Job(cluster, "team", "minimal")
         assert job.wait_end() == "Completed"
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
         keys = Bucket(f"s3://{BUCKET}/runs", 10).keys()
         folders = {"/".join(key.split("/")[:2]) for key in keys}
-        assert {f"s3://{BUCKET}/runs/{folder}" for folder in folders} == {job.status().checkpoint_url}, "and nothing of the test"
+        assert {f"s3://{BUCKET}/runs/{folder}" for folder in folders} == {
+            job.status().checkpoint_url
+        }, "and nothing of the test"
         assert job.status().result.artifact == f"{job.status().checkpoint_url}/model.safetensors"
         for pod in ("minimal-coordinator-1", "minimal-worker-0-1"):
-            assert {"event" in json.loads(line) for line in job.kubectl("logs", pod).splitlines()} == {True}
+            assert {
+                "event" in json.loads(line) for line in job.kubectl("logs", pod).splitlines()
+            } == {True}

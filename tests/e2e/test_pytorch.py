@@ -1,4 +1,6 @@
-"""The image with PyTorch on a monitored cluster: the example and a submitted project each lose a worker, and reach 97 %."""
+"""The image with PyTorch on a monitored cluster: the example and a submitted project each lose a
+worker, and reach 97 %.
+"""
 
 import time
 
@@ -45,7 +47,7 @@ def task(context):
         train_data=share(mnist.train, context),
         eval_data=share(mnist.test, context),
     )
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +57,9 @@ def scraped(local_cluster, operator, prometheus_image, numpy_worker_image):
 
 
 def train_and_lose_a_worker(job, prometheus):
-    """Delete a worker of a new job, check the result and the series, and return a function that reads the last value of a series."""
+    """Delete a worker of a new job, check the result and the series, and return a function that
+    reads the last value of a series.
+    """
     began = time.monotonic()
     job.wait_asked(2, seconds=3 * PATIENCE)
     job.delete_pod("worker-0-1")
@@ -68,7 +72,9 @@ def train_and_lose_a_worker(job, prometheus):
 
     def last(metric, labels=""):
         span = int(time.monotonic() - began) + 60
-        return prometheus.value(f'sum(last_over_time({metric}{{namespace="{job.namespace}", {labels}}}[{span}s]))')
+        return prometheus.value(
+            f'sum(last_over_time({metric}{{namespace="{job.namespace}", {labels}}}[{span}s]))'
+        )
 
     rounds, required = status.result.rounds, status.quorum.required
     prometheus.wait_for("the last round", lambda _: last("fedcore_rounds_total") == rounds)
@@ -80,7 +86,8 @@ def train_and_lose_a_worker(job, prometheus):
 
 def test_the_example(scraped, local_cluster, namespace, torch_worker_image):
     manifest = yaml.safe_load(EXAMPLE.read_text())
-    manifest["spec"]["workers"]["image"] = torch_worker_image  # the chart of the tests gives workers the small one
+    # The chart of the tests gives workers the small one.
+    manifest["spec"]["workers"]["image"] = torch_worker_image
     local_cluster.apply(manifest, namespace=namespace)
     train_and_lose_a_worker(Job(local_cluster, namespace, "mnist"), scraped)
 
@@ -91,8 +98,19 @@ def test_a_submitted_project(scraped, local_cluster, namespace, torch_worker_ima
     (folder / "task.py").write_text(TASK)
     (folder / "requirements.txt").write_text("torch\n")
     (folder / "job.yaml").write_text(EXAMPLE.read_text())
-    changes = ("spec.task={entrypoint: 'task:task'}", "spec.workers.replicas=3", "spec.quorum.percent=100")
-    options = ("--name=digits", f"--image={torch_worker_image}", "--detach", *(f"--set={change}" for change in changes))
+    changes = (
+        "spec.task={entrypoint: 'task:task'}",
+        "spec.workers.replicas=3",
+        "spec.quorum.percent=100",
+    )
+    options = (
+        "--name=digits",
+        f"--image={torch_worker_image}",
+        "--detach",
+        *(f"--set={change}" for change in changes),
+    )
     Fedjob.installed(local_cluster, namespace, tmp_path)("submit", str(folder), *options)
     last = train_and_lose_a_worker(Job(local_cluster, namespace, "digits"), scraped)
-    assert last("fedcore_worker_registrations_total", 'kind="restart"') == 1, "no round ends without the new pod"
+    assert last("fedcore_worker_registrations_total", 'kind="restart"') == 1, (
+        "no round ends without the new pod"
+    )

@@ -1,4 +1,6 @@
-"""Clusters that refuse what a job needs: its status names the cause, `why` says what to do, and the job starts once that is done."""
+"""Clusters that refuse what a job needs: its status names the cause, `why` says what to do, and the
+job starts once that is done.
+"""
 
 import json
 import time
@@ -20,16 +22,30 @@ JOB = "mnist"
 
 
 def quota(resource, used="0"):
-    """Return a quota of nothing. The status is that of a controller, which this API server does not have."""
+    """Return a quota of nothing.
+
+    The status is that of a controller, which this API server does not have.
+    """
     spec = {"hard": {resource: used}}
     status = {**spec, "used": {resource: "0"}}
-    return {"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "full"}, "spec": spec, "status": status}
+    return {
+        "apiVersion": "v1",
+        "kind": "ResourceQuota",
+        "metadata": {"name": "full"},
+        "spec": spec,
+        "status": status,
+    }
 
 
 def default_limits(memory):
     """Return what gives each container without a limit this one."""
     spec = {"limits": [{"type": "Container", "default": {"memory": memory}}]}
-    return {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "defaults"}, "spec": spec}
+    return {
+        "apiVersion": "v1",
+        "kind": "LimitRange",
+        "metadata": {"name": "defaults"},
+        "spec": spec,
+    }
 
 
 def in_namespace(namespace):
@@ -41,21 +57,48 @@ def webhook_that_is_down(namespace):
         "name": "down.example.com",
         "clientConfig": {"url": "https://127.0.0.1:1/"},
         "namespaceSelector": in_namespace(namespace),
-        "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}],
+        "rules": [
+            {
+                "apiGroups": [""],
+                "apiVersions": ["v1"],
+                "operations": ["CREATE"],
+                "resources": ["pods"],
+            }
+        ],
         "admissionReviewVersions": ["v1"],
         "sideEffects": "None",
     }
     kind = "ValidatingWebhookConfiguration"
-    return [{"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": namespace}, "webhooks": [hook]}]
+    return [
+        {
+            "apiVersion": "admissionregistration.k8s.io/v1",
+            "kind": kind,
+            "metadata": {"name": namespace},
+            "webhooks": [hook],
+        }
+    ]
 
 
 def policy(resource, expression):
-    """Return a function that makes a policy in CEL for a namespace. It answers 422, as they do unless they name another reason."""
+    """Return a function that makes a policy in CEL for a namespace.
+
+    It answers 422, as they do unless they name another reason.
+    """
 
     def objects(namespace):
-        rules = [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": [resource]}]
+        rules = [
+            {
+                "apiGroups": [""],
+                "apiVersions": ["v1"],
+                "operations": ["CREATE"],
+                "resources": [resource],
+            }
+        ]
         head = {"apiVersion": "admissionregistration.k8s.io/v1", "metadata": {"name": namespace}}
-        spec = {"matchConstraints": {"resourceRules": rules}, "validations": [{"expression": expression, "message": "see the handbook"}]}
+        spec = {
+            "matchConstraints": {"resourceRules": rules},
+            "validations": [{"expression": expression, "message": "see the handbook"}],
+        }
         match = {"namespaceSelector": in_namespace(namespace)}
         binding = {"policyName": namespace, "validationActions": ["Deny"], "matchResources": match}
         return [
@@ -70,12 +113,32 @@ ACCOUNT = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "t
 CASES = {
     "secrets": (lambda _: [quota("secrets")], "exceeded quota: full", "kubectl describe quota"),
     "services": (lambda _: [quota("services")], "Service mnist: ", "kubectl describe quota"),
-    "webhook": (webhook_that_is_down, 'failed calling webhook "down.example.com"', "ask the owner of the namespace or of the webhook"),
+    "webhook": (
+        webhook_that_is_down,
+        'failed calling webhook "down.example.com"',
+        "ask the owner of the namespace or of the webhook",
+    ),
     "policy": (policy("pods", "false"), "see the handbook", "ask the owner of the namespace"),
-    "label": (policy("services", "has(object.metadata.labels.team)"), "see the handbook", "kubectl label fj mnist"),
-    "no account": (lambda _: [], 'serviceaccount "trainer" not found', "ask the owner of the namespace"),
-    "no limits": (lambda _: [quota("limits.memory", "10Gi")], "must specify limits.memory", "change the template"),
-    "low limits": (lambda _: [default_limits("100Mi")], "must be less than or equal to memory limit", "kubectl describe limits"),
+    "label": (
+        policy("services", "has(object.metadata.labels.team)"),
+        "see the handbook",
+        "kubectl label fj mnist",
+    ),
+    "no account": (
+        lambda _: [],
+        'serviceaccount "trainer" not found',
+        "ask the owner of the namespace",
+    ),
+    "no limits": (
+        lambda _: [quota("limits.memory", "10Gi")],
+        "must specify limits.memory",
+        "change the template",
+    ),
+    "low limits": (
+        lambda _: [default_limits("100Mi")],
+        "must be less than or equal to memory limit",
+        "kubectl describe limits",
+    ),
 }
 """For each what is in the way, and words of the status and of `why`."""
 REMEDIES = {
@@ -88,7 +151,10 @@ REMEDIES = {
 
 @pytest.fixture(scope="module")
 def place(apiserver, tmp_path_factory):
-    with apiserver.namespace() as namespace, site(apiserver, tmp_path_factory.mktemp("operator"), namespace) as place:
+    with (
+        apiserver.namespace() as namespace,
+        site(apiserver, tmp_path_factory.mktemp("operator"), namespace) as place,
+    ):
         yield place
 
 
@@ -100,19 +166,43 @@ def test_a_job_waits_until_the_cluster_takes_its_objects(place, tmp_path):
         for case, job in jobs.items():
             for manifest in obstacles[case]:
                 cluster.apply(manifest, namespace=job.namespace)
-                stack.callback(job.kubectl, "delete", manifest["kind"], manifest["metadata"]["name"], "--ignore-not-found")
+                stack.callback(
+                    job.kubectl,
+                    "delete",
+                    manifest["kind"],
+                    manifest["metadata"]["name"],
+                    "--ignore-not-found",
+                )
                 if "status" in manifest:
                     patch = json.dumps({"status": manifest["status"]})
-                    job.kubectl("patch", "quota", "full", "--subresource=status", "--type=merge", f"--patch={patch}")
-        operator = stack.enter_context(place.operator("refused", allowed_service_accounts="trainer"))
+                    job.kubectl(
+                        "patch",
+                        "quota",
+                        "full",
+                        "--subresource=status",
+                        "--type=merge",
+                        f"--patch={patch}",
+                    )
+        operator = stack.enter_context(
+            place.operator("refused", allowed_service_accounts="trainer")
+        )
         operator.wait_ready()
         for case, job in jobs.items():
             template = {"spec": {"serviceAccountName": "trainer"} if case == "no account" else {}}
             began = time.monotonic()
-            apply_job(cluster, job.namespace, JOB, {"workers": {"replicas": 1, "template": template}})
+            apply_job(
+                cluster, job.namespace, JOB, {"workers": {"replicas": 1, "template": template}}
+            )
             _, words, todo = CASES[case]
-            job.wait(words, lambda status, words=words: any(words in one.message and one.status == "False" for one in status.conditions))
-            record_figure(f"{case}: the status names the cause after", time.monotonic() - began, "s")
+            job.wait(
+                words,
+                lambda status, words=words: any(
+                    words in one.message and one.status == "False" for one in status.conditions
+                ),
+            )
+            record_figure(
+                f"{case}: the status names the cause after", time.monotonic() - began, "s"
+            )
             said = Fedjob.installed(cluster, job.namespace, tmp_path)("why", JOB)
             assert words in said
             assert todo.lower() in said.lower()
@@ -133,24 +223,45 @@ def test_a_job_waits_until_the_cluster_takes_its_objects(place, tmp_path):
 
 def test_a_job_waits_for_a_default_storage_class(place, tmp_path):
     cluster, annotations = place.cluster, {"storageclass.kubernetes.io/is-default-class": "true"}
-    default = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "usual", "annotations": annotations}}
-    with cluster.namespace() as namespace, place.operator("storage") as operator, ExitStack() as stack:
-        job = apply_job(cluster, namespace, JOB, {"workers": {"replicas": 1}, "coordinator": {"checkpoint": {}}})
+    default = {
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "StorageClass",
+        "metadata": {"name": "usual", "annotations": annotations},
+    }
+    with (
+        cluster.namespace() as namespace,
+        place.operator("storage") as operator,
+        ExitStack() as stack,
+    ):
+        job = apply_job(
+            cluster, namespace, JOB, {"workers": {"replicas": 1}, "coordinator": {"checkpoint": {}}}
+        )
         job.wait("verdict", lambda status: status.conditions)
-        assert "no default StorageClass" in Fedjob.installed(cluster, namespace, tmp_path)("why", JOB)
-        assert (job.condition("Accepted")[1], job.get("pods,pvc")["items"]) == ("NoStorageClass", [])
+        assert "no default StorageClass" in Fedjob.installed(cluster, namespace, tmp_path)(
+            "why", JOB
+        )
+        assert (job.condition("Accepted")[1], job.get("pods,pvc")["items"]) == (
+            "NoStorageClass",
+            [],
+        )
         cluster.apply({**default, "provisioner": "example.com/disks"})
         stack.callback(cluster.kubectl, "delete", "storageclass/usual")
         job.kubectl("label", "fj", JOB, "look=again")  # instead of waiting for the next retry
         claim = job.wait("pods", lambda status: status.coordinator.started).checkpoint_claim
         assert job.get("pvc", claim)["spec"]["storageClassName"] == "usual"
         job.kubectl("delete", "fj", JOB)
-        job.kubectl("patch", "pvc", claim, "--type=merge", '--patch={"metadata": {"finalizers": null}}')  # no controller does it here
+        # No controller does it here.
+        job.kubectl(
+            "patch", "pvc", claim, "--type=merge", '--patch={"metadata": {"finalizers": null}}'
+        )
         assert operator.stop() == 0, operator.log()
 
 
 def test_a_job_is_refused_if_the_gang_scheduler_is_not_installed(place):
-    with place.cluster.namespace() as namespace, place.operator("gang", gang_scheduler="absent") as operator:
+    with (
+        place.cluster.namespace() as namespace,
+        place.operator("gang", gang_scheduler="absent") as operator,
+    ):
         job = apply_job(place.cluster, namespace, JOB, {})
         job.wait("verdict", lambda status: status.conditions)
         assert (job.condition("Stalled")[:2], job.pods()) == (("True", "NoGangScheduler"), [])
@@ -163,28 +274,74 @@ def test_what_a_node_refuses_or_cannot_mount_is_said(place, tmp_path):
     cluster = place.cluster
     with cluster.namespace() as namespace, place.operator("nodes") as operator:
         operator.wait_ready()
-        job = apply_job(cluster, namespace, JOB, {"workers": {"replicas": 1}, "failurePolicy": {"restartBackoffSeconds": 60}})
+        job = apply_job(
+            cluster,
+            namespace,
+            JOB,
+            {"workers": {"replicas": 1}, "failurePolicy": {"restartBackoffSeconds": 60}},
+        )
         job.wait("pods", lambda status: status.coordinator.started and status.workers.started)
-        creating = {"name": "coordinator", "image": "i", "imageID": "", "restartCount": 0, "ready": False}
+        creating = {
+            "name": "coordinator",
+            "image": "i",
+            "imageID": "",
+            "restartCount": 0,
+            "ready": False,
+        }
         creating["state"] = {"waiting": {"reason": "ContainerCreating"}}
         write_status(job, "coordinator-1", {"phase": "Pending", "containerStatuses": [creating]})
         warn(job, "coordinator-1", "FailedMount", 'configmap "settings" not found')
         began = time.monotonic()
         for attempt in range(1, 5):  # the fourth restart waits
-            wait_until("its pod", lambda attempt=attempt: any(pod["metadata"]["name"] == f"{JOB}-worker-0-{attempt}" for pod in job.pods()))
-            refused = {"phase": "Failed", "reason": "UnexpectedAdmissionError", "message": "Allocate failed: no nvidia.com/gpu"}
+            wait_until(
+                "its pod",
+                lambda attempt=attempt: any(
+                    pod["metadata"]["name"] == f"{JOB}-worker-0-{attempt}" for pod in job.pods()
+                ),
+            )
+            refused = {
+                "phase": "Failed",
+                "reason": "UnexpectedAdmissionError",
+                "message": "Allocate failed: no nvidia.com/gpu",
+            }
             write_status(job, f"worker-0-{attempt}", refused)
-        job.wait("the mount", lambda _: 'FailedMount: configmap "settings" not found' in job.condition("CoordinatorReady")[2])
-        job.wait("the device", lambda _: "worker-0: UnexpectedAdmissionError: Allocate failed" in job.condition("QuorumMet")[2])
-        record_figure("mount and device: the status names both causes after", time.monotonic() - began, "s")
+        job.wait(
+            "the mount",
+            lambda _: (
+                'FailedMount: configmap "settings" not found'
+                in job.condition("CoordinatorReady")[2]
+            ),
+        )
+        job.wait(
+            "the device",
+            lambda _: (
+                "worker-0: UnexpectedAdmissionError: Allocate failed"
+                in job.condition("QuorumMet")[2]
+            ),
+        )
+        record_figure(
+            "mount and device: the status names both causes after", time.monotonic() - began, "s"
+        )
         said = Fedjob.installed(cluster, namespace, tmp_path)("why", JOB)
-        for words in ("a volume cannot be mounted", "check the claim", "was refused by its node", "device plugins"):
+        for words in (
+            "a volume cannot be mounted",
+            "check the claim",
+            "was refused by its node",
+            "device plugins",
+        ):
             assert words in said.lower(), said
         assert operator.stop() == 0, operator.log()
 
 
 def write_status(job, pod, status):
-    job.kubectl("patch", "pod", f"{JOB}-{pod}", "--subresource=status", "--type=merge", f"--patch={json.dumps({'status': status})}")
+    job.kubectl(
+        "patch",
+        "pod",
+        f"{JOB}-{pod}",
+        "--subresource=status",
+        "--type=merge",
+        f"--patch={json.dumps({'status': status})}",
+    )
 
 
 def warn(job, pod, reason, message):
@@ -195,7 +352,10 @@ def warn(job, pod, reason, message):
         "apiVersion": "v1",
         "kind": "Event",
         "metadata": {"name": "warning"},
-        "involvedObject": {"kind": "Pod", **{name: about[name] for name in ("name", "namespace", "uid")}},
+        "involvedObject": {
+            "kind": "Pod",
+            **{name: about[name] for name in ("name", "namespace", "uid")},
+        },
         "type": "Warning",
         "reason": reason,
         "message": message,

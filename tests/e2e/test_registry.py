@@ -1,4 +1,6 @@
-"""`make images REGISTRY=... PUSH=1` to a real registry, and what comes out of it again: for a puller, for the chart, for the nodes."""
+"""`make images REGISTRY=... PUSH=1` to a real registry, and what comes out of it again: for a
+puller, for the chart, for the nodes.
+"""
 
 import hashlib
 import json
@@ -53,11 +55,25 @@ class Pushed:
 
 @pytest.fixture(scope="module")
 def pushed(local_cluster, operator_image, coordinator_image, numpy_worker_image, tmp_path_factory):
-    """The command as users run it, but for the base image: no public one can be pulled here. It finds the layers of the tests' images."""
+    """The command as users run it, but for the base image: no public one can be pulled here.
+
+    It finds the layers of the tests' images.
+    """
     folder = tmp_path_factory.mktemp("registry")
     with registry(folder) as running:
-        command = ["make", "images", f"REGISTRY={running.address}/fedcore", "PUSH=1", "PLAIN_HTTP=1", f"TAG={TAG}"]
-        command += [f"BASE_IMAGE={images.PYTHON.reference}", f"IMAGES={' '.join(SMALL)}", f"VALUES={folder}/values.yaml"]
+        command = [
+            "make",
+            "images",
+            f"REGISTRY={running.address}/fedcore",
+            "PUSH=1",
+            "PLAIN_HTTP=1",
+            f"TAG={TAG}",
+        ]
+        command += [
+            f"BASE_IMAGE={images.PYTHON.reference}",
+            f"IMAGES={' '.join(SMALL)}",
+            f"VALUES={folder}/values.yaml",
+        ]
         command += [f"PYTHON={sys.executable}"]
         with images.storage() as buildah:
             images.ensure_base(images.PYTHON, buildah)
@@ -70,7 +86,9 @@ def pushed(local_cluster, operator_image, coordinator_image, numpy_worker_image,
                 timeout=600,
             )
             assert said.returncode == 0, said.stderr[-4000:]
-            done = Pushed(running, said.stdout, yaml.safe_load((folder / "values.yaml").read_text()))
+            done = Pushed(
+                running, said.stdout, yaml.safe_load((folder / "values.yaml").read_text())
+            )
             commands.run([*buildah, "rmi", *(done.tagged(name) for name in SMALL)])
         running.offer(local_cluster)
         yield done
@@ -84,21 +102,37 @@ def test_a_puller_sees_what_was_pushed(pushed, name):
     raw = pushed.registry.blob(repository, manifest["config"]["digest"])
     assert f"sha256:{hashlib.sha256(raw).hexdigest()}" == manifest["config"]["digest"]
     image = json.loads(raw)
-    assert image["architecture"] == {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()], "that of the machine that built it, alone"
+    assert image["architecture"] == {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()], (
+        "that of the machine that built it, alone"
+    )
     seen = image["config"]
-    assert (seen["User"], seen["Entrypoint"], seen["WorkingDir"]) == ("65532:65532", ENTRYPOINTS[name], "/tmp")
-    labels = {key.removeprefix("org.opencontainers.image."): value for key, value in seen["Labels"].items()}
+    assert (seen["User"], seen["Entrypoint"], seen["WorkingDir"]) == (
+        "65532:65532",
+        ENTRYPOINTS[name],
+        "/tmp",
+    )
+    labels = {
+        key.removeprefix("org.opencontainers.image."): value
+        for key, value in seen["Labels"].items()
+    }
     assert (labels["title"], labels["licenses"]) == (f"fedcore-{IMAGES[name].folder}", "Apache-2.0")
     assert (labels["base.name"], labels["base.digest"][:7]) == (images.PYTHON.reference, "sha256:")
-    # Which makes them other images than those that the nodes were given: containerd forgets a name if its image is pulled under another.
+    # Which makes them other images than those that the nodes were given: containerd forgets a name
+    # if its image is pulled under another.
     assert labels["version"] == pushed.tagged(name).rpartition(":")[2]
-    secrets = [entry["created_by"] for entry in image["history"] if "index-url" in entry.get("created_by", "")]
+    secrets = [
+        entry["created_by"]
+        for entry in image["history"]
+        if "index-url" in entry.get("created_by", "")
+    ]
     assert secrets == [], "where packages came from is nobody's business"
 
 
 @pytest.mark.parametrize("name", SMALL)
 def test_beside_each_image_is_a_list_of_its_packages(pushed, name):
-    path = re.search(rf"^{re.escape(pushed.tagged(name))}@.*\npackages: (.*)$", pushed.said, re.MULTILINE)[1]
+    path = re.search(
+        rf"^{re.escape(pushed.tagged(name))}@.*\npackages: (.*)$", pushed.said, re.MULTILINE
+    )[1]
     listed = json.loads((REPOSITORY / path).read_text())
     packages = {component["name"]: component for component in listed["components"]}
     assert {"fedcore-fl", "numpy"} <= packages.keys()
@@ -109,30 +143,61 @@ def test_beside_each_image_is_a_list_of_its_packages(pushed, name):
 def test_the_chart_takes_what_was_pushed_by_digest(pushed, local_cluster, tmp_path):
     values = tmp_path / "values.yaml"
     values.write_text(yaml.safe_dump(pushed.values))
-    rendered = local_cluster.helm("template", "fedcore", REPOSITORY / "charts/fedcore", "--values", values)
-    assert {name: pushed.reference(name) in rendered for name in SMALL} == dict.fromkeys(SMALL, True)
+    rendered = local_cluster.helm(
+        "template", "fedcore", REPOSITORY / "charts/fedcore", "--values", values
+    )
+    assert {name: pushed.reference(name) in rendered for name in SMALL} == dict.fromkeys(
+        SMALL, True
+    )
 
 
 def test_nodes_pull_by_digest_and_a_job_runs_on_it(pushed, operator, local_cluster, namespace):
     spec = {"rounds": 1, "coordinator": {"image": pushed.reference("coordinator")}}
     spec["workers"] = {"replicas": 2, "image": pushed.reference("worker-numpy")}
     job = apply_job(local_cluster, namespace, "pulled", spec)
-    look = Pod("operator", pushed.reference("operator"), ["python", "-c", "import fedcore_operator.runtime.main"])
+    look = Pod(
+        "operator",
+        pushed.reference("operator"),
+        ["python", "-c", "import fedcore_operator.runtime.main"],
+    )
     assert run(local_cluster, namespace, look).exit_code == 0
     assert job.wait_end() == "Completed", operator.log()
-    notes = [event["note"] for event in job.get("events.v1.events.k8s.io")["items"] if event["reason"] == "Pulled"]
-    assert [note for note in notes if note.startswith("Successfully pulled image") and "@sha256:" in note], notes
+    notes = [
+        event["note"]
+        for event in job.get("events.v1.events.k8s.io")["items"]
+        if event["reason"] == "Pulled"
+    ]
+    assert [
+        note
+        for note in notes
+        if note.startswith("Successfully pulled image") and "@sha256:" in note
+    ], notes
 
 
-def test_a_project_of_ones_own_becomes_a_worker(pushed, operator, local_cluster, namespace, tmp_path):
-    """`fedcore init`, its Dockerfile on the worker's image, a push, `kubectl apply`: with what it says of further packages switched on."""
-    subprocess.run([sys.executable, "-m", "fedcore.cli.main", "init", "fitted", "-C", tmp_path], check=True, timeout=60)
+def test_a_project_of_ones_own_becomes_a_worker(
+    pushed, operator, local_cluster, namespace, tmp_path
+):
+    """`fedcore init`, its Dockerfile on the worker's image, a push, `kubectl apply`: with what it
+    says of further packages switched on.
+    """
+    subprocess.run(
+        [sys.executable, "-m", "fedcore.cli.main", "init", "fitted", "-C", tmp_path],
+        check=True,
+        timeout=60,
+    )
     dockerfile = tmp_path / "fitted/Dockerfile"
     text = dockerfile.read_text()
     assert "# RUN python -m ensurepip && python -m pip install" in text
     # Nothing is fetched: that pip is there and may write is what counts.
     text = re.sub(r"^# (USER .*)$", r"\1", text, flags=re.MULTILINE)
-    dockerfile.write_text(re.sub(r"^# (RUN .*) install .*$", r"\1 check && touch /opt/fedcore/written", text, flags=re.MULTILINE))
+    dockerfile.write_text(
+        re.sub(
+            r"^# (RUN .*) install .*$",
+            r"\1 check && touch /opt/fedcore/written",
+            text,
+            flags=re.MULTILINE,
+        )
+    )
     image = f"{pushed.registry.address}/team/fitted:1"
     with images.storage() as buildah:
         options = [

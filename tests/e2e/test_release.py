@@ -1,4 +1,6 @@
-"""`make release`, and everything in dist/ used as its owner would: packages, charts, the plugin, an image."""
+"""`make release`, and everything in dist/ used as its owner would: packages, charts, the plugin, an
+image.
+"""
 
 import os
 import subprocess
@@ -19,13 +21,18 @@ DIST = REPOSITORY / "dist"
 @pytest.fixture(scope="module")
 def dist(operator_image, tmp_path_factory):
     """The folder dist/ with one image, the quickest to build: the tests have its layers."""
-    options = f"OPTIONS=--downloads https://downloads.example.org/ -- --base-image {images.PYTHON.reference} operator"
+    options = (
+        "OPTIONS=--downloads https://downloads.example.org/ -- --base-image "
+        f"{images.PYTHON.reference} operator"
+    )
     with images.storage() as buildah:
         images.ensure_base(images.PYTHON, buildah)
         environment = images.storage_environment(tmp_path_factory.mktemp("release"))
         environment["PATH"] = f"{programs()}{os.pathsep}{environment['PATH']}"
         command = [*images.PRIVATE_MOUNTS, "make", "release", options]
-        done = subprocess.run(command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, timeout=1800)
+        done = subprocess.run(
+            command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, timeout=1800
+        )
     assert done.returncode == 0, done.stderr[-4000:]
     subprocess.run(["sha256sum", "--check", "--quiet", "SHA256SUMS"], cwd=DIST, check=True)
     return DIST
@@ -38,14 +45,21 @@ def test_the_wheel_runs_a_job(dist, tmp_path):
     program = tmp_path / "environment/bin"
     subprocess.run([program / "python", "-m", "pip", "install", "--quiet", wheel], check=True)
     subprocess.run([program / "fedcore", "init", "first", "-C", tmp_path], check=True)
-    subprocess.run([program / "fedcore", "run", tmp_path / "first/job.yaml"], cwd=tmp_path, check=True, timeout=300)
+    subprocess.run(
+        [program / "fedcore", "run", tmp_path / "first/job.yaml"],
+        cwd=tmp_path,
+        check=True,
+        timeout=300,
+    )
 
 
 def test_charts_are_pushed_as_oci_artefacts_and_installed_from_there(dist, local_cluster, tmp_path):
     with registry(tmp_path) as running:
         for chart in dist.glob("fedcore-*.tgz"):
             local_cluster.helm("push", chart, f"oci://{running.address}/charts", "--plain-http")
-        rendered = local_cluster.helm("template", "fedcore", f"oci://{running.address}/charts/fedcore", "--plain-http")
+        rendered = local_cluster.helm(
+            "template", "fedcore", f"oci://{running.address}/charts/fedcore", "--plain-http"
+        )
     assert "kind: Deployment" in rendered
 
 
@@ -54,9 +68,21 @@ def test_the_plugin_needs_no_python(dist, operator, local_cluster, tmp_path):
     manifest = yaml.safe_load((dist / "fedjob.yaml").read_text())["spec"]["platforms"][0]
     assert manifest["uri"] == f"https://downloads.example.org/{archive.name}"
     subprocess.run(["tar", "-xzf", archive, "-C", tmp_path], check=True)
-    assert not [path for path in tmp_path.rglob("*") if path.is_symlink()], "krew cannot unpack them"
-    environment = {"PATH": str(programs()), "KUBECONFIG": str(local_cluster.kubeconfig), "HOME": str(tmp_path)}
-    done = subprocess.run([tmp_path / manifest["bin"], "why", "nothing"], env=environment, capture_output=True, text=True, timeout=60)
+    assert not [path for path in tmp_path.rglob("*") if path.is_symlink()], (
+        "krew cannot unpack them"
+    )
+    environment = {
+        "PATH": str(programs()),
+        "KUBECONFIG": str(local_cluster.kubeconfig),
+        "HOME": str(tmp_path),
+    }
+    done = subprocess.run(
+        [tmp_path / manifest["bin"], "why", "nothing"],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
     assert (done.returncode, "nothing" in done.stderr) == (2, True), done.stderr
 
 

@@ -1,4 +1,7 @@
-"""Many jobs at once: before an API server alone with a kubelet's part played, and on nodes. The long ones print their figures."""
+"""Many jobs at once: before an API server alone with a kubelet's part played, and on nodes.
+
+The long ones print their figures.
+"""
 
 import json
 import os
@@ -16,7 +19,14 @@ MIB_ALLOWED = 512
 STATUS_BYTES = 64 * 1024
 WORKERS = int(os.environ.get("FEDCORE_E2E_WORKERS", "40"))
 """Of the widest job. The design speaks of a hundred; two cores start forty in minutes."""
-ONLY_OURS = ("federatedjobs/status", "pods", "services", "secrets", "networkpolicies", "poddisruptionbudgets")
+ONLY_OURS = (
+    "federatedjobs/status",
+    "pods",
+    "services",
+    "secrets",
+    "networkpolicies",
+    "poddisruptionbudgets",
+)
 """What nobody but the operator writes while jobs run."""
 COUNTED = re.compile(r"^apiserver_request_total\{(.*)\} (\S+)$", re.MULTILINE)
 
@@ -33,7 +43,10 @@ def test_two_hundred_jobs_and_ten_thousand_pods(apiserver, tmp_path, capsys):
 @pytest.mark.apiserver
 def test_a_few_jobs_with_a_restart(apiserver, tmp_path):
     """The same in small, so that the figures can be had when they are wanted."""
-    _check(measure(jobs=4, pods=5, restarts=1, steady_seconds=1, folder=tmp_path, settling_seconds=1), 4)
+    _check(
+        measure(jobs=4, pods=5, restarts=1, steady_seconds=1, folder=tmp_path, settling_seconds=1),
+        4,
+    )
 
 
 @pytest.mark.long
@@ -43,9 +56,17 @@ def test_fifteen_jobs_of_two_workers_applied_at_once(operator, cluster, namespac
     count = 15
     before, began = _writes(cluster), time.monotonic()
     jobs = [Job(cluster, namespace, f"many-{number}") for number in range(count)]
-    spec = {"rounds": 5, "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"}, "workers": {"replicas": 2}, "coordinator": NO_VOLUME}
+    spec = {
+        "rounds": 5,
+        "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"},
+        "workers": {"replicas": 2},
+        "coordinator": NO_VOLUME,
+    }
     kind = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob"}
-    cluster.apply(*({**kind, "metadata": {"name": job.name}, "spec": spec} for job in jobs), namespace=namespace)
+    cluster.apply(
+        *({**kind, "metadata": {"name": job.name}, "spec": spec} for job in jobs),
+        namespace=namespace,
+    )
     applied = time.monotonic() - began
     ends, reasons = [], []
     for job in jobs:
@@ -59,12 +80,16 @@ def test_fifteen_jobs_of_two_workers_applied_at_once(operator, cluster, namespac
         "applied_s": round(applied, 1),
         "all_complete_s": round(max(ends), 1),
         "job_s": {"least": min(each), "most": max(each)},
-        "writes_per_job": {what: round(number / count, 2) for what, number in writes.most_common() if number},
+        "writes_per_job": {
+            what: round(number / count, 2) for what, number in writes.most_common() if number
+        },
         "operator_memory_peak_mib": _peak_mib(operator),
     }
     _show(capsys, figures)
     assert reasons == ["Completed"] * count, operator.log()
-    assert {(status.restarts, status.workers.disruptions, status.result.rounds) for status in statuses} == {(0, 0, 5)}
+    assert {
+        (status.restarts, status.workers.disruptions, status.result.rounds) for status in statuses
+    } == {(0, 0, 5)}
     assert figures["operator_memory_peak_mib"] < MIB_ALLOWED
 
 
@@ -74,10 +99,14 @@ def test_fifteen_jobs_of_two_workers_applied_at_once(operator, cluster, namespac
 def test_one_job_of_many_workers(operator, cluster, namespace, capsys):
     workers, rounds = WORKERS, 3
     before, began = _writes(cluster), time.monotonic()
-    job = apply_job(cluster, namespace, "wide", {"workers": {"replicas": workers}, "rounds": rounds})
+    job = apply_job(
+        cluster, namespace, "wide", {"workers": {"replicas": workers}, "rounds": rounds}
+    )
     job.wait("all workers", lambda status: status.workers.active == workers, seconds=600)
     made = time.monotonic() - began
-    quorum = job.wait("quorum", lambda status: status.quorum_first_met_time is not None, seconds=900)
+    quorum = job.wait(
+        "quorum", lambda status: status.quorum_first_met_time is not None, seconds=900
+    )
     widest = len(json.dumps(job.get("fj", "wide")["status"]))
     reason = job.wait_end(seconds=900)
     status = job.status()
@@ -87,10 +116,15 @@ def test_one_job_of_many_workers(operator, cluster, namespace, capsys):
         "all_pods_s": round(made, 1),
         "quorum_s": (quorum.quorum_first_met_time - quorum.start_time).total_seconds(),
         "complete_s": round(time.monotonic() - began, 1),
-        "status_bytes": {"while it ran": widest, "in the end": len(json.dumps(job.get("fj", "wide")["status"]))},
+        "status_bytes": {
+            "while it ran": widest,
+            "in the end": len(json.dumps(job.get("fj", "wide")["status"])),
+        },
         "restarts": status.restarts,
         "disruptions": status.workers.disruptions,
-        "writes": {what: number for what, number in (_writes(cluster) - before).most_common() if number},
+        "writes": {
+            what: number for what, number in (_writes(cluster) - before).most_common() if number
+        },
         "operator_memory_peak_mib": _peak_mib(operator),
     }
     _show(capsys, figures)
@@ -104,8 +138,18 @@ def _check(figures, jobs):
     assert figures["ended"]["complete"] == jobs
     assert figures["applied"]["refused"] == []
     restart = figures["first_passes"][-1]["calls_per_job"]
-    assert not [call for call in restart if call.startswith("create") and not call.startswith("create events")], "all is there already"
-    assert max(part["memory_peak_mib"] for part in (figures["applied"], figures["steady"], figures["ended"])) < MIB_ALLOWED
+    assert not [
+        call
+        for call in restart
+        if call.startswith("create") and not call.startswith("create events")
+    ], "all is there already"
+    assert (
+        max(
+            part["memory_peak_mib"]
+            for part in (figures["applied"], figures["steady"], figures["ended"])
+        )
+        < MIB_ALLOWED
+    )
 
 
 def _show(capsys, figures):
@@ -114,18 +158,27 @@ def _show(capsys, figures):
 
 
 def _peak_mib(operator):
-    """The operator's process is the first of its container; a restart of its pod would begin anew."""
+    """The operator's process is the first of its container; a restart of its pod would
+    begin anew.
+    """
     read = ["python", "-c", "print(open('/proc/1/status').read())"]
-    status = operator.cluster.kubectl("exec", f"deployment/{operator.release}", f"--namespace={operator.namespace}", "--", *read)
+    status = operator.cluster.kubectl(
+        "exec", f"deployment/{operator.release}", f"--namespace={operator.namespace}", "--", *read
+    )
     return round(int(re.search(r"VmHWM:\s+(\d+) kB", status).group(1)) / 1024, 1)
 
 
 def _writes(cluster):
-    """Writes so far, as the API server counts them, by verb and resource. Deletions are mostly the garbage collector's."""
+    """Writes so far, as the API server counts them, by verb and resource.
+
+    Deletions are mostly the garbage collector's.
+    """
     found = Counter()
     for labels, value in COUNTED.findall(cluster.kubectl("get", "--raw", "/metrics")):
         known = dict(re.findall(r'(\w+)="([^"]*)"', labels))
         place = known["resource"] + (f"/{known['subresource']}" if known["subresource"] else "")
         if known["verb"] in {"POST", "PATCH", "APPLY"} and place in ONLY_OURS:
-            found[f"{known['verb'].lower()} {place}" + (" (dry run)" if known["dry_run"] else "")] += int(float(value))
+            found[
+                f"{known['verb'].lower()} {place}" + (" (dry run)" if known["dry_run"] else "")
+            ] += int(float(value))
     return found

@@ -1,6 +1,8 @@
-"""Three organizations train one model, from their keys to the last round, while nobody connects to any of them.
+"""Three organizations train one model, from their keys to the last round, while nobody connects to
+any of them.
 
-Two have a machine that reaches only a proxy, the third has a cluster. The organizer has another cluster.
+Two have a machine that reaches only a proxy, the third has a cluster. The organizer has another
+cluster.
 """
 
 import json
@@ -31,7 +33,9 @@ from tests.e2e.jobs import Job, apply_job
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.torch]
 
 SITES = ("hospital", "bank", "clinic")
-PLACES = "".join(f'\n      - {{name: {name}, indexes: "{index}"}}' for index, name in enumerate(SITES))
+PLACES = "".join(
+    f'\n      - {{name: {name}, indexes: "{index}"}}' for index, name in enumerate(SITES)
+)
 JOB = f"""\
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
@@ -44,7 +48,11 @@ spec:
     replicas: 3
     sites:{PLACES}
 """
-STORAGE = {"storageClassName": "local", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+STORAGE = {
+    "storageClassName": "local",
+    "accessModes": ["ReadWriteOnce"],
+    "resources": {"requests": {"storage": "1Gi"}},
+}
 DIGITS = {
     "apiVersion": "v1",
     "kind": "PersistentVolumeClaim",
@@ -54,23 +62,38 @@ DIGITS = {
 
 
 def write_data(folder, name):
-    """Write a third of the images in the package, which no other site has, in the format of the full dataset."""
+    """Write a third of the images in the package, which no other site has, in the format of the
+    full dataset.
+    """
     mnist = load_mnist()
     folder.mkdir(exist_ok=True)
     for part, digits in {"train": mnist.train, "t10k": mnist.test}.items():
         for content, images in {"images-idx3": digits.images, "labels-idx1": digits.labels}.items():
             own = images[SITES.index(name) :: len(SITES)]
-            header = bytes([0, 0, 8, own.ndim]) + b"".join(size.to_bytes(4, "big") for size in own.shape)
+            header = bytes([0, 0, 8, own.ndim]) + b"".join(
+                size.to_bytes(4, "big") for size in own.shape
+            )
             (folder / f"{part}-{content}-ubyte").write_bytes(header + own.tobytes())
 
 
 def write_policy(folder, gateway, data):
     """Write what a site allows: this job alone, and after somebody there has said yes."""
     hub = {"url": f"https://{FRONT}:{gateway.port}", "key": gateway.key}
-    rule = {"name": "digits", "entrypoint": "fedcore.tasks.mnist:task", "parameters": {"dataset": "full"}}
+    rule = {
+        "name": "digits",
+        "entrypoint": "fedcore.tasks.mnist:task",
+        "parameters": {"dataset": "full"},
+    }
     job = {**rule, "limits": {"epochs": 1, "rounds": 10}}
     (folder / "site.yaml").write_text(
-        json.dumps({"hubs": [hub], "datasets": {"digits": {"path": str(data)}}, "jobs": [job], "reveal": {"metrics": ["accuracy"]}})
+        json.dumps(
+            {
+                "hubs": [hub],
+                "datasets": {"digits": {"path": str(data)}},
+                "jobs": [job],
+                "reveal": {"metrics": ["accuracy"]},
+            }
+        )
     )
 
 
@@ -85,19 +108,37 @@ def closed(machine, outside):
     table = ("iptables", "-t", "mangle")
     machine.network(*table, "-A", "PREROUTING", "-s", outside, "-p", "tcp", "--syn", "-j", "DROP")
     yield
-    (counted,) = (line for line in machine.run(*table, "-nvxL", "PREROUTING").splitlines() if outside in line)
+    (counted,) = (
+        line for line in machine.run(*table, "-nvxL", "PREROUTING").splitlines() if outside in line
+    )
     assert int(counted.split()[0]) == 0, "somebody has tried to connect to the site"
 
 
 @contextmanager
 def lone_machine(name, folder, network):
-    """Start a machine that reaches nothing but this one, which has the address ``NETWORK.1`` there."""
+    """Start a machine that reaches nothing but this one, which has the address
+    ``NETWORK.1`` there.
+    """
     ending, lifeline = os.pipe()
     machine = start_machine(name, folder, programs() / "init", ending)
     os.close(ending)
     try:
         device = f"site{machine.pid}"
-        run(["ip", "link", "add", device, "type", "veth", "peer", "name", "eth0", "netns", str(machine.pid)])
+        run(
+            [
+                "ip",
+                "link",
+                "add",
+                device,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                "eth0",
+                "netns",
+                str(machine.pid),
+            ]
+        )
         run(["ip", "addr", "add", f"{network}.1/24", "dev", device])
         run(["ip", "link", "set", device, "up"])
         machine.network("ip", "addr", "add", f"{network}.2/24", "dev", "eth0")
@@ -116,12 +157,38 @@ def site_on_a_machine(name, folder, gateway, *, reads_tls=False):
     write_data(folder / "data", name)
     write_policy(folder, gateway, folder / "data")
     address = f"{network}.1"
-    proxies = signing_anew(gateway.ca, address, gateway.host) if reads_tls else squid(gateway, address)
-    with lone_machine("machine", folder, network) as machine, closed(machine, address), proxies as proxy:
+    proxies = (
+        signing_anew(gateway.ca, address, gateway.host) if reads_tls else squid(gateway, address)
+    )
+    with (
+        lone_machine("machine", folder, network) as machine,
+        closed(machine, address),
+        proxies as proxy,
+    ):
         # The other ports of this machine are none of the site's business either.
-        machine.network("iptables", "-A", "OUTPUT", "-o", "eth0", "-p", "tcp", "!", "--dport", str(proxy.port), "-j", "REJECT")
-        (folder / "ca.pem").write_bytes((proxy.folder / "site.pem").read_bytes() if reads_tls else gateway.ca)
-        files = {"SITE_KEY": f"{name}.key", "POLICY": "site.yaml", "STATE_DIR": "state", "CA_FILE": "ca.pem"}
+        machine.network(
+            "iptables",
+            "-A",
+            "OUTPUT",
+            "-o",
+            "eth0",
+            "-p",
+            "tcp",
+            "!",
+            "--dport",
+            str(proxy.port),
+            "-j",
+            "REJECT",
+        )
+        (folder / "ca.pem").write_bytes(
+            (proxy.folder / "site.pem").read_bytes() if reads_tls else gateway.ca
+        )
+        files = {
+            "SITE_KEY": f"{name}.key",
+            "POLICY": "site.yaml",
+            "STATE_DIR": "state",
+            "CA_FILE": "ca.pem",
+        }
         settings = [f"FEDCORE_{variable}={folder / file}" for variable, file in files.items()]
         path = f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}"
         command = ["env", path, f"HTTPS_PROXY=http://{address}:{proxy.port}", *settings]
@@ -140,13 +207,39 @@ def site_on_a_cluster(name, folder, gateway):
         write_data(node.home / "volume-1", name)
         with closed(node, outside), squid(gateway, outside) as proxy:
             # This machine knows no way to pods.
-            node.network("iptables", "-t", "nat", "-A", "POSTROUTING", "-s", addresses.all_pods, "-d", outside, "-j", "MASQUERADE")
+            node.network(
+                "iptables",
+                "-t",
+                "nat",
+                "-A",
+                "POSTROUTING",
+                "-s",
+                addresses.all_pods,
+                "-d",
+                outside,
+                "-j",
+                "MASQUERADE",
+            )
             cluster.apply(DIGITS)
-            cluster.kubectl("create", "secret", "generic", "fedcore-site", f"--from-file={folder / name}.key")
+            cluster.kubectl(
+                "create", "secret", "generic", "fedcore-site", f"--from-file={folder / name}.key"
+            )
             values = f"data.claimName=digits,state.storageClass=local,state.size=1Gi,env.HTTPS_PROXY=http://{outside}:{proxy.port}"
             files = f"--set-file=policy={folder / 'site.yaml'},ca={folder / 'ca.pem'}"
-            chart, image = REPOSITORY / "charts/fedcore-site", image_values("image", reference("worker"))
-            cluster.helm("install", "site", chart, "--wait", "--timeout=180s", files, f"--set={values}", *image)
+            chart, image = (
+                REPOSITORY / "charts/fedcore-site",
+                image_values("image", reference("worker")),
+            )
+            cluster.helm(
+                "install",
+                "site",
+                chart,
+                "--wait",
+                "--timeout=180s",
+                files,
+                f"--set={values}",
+                *image,
+            )
             yield lambda *words: cluster.kubectl("exec", "deploy/site", "--", *words)
 
 
@@ -173,8 +266,15 @@ def train_with_pods(cluster):
         write_data(cluster.machine("node-1").home / f"volume-1/{index}", name)
     cluster.apply(DIGITS, namespace=STUDY)
     mount = {"name": "digits", "mountPath": "/data", "subPathExpr": "$(FEDCORE_INDEX)"}
-    container = {"name": "worker", "env": [{"name": "FEDCORE_DATA", "value": "/data"}], "volumeMounts": [mount]}
-    pod = {"containers": [container], "volumes": [{"name": "digits", "persistentVolumeClaim": {"claimName": "digits"}}]}
+    container = {
+        "name": "worker",
+        "env": [{"name": "FEDCORE_DATA", "value": "/data"}],
+        "volumeMounts": [mount],
+    }
+    pod = {
+        "containers": [container],
+        "volumes": [{"name": "digits", "persistentVolumeClaim": {"claimName": "digits"}}],
+    }
     workers = {"replicas": len(SITES), "image": reference("worker"), "template": {"spec": pod}}
     job = apply_job(cluster, STUDY, "pods", {**yaml.safe_load(JOB)["spec"], "workers": workers})
     assert job.wait_end(seconds=600) == "Completed"
@@ -206,9 +306,13 @@ def test_three_organisations_train_one_model(tmp_path):
         assert result.rounds == 10
         assert accuracy_of(job) > 0.9
         for execute in sites:
-            report = json.loads(insist(execute, "sh", "-c", "cat $FEDCORE_STATE_DIR/digits-*/report.json"))
+            report = json.loads(
+                insist(execute, "sh", "-c", "cat $FEDCORE_STATE_DIR/digits-*/report.json")
+            )
             assert report["model"]["sha256"] == result.sha256
         with_sites, with_pods = accuracy_of(job), accuracy_of(train_with_pods(organiser))
         record_figure("accuracy with three sites", 100 * with_sites, "%")
         record_figure("accuracy with three pods", 100 * with_pods, "%")
-        assert with_sites == pytest.approx(with_pods, abs=0.02), "only the versions of PyTorch differ"
+        assert with_sites == pytest.approx(with_pods, abs=0.02), (
+            "only the versions of PyTorch differ"
+        )

@@ -28,7 +28,10 @@ from tests.e2e.pods import Pod, wait_ready
 
 pytestmark = pytest.mark.e2e
 
-SERVE = "mkdir -p /tmp/simple/ours && cp /etc/fedcore/job/*.whl /tmp/simple/ours && exec python /etc/fedcore/job/serve.py /tmp {port}"
+SERVE = (
+    "mkdir -p /tmp/simple/ours && cp /etc/fedcore/job/*.whl /tmp/simple/ours && exec python "
+    "/etc/fedcore/job/serve.py /tmp {port}"
+)
 MINE = """
 import pathlib
 import ours
@@ -82,15 +85,25 @@ def fedjob(operator, cluster, namespace, tmp_path):
 
 
 def shipped(job):
-    return [one["metadata"]["name"] for one in job.get("configmaps")["items"] if "-project-" in one["metadata"]["name"]]
+    return [
+        one["metadata"]["name"]
+        for one in job.get("configmaps")["items"]
+        if "-project-" in one["metadata"]["name"]
+    ]
 
 
-def test_three_commands_bring_the_model_to_the_laptop(fedjob, cluster, namespace, numpy_worker_image, tmp_path):
+def test_three_commands_bring_the_model_to_the_laptop(
+    fedjob, cluster, namespace, numpy_worker_image, tmp_path
+):
     began = time.monotonic()
-    subprocess.run([sys.executable, "-m", "fedcore.cli.main", "init", "mine", "-C", tmp_path], check=True)
+    subprocess.run(
+        [sys.executable, "-m", "fedcore.cli.main", "init", "mine", "-C", tmp_path], check=True
+    )
     said = fedjob("submit", str(tmp_path / "mine"))
     fedjob("report", "mine", "--model", f"--run-dir={tmp_path / 'run'}")
-    record_figure("fedcore init, kubectl fedjob submit and report --model", time.monotonic() - began, "s")
+    record_figure(
+        "fedcore init, kubectl fedjob submit and report --model", time.monotonic() - began, "s"
+    )
 
     job, model = Job(cluster, namespace, "mine"), tmp_path / "run/model.safetensors"
     assert "Succeeded: 5 rounds" in said
@@ -99,10 +112,16 @@ def test_three_commands_bring_the_model_to_the_laptop(fedjob, cluster, namespace
     assert all(np.isfinite(tensor).all() and tensor.any() for tensor in load_file(model).values())
     assert job.status().images.worker == numpy_worker_image
 
-    assert re.search("--continue.*--replace", fedjob.ended(fedjob.start("submit", str(tmp_path / "mine")), 2)[1])
+    assert re.search(
+        "--continue.*--replace", fedjob.ended(fedjob.start("submit", str(tmp_path / "mine")), 2)[1]
+    )
     before, uid = shipped(job), job.get("fj", "mine")["metadata"]["uid"]
     assert (
-        "has no profile typo" in fedjob.ended(fedjob.start("submit", str(tmp_path / "mine"), "--replace", "--set=spec.profile=typo"), 2)[1]
+        "has no profile typo"
+        in fedjob.ended(
+            fedjob.start("submit", str(tmp_path / "mine"), "--replace", "--set=spec.profile=typo"),
+            2,
+        )[1]
     )
     assert [one["metadata"]["uid"] for one in job.get("fj")["items"]] == [uid]
     fedjob("submit", str(tmp_path / "mine"), "--replace", "--detach", "--set=spec.suspend=true")
@@ -124,25 +143,48 @@ def test_a_script_runs_from_the_shipped_folder(fedjob, tmp_path):
         "quorum": {"percent": 100},
         "workload": {"policy": "fixed"},
     }
-    manifest = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "script"}, "spec": spec}
+    manifest = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "script"},
+        "spec": spec,
+    }
     (folder / "job.yaml").write_text(yaml.safe_dump(manifest))
     fedjob("submit", str(folder))
     fedjob("report", "script", "--model", f"--run-dir={tmp_path / 'run'}")
     assert load_file(tmp_path / "run/model.safetensors")["sum"].tolist() == [3.0]
 
 
-def test_a_strategy_that_failed_in_round_3_is_fixed_and_goes_on_with_the_command_that_why_prints(fedjob, cluster, namespace, tmp_path):
+def test_a_strategy_that_failed_in_round_3_is_fixed_and_goes_on_with_the_command_that_why_prints(
+    fedjob, cluster, namespace, tmp_path
+):
     folder, job = tmp_path / "project", Job(cluster, namespace, "fixed")
     folder.mkdir()
     (folder / "task.py").write_text(STRATEGY)
-    spec = {"rounds": 5, "strategy": {"entrypoint": "task:Relay"}, "task": {"entrypoint": "task:Count"}, "workers": {"replicas": 1}}
-    manifest = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "other"}, "spec": spec}
+    spec = {
+        "rounds": 5,
+        "strategy": {"entrypoint": "task:Relay"},
+        "task": {"entrypoint": "task:Count"},
+        "workers": {"replicas": 1},
+    }
+    manifest = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "other"},
+        "spec": spec,
+    }
     (folder / "job.yaml").write_text(yaml.safe_dump(manifest))
-    assert "StrategyFailed after 2 rounds" in fedjob("submit", str(folder), "--name=fixed", "--set=spec.task.parameters.start=0", code=1)
-    assert re.search(r'\[fixed-coordinator-1/strategy] .*raise KeyError\(\\?"typo', fedjob("logs", "fixed"))
+    assert "StrategyFailed after 2 rounds" in fedjob(
+        "submit", str(folder), "--name=fixed", "--set=spec.task.parameters.start=0", code=1
+    )
+    assert re.search(
+        r'\[fixed-coordinator-1/strategy] .*raise KeyError\(\\?"typo', fedjob("logs", "fixed")
+    )
     first = job.get("fj", "fixed")["spec"]["project"]["sha256"]
 
-    (folder / "task.py").write_text(STRATEGY.replace('raise KeyError("typo")', "pass").replace('["sum"] + 1}', '["sum"] + 100}'))
+    (folder / "task.py").write_text(
+        STRATEGY.replace('raise KeyError("typo")', "pass").replace('["sum"] + 1}', '["sum"] + 100}')
+    )
     command = shlex.split(re.findall("`kubectl fedjob (.*?)`", fedjob("why", "fixed"))[0])
     refused = fedjob.ended(fedjob.start(*command, "--set=spec.task.parameters.start=1"), 2)[1]
     assert "spec.task.parameters is immutable" in refused
@@ -152,13 +194,22 @@ def test_a_strategy_that_failed_in_round_3_is_fixed_and_goes_on_with_the_command
     fedjob("report", "fixed", "--model", f"--run-dir={tmp_path / 'run'}")
     assert load_file(tmp_path / "run/model.safetensors")["sum"].tolist() == [2 * 1 + 3 * 100]
     events = [json.loads(line) for line in (tmp_path / "run/events.jsonl").read_text().splitlines()]
-    codes = [f"project={digest[:12]} profile=default" for digest in (first, job.get("fj", "fixed")["spec"]["project"]["sha256"])]
-    assert [[one["round"], one["previous"], one["code"]] for one in events if one["event"] == "code_changed"] == [[3, *codes]]
+    codes = [
+        f"project={digest[:12]} profile=default"
+        for digest in (first, job.get("fj", "fixed")["spec"]["project"]["sha256"])
+    ]
+    assert [
+        [one["round"], one["previous"], one["code"]]
+        for one in events
+        if one["event"] == "code_changed"
+    ] == [[3, *codes]]
     job.kubectl("delete", "fj", "fixed")
     wait_until("the deletion of both projects", lambda: not shipped(job))
 
 
-def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothing(fedjob, operator, cluster, namespace, tmp_path):
+def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothing(
+    fedjob, operator, cluster, namespace, tmp_path
+):
     init("mine", tmp_path)
     with (tmp_path / "mine/job.yaml").open("a") as file:
         file.write("    template: {spec: {hostname: mine}}\n")
@@ -169,9 +220,22 @@ def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothin
 
     def submit_with(roles, may, code):
         for role in roles:
-            job.kubectl("create", "rolebinding", role, f"--clusterrole={operator.namespace}-{operator.release}-{role}", "--user=author")
-        wait_until("the roles", lambda: may in job.kubectl("auth", "can-i", "--list", "--as=author"))
-        return fedjob.ended(fedjob.start("submit", str(tmp_path / "mine"), f"--kubeconfig={tmp_path / 'kubeconfig'}"), code)[1]
+            job.kubectl(
+                "create",
+                "rolebinding",
+                role,
+                f"--clusterrole={operator.namespace}-{operator.release}-{role}",
+                "--user=author",
+            )
+        wait_until(
+            "the roles", lambda: may in job.kubectl("auth", "can-i", "--list", "--as=author")
+        )
+        return fedjob.ended(
+            fedjob.start(
+                "submit", str(tmp_path / "mine"), f"--kubeconfig={tmp_path / 'kubeconfig'}"
+            ),
+            code,
+        )[1]
 
     assert "submit needs permission to `create` federatedjobs and configmaps" in submit_with(
         ["edit", "view"], "federatedjobs.fedcore.dev/status", 4
@@ -183,18 +247,42 @@ def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothin
 
 @pytest.fixture
 def index(cluster, namespace, numpy_worker_image):
-    """The index that the operator allows, with the package ``ours``, and its credentials in the test's namespace."""
-    secret = {"metadata": {"name": INDEX["secret"]}, "type": "kubernetes.io/basic-auth", "stringData": private_index.CREDENTIALS}
+    """The index that the operator allows, with the package ``ours``, and its credentials in the
+    test's namespace.
+    """
+    secret = {
+        "metadata": {"name": INDEX["secret"]},
+        "type": "kubernetes.io/basic-auth",
+        "stringData": private_index.CREDENTIALS,
+    }
     cluster.apply({"apiVersion": "v1", "kind": "Secret", **secret}, namespace=namespace)
     name, content = wheel("ours", requires=["numpy"])
-    wheels = {"metadata": {"name": "wheels"}, "binaryData": {name: base64.b64encode(content).decode()}}
+    wheels = {
+        "metadata": {"name": "wheels"},
+        "binaryData": {name: base64.b64encode(content).decode()},
+    }
     wheels["data"] = {"serve.py": Path(private_index.__file__).read_text("utf-8")}
-    service = {"metadata": {"name": "index"}, "spec": {"selector": {"app": "index"}, "ports": [{"port": INDEX_PORT}]}}
-    pod = Pod("index", numpy_worker_image, ["sh", "-c", SERVE.format(port=INDEX_PORT)], labels={"app": "index"}, config_map="wheels")
+    service = {
+        "metadata": {"name": "index"},
+        "spec": {"selector": {"app": "index"}, "ports": [{"port": INDEX_PORT}]},
+    }
+    pod = Pod(
+        "index",
+        numpy_worker_image,
+        ["sh", "-c", SERVE.format(port=INDEX_PORT)],
+        labels={"app": "index"},
+        config_map="wheels",
+    )
     cluster.kubectl("create", "namespace", INDEX_NAMESPACE)
     try:
-        wait_until("a service account", lambda: cluster.get("serviceaccounts", f"--namespace={INDEX_NAMESPACE}")["items"])
-        objects = [{"apiVersion": "v1", "kind": "ConfigMap", **wheels}, {"apiVersion": "v1", "kind": "Service", **service}]
+        wait_until(
+            "a service account",
+            lambda: cluster.get("serviceaccounts", f"--namespace={INDEX_NAMESPACE}")["items"],
+        )
+        objects = [
+            {"apiVersion": "v1", "kind": "ConfigMap", **wheels},
+            {"apiVersion": "v1", "kind": "Service", **service},
+        ]
         cluster.apply(*objects, pod.manifest(), namespace=INDEX_NAMESPACE)
         wait_ready(cluster, INDEX_NAMESPACE, "index")
         yield
@@ -203,7 +291,9 @@ def index(cluster, namespace, numpy_worker_image):
 
 
 @pytest.mark.long
-def test_the_yaml_of_a_large_project_with_a_strategy_tables_and_a_package_can_be_applied(fedjob, index, cluster, namespace, tmp_path):
+def test_the_yaml_of_a_large_project_with_a_strategy_tables_and_a_package_can_be_applied(
+    fedjob, index, cluster, namespace, tmp_path
+):
     init("large", tmp_path, "glm")
     folder = tmp_path / "large"
     (folder / "mine.py").write_text(MINE)
@@ -211,7 +301,9 @@ def test_the_yaml_of_a_large_project_with_a_strategy_tables_and_a_package_can_be
     save_file({"unused": np.zeros(1)}, folder / "start.safetensors")
     with (folder / "requirements.txt").open("a") as file:
         file.write("ours\n")  # the index has none of the template's packages: they are in the image
-    manifest = yaml.safe_load((folder / "job.yaml").read_text().replace("fedcore.analyses.regression", "mine"))
+    manifest = yaml.safe_load(
+        (folder / "job.yaml").read_text().replace("fedcore.analyses.regression", "mine")
+    )
     manifest["spec"]["task"]["initialWeights"] = "start.safetensors"
     manifest["spec"]["workers"]["replicas"] = 1  # each installation takes seconds
     (folder / "job.yaml").write_text(yaml.safe_dump(manifest))

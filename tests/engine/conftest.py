@@ -1,4 +1,6 @@
-"""A job in a bottle: the engine with workers that are lines of a test, and a clock that is a number."""
+"""A job in a bottle: the engine with workers that are lines of a test, and a clock that is a
+number.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,12 @@ ALL_KINDS = frozenset({TaskKind.TRAIN, TaskKind.EVALUATE, TaskKind.INIT})
 
 def make_spec(replicas: int = 4, rounds: int = 3, **parts: Any) -> Spec:
     return Spec.model_validate(
-        {**({"rounds": rounds} if rounds else {}), "task": {"entrypoint": "a:b"}, "workers": {"replicas": replicas}, **parts},
+        {
+            **({"rounds": rounds} if rounds else {}),
+            "task": {"entrypoint": "a:b"},
+            "workers": {"replicas": replicas},
+            **parts,
+        },
     )
 
 
@@ -50,7 +57,14 @@ class Bottle:
 
     def __post_init__(self):
         self._tickets = count(1)
-        self.engine = build_engine(self.spec, "run", self.now, saved=self.saved, lost_seconds=self.lost_seconds, held=self.held)
+        self.engine = build_engine(
+            self.spec,
+            "run",
+            self.now,
+            saved=self.saved,
+            lost_seconds=self.lost_seconds,
+            held=self.held,
+        )
         self._take(self.engine.start(self.now))
 
     def send(self, event):
@@ -99,12 +113,30 @@ class Bottle:
     def reply(self, make):
         return self.answers.get(self.call(make))
 
-    def register(self, index, attempt=1, instance=None, samples=100, eval_samples=50, kinds=ALL_KINDS, name=None, session=None, **more):
+    def register(
+        self,
+        index,
+        attempt=1,
+        instance=None,
+        samples=100,
+        eval_samples=50,
+        kinds=ALL_KINDS,
+        name=None,
+        session=None,
+        **more,
+    ):
         session = session or f"s{index}.{attempt}"
         hello = Hello(
-            protocol="1", name=name or f"worker-{index}", index=index, attempt=attempt, instance=instance or f"i{index}.{attempt}",
-            samples=samples, eval_samples=eval_samples, tasks=kinds, **{"sum_format": SUM_FORMAT, **more},
-        )  # fmt: skip
+            protocol="1",
+            name=name or f"worker-{index}",
+            index=index,
+            attempt=attempt,
+            instance=instance or f"i{index}.{attempt}",
+            samples=samples,
+            eval_samples=eval_samples,
+            tasks=kinds,
+            **{"sum_format": SUM_FORMAT, **more},
+        )
         return self.reply(lambda ticket: msg.RegisterWorker(ticket, hello, session))
 
     def ask(self, index, attempt=1, wait=5.0):
@@ -114,20 +146,42 @@ class Bottle:
         return self.answers.get(self.ask(index, attempt))
 
     def beat(self, index, round_number, attempt=1, wait=5.0, done=0.0):
-        return self.call(lambda ticket: msg.Heartbeat(f"s{index}.{attempt}", ticket, round_number, done, wait))
+        return self.call(
+            lambda ticket: msg.Heartbeat(f"s{index}.{attempt}", ticket, round_number, done, wait)
+        )
 
-    def submit(self, index, round_number, base=None, attempt=1, samples=100, rejection=None, seconds=1.0, **report):
+    def submit(
+        self,
+        index,
+        round_number,
+        base=None,
+        attempt=1,
+        samples=100,
+        rejection=None,
+        seconds=1.0,
+        **report,
+    ):
         base = f"base{round_number - 1}" if base is None else base
-        body = UpdateReport(base=base, samples=samples, upload=f"u{index}.{round_number}", seconds=seconds, **report)
-        return self.reply(lambda ticket: msg.SubmitUpdate(f"s{index}.{attempt}", ticket, round_number, body, 1000, rejection))
+        body = UpdateReport(
+            base=base, samples=samples, upload=f"u{index}.{round_number}", seconds=seconds, **report
+        )
+        return self.reply(
+            lambda ticket: msg.SubmitUpdate(
+                f"s{index}.{attempt}", ticket, round_number, body, 1000, rejection
+            )
+        )
 
     def measure(self, index, version, attempt=1, samples=10, **metrics):
         body = UpdateReport(base=f"base{version}", eval_samples=samples, metrics=metrics)
-        return self.reply(lambda ticket: msg.SubmitUpdate(f"s{index}.{attempt}", ticket, version, body))
+        return self.reply(
+            lambda ticket: msg.SubmitUpdate(f"s{index}.{attempt}", ticket, version, body)
+        )
 
     def finish(self, index, version, attempt=1, declined=""):
         body = UpdateReport(base=f"base{version}", declined=declined)
-        return self.reply(lambda ticket: msg.SubmitUpdate(f"s{index}.{attempt}", ticket, version, body))
+        return self.reply(
+            lambda ticket: msg.SubmitUpdate(f"s{index}.{attempt}", ticket, version, body)
+        )
 
     def begin(self, workers=None, kinds=ALL_KINDS):
         """Register workers, make the first weights, and hand out round 1."""
@@ -145,7 +199,9 @@ class Bottle:
     def restarted(self, spec=None):
         """Return the job as a new coordinator resumes it from the last checkpoint."""
         version = max(self.versions)
-        saved = EngineState.model_validate_json(json.dumps({**self.versions[version], "base": f"base{version}", "size_bytes": 1000}))
+        saved = EngineState.model_validate_json(
+            json.dumps({**self.versions[version], "base": f"base{version}", "size_bytes": 1000})
+        )
         return Bottle(spec or self.spec, saved=saved)
 
     def events(self, name):
@@ -154,7 +210,15 @@ class Bottle:
 
 @pytest.fixture
 def bottle():
-    def make(replicas=4, rounds=3, *, saved=None, lost_seconds=0.0, held=None, writes=True, **parts):
-        return Bottle(make_spec(replicas, rounds, **parts), saved=saved, lost_seconds=lost_seconds, held=held, writes=writes)
+    def make(
+        replicas=4, rounds=3, *, saved=None, lost_seconds=0.0, held=None, writes=True, **parts
+    ):
+        return Bottle(
+            make_spec(replicas, rounds, **parts),
+            saved=saved,
+            lost_seconds=lost_seconds,
+            held=held,
+            writes=writes,
+        )
 
     return make

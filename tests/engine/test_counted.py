@@ -1,4 +1,6 @@
-"""Orders tell a worker which of its updates are in the global model, so that it can commit or discard its state."""
+"""Orders tell a worker which of its updates are in the global model, so that it can commit or
+discard its state.
+"""
 
 from fedcore.protocol.reasons import Rejection
 

@@ -61,7 +61,9 @@ def test_first_weights_pass_to_the_next_worker_when_the_first_is_lost(bottle):
 
 
 def refuse_body(job, index, round_number=0):
-    job.send(msg.RejectUpload(f"s{index}.1", round_number, Rejection.NON_FINITE, "tensor 'w'", 1000))
+    job.send(
+        msg.RejectUpload(f"s{index}.1", round_number, Rejection.NON_FINITE, "tensor 'w'", 1000)
+    )
 
 
 def test_first_weights_that_are_refused_twice_end_the_job(bottle):
@@ -130,7 +132,9 @@ def test_grace_of_zero_closes_at_once(bottle):
 
 
 def test_deadline_below_quorum_keeps_the_round_open_with_what_it_has(bottle):
-    job = bottle(4, quorum={"percent": 75, "roundTimeoutSeconds": 30, "lossGracePeriodSeconds": 100})
+    job = bottle(
+        4, quorum={"percent": 75, "roundTimeoutSeconds": 30, "lossGracePeriodSeconds": 100}
+    )
     job.begin()
     job.submit(0, 1)
     job.submit(1, 1)
@@ -144,7 +148,9 @@ def test_deadline_below_quorum_keeps_the_round_open_with_what_it_has(bottle):
 
 
 def test_live_workers_that_never_answer_end_in_quorum_lost(bottle):
-    job = bottle(2, quorum={"percent": 100, "roundTimeoutSeconds": 30, "lossGracePeriodSeconds": 100})
+    job = bottle(
+        2, quorum={"percent": 100, "roundTimeoutSeconds": 30, "lossGracePeriodSeconds": 100}
+    )
     job.begin()
     keep_alive(job, 135, range(2))
     assert job.engine.end.reason is EndReason.QUORUM_LOST
@@ -190,7 +196,9 @@ def test_restarted_worker_joins_the_open_round_and_counts_once(bottle):
     assert job.register(1, attempt=2).index == 1
     task = job.task(1, attempt=2)
     assert (task.kind, task.round) == (TaskKind.TRAIN, 1)
-    assert job.submit(1, 1, attempt=1) == msg.Fault(FaultCode.REPLACED, "a later attempt of this worker has registered")
+    assert job.submit(1, 1, attempt=1) == msg.Fault(
+        FaultCode.REPLACED, "a later attempt of this worker has registered"
+    )
     assert job.submit(1, 1, attempt=2).result == "accepted"
     assert job.merged == [(1, "worker-0"), (1, "worker-1")]
 
@@ -234,7 +242,10 @@ def test_task_that_fails_alike_everywhere_ends_the_job_by_its_cause(bottle):
     assert job.engine.end is None
     fail(job, 2, "ValueError at task.py, line 7\nbad row 3")
     assert job.engine.end.reason is EndReason.TASK_FAILED
-    assert job.engine.end.message == "the task failed in the same way on 2 of 4 workers: ValueError at task.py, line 7: bad row 3"
+    assert job.engine.end.message == (
+        "the task failed in the same way on 2 of 4 workers: ValueError at task.py, line 7: "
+        "bad row 3"
+    )
 
 
 def test_failures_of_different_kinds_are_left_to_restarts(bottle):
@@ -284,7 +295,9 @@ def test_round_is_not_full_if_a_worker_that_was_asked_is_lost(bottle):
     [
         pytest.param({"samples": 101}, "samples", id="more samples than registered"),
         pytest.param({"samples": 0}, "samples", id="no samples"),
-        pytest.param({"metrics": {f"m{i}": 1.0 for i in range(33)}}, "metrics", id="too many metrics"),
+        pytest.param(
+            {"metrics": {f"m{i}": 1.0 for i in range(33)}}, "metrics", id="too many metrics"
+        ),
     ],
 )
 def test_reports_that_cannot_be_true_are_rejected(bottle, report, reason):
@@ -313,7 +326,14 @@ def test_evaluation_is_the_weighted_mean_on_the_averaged_model(bottle):
         job.submit(index, 2, metrics={"accuracy": accuracy}, eval_samples=samples)
     selection = {"main_metric": "accuracy", "mode": "max", "best_version": 1}
     assert job.events("evaluated") == [
-        {"version": 1, "samples": 30, "workers": 2, "metrics": {"accuracy": pytest.approx(0.7)}, **selection, **NO_INTERVAL}
+        {
+            "version": 1,
+            "samples": 30,
+            "workers": 2,
+            "metrics": {"accuracy": pytest.approx(0.7)},
+            **selection,
+            **NO_INTERVAL,
+        }
     ]
 
 
@@ -328,10 +348,22 @@ def test_a_measurement_weighs_no_more_than_the_registered_held_out_data(bottle):
         job.submit(index, 1)
     for index in range(3):
         job.task(index)
-        assert job.submit(index, 2, metrics={"accuracy": [1.0, 0.5, 0.0][index]}, eval_samples=10**8).result == "accepted"
+        assert (
+            job.submit(
+                index, 2, metrics={"accuracy": [1.0, 0.5, 0.0][index]}, eval_samples=10**8
+            ).result
+            == "accepted"
+        )
     selection = {"main_metric": "accuracy", "mode": "max", "best_version": 1}
     assert job.events("evaluated") == [
-        {"version": 1, "samples": 40, "workers": 2, "metrics": {"accuracy": pytest.approx(0.625)}, **selection, **NO_INTERVAL}
+        {
+            "version": 1,
+            "samples": 40,
+            "workers": 2,
+            "metrics": {"accuracy": pytest.approx(0.625)},
+            **selection,
+            **NO_INTERVAL,
+        }
     ]
     for index in range(3):
         assert job.task(index).kind is TaskKind.EVALUATE
@@ -416,11 +448,19 @@ def test_end_asked_while_a_version_is_written_waits_for_it(bottle):
 
 
 def test_resume_reopens_the_next_round_and_takes_what_workers_hold(bottle):
-    saved = EngineState(version=4, base="base4", size_bytes=1000, attempts={"0": 1, "1": 2}, names={"0": "worker-0", "1": "worker-1"})
+    saved = EngineState(
+        version=4,
+        base="base4",
+        size_bytes=1000,
+        attempts={"0": 1, "1": 2},
+        names={"0": "worker-0", "1": "worker-1"},
+    )
     job = bottle(2, rounds=6, saved=saved, quorum=FULL)
     assert job.events("round_opened")[0]["round"] == 5
     assert job.engine.phase is Phase.RUNNING
-    assert job.register(1, attempt=1) == msg.Fault(FaultCode.REPLACED, "attempt 2 of worker 1 has registered")
+    assert job.register(1, attempt=1) == msg.Fault(
+        FaultCode.REPLACED, "attempt 2 of worker 1 has registered"
+    )
     job.register(0)
     job.register(1, attempt=2)
     assert job.submit(0, 5).result == "accepted"
@@ -440,7 +480,9 @@ def test_resume_with_nobody_back_loses_its_quorum_after_three_heartbeats(bottle)
 
 def test_loss_clock_goes_on_after_a_restart(bottle):
     saved = EngineState(version=1, base="base1", size_bytes=1000)
-    job = bottle(2, saved=saved, lost_seconds=40.0, quorum={"percent": 100, "lossGracePeriodSeconds": 60})
+    job = bottle(
+        2, saved=saved, lost_seconds=40.0, quorum={"percent": 100, "lossGracePeriodSeconds": 60}
+    )
     job.wait(19)
     assert job.engine.end is None
     job.wait(2)
@@ -464,7 +506,13 @@ def test_scale_down_retires_and_keeps_what_was_accepted(bottle):
     job.begin()
     job.submit(3, 1)
     parked = job.ask(3)
-    job.send(msg.ChangeSpec(job.spec.model_copy(update={"workers": job.spec.workers.model_copy(update={"replicas": 2})})))
+    job.send(
+        msg.ChangeSpec(
+            job.spec.model_copy(
+                update={"workers": job.spec.workers.model_copy(update={"replicas": 2})}
+            )
+        )
+    )
     assert (job.answers[parked].kind, job.answers[parked].reason) == (TaskKind.STOP, "Retired")
     assert job.engine.required == 2
     job.submit(0, 1)
@@ -476,7 +524,13 @@ def test_scale_up_admits_new_indexes(bottle):
     job = bottle(2, quorum=FULL)
     job.begin()
     assert job.register(2).code is FaultCode.BUSY
-    job.send(msg.ChangeSpec(job.spec.model_copy(update={"workers": job.spec.workers.model_copy(update={"replicas": 3})})))
+    job.send(
+        msg.ChangeSpec(
+            job.spec.model_copy(
+                update={"workers": job.spec.workers.model_copy(update={"replicas": 3})}
+            )
+        )
+    )
     assert job.register(2).index == 2
     assert job.engine.required == 3
 
@@ -548,8 +602,18 @@ def test_first_worker_gives_way_if_its_frozen_weights_differ_from_those_of_most(
 
 
 def arrive(job, name, *, attempt=1, index=None, session=None, fingerprint=""):
-    hello = Hello(protocol="1", name=name, index=index, attempt=attempt, instance=f"{name}.{attempt}", samples=100, fingerprint=fingerprint)
-    return job.reply(lambda ticket: msg.RegisterWorker(ticket, hello, session or f"{name}.{attempt}"))
+    hello = Hello(
+        protocol="1",
+        name=name,
+        index=index,
+        attempt=attempt,
+        instance=f"{name}.{attempt}",
+        samples=100,
+        fingerprint=fingerprint,
+    )
+    return job.reply(
+        lambda ticket: msg.RegisterWorker(ticket, hello, session or f"{name}.{attempt}")
+    )
 
 
 def test_newcomer_in_a_lost_workers_slot_keeps_it(bottle):
@@ -559,13 +623,16 @@ def test_newcomer_in_a_lost_workers_slot_keeps_it(bottle):
     assert arrive(job, "b").index == 0
     assert job.events("worker_registered")[-1]["kind"] == "new"
     for _ in range(2):
-        assert arrive(job, "b", index=0, session="again").index == 0  # as a worker registers again: with the index it was given
+        # As a worker registers again: with the index it was given.
+        assert arrive(job, "b", index=0, session="again").index == 0
         assert job.events("worker_registered")[-1]["kind"] == "reconnect"
         assert arrive(job, "a", attempt=3, index=0).code is FaultCode.REPLACED
         assert arrive(job, "a", attempt=2, index=0).code is FaultCode.REPLACED
         body = UpdateReport(base="base0", samples=100, upload="u", seconds=1.0)
         job.reply(lambda ticket: msg.SubmitUpdate("again", ticket, 1, body, 1000))  # noqa: B023 - called at once
-        saved = EngineState.model_validate(json.loads(json.dumps({**job.versions[1], "base": "base1", "size_bytes": 1000})))
+        saved = EngineState.model_validate(
+            json.loads(json.dumps({**job.versions[1], "base": "base1", "size_bytes": 1000}))
+        )
         job = bottle(1, quorum=FULL, task={"entrypoint": "a:b", "initialWeights": "w"}, saved=saved)
         job.versions[1] = {**saved.to_json()}
     assert arrive(job, "a", attempt=4, index=0).index == 0
@@ -603,7 +670,10 @@ def test_declined_round_is_not_waited_for(bottle):
     job.submit(1, 1)
     job.submit(2, 1, declined="on battery")
     assert job.events("round_closed")[0]["outcome"] == "quorum"
-    assert [effect.upload for effect in job.effects if isinstance(effect, msg.DiscardUpload)] == ["u2.1"]  # a body that came all the same
+    # A body that came all the same.
+    assert [effect.upload for effect in job.effects if isinstance(effect, msg.DiscardUpload)] == [
+        "u2.1"
+    ]
 
 
 def test_foreign_worker_that_only_trains_gets_nothing_else(bottle):
@@ -629,7 +699,9 @@ def test_worker_that_still_loads_its_data_has_a_slot_and_takes_no_part(bottle):
     assert job.engine.phase is Phase.STARTING
     assert not job.events("worker_registered")
     job.register(0, samples=100, instance="i")
-    assert job.events("worker_registered") == [{"worker": "worker-0", "attempt": 1, "kind": "new", "samples": 100}]
+    assert job.events("worker_registered") == [
+        {"worker": "worker-0", "attempt": 1, "kind": "new", "samples": 100}
+    ]
     assert job.task(0).kind is TaskKind.INIT
 
 
@@ -651,7 +723,7 @@ def keep_alive(job, seconds, workers):
             job.beat(index, job.engine.current_round)
 
 
-# -- ends -------------------------------------------------------------------------------------------------------------------------------
+# -- ends ------------------------------------------------------------------------------------------
 
 
 def last_evaluation(bottle, **quorum):
@@ -708,14 +780,16 @@ def test_after_a_restart_only_workers_that_can_measure_are_waited_for(bottle):
 
 def test_a_restart_leaves_workers_the_time_to_come_back(bottle):
     saved = EngineState(version=1, base="base1", size_bytes=1000)
-    job = bottle(1, saved=saved, lost_seconds=5000.0, quorum={"percent": 100, "lossGracePeriodSeconds": 30})
+    job = bottle(
+        1, saved=saved, lost_seconds=5000.0, quorum={"percent": 100, "lossGracePeriodSeconds": 30}
+    )
     job.wait(5)
     job.register(0)
     assert job.submit(0, 2).result == "accepted"
     assert job.engine.version == 2
 
 
-# -- asking again -----------------------------------------------------------------------------------------------------------------------
+# -- asking again ----------------------------------------------------------------------------------
 
 
 def test_a_missed_deadline_asks_those_again_that_have_given_up(bottle):
@@ -729,8 +803,12 @@ def test_a_missed_deadline_asks_those_again_that_have_given_up(bottle):
         job.wait(1)
         for index in (0, 1):
             job.send(msg.SignOfLife(f"s{index}.1"))
-        parked = [job.ask(index) if job.answers.get(ticket) and job.answers[ticket].kind is TaskKind.WAIT else ticket
-                  for index, ticket in enumerate(parked)]  # fmt: skip
+        parked = [
+            job.ask(index)
+            if job.answers.get(ticket) and job.answers[ticket].kind is TaskKind.WAIT
+            else ticket
+            for index, ticket in enumerate(parked)
+        ]
     assert [job.answers[ticket].kind for ticket in parked] == [TaskKind.TRAIN] * 2
     assert [job.submit(index, 1).result for index in (0, 1)] == ["accepted"] * 2
     assert job.engine.version == 1
@@ -759,7 +837,7 @@ def test_first_weights_are_asked_only_of_who_can_make_them(bottle):
     assert job.task(1).kind is TaskKind.INIT
 
 
-# -- numbers ----------------------------------------------------------------------------------------------------------------------------
+# -- numbers ---------------------------------------------------------------------------------------
 
 
 def test_means_that_overflow_are_left_out(bottle):
@@ -773,7 +851,7 @@ def test_means_that_overflow_are_left_out(bottle):
     assert job.events("evaluated")[0]["metrics"] == {"accuracy": 0.5}
 
 
-# -- what may change --------------------------------------------------------------------------------------------------------------------
+# -- what may change -------------------------------------------------------------------------------
 
 
 def test_deadlines_may_change(bottle):
@@ -797,7 +875,11 @@ def test_a_changed_quorum_holds_for_the_open_round(bottle):
     job.begin()
 
     def change(**quorum):
-        job.send(msg.ChangeSpec(job.spec.model_copy(update={"quorum": job.spec.quorum.model_copy(update=quorum)})))
+        job.send(
+            msg.ChangeSpec(
+                job.spec.model_copy(update={"quorum": job.spec.quorum.model_copy(update=quorum)})
+            )
+        )
 
     change(round_timeout_seconds=30)
     keep_alive(job, 31, range(4))
@@ -815,7 +897,13 @@ def test_a_changed_quorum_holds_for_the_open_round(bottle):
 
 def test_what_defines_the_result_does_not_change(bottle):
     job = bottle(1)
-    other = bottle(1, seed=7, task={"entrypoint": "c:d"}, workload={"epochs": 5}, coordinator={"checkpoint": {"keep": 9}})
+    other = bottle(
+        1,
+        seed=7,
+        task={"entrypoint": "c:d"},
+        workload={"epochs": 5},
+        coordinator={"checkpoint": {"keep": 9}},
+    )
     job.send(msg.ChangeSpec(other.spec))
     assert job.engine.spec == job.spec
 
@@ -829,7 +917,7 @@ def test_a_raised_budget_takes_a_worker_back(bottle):
     assert job.engine.end is None
 
 
-# -- parked calls -----------------------------------------------------------------------------------------------------------------------
+# -- parked calls ----------------------------------------------------------------------------------
 
 
 def test_who_waits_for_an_answer_is_not_lost_over_it(bottle):
@@ -852,12 +940,18 @@ def test_the_parked_calls_of_a_replaced_worker_are_answered_at_once(bottle):
     assert job.answers[beat].superseded
 
 
-# -- round trips of work that is given up -------------------------------------------------------------------------------------------------
+# -- round trips of work that is given up ----------------------------------------------------------
 
 
 def late_worker(bottle, **parts):
     """A job whose worker 2 still trains for round 1 when that closes without it."""
-    job = bottle(replicas=3, rounds=3, quorum={"percent": 60, "graceSeconds": 0}, workload={"policy": "fixed"}, **parts)
+    job = bottle(
+        replicas=3,
+        rounds=3,
+        quorum={"percent": 60, "graceSeconds": 0},
+        workload={"policy": "fixed"},
+        **parts,
+    )
     job.begin()
     job.wait(2)
     beat = job.beat(2, 1)
@@ -874,7 +968,9 @@ def test_round_trip_of_superseded_work_ends_when_other_work_is_asked_for(bottle)
     assert job.events("task_superseded") == []
     job.ask(2)
     job.ask(2)
-    assert job.events("task_superseded") == [{"round": 1, "worker": "worker-2", "attempt": 1, "round_trip_s": 5.0}]
+    assert job.events("task_superseded") == [
+        {"round": 1, "worker": "worker-2", "attempt": 1, "round_trip_s": 5.0}
+    ]
 
 
 def test_heartbeat_that_was_not_parked_hears_of_the_close_later(bottle):
@@ -892,7 +988,9 @@ def test_late_update_ends_the_trip_in_place_of_the_acknowledgement(bottle):
     job = late_worker(bottle)
     assert job.submit(2, 1).result == "stale"
     job.ask(2)
-    assert [event["round_trip_s"] for event in job.events("update") if event["result"] == "stale"] == [2.0]
+    assert [
+        event["round_trip_s"] for event in job.events("update") if event["result"] == "stale"
+    ] == [2.0]
     assert job.events("task_superseded") == []
 
 
@@ -917,7 +1015,11 @@ def test_process_that_is_started_again_gives_nothing_up(bottle):
 def work_of(job, number):
     """Let all workers ask for a task; return those that have one in this round."""
     tasks = {index: job.task(index) for index in range(job.spec.workers.replicas)}
-    return {index for index, task in tasks.items() if task is not None and task.kind is TaskKind.TRAIN and task.round == number}
+    return {
+        index
+        for index, task in tasks.items()
+        if task is not None and task.kind is TaskKind.TRAIN and task.round == number
+    }
 
 
 def test_each_round_asks_other_workers_and_the_same_ones_in_another_run(bottle):
@@ -929,7 +1031,9 @@ def test_each_round_asks_other_workers_and_the_same_ones_in_another_run(bottle):
             for index in drawn[-1]:
                 assert job.submit(index, number).result == "accepted"
         assert [closed["outcome"] for closed in job.events("round_closed")] == ["full"] * 12
-        assert [(opened["participants"], opened["required"]) for opened in job.events("round_opened")] == [(3, 3)] * 12
+        assert [
+            (opened["participants"], opened["required"]) for opened in job.events("round_opened")
+        ] == [(3, 3)] * 12
         return drawn
 
     drawn = run()
@@ -962,7 +1066,8 @@ def test_a_restarted_coordinator_asks_the_same_workers(bottle):
         quorum={"percent": 100, "workersPerRound": 2},
         saved=EngineState.model_validate({**job.versions[0], "base": "base0", "size_bytes": 1000}),
     )
-    for index in sorted(range(6), key=lambda index: index in drawn):  # those that were asked come last
+    # Those that were asked come last.
+    for index in sorted(range(6), key=lambda index: index in drawn):
         again.register(index)
         again.ask(index)
     assert work_of(again, 1) == drawn

@@ -1,4 +1,6 @@
-"""A job in which all workers only evaluate: it has every worker's result, or says whose is missing."""
+"""A job in which all workers only evaluate: it has every worker's result, or says whose
+is missing.
+"""
 
 import random
 
@@ -28,7 +30,9 @@ def job(bottle):
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_the_result_covers_all_workers_whenever_they_are_lost_or_the_coordinator_restarts(job, seed):
+def test_the_result_covers_all_workers_whenever_they_are_lost_or_the_coordinator_restarts(
+    job, seed
+):
     draw, restart = random.Random(seed), job.restarted
     samples, losses = [draw.randint(1, 50) for _ in range(3)], [draw.random() for _ in range(3)]
     while not job.events("evaluated"):
@@ -42,11 +46,24 @@ def test_the_result_covers_all_workers_whenever_they_are_lost_or_the_coordinator
     mean = sum(number * loss for number, loss in zip(samples, losses, strict=True)) / sum(samples)
     assert job.events("evaluated")[0]["metrics"] == {"test_loss": pytest.approx(mean)}
     assert [event["metrics"]["loss"] for event in job.events("site_evaluated")] == losses
-    assert (job.engine.end.phase, job.engine.end.message, job.events("round_opened")) == (Phase.SUCCEEDED, "", [])
+    assert (job.engine.end.phase, job.engine.end.message, job.events("round_opened")) == (
+        Phase.SUCCEEDED,
+        "",
+        [],
+    )
 
 
 def test_a_site_may_take_a_month_to_approve(bottle):
-    job = bottle(**PARTS | {"workers": {"replicas": 1, "evaluators": 1, "sites": [{"name": "clinic", "indexes": "0"}]}})
+    job = bottle(
+        **PARTS
+        | {
+            "workers": {
+                "replicas": 1,
+                "evaluators": 1,
+                "sites": [{"name": "clinic", "indexes": "0"}],
+            }
+        }
+    )
     job.wait(30 * 86_400)
     assert (job.engine.end, [one.workers for one in job.engine.missing]) == (None, ["clinic"])
 
@@ -54,16 +71,32 @@ def test_a_site_may_take_a_month_to_approve(bottle):
 @pytest.mark.parametrize(
     ("event", "reason", "message"),
     [
-        (msg.Tick(), EndReason.QUORUM_LOST, "worker-1, worker-2 did not evaluate the model in time"),
-        (msg.GiveUpWorker(2, "no column age", EndReason.NON_RETRYABLE_EXIT), EndReason.NON_RETRYABLE_EXIT, "no column age"),
-        (msg.EndJob(EndReason.DEADLINE_EXCEEDED, "too late"), EndReason.DEADLINE_EXCEEDED, "too late"),
+        (
+            msg.Tick(),
+            EndReason.QUORUM_LOST,
+            "worker-1, worker-2 did not evaluate the model in time",
+        ),
+        (
+            msg.GiveUpWorker(2, "no column age", EndReason.NON_RETRYABLE_EXIT),
+            EndReason.NON_RETRYABLE_EXIT,
+            "no column age",
+        ),
+        (
+            msg.EndJob(EndReason.DEADLINE_EXCEEDED, "too late"),
+            EndReason.DEADLINE_EXCEEDED,
+            "too late",
+        ),
     ],
 )
 def test_a_missing_answer_fails_the_job(job, event, reason, message):
     job.measure(0, 0, loss=1.0)
     job.send(event)
     job.wait(1501)
-    assert (job.engine.end.reason, job.engine.end.message, job.events("evaluated")) == (reason, message, [])
+    assert (job.engine.end.reason, job.engine.end.message, job.events("evaluated")) == (
+        reason,
+        message,
+        [],
+    )
 
 
 def test_a_worker_that_cannot_start_fails_the_job_at_once(bottle):
@@ -72,7 +105,8 @@ def test_a_worker_that_cannot_start_fails_the_job_at_once(bottle):
 
 
 @pytest.mark.parametrize(
-    ("metrics", "phase", "message"), [({}, "Failed", "no worker has"), ({"loss": 1.0}, "Succeeded", "worker-0, worker-2")]
+    ("metrics", "phase", "message"),
+    [({}, "Failed", "no worker has"), ({"loss": 1.0}, "Succeeded", "worker-0, worker-2")],
 )
 def test_workers_without_metrics_are_named(job, metrics, phase, message):
     for index, values in enumerate([{}, metrics, {}]):

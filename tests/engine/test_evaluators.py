@@ -58,19 +58,32 @@ def test_a_lost_evaluator_delays_only_one_round(job):
 
 def test_the_job_fails_if_nobody_can_compute_its_main_metric(job):
     job.send(msg.GiveUpWorker(2, "it has no data", EndReason.NON_RETRYABLE_EXIT))
-    assert job.engine.end.message == "no worker is left to compute test_loss (evaluation.metric): it has no data"
+    assert (
+        job.engine.end.message
+        == "no worker is left to compute test_loss (evaluation.metric): it has no data"
+    )
 
 
 def test_patience_counts_evaluations_that_have_the_metric(bottle):
-    job = bottle(1, rounds=20, evaluation={"metric": "score", "mode": "min", "patience": 3, "minDelta": 0.1})
+    job = bottle(
+        1, rounds=20, evaluation={"metric": "score", "mode": "min", "patience": 3, "minDelta": 0.1}
+    )
     job.begin()
     for version, score in enumerate([5.0, 4.0, 3.95, None, None, 3.85, 3.8, None, 3.9, 3.8]):
         assert not job.events("round_closed") or job.events("round_closed")[-1]["outcome"] == "full"
-        job.submit(0, version + 1, metrics={"other": 0.0} | ({} if score is None else {"score": score}), eval_samples=10)
+        job.submit(
+            0,
+            version + 1,
+            metrics={"other": 0.0} | ({} if score is None else {"score": score}),
+            eval_samples=10,
+        )
         if version == 7:
             job = job.restarted()
             job.register(0)
-    assert job.engine.state.early_success.message == "score did not improve in 3 evaluations; its best value was 3.8 after 6 rounds"
+    assert (
+        job.engine.state.early_success.message
+        == "score did not improve in 3 evaluations; its best value was 3.8 after 6 rounds"
+    )
     assert (job.engine.version, job.task(0).kind) == (9, TaskKind.EVALUATE)
 
 
@@ -79,15 +92,33 @@ def test_patience_counts_evaluations_that_have_the_metric(bottle):
     [
         ({"evaluation": {"patience": 3}}, "needs evaluation.metric"),
         ({"evaluation": {"metric": "kappa"}}, "set evaluation.mode"),
-        ({"evaluation": {"metric": "loss", "target": 1.0, "everyRounds": 0}}, "only the final model is evaluated"),
-        ({"evaluation": {"metric": "loss", "minDelta": 0.1}}, "applies only to evaluation.patience"),
-        ({"evaluation": {"metric": "loss"}, "privacy": {"epsilon": 1.0}}, "add it to privacy.metrics"),
-        ({"evaluation": {"baselines": True}, "privacy": {"epsilon": 1.0}}, "cannot be used with privacy"),
+        (
+            {"evaluation": {"metric": "loss", "target": 1.0, "everyRounds": 0}},
+            "only the final model is evaluated",
+        ),
+        (
+            {"evaluation": {"metric": "loss", "minDelta": 0.1}},
+            "applies only to evaluation.patience",
+        ),
+        (
+            {"evaluation": {"metric": "loss"}, "privacy": {"epsilon": 1.0}},
+            "add it to privacy.metrics",
+        ),
+        (
+            {"evaluation": {"baselines": True}, "privacy": {"epsilon": 1.0}},
+            "cannot be used with privacy",
+        ),
         ({"evaluation": {"baselines": True}, "simulation": {"clients": 33}}, "at most 32"),
         ({"workers": {"replicas": 2, "evaluators": 2}}, "needs task.initialWeights"),
         ({"workers": WORKERS, "quorum": {"minWorkers": 3}}, "above the 2 workers that train"),
-        ({"workers": WORKERS, "security": {"secureAggregation": {"mode": "required"}}}, "needs 3 organizations"),
-        ({"workers": WORKERS | {"sites": [{"name": "a", "indexes": "1-2"}]}}, "give it only one kind"),
+        (
+            {"workers": WORKERS, "security": {"secureAggregation": {"mode": "required"}}},
+            "needs 3 organizations",
+        ),
+        (
+            {"workers": WORKERS | {"sites": [{"name": "a", "indexes": "1-2"}]}},
+            "give it only one kind",
+        ),
     ],
 )
 def test_options_that_could_not_take_effect_are_refused(bottle, parts, message):
@@ -96,16 +127,26 @@ def test_options_that_could_not_take_effect_are_refused(bottle, parts, message):
 
 
 def with_validation_site(bottle, *, suspended=False, **parts):
-    site = {"name": "external", "indexes": "1", "publicKey": f"ed25519:{'c' * 43}=", "suspended": suspended}
+    site = {
+        "name": "external",
+        "indexes": "1",
+        "publicKey": f"ed25519:{'c' * 43}=",
+        "suspended": suspended,
+    }
     workers = {"replicas": 2, "evaluators": 1, "sites": [site]}
-    return bottle(rounds=1, workers=workers, security={"secureAggregation": {"mode": "off"}}, **parts)
+    return bottle(
+        rounds=1, workers=workers, security={"secureAggregation": {"mode": "off"}}, **parts
+    )
 
 
 def test_a_job_waits_for_its_validation_site_at_the_start_in_a_round_and_at_the_end(bottle):
     job = with_validation_site(bottle)
     job.register(0)
     wait(job, 3 * RETURN_SECONDS, alive=[0])
-    assert (job.engine.phase, [one.workers for one in job.engine.missing]) == ("Starting", ["external"])
+    assert (job.engine.phase, [one.workers for one in job.engine.missing]) == (
+        "Starting",
+        ["external"],
+    )
     job.begin()
     job.submit(0, 1)
     wait(job, 3 * RETURN_SECONDS, alive=[0])
@@ -127,4 +168,7 @@ def test_the_startup_deadline_names_the_validation_site(bottle):
     job = with_validation_site(bottle, startupDeadlineSeconds=10)
     job.register(0)
     wait(job, 12, alive=[0])
-    assert "not all validation sites after 10 s (startupDeadlineSeconds). Missing external" in job.engine.end.message
+    assert (
+        "not all validation sites after 10 s (startupDeadlineSeconds). Missing external"
+        in job.engine.end.message
+    )

@@ -27,7 +27,12 @@ def measured(bottle):
         job.measure(index, 1, accuracy=0.9)
     for index in (0, 1):
         order = job.task(index)
-        assert (order.kind, order.round, order.base.id, order.evaluate) == (TaskKind.FINISH, 1, "base1", False)
+        assert (order.kind, order.round, order.base.id, order.evaluate) == (
+            TaskKind.FINISH,
+            1,
+            "base1",
+            False,
+        )
     return job
 
 
@@ -54,7 +59,9 @@ def test_a_task_that_fails_to_finish_is_named_and_the_job_succeeds(measured):
     measured.finish(1, 1, declined="finish failed: OSError at task.py:9")
     measured.finish(0, 1)
     assert measured.engine.end.reason is EndReason.COMPLETED
-    assert measured.events("finish_failed") == [{"worker": "worker-1", "attempt": 1, "reason": "finish failed: OSError at task.py:9"}]
+    assert measured.events("finish_failed") == [
+        {"worker": "worker-1", "attempt": 1, "reason": "finish failed: OSError at task.py:9"}
+    ]
     assert measured.records[-1].event == "run_finished"
 
 
@@ -64,7 +71,9 @@ def test_the_wait_for_a_live_worker_ends_at_the_round_timeout(measured):
     assert measured.engine.end is None
     stay(measured, 5, 0, 1)
     assert measured.engine.end.reason is EndReason.COMPLETED
-    assert [(event["worker"], event["reason"]) for event in measured.events("finish_failed")] == [("worker-1", "no answer within 300 s")]
+    assert [(event["worker"], event["reason"]) for event in measured.events("finish_failed")] == [
+        ("worker-1", "no answer within 300 s")
+    ]
 
 
 @pytest.mark.parametrize("says_so", [True, False], ids=["it leaves", "it falls silent"])
@@ -87,7 +96,9 @@ def test_a_worker_that_does_not_come_back_is_named(measured):
     assert measured.engine.end is None
     stay(measured, 5, 0)
     assert measured.engine.end.reason is EndReason.COMPLETED
-    assert [(event["worker"], event["reason"]) for event in measured.events("finish_failed")] == [("worker-1", "the worker was lost")]
+    assert [(event["worker"], event["reason"]) for event in measured.events("finish_failed")] == [
+        ("worker-1", "the worker was lost")
+    ]
 
 
 def test_a_worker_that_was_lost_before_the_others_finish_comes_back_in_time(bottle):
@@ -119,7 +130,11 @@ def test_a_suspended_site_is_not_awaited(bottle):
     job.begin(kinds=FINISHING)
     for index in (0, 1):
         job.submit(index, 1)
-    job.send(msg.ChangeSpec(bottle(2, workers={"replicas": 2, "sites": [site | {"suspended": True}]}, **parts).spec))
+    job.send(
+        msg.ChangeSpec(
+            bottle(2, workers={"replicas": 2, "sites": [site | {"suspended": True}]}, **parts).spec
+        )
+    )
     job.measure(0, 1)
     job.task(0)
     job.finish(0, 1)
@@ -169,7 +184,13 @@ def test_a_late_evaluation_is_not_taken_for_the_answer_of_finish(bottle):
 
 
 def test_after_a_restart_of_the_coordinator_all_finish_again(bottle):
-    saved = EngineState(version=3, base="base3", size_bytes=1000, attempts={"0": 1, "1": 1}, names={"0": "worker-0", "1": "worker-1"})
+    saved = EngineState(
+        version=3,
+        base="base3",
+        size_bytes=1000,
+        attempts={"0": 1, "1": 1},
+        names={"0": "worker-0", "1": "worker-1"},
+    )
     job = bottle(2, rounds=3, saved=saved)
     for index in (0, 1):
         job.register(index, kinds=FINISHING)
@@ -182,7 +203,13 @@ def test_after_a_restart_of_the_coordinator_all_finish_again(bottle):
 
 
 def test_a_restart_of_the_coordinator_does_not_shorten_the_wait_for_a_lost_worker(bottle):
-    saved = EngineState(version=3, base="base3", size_bytes=1000, attempts={"0": 1, "1": 1}, names={"0": "worker-0", "1": "worker-1"})
+    saved = EngineState(
+        version=3,
+        base="base3",
+        size_bytes=1000,
+        attempts={"0": 1, "1": 1},
+        names={"0": "worker-0", "1": "worker-1"},
+    )
     job = bottle(2, rounds=3, saved=saved)
     job.register(0, kinds=FINISHING)
     job.task(0)

@@ -10,7 +10,12 @@ TIMEOUT = 60
 
 def begin(bottle, workload, *, whole_epochs=False, **quorum):
     """Start round 1 of a job with four workers, which needs three updates."""
-    job = bottle(4, rounds=9, quorum={"percent": 75, "roundTimeoutSeconds": TIMEOUT, **quorum}, workload=workload)
+    job = bottle(
+        4,
+        rounds=9,
+        quorum={"percent": 75, "roundTimeoutSeconds": TIMEOUT, **quorum},
+        workload=workload,
+    )
     for index in range(4):
         job.register(index, whole_epochs=whole_epochs)
     job.ask(0)
@@ -46,7 +51,9 @@ def outcomes(job):
         ({"policy": "aimd", "epochs": 2}, True, False),
     ],
 )
-def test_a_slow_worker_is_awaited_only_if_it_cannot_be_given_less_work(bottle, workload, whole_epochs, is_awaited):
+def test_a_slow_worker_is_awaited_only_if_it_cannot_be_given_less_work(
+    bottle, workload, whole_epochs, is_awaited
+):
     job = begin(bottle, workload, whole_epochs=whole_epochs)
     job.task(SLOW)
     reach_quorum(job)
@@ -100,7 +107,9 @@ def test_the_wait_ends_when_a_stalled_worker_is_restarted(bottle):
     reach_quorum(job)
     wait(job, 10)
     assert outcomes(job) == []
-    job.register(SLOW, instance="i3.1", session="restarted", stalled="its training made no progress for 10 s")
+    job.register(
+        SLOW, instance="i3.1", session="restarted", stalled="its training made no progress for 10 s"
+    )
     assert outcomes(job) == ["quorum"]
 
 

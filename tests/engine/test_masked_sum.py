@@ -1,4 +1,6 @@
-"""Masked rounds with real members: the engine passes on what they say, and what comes out is the sum of their updates."""
+"""Masked rounds with real members: the engine passes on what they say, and what comes out is the
+sum of their updates.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ from fedcore.protocol.seeds import shuffled_indexes
 from support.masked_sums import Members, masked
 
 KINDS = frozenset({TaskKind.TRAIN, TaskKind.INIT, TaskKind.EVALUATE, TaskKind.SUM})
-WORDS = {index: np.random.default_rng(index).integers(0, 2**40, 50, np.uint64) for index in range(70)}
+WORDS = {
+    index: np.random.default_rng(index).integers(0, 2**40, 50, np.uint64) for index in range(70)
+}
 
 
 def damaged(encrypted_shares):
@@ -41,8 +45,11 @@ class Masked:
             **parts,
         }
         self.evaluating = range(replicas)
-        """Workers with held-out data. Each has as many samples as its index and one, and its index as a metric."""
-        self.members = Members(replicas, per_round=self.spec["quorum"].get("workersPerRound"), all_members=all_members)
+        """Workers with held-out data. Each has as many samples as its index and one, and its index
+        as a metric."""
+        self.members = Members(
+            replicas, per_round=self.spec["quorum"].get("workersPerRound"), all_members=all_members
+        )
         self.received = self.sent = lambda _index, encrypted_shares: encrypted_shares
         """What happens to the encrypted shares on the way to and from a member."""
         self.bottle = bottle(**self.spec)
@@ -60,47 +67,96 @@ class Masked:
 
     def answer(self, index, answer, attempt=1):
         engine = self.bottle.engine
-        report = UpdateReport(base="" if engine.version is None else f"base{engine.version}", samples=100, sum=answer)
-        return self.bottle.reply(lambda ticket: msg.SubmitUpdate(f"s{index}.{attempt}", ticket, engine.current_round, report))
+        report = UpdateReport(
+            base="" if engine.version is None else f"base{engine.version}", samples=100, sum=answer
+        )
+        return self.bottle.reply(
+            lambda ticket: msg.SubmitUpdate(
+                f"s{index}.{attempt}", ticket, engine.current_round, report
+            )
+        )
 
     def work(self, index, attempt=1, *, updates=True):
         """Do what the engine asks of a worker now; return the kind of task or step."""
         task, member = self.bottle.task(index, attempt), self.members.all[index]
         if task is None or task.kind in {TaskKind.WAIT, TaskKind.STOP}:
             return None
-        weights = {"train_loss": 100} | ({"metrics.index": index + 1} if index in self.evaluating else {})
+        weights = {"train_loss": 100} | (
+            {"metrics.index": index + 1} if index in self.evaluating else {}
+        )
         if task.kind in {TaskKind.TRAIN, TaskKind.EVALUATE}:
             context = self.protocol.context
             demand = member.required_members(context) if task.kind is TaskKind.TRAIN else ()
-            self.answer(index, SumAnswer(offer=self.members.offer(index, context), metric_weights=weights, members=demand), attempt)
+            self.answer(
+                index,
+                SumAnswer(
+                    offer=self.members.offer(index, context), metric_weights=weights, members=demand
+                ),
+                attempt,
+            )
             return task.kind
         assert task.kind is TaskKind.SUM
         order = task.sum
         match order.step:
             case SumStep.SHARE:
                 encrypted_shares, signature = member.share(order.cohort)
-                words = member.mask_metrics({name: (index, weight) for name, weight in weights.items()}, order.holders)
+                words = member.mask_metrics(
+                    {name: (index, weight) for name, weight in weights.items()}, order.holders
+                )
                 encrypted_shares = self.sent(index, encrypted_shares)
                 if index in self.faulty:
                     encrypted_shares = damaged(encrypted_shares)
-                    signature = sign(self.members.keys[index], order.cohort.shares_text(index, encrypted_shares))
-                self.answer(index, SumAnswer(encrypted_shares=encrypted_shares, shares_signature=signature, metrics=words), attempt)
+                    signature = sign(
+                        self.members.keys[index], order.cohort.shares_text(index, encrypted_shares)
+                    )
+                self.answer(
+                    index,
+                    SumAnswer(
+                        encrypted_shares=encrypted_shares, shares_signature=signature, metrics=words
+                    ),
+                    attempt,
+                )
             case SumStep.UPLOAD if updates:
                 encrypted_shares = self.received(index, order.encrypted_shares)
                 try:
                     exponents, self.sums[index] = masked(member, encrypted_shares, WORDS[index])
                 except InvalidSharesError as error:
-                    self.answer(index, SumAnswer(complaints={sender: hash_share(encrypted_shares[sender]) for sender in error.senders}))
+                    self.answer(
+                        index,
+                        SumAnswer(
+                            complaints={
+                                sender: hash_share(encrypted_shares[sender])
+                                for sender in error.senders
+                            }
+                        ),
+                    )
                 else:
                     masked_for = SumAnswer(cohort=member.cohort.digest, exponents=exponents)
-                    assert self.bottle.submit(index, task.round, attempt=attempt, sum=masked_for).result == "accepted"
+                    assert (
+                        self.bottle.submit(
+                            index, task.round, attempt=attempt, sum=masked_for
+                        ).result
+                        == "accepted"
+                    )
             case SumStep.UPLOAD:
                 self.answer(index, SumAnswer(unable=True), attempt)
             case SumStep.AGREE:
-                shares = member.open_complete(order.counted, order.encrypted_shares) if index in self.opening_early else None
-                self.answer(index, SumAnswer(signature=member.agree(order.counted), shares=shares), attempt)
+                shares = (
+                    member.open_complete(order.counted, order.encrypted_shares)
+                    if index in self.opening_early
+                    else None
+                )
+                self.answer(
+                    index, SumAnswer(signature=member.agree(order.counted), shares=shares), attempt
+                )
             case SumStep.OPEN:
-                self.answer(index, SumAnswer(shares=member.open(order.counted, order.signatures, order.encrypted_shares)), attempt)
+                self.answer(
+                    index,
+                    SumAnswer(
+                        shares=member.open(order.counted, order.signatures, order.encrypted_shares)
+                    ),
+                    attempt,
+                )
         return order.step
 
     def work_until(self, step, indexes):
@@ -110,14 +166,20 @@ class Masked:
             assert any(done)
 
     def assert_opened(self, counted, version=1):
-        (write,) = [effect for effect in self.bottle.effects if isinstance(effect, msg.WriteVersion)]
+        (write,) = [
+            effect for effect in self.bottle.effects if isinstance(effect, msg.WriteVersion)
+        ]
         assert (write.version, write.opening.counted) == (version, tuple(counted))
         total = np.sum([self.sums[index] for index in counted], axis=0, dtype=np.uint64)
         for part in write.opening.parts:
             write.opening.recover_masks(part).apply(total, 40)
         expected = np.sum([WORDS[index] for index in counted], axis=0, dtype=np.uint64)
         np.testing.assert_array_equal(total % 2**40, expected % 2**40)
-        recorded = [event.worker for event in self.bottle.records if isinstance(event, UpdateReceived) and event.result == "accepted"]
+        recorded = [
+            event.worker
+            for event in self.bottle.records
+            if isinstance(event, UpdateReceived) and event.result == "accepted"
+        ]
         assert recorded == [f"worker-{index}" for index in counted]
 
 
@@ -132,7 +194,9 @@ def finish(job, indexes):
         assert any(done)
 
 
-@pytest.mark.parametrize(("early", "lost", "asked_to_open"), [(range(5), (), 0), (range(2), (), 2), (range(5), (4,), 4)])
+@pytest.mark.parametrize(
+    ("early", "lost", "asked_to_open"), [(range(5), (), 0), (range(2), (), 2), (range(5), (4,), 4)]
+)
 def test_a_complete_sum_needs_no_separate_step_to_open_it(job, early, lost, asked_to_open):
     job.opening_early, counted = early, [index for index in range(5) if index not in lost]
     job.work_until(SumStep.UPLOAD, range(5))
@@ -147,7 +211,9 @@ def test_a_complete_sum_needs_no_separate_step_to_open_it(job, early, lost, aske
 
 
 def test_round_ends_with_the_sum_of_all_updates(job):
-    """Also with a member that is asked to open the sum before it has signed, because the others were enough."""
+    """Also with a member that is asked to open the sum before it has signed, because the others
+    were enough.
+    """
     finish(job, range(5))
     job.assert_opened(range(5))
 
@@ -223,7 +289,9 @@ def test_a_masked_upload_that_never_arrives_costs_one_timeout_and_not_the_quorum
 
 
 def test_too_few_updates(bottle):
-    """With a quorum of all, a worker that was restarted has to train again, and the others only make new keys."""
+    """With a quorum of all, a worker that was restarted has to train again, and the others only
+    make new keys.
+    """
     job = Masked(bottle, percent=100)
     job.work_until(SumStep.UPLOAD, range(5))
     job.work(0)
@@ -245,7 +313,9 @@ def test_coordinator_restarted_when_members_may_have_agreed(job):
     job.work(0)
     held = next(effect.state for effect in job.bottle.effects if isinstance(effect, msg.HoldSum))
     saved = EngineState(**job.bottle.versions[0], base="base0", size_bytes=1000, sha256=f"{0:064x}")
-    job.bottle = job.make_bottle(**job.spec, saved=saved, held=HeldSum.model_validate_json(json.dumps(held)))
+    job.bottle = job.make_bottle(
+        **job.spec, saved=saved, held=HeldSum.model_validate_json(json.dumps(held))
+    )
     for index in range(5):
         job.members.restart(index)
         job.bottle.register(index, kinds=KINDS)
@@ -285,7 +355,12 @@ def test_update_without_masks_is_not_taken(job):
 
 
 def test_worker_that_cannot_mask_is_refused(bottle):
-    job = bottle(replicas=5, transport={"upload": "fixed40"}, security={"secureAggregation": {"mode": "required"}}, quorum={"percent": 80})
+    job = bottle(
+        replicas=5,
+        transport={"upload": "fixed40"},
+        security={"secureAggregation": {"mode": "required"}},
+        quorum={"percent": 80},
+    )
     refused = job.register(0)
     assert refused.code is FaultCode.BAD_REQUEST
     assert "secure aggregation" in refused.message
@@ -294,7 +369,10 @@ def test_worker_that_cannot_mask_is_refused(bottle):
 @pytest.mark.parametrize(("version", "older"), [(1, "worker"), (4, "coordinator")])
 def test_a_worker_with_another_format_is_refused_at_its_first_registration(job, version, older):
     refused = job.bottle.register(0, attempt=2, samples=0, eval_samples=0, sum_format=version)
-    assert refused.message == f"this worker has version {version} of secure aggregation, and the coordinator version 3; upgrade the {older}"
+    assert refused.message == (
+        f"this worker has version {version} of secure aggregation, and the coordinator "
+        f"version 3; upgrade the {older}"
+    )
 
 
 def test_a_member_that_sends_invalid_shares_is_left_out(job):
@@ -306,7 +384,12 @@ def test_a_member_that_sends_invalid_shares_is_left_out(job):
 def test_a_member_that_complains_about_all_others_is_left_out(job):
     job.work_until(SumStep.UPLOAD, range(5))
     encrypted_shares = job.bottle.task(1).sum.encrypted_shares
-    job.answer(1, SumAnswer(complaints={sender: hash_share(share) for sender, share in encrypted_shares.items()}))
+    job.answer(
+        1,
+        SumAnswer(
+            complaints={sender: hash_share(share) for sender, share in encrypted_shares.items()}
+        ),
+    )
     assert job.protocol.sum.culprits == {1}
     finish(job, range(5))
     job.assert_opened([0, 2, 3, 4])
@@ -319,26 +402,42 @@ def test_damage_in_transit_blames_nobody_unless_it_persists(job, way, times, cou
     setattr(
         job,
         way,
-        lambda index, encrypted_shares: damaged(encrypted_shares) if index == 4 and next(left, None) is not None else encrypted_shares,
+        lambda index, encrypted_shares: (
+            damaged(encrypted_shares)
+            if index == 4 and next(left, None) is not None
+            else encrypted_shares
+        ),
     )
     finish(job, range(5))
     job.assert_opened(counted)
-    assert not any(job.bottle.engine.state.closed.participants[index].rejections for index in counted)
+    assert not any(
+        job.bottle.engine.state.closed.participants[index].rejections for index in counted
+    )
 
 
 def test_an_upload_with_other_exponents_is_not_unmasked(job):
     job.work_until(SumStep.UPLOAD, range(5))
-    job.bottle.submit(0, 1, sum=SumAnswer(cohort=job.protocol.sum.parts[0].cohort.digest, exponents=(12, -8)))
+    job.bottle.submit(
+        0, 1, sum=SumAnswer(cohort=job.protocol.sum.parts[0].cohort.digest, exponents=(12, -8))
+    )
     for index in range(1, 5):
         job.work(index)
-    assert [one.rejections for one in job.bottle.engine.round.participants.values()] == [1, 0, 0, 0, 0]
+    assert [one.rejections for one in job.bottle.engine.round.participants.values()] == [
+        1,
+        0,
+        0,
+        0,
+        0,
+    ]
     finish(job, range(5))
     job.assert_opened(range(5))
 
 
 def test_a_weak_key_is_not_passed_on(job):
     offer = job.members.offer(0, job.protocol.context).model_copy(update={"encryption": "00" * 32})
-    offer = offer.model_copy(update={"signature": sign(job.members.keys[0], offer.text(job.protocol.context))})
+    offer = offer.model_copy(
+        update={"signature": sign(job.members.keys[0], offer.text(job.protocol.context))}
+    )
     assert job.answer(0, SumAnswer(offer=offer)).reason == "header: it has a weak key"
 
 
@@ -375,7 +474,10 @@ def test_uploads_that_are_always_rejected_end_the_job_by_name(job):
         reject_upload(job, 0)
     assert job.bottle.engine.end is None, "the other four workers are still a quorum"
     reject_upload(job, 1)
-    assert job.bottle.engine.end.message == "the updates of 2 of 5 workers were rejected: length: too long"
+    assert (
+        job.bottle.engine.end.message
+        == "the updates of 2 of 5 workers were rejected: length: too long"
+    )
 
 
 def test_a_member_that_is_unable_twice_is_not_asked_again(job):
@@ -395,9 +497,9 @@ def leave(job, indexes):
 def test_the_sums_of_groups_add_up(bottle):
     job = Masked(bottle, replicas=40)
     job.work_until(SumStep.UPLOAD, range(40))
-    assert [(list(part.cohort.by_index), part.cohort.threshold) for part in job.protocol.sum.parts] == [
-        (list(range(first, 40, 2)), 11) for first in (0, 1)
-    ]
+    assert [
+        (list(part.cohort.by_index), part.cohort.threshold) for part in job.protocol.sum.parts
+    ] == [(list(range(first, 40, 2)), 11) for first in (0, 1)]
     leave(job, [0, 1, 2])
     finish(job, range(3, 40))
     job.assert_opened(range(3, 40))
@@ -423,7 +525,10 @@ def test_a_round_asks_the_workers_that_it_would_ask_without_masks(bottle, replic
 @pytest.mark.parametrize("step", [None, SumStep.SHARE, SumStep.UPLOAD])
 @pytest.mark.parametrize(("lost", "counted"), [(1, slice(1, 4)), (2, slice(4, 8))])
 def test_the_next_group_replaces_one_that_has_lost_too_many(bottle, step, lost, counted):
-    job, order = Masked(bottle, replicas=12, quorum={"percent": 75, "workersPerRound": 4}), list(shuffled_indexes(0, 1, 12))
+    job, order = (
+        Masked(bottle, replicas=12, quorum={"percent": 75, "workersPerRound": 4}),
+        list(shuffled_indexes(0, 1, 12)),
+    )
     if step is not None:
         job.work_until(step, range(12))
     leave(job, order[:lost])
@@ -441,18 +546,24 @@ def test_a_wrong_share_is_replaced_by_that_of_another_member(job):
 
 
 def test_a_quorum_of_two_organisations_is_no_sum(bottle):
-    sites = [{"name": name, "indexes": indexes} for name, indexes in (("a", "0-3"), ("b", "4-7"), ("c", "8"))]
+    sites = [
+        {"name": name, "indexes": indexes}
+        for name, indexes in (("a", "0-3"), ("b", "4-7"), ("c", "8"))
+    ]
     quorum = {"percent": 75, "roundTimeoutSeconds": 5, "lossGracePeriodSeconds": 1}
     job = Masked(bottle, replicas=9, workers={"replicas": 9, "sites": sites}, quorum=quorum)
     for index in range(8):
         job.work(index)
     job.bottle.wait(7)
     assert job.bottle.engine.end.message.endswith(
-        "8 updates in; secure aggregation needs 7 workers of 3 organizations, and lacks worker-8. Missing c: it is still training"
+        "8 updates in; secure aggregation needs 7 workers of 3 organizations, and lacks worker-8. "
+        "Missing c: it is still training"
     )
 
 
-@pytest.mark.parametrize(("evaluating", "means"), [(range(5), [40 / 15] * 3), ([0, 2, 4], [26 / 9] * 3), ([1, 2], [])])
+@pytest.mark.parametrize(
+    ("evaluating", "means"), [(range(5), [40 / 15] * 3), ([0, 2, 4], [26 / 9] * 3), ([1, 2], [])]
+)
 def test_only_the_means_of_loss_and_metrics_are_opened(bottle, evaluating, means):
     job = Masked(bottle, rounds=2)
     job.evaluating = evaluating
@@ -460,7 +571,11 @@ def test_only_the_means_of_loss_and_metrics_are_opened(bottle, evaluating, means
         done = [job.work(index) for index in range(5)]
         assert any(done)
     assert [event["train_loss"] for event in job.bottle.events("round_closed")] == [2.0, 2.0]
-    assert [event.metrics["index"] for event in job.bottle.records if isinstance(event, VersionEvaluated)] == pytest.approx(means)
+    assert [
+        event.metrics["index"]
+        for event in job.bottle.records
+        if isinstance(event, VersionEvaluated)
+    ] == pytest.approx(means)
 
 
 def test_a_job_succeeds_without_its_last_metrics_if_a_member_of_their_sum_is_lost(bottle):
@@ -471,7 +586,10 @@ def test_a_job_succeeds_without_its_last_metrics_if_a_member_of_their_sum_is_los
     leave(job, [4])
     for index in range(4):
         job.work(index)
-    assert (job.bottle.engine.end.reason, job.bottle.engine.state.metrics_version) == (EndReason.COMPLETED, 0)
+    assert (job.bottle.engine.end.reason, job.bottle.engine.state.metrics_version) == (
+        EndReason.COMPLETED,
+        0,
+    )
 
 
 def test_a_member_that_leaves_each_sum_is_not_asked_a_third_time(job):
@@ -501,19 +619,32 @@ def test_keys_are_no_initial_weights(job, bottle):
 
 
 def test_a_job_ends_at_once_when_its_third_organisation_is_gone(bottle):
-    sites = [{"name": name, "indexes": indexes} for name, indexes in (("a", "0-3"), ("b", "4-7"), ("c", "8"))]
+    sites = [
+        {"name": name, "indexes": indexes}
+        for name, indexes in (("a", "0-3"), ("b", "4-7"), ("c", "8"))
+    ]
     job = Masked(bottle, replicas=9, workers={"replicas": 9, "sites": sites})
     job.bottle.send(msg.GiveUpWorker(8, "it has no data", EndReason.NON_RETRYABLE_EXIT))
-    assert job.bottle.engine.end.message == "1 of 9 workers have failed permanently, but secure aggregation needs them: it has no data"
+    assert job.bottle.engine.end.message == (
+        "1 of 9 workers have failed permanently, but secure aggregation needs them: it has no data"
+    )
 
 
 def test_each_step_names_the_member_that_it_is_waiting_for(bottle):
     job, named = Masked(bottle, 3, 100), []
     for _ in range(5):
         job.work(0), job.work(2)
-        named += [(one.workers, one.reason.removeprefix("secure aggregation is waiting for ")) for one in job.bottle.engine.missing]
+        named += [
+            (one.workers, one.reason.removeprefix("secure aggregation is waiting for "))
+            for one in job.bottle.engine.missing
+        ]
         job.work(1)
-    steps = ["its encrypted shares", "its masked update", "its signature of the list of members", "its shares for unmasking the sum"]
+    steps = [
+        "its encrypted shares",
+        "its masked update",
+        "its signature of the list of members",
+        "its shares for unmasking the sum",
+    ]
     assert named == [("worker-1", reason) for reason in ["it is still training", *steps]]
 
 
@@ -523,5 +654,7 @@ def test_without_sites_bins_are_coarse_only_if_a_member_demands_it(bottle, deman
     for index in range(3):
         job.bottle.task(index)
         offer = job.members.offer(index, job.protocol.context)
-        job.answer(index, SumAnswer(offer=offer, metric_weights={name: 100}, coarse=index == demanding))
+        job.answer(
+            index, SumAnswer(offer=offer, metric_weights={name: 100}, coarse=index == demanding)
+        )
     assert [job.bottle.task(index).sum.bins.get(name) for index in range(3)] == [bins] * 3

@@ -23,14 +23,24 @@ def leave(job, index, reason):
     job.call(lambda ticket: msg.LeaveJob(f"s{index}.1", ticket, reason))
 
 
-@pytest.mark.parametrize("reason", ["invalid: its audit log cannot be written", "crashed: it failed", "disk_full: its disk is full"])
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "invalid: its audit log cannot be written",
+        "crashed: it failed",
+        "disk_full: its disk is full",
+    ],
+)
 def test_the_job_waits_for_a_site_that_fails(job, reason):
     job.begin()
     for _ in range(5):
         job.register(1)
         leave(job, 1, reason)
     assert job.engine.end is None
-    assert missing(job) == [f"Missing clinic: {reason.partition(': ')[2]}", "Missing worker-0, worker-2: each is still training"]
+    assert missing(job) == [
+        f"Missing clinic: {reason.partition(': ')[2]}",
+        "Missing worker-0, worker-2: each is still training",
+    ]
     job.register(1)
     for index in range(3):
         job.submit(index, 1)
@@ -42,7 +52,10 @@ def test_the_end_of_a_job_that_has_waited_too_long_has_the_cause(job):
     leave(job, 1, "disk_full: its disk is full")
     job.wait(61)
     assert job.engine.end.reason is EndReason.QUORUM_LOST
-    assert job.engine.end.message.endswith(". Missing worker-0, worker-2: each has stopped responding. Missing clinic: its disk is full")
+    assert job.engine.end.message.endswith(
+        ". Missing worker-0, worker-2: each has stopped responding. Missing clinic: its disk is "
+        "full"
+    )
 
 
 def test_a_site_says_that_it_has_yet_to_approve(job):
@@ -56,7 +69,10 @@ def test_a_site_says_that_it_has_yet_to_approve(job):
     ]
     job.send(msg.ReportSite("clinic", ""))
     assert missing(job)[1] == "Missing clinic, worker-2: none has connected yet"
-    assert [one["reason"] for one in job.events("site_reported")] == ["it is waiting for approval", ""]
+    assert [one["reason"] for one in job.events("site_reported")] == [
+        "it is waiting for approval",
+        "",
+    ]
 
 
 def test_a_site_whose_updates_were_rejected_is_asked_again_after_its_repair(job):
@@ -72,5 +88,11 @@ def test_a_site_whose_updates_were_rejected_is_asked_again_after_its_repair(job)
 def test_stall_seconds_can_be_changed_while_the_job_runs(job):
     job.begin()
     assert job.task(0).stall_seconds is None
-    job.send(msg.ChangeSpec(job.spec.model_copy(update={"task": job.spec.task.model_copy(update={"stall_seconds": 7})})))
+    job.send(
+        msg.ChangeSpec(
+            job.spec.model_copy(
+                update={"task": job.spec.task.model_copy(update={"stall_seconds": 7})}
+            )
+        )
+    )
     assert job.task(0).stall_seconds == 7

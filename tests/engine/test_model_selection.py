@@ -12,13 +12,21 @@ from fedcore.tasks import Evaluated, Trained
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 
-JOB = {"task.entrypoint": f"{__name__}:Site", "workers.replicas": 4, "quorum.percent": 100, "evaluation.metric": "rmse"}
+JOB = {
+    "task.entrypoint": f"{__name__}:Site",
+    "workers.replicas": 4,
+    "quorum.percent": 100,
+    "evaluation.metric": "rmse",
+}
 SECURE = {"security.secureAggregation.mode": "required"}
 SIMULATED = {"simulation.clients": 4, "workers.replicas": 2}
 
 
 class Site:
-    """Version n has the weight n. Client 3 has most of the data, and the nth of the given errors. The others have an error of 0.4."""
+    """Version n has the weight n.
+
+    Client 3 has most of the data, and the nth of the given errors. The others have an error of 0.4.
+    """
 
     def __init__(self, context):
         self.parameters, self.is_large = context.parameters, context.index == 3
@@ -36,9 +44,18 @@ class Site:
         return Trained({"w": weights["w"] + 1}, 10)
 
     def evaluate(self, weights):
-        error, size = json.loads(self.parameters["errors"])[int(weights["w"][0])] if self.is_large else 0.4, self.eval_samples()
+        error, size = (
+            json.loads(self.parameters["errors"])[int(weights["w"][0])] if self.is_large else 0.4,
+            self.eval_samples(),
+        )
         pooled = "pooled" in self.parameters
-        return Evaluated(size, {"rmse": metrics.rmse(np.zeros(size), np.full(size, error)) if pooled else error, "other": 1.0})
+        return Evaluated(
+            size,
+            {
+                "rmse": metrics.rmse(np.zeros(size), np.full(size, error)) if pooled else error,
+                "other": 1.0,
+            },
+        )
 
 
 def run(folder, errors, options=None, *traits):
@@ -48,25 +65,45 @@ def run(folder, errors, options=None, *traits):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("failure", "traits"), [(math.nan, ["pooled"]), (math.nan, []), (math.inf, [])])
+@pytest.mark.parametrize(
+    ("failure", "traits"), [(math.nan, ["pooled"]), (math.nan, []), (math.inf, [])]
+)
 @pytest.mark.parametrize("options", [{}, SECURE, SIMULATED], ids=["plain", "secure", "simulated"])
-def test_a_model_that_fails_at_one_site_reaches_no_target_and_is_not_the_best(tmp_path, options, failure, traits):
-    summary = run(tmp_path, [2.0, failure, 1.0, failure], options | {"evaluation.target": 0.5}, *traits)
-    assert (summary["reason"], summary["best"]["round"], summary["metrics"]) == ("Completed", 2, {"other": 1.0})
+def test_a_model_that_fails_at_one_site_reaches_no_target_and_is_not_the_best(
+    tmp_path, options, failure, traits
+):
+    summary = run(
+        tmp_path, [2.0, failure, 1.0, failure], options | {"evaluation.target": 0.5}, *traits
+    )
+    assert (summary["reason"], summary["best"]["round"], summary["metrics"]) == (
+        "Completed",
+        2,
+        {"other": 1.0},
+    )
     assert summary["metrics_failed"] == {"rmse": [1, 3]}
     assert "left rounds 1, 3 without a value of rmse" in describe_caveats(summary)[0]
 
 
 def test_a_failed_evaluation_uses_up_patience(tmp_path):
     summary = run(tmp_path, [2.0, 1.0, math.nan, math.nan, 0.1, 0.1], {"evaluation.patience": 2})
-    assert (summary["reason"], summary["rounds_completed"], summary["best"]["round"]) == ("NoImprovement", 3, 1)
+    assert (summary["reason"], summary["rounds_completed"], summary["best"]["round"]) == (
+        "NoImprovement",
+        3,
+        1,
+    )
 
 
 @pytest.mark.parametrize("options", [{}, SECURE, SIMULATED], ids=["plain", "secure", "simulated"])
 def test_a_value_without_the_largest_site_is_not_compared(tmp_path, options):
     summary = run(tmp_path, [2.0, None, 1.0, 1.5], options | {"evaluation.target": 0.5})
-    assert (summary["reason"], summary["best"]["round"], summary["rounds_not_compared"]) == ("Completed", 2, [1])
-    assert describe_caveats(summary) == ["rmse covers too little data in round 1 to compare it with earlier rounds"]
+    assert (summary["reason"], summary["best"]["round"], summary["rounds_not_compared"]) == (
+        "Completed",
+        2,
+        [1],
+    )
+    assert describe_caveats(summary) == [
+        "rmse covers too little data in round 1 to compare it with earlier rounds"
+    ]
 
 
 def test_a_much_wider_evaluation_replaces_the_best_one(tmp_path):
@@ -83,12 +120,28 @@ def test_a_metric_that_is_always_undefined_at_a_site_selects_the_model(tmp_path)
 @pytest.mark.parametrize(
     ("options", "traits", "rounds", "problem"),
     [
-        pytest.param({}, ["no-validation"], 0, "rmse, but no worker evaluates", id="known at the start"),
-        pytest.param(SIMULATED, ["no-validation"], 2, "rmse, but no evaluation had a finite value", id="simulated"),
-        pytest.param({"evaluation.metric": "loss"}, [], 2, "the last metrics were: other, rmse", id="another name"),
+        pytest.param(
+            {}, ["no-validation"], 0, "rmse, but no worker evaluates", id="known at the start"
+        ),
+        pytest.param(
+            SIMULATED,
+            ["no-validation"],
+            2,
+            "rmse, but no evaluation had a finite value",
+            id="simulated",
+        ),
+        pytest.param(
+            {"evaluation.metric": "loss"},
+            [],
+            2,
+            "the last metrics were: other, rmse",
+            id="another name",
+        ),
     ],
 )
-def test_early_stopping_without_its_metric_fails_the_job(tmp_path, field, options, traits, rounds, problem):
+def test_early_stopping_without_its_metric_fails_the_job(
+    tmp_path, field, options, traits, rounds, problem
+):
     summary = run(tmp_path, [1.0] * 3, options | {f"evaluation.{field}": 1}, *traits)
     assert (summary["phase"], summary["rounds_completed"]) == ("Failed", rounds)
     assert summary["message"].startswith(f"evaluation.{field} needs the metric")

@@ -28,28 +28,45 @@ def decline(job, index, number):
 def test_rounds_go_on_while_a_quorum_has_budget(job):
     decline(job, 3, 1)
     train(job, 1, range(3))
-    assert [(one["outcome"], one["epsilon"]) for one in job.events("round_closed")] == [("quorum", 1.2)]
+    assert [(one["outcome"], one["epsilon"]) for one in job.events("round_closed")] == [
+        ("quorum", 1.2)
+    ]
 
 
 def test_below_the_quorum_the_last_version_is_evaluated_and_the_job_succeeds(job):
     train(job, 1)
     train(job, 2, [3])
-    assert [decline(job, index, 2).result for index in range(3)] == ["accepted", "accepted", "stale"]
+    assert [decline(job, index, 2).result for index in range(3)] == [
+        "accepted",
+        "accepted",
+        "stale",
+    ]
     job.send(msg.ChangeSpec(job.spec.model_copy(update={"rounds": 9})))
     for index in range(4):
         assert job.task(index).kind == "evaluate"
         job.measure(index, 1, accuracy=0.5)
     end = job.engine.end
-    assert (end.phase, end.reason, end.exit_code, job.engine.version) == ("Succeeded", "PrivacyBudgetSpent", 0, 1)
+    assert (end.phase, end.reason, end.exit_code, job.engine.version) == (
+        "Succeeded",
+        "PrivacyBudgetSpent",
+        0,
+        1,
+    )
     assert "round 2 would exceed the privacy budget of worker-0" in end.message
-    assert [(one["outcome"], one["epsilon"]) for one in job.events("round_closed")] == [("full", 1.3), ("aborted", 2.3)]
+    assert [(one["outcome"], one["epsilon"]) for one in job.events("round_closed")] == [
+        ("full", 1.3),
+        ("aborted", 2.3),
+    ]
     assert {one["result"] for one in job.events("update")} == {"accepted"}
 
 
 def test_an_untrained_model_is_no_success(job):
     decline(job, 0, 1)
     decline(job, 1, 1)
-    assert (job.engine.end.reason, "privacy budget" in job.engine.end.message) == ("QuorumUnreachable", True)
+    assert (job.engine.end.reason, "privacy budget" in job.engine.end.message) == (
+        "QuorumUnreachable",
+        True,
+    )
 
 
 @pytest.mark.parametrize(("crashes", "reason"), [(1, "PrivacyBudgetSpent"), (2, "TaskFailed")])
@@ -57,7 +74,11 @@ def test_a_budget_that_went_into_a_broken_task_is_no_success(job, crashes, reaso
     train(job, 1)
     for index in (0, 1):
         for _ in range(crashes):
-            job.call(lambda ticket, index=index: msg.LeaveJob(f"s{index}.1", ticket, "crashed: ValueError at task.py:3"))
+            job.call(
+                lambda ticket, index=index: msg.LeaveJob(
+                    f"s{index}.1", ticket, "crashed: ValueError at task.py:3"
+                )
+            )
             job.register(index, private=True)
         decline(job, index, 2)
     job.wait(60)
@@ -75,7 +96,12 @@ def test_workers_cannot_end_a_job_without_a_budget_in_this_way(bottle):
 
 def test_a_restarted_coordinator_knows_what_was_spent(job, bottle):
     train(job, 1)
-    assert bottle(privacy={"epsilon": 3}, saved=EngineState.model_validate(job.versions[1])).engine.feature(PrivateRounds).epsilon == 1.3
+    assert (
+        bottle(privacy={"epsilon": 3}, saved=EngineState.model_validate(job.versions[1]))
+        .engine.feature(PrivateRounds)
+        .epsilon
+        == 1.3
+    )
 
 
 def test_a_worker_that_adds_no_noise_is_refused(bottle):

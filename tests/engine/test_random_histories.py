@@ -1,6 +1,8 @@
-"""Random histories of a job against the engine's invariants, and against a model of what the rules ask for.
+"""Random histories of a job against the engine's invariants, and against a model of what the rules
+ask for.
 
-FEDCORE_HYPOTHESIS_EXAMPLES sets how many histories; ``--hypothesis-show-statistics`` tells how many rounds they closed.
+FEDCORE_HYPOTHESIS_EXAMPLES sets how many histories; ``--hypothesis-show-statistics`` tells how many
+rounds they closed.
 """
 
 from __future__ import annotations
@@ -20,7 +22,14 @@ from fedcore.coordinator.assembly import build_engine
 from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.state import Stage
-from fedcore.protocol.events import QuorumLost, QuorumRegained, RoundClosed, RoundDeadlineMissed, RoundOpened, SpecChanged
+from fedcore.protocol.events import (
+    QuorumLost,
+    QuorumRegained,
+    RoundClosed,
+    RoundDeadlineMissed,
+    RoundOpened,
+    SpecChanged,
+)
 from fedcore.protocol.messages import Hello, TaskKind, UpdateReport, Welcome
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase, Rejection
 from fedcore.spec import Spec
@@ -38,7 +47,9 @@ AFTER_THE_LAST_ROUND = {Stage.EVALUATING, Stage.FINISHING}
 
 
 class Rounds(RuleBasedStateMachine):
-    """Registers, asks, submits, loses, restarts and resizes at random; keeps a log of all events to replay."""
+    """Registers, asks, submits, loses, restarts and resizes at random; keeps a log of all events to
+    replay.
+    """
 
     @initialize(
         replicas=st.integers(1, 5),
@@ -53,7 +64,12 @@ class Rounds(RuleBasedStateMachine):
     )
     def begin(self, replicas, rounds, percent, least, grace, policy, loss, warm, asks):
         least = min(least, replicas, asks or replicas)
-        quorum = {"percent": percent, "minWorkers": least, "roundTimeoutSeconds": 60, "lossGracePeriodSeconds": loss}
+        quorum = {
+            "percent": percent,
+            "minWorkers": least,
+            "roundTimeoutSeconds": 60,
+            "lossGracePeriodSeconds": loss,
+        }
         if asks is not None:
             quorum["workersPerRound"] = asks
         if grace is not None:
@@ -94,7 +110,9 @@ class Rounds(RuleBasedStateMachine):
         self.origin = (self.spec, self.now, saved, lost_seconds)
         self.history: list[tuple[msg.Input, float]] = []
         self.said: list[msg.Effect] = []
-        self.engine = build_engine(self.spec, "run", self.now, saved=saved, lost_seconds=lost_seconds)
+        self.engine = build_engine(
+            self.spec, "run", self.now, saved=saved, lost_seconds=lost_seconds
+        )
         self.open_tickets.clear()
         self.gone_for_good.clear()
         self.rounds_with_dropouts: set[int] = set()
@@ -102,12 +120,18 @@ class Rounds(RuleBasedStateMachine):
         self.pending = None
         self._take(self.engine.start(self.now))
 
-    # -- the model: what the rules say, told from the job file and from what was said ---------------------------------------------------
+    # -- the model: what the rules say, told from the job file and from what was said --------------
 
     @property
     def required(self):
-        """Share of the workers that a round asks, rounded up, and never below the floor. It depends on the *declared* workers."""
-        return max(self.spec.quorum.min_workers, math.ceil(Fraction(self.spec.quorum.percent, 100) * self.asked))
+        """Share of the workers that a round asks, rounded up, and never below the floor.
+
+        It depends on the *declared* workers.
+        """
+        return max(
+            self.spec.quorum.min_workers,
+            math.ceil(Fraction(self.spec.quorum.percent, 100) * self.asked),
+        )
 
     @property
     def asked(self):
@@ -129,7 +153,9 @@ class Rounds(RuleBasedStateMachine):
         assert fields["samples"] == self.samples[number]
 
     def _judge_end(self, reason):
-        """See that there is cause, at the moment of the decision: while a version is being written, the end itself comes later."""
+        """See that there is cause, at the moment of the decision: while a version is being written,
+        the end itself comes later.
+        """
         match reason:
             case EndReason.COMPLETED:
                 assert self.engine.version == self.spec.rounds == len(self.closed)
@@ -140,9 +166,11 @@ class Rounds(RuleBasedStateMachine):
 
     @property
     def _can_still_come(self):
-        return self.spec.workers.replicas - len([index for index in self.gone_for_good if index < self.spec.workers.replicas])
+        return self.spec.workers.replicas - len(
+            [index for index in self.gone_for_good if index < self.spec.workers.replicas]
+        )
 
-    # -- what the engine says -----------------------------------------------------------------------------------------------------------
+    # -- what the engine says ----------------------------------------------------------------------
 
     def _send(self, event):
         self.history.append((event, self.now))
@@ -163,11 +191,15 @@ class Rounds(RuleBasedStateMachine):
                     workers = self.counted.setdefault(self.engine.current_round, [])
                     assert worker not in workers, "at most one count per (worker, round)"
                     workers.append(worker)
-                    self.samples[self.engine.current_round] = self.samples.get(self.engine.current_round, 0) + samples
+                    self.samples[self.engine.current_round] = (
+                        self.samples.get(self.engine.current_round, 0) + samples
+                    )
                 case msg.WriteVersion(version, checkpoint):
                     assert self.pending is None
                     assert version == len(self.closed) + 1
-                    closing = [fields for name, fields in checkpoint["closed"] if name == "round_closed"]
+                    closing = [
+                        fields for name, fields in checkpoint["closed"] if name == "round_closed"
+                    ]
                     assert [fields["round"] for fields in closing] == [version]
                     self._judge_close(closing[0])
                     self.pending = effect
@@ -181,7 +213,11 @@ class Rounds(RuleBasedStateMachine):
                 case RoundOpened() | RoundDeadlineMissed():
                     assert effect.required == self.required
                 case SpecChanged():
-                    assert (effect.rounds, effect.workers, effect.required) == (self.spec.rounds, self.spec.workers.replicas, self.required)
+                    assert (effect.rounds, effect.workers, effect.required) == (
+                        self.spec.rounds,
+                        self.spec.workers.replicas,
+                        self.required,
+                    )
                 case QuorumLost():
                     assert effect.required == self.required
                     assert self.lost_since is None, "lost twice"
@@ -221,7 +257,13 @@ class Rounds(RuleBasedStateMachine):
             assert again is None or again > self.now, "a deadline that passed must move"
         self.now = until
 
-    @rule(index=INDEXES, attempt=ATTEMPTS, process=st.integers(1, 2), kinds=KINDS, samples=st.sampled_from([10, 10, 10, 0]))
+    @rule(
+        index=INDEXES,
+        attempt=ATTEMPTS,
+        process=st.integers(1, 2),
+        kinds=KINDS,
+        samples=st.sampled_from([10, 10, 10, 0]),
+    )
     def register(self, index, attempt, process, kinds, samples):
         hello = Hello(
             protocol="1",
@@ -245,14 +287,18 @@ class Rounds(RuleBasedStateMachine):
     @precondition(lambda self: self.engine.members.live_count > 0)
     @rule(pick=st.integers(0, 4), times=st.sampled_from([1, 1, 2]))
     def somebody_works(self, pick, times):
-        """Ask as a worker does, and answer the task that is at hand; sometimes twice, as after a lost answer."""
+        """Ask as a worker does, and answer the task that is at hand; sometimes twice, as after a
+        lost answer.
+        """
         live = list(self.engine.members.live())
         self._work(live[pick % len(live)], times)
 
     @precondition(lambda self: self.engine.members.live_count > 0)
     @rule(times=st.sampled_from([1, 1, 2]))
     def everybody_works(self, times):
-        """Let whoever lives answer what there is to do: the open round closes if they are enough, and only then."""
+        """Let whoever lives answer what there is to do: the open round closes if they are enough,
+        and only then.
+        """
         for worker in list(self.engine.members.live()):
             self._work(worker, times)
 
@@ -268,7 +314,12 @@ class Rounds(RuleBasedStateMachine):
         number, base = self.engine.current_round, self.base
         for _ in range(times):
             report = UpdateReport(
-                base=base, samples=10, metrics={"accuracy": 0.5}, eval_samples=4, seconds=1.0, upload=f"u{next(self.uploads)}"
+                base=base,
+                samples=10,
+                metrics={"accuracy": 0.5},
+                eval_samples=4,
+                seconds=1.0,
+                upload=f"u{next(self.uploads)}",
             )
             if self.engine.stage in AFTER_THE_LAST_ROUND:
                 report = report.model_copy(update={"upload": ""})
@@ -290,7 +341,8 @@ class Rounds(RuleBasedStateMachine):
 
     @rule(index=INDEXES, attempt=ATTEMPTS, number=st.integers(0, 4), really=RARELY)
     def body_is_refused(self, index, attempt, number, really):
-        if really and (number or self.engine.stage is not Stage.INIT):  # refused first weights that are wanted end the job
+        # Refused first weights that are wanted end the job.
+        if really and (number or self.engine.stage is not Stage.INIT):
             self._send(msg.RejectUpload(f"{index}.{attempt}", number, Rejection.LAYOUT, "w", 100))
 
     @rule(index=INDEXES, attempt=ATTEMPTS)
@@ -312,7 +364,9 @@ class Rounds(RuleBasedStateMachine):
     )
     def submit(self, index, attempt, behind, wrong_base, rejection, samples, declined):
         number = max(self.engine.current_round - behind, 0)
-        base = "nonsense" if wrong_base else "" if self.engine.version is None else f"base{number - 1}"
+        base = (
+            "nonsense" if wrong_base else "" if self.engine.version is None else f"base{number - 1}"
+        )
         report = UpdateReport(
             base=base,
             samples=samples,
@@ -323,12 +377,20 @@ class Rounds(RuleBasedStateMachine):
             declined=declined,
         )
         self._call(lambda ticket: msg.OfferUpload(f"{index}.{attempt}", ticket, number, base, 100))
-        self._call(lambda ticket: msg.SubmitUpdate(f"{index}.{attempt}", ticket, number, report, 100, rejection))
+        self._call(
+            lambda ticket: msg.SubmitUpdate(
+                f"{index}.{attempt}", ticket, number, report, 100, rejection
+            )
+        )
 
     @rule(index=INDEXES, attempt=ATTEMPTS)
     def measure(self, index, attempt):
         report = UpdateReport(base=self.base, metrics={"accuracy": 0.5}, eval_samples=4)
-        self._call(lambda ticket: msg.SubmitUpdate(f"{index}.{attempt}", ticket, self.engine.version or 0, report))
+        self._call(
+            lambda ticket: msg.SubmitUpdate(
+                f"{index}.{attempt}", ticket, self.engine.version or 0, report
+            )
+        )
 
     @rule(index=INDEXES, attempt=ATTEMPTS, really=RARELY)
     def leave(self, index, attempt, really):
@@ -340,13 +402,30 @@ class Rounds(RuleBasedStateMachine):
     def disk_answers(self, works):
         version = self.pending.version if isinstance(self.pending, msg.WriteVersion) else 0
         self.pending = None
-        self._send(msg.VersionWritten(version, f"base{version}", 100) if works else msg.VersionFailed("no space left"))
+        self._send(
+            msg.VersionWritten(version, f"base{version}", 100)
+            if works
+            else msg.VersionFailed("no space left")
+        )
 
     def _change(self, quorum=None, replicas=None, **fields):
-        workers = self.spec.workers if replicas is None else self.spec.workers.model_copy(update={"replicas": replicas})
-        quorum = {"min_workers": min(self.spec.quorum.min_workers, workers.replicas), **(quorum or {})}
+        workers = (
+            self.spec.workers
+            if replicas is None
+            else self.spec.workers.model_copy(update={"replicas": replicas})
+        )
+        quorum = {
+            "min_workers": min(self.spec.quorum.min_workers, workers.replicas),
+            **(quorum or {}),
+        }
         self.resized = True
-        self.spec = self.spec.model_copy(update={"workers": workers, "quorum": self.spec.quorum.model_copy(update=quorum), **fields})
+        self.spec = self.spec.model_copy(
+            update={
+                "workers": workers,
+                "quorum": self.spec.quorum.model_copy(update=quorum),
+                **fields,
+            }
+        )
         self._send(msg.ChangeSpec(self.spec))
 
     @rule(replicas=st.integers(1, 5), more_rounds=st.integers(0, 1), really=RARELY)
@@ -354,7 +433,11 @@ class Rounds(RuleBasedStateMachine):
         if really:
             self._change(replicas=replicas, rounds=self.spec.rounds + more_rounds)
 
-    @rule(percent=st.sampled_from([1, 50, 75, 100]), timeout=st.sampled_from([30, 60, 90]), really=RARELY)
+    @rule(
+        percent=st.sampled_from([1, 50, 75, 100]),
+        timeout=st.sampled_from([30, 60, 90]),
+        really=RARELY,
+    )
     def change_quorum(self, percent, timeout, really):
         if really:
             self._change(quorum={"percent": percent, "round_timeout_seconds": timeout})
@@ -384,13 +467,22 @@ class Rounds(RuleBasedStateMachine):
         if not really:
             return
         version = self.engine.version
-        self.counted = {number: workers for number, workers in self.counted.items() if number <= version}
-        self.samples = {number: samples for number, samples in self.samples.items() if number <= version}
+        self.counted = {
+            number: workers for number, workers in self.counted.items() if number <= version
+        }
+        self.samples = {
+            number: samples for number, samples in self.samples.items() if number <= version
+        }
         lost = self.engine.quorum.lost_seconds(self.now)
         if self.lost_since is not None:
             self.lost_before, self.lost_since = max(self.lost_seconds, 0.001), self.now
             lost = max(lost, 0.001)
-        self._boot(EngineState.model_validate({**self.checkpoints[version], "base": f"base{version}", "size_bytes": 100}), lost)
+        self._boot(
+            EngineState.model_validate(
+                {**self.checkpoints[version], "base": f"base{version}", "size_bytes": 100}
+            ),
+            lost,
+        )
 
     @invariant()
     def open_rounds_have_deadlines(self):
@@ -406,7 +498,8 @@ class Rounds(RuleBasedStateMachine):
         if self.engine.round_open:
             assert self.engine.round.accepted == len(self.counted.get(self.engine.round.number, []))
         judged = (
-            self.engine.stage not in {Stage.STARTING, Stage.ENDED, *AFTER_THE_LAST_ROUND} and self.now >= self.engine.state.rejoin_until
+            self.engine.stage not in {Stage.STARTING, Stage.ENDED, *AFTER_THE_LAST_ROUND}
+            and self.now >= self.engine.state.rejoin_until
         )
         if judged and self.engine.members.live_count < self.required:
             assert not self.engine.quorum.met
@@ -418,9 +511,15 @@ class Rounds(RuleBasedStateMachine):
         if self.ends:
             return
         assert self.engine.quorum.met == (self.lost_since is None)
-        assert self.engine.quorum.lost_seconds(self.now) == pytest.approx(self.lost_seconds, abs=1e-6)
+        assert self.engine.quorum.lost_seconds(self.now) == pytest.approx(
+            self.lost_seconds, abs=1e-6
+        )
         grace = self.spec.quorum.loss_grace_period_seconds
-        if grace and self.engine.stage not in {Stage.CLOSING, *AFTER_THE_LAST_ROUND} and self.now >= self.engine.state.rejoin_until:
+        if (
+            grace
+            and self.engine.stage not in {Stage.CLOSING, *AFTER_THE_LAST_ROUND}
+            and self.now >= self.engine.state.rejoin_until
+        ):
             assert self.lost_seconds <= grace
 
     @invariant()
@@ -430,14 +529,31 @@ class Rounds(RuleBasedStateMachine):
 
     @invariant()
     def no_more_workers_are_busy_than_a_round_asks(self):
-        """Those that were lost, left or began to load their data again may come back after others were asked in their place."""
+        """Those that were lost, left or began to load their data again may come back after others
+        were asked in their place.
+        """
         current = self.engine.round
         if self.engine.stage is not Stage.OPEN or not self.engine.state.samples_workers:
             return
-        if current.lost or not current.participants.keys() <= {worker.index for worker in self.engine.members.live()}:
+        if current.lost or not current.participants.keys() <= {
+            worker.index for worker in self.engine.members.live()
+        }:
             self.rounds_with_dropouts.add(current.number)
-        if current.number not in self.rounds_with_dropouts and not current.deadlines_missed and not self.resized:
-            assert len([one for one in current.participants.values() if one.answered in {None, "accepted"}]) <= self.asked
+        if (
+            current.number not in self.rounds_with_dropouts
+            and not current.deadlines_missed
+            and not self.resized
+        ):
+            assert (
+                len(
+                    [
+                        one
+                        for one in current.participants.values()
+                        if one.answered in {None, "accepted"}
+                    ]
+                )
+                <= self.asked
+            )
 
     @invariant()
     def terminal_is_terminal(self):
@@ -445,7 +561,9 @@ class Rounds(RuleBasedStateMachine):
         if self.ends:
             end = self.ends[0]
             assert self.engine.end is end
-            assert self.engine.phase is (Phase.SUCCEEDED if end.reason is EndReason.COMPLETED else Phase.FAILED)
+            assert self.engine.phase is (
+                Phase.SUCCEEDED if end.reason is EndReason.COMPLETED else Phase.FAILED
+            )
             assert end.exit_code == EXIT_CODE[end.reason]
 
     @invariant()
@@ -469,7 +587,10 @@ class Rounds(RuleBasedStateMachine):
 
 
 Rounds.TestCase.settings = settings(
-    max_examples=EXAMPLES, stateful_step_count=50, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much]
+    max_examples=EXAMPLES,
+    stateful_step_count=50,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
 TestRounds = Rounds.TestCase
 # A broken invariant is shown by its shortest history, which takes a while to find.

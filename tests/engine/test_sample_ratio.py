@@ -12,13 +12,20 @@ from fedcore.protocol.reasons import EndReason
 
 
 def settle(job, claims, order=None, **more):
-    """Register in this order, and again if told to, as workers do. Return the faults that remain, by index."""
+    """Register in this order, and again if told to, as workers do.
+
+    Return the faults that remain, by index.
+    """
     faults = {}
     for index in [*(order or claims)] * 2:
         is_refused = index in faults and faults[index].code == FaultCode.BAD_REQUEST
         if job.engine.members.at(index) is None and not is_refused:
             reply = job.register(index, samples=claims[index], **more)
-            faults = {**faults, index: reply} if isinstance(reply, msg.Fault) else {i: one for i, one in faults.items() if i != index}
+            faults = (
+                {**faults, index: reply}
+                if isinstance(reply, msg.Fault)
+                else {i: one for i, one in faults.items() if i != index}
+            )
     return faults
 
 
@@ -29,12 +36,19 @@ def live(job):
 @pytest.mark.parametrize("order", [*permutations(range(3))])
 @pytest.mark.parametrize(
     ("samples", "refused"),
-    [((30_001, 10, 20), [0]), ((30_000, 10, 20), []), ((5000, 1, 5000), []), ((1, 5000, 500_000_000), [2])],
+    [
+        ((30_001, 10, 20), [0]),
+        ((30_000, 10, 20), []),
+        ((5000, 1, 5000), []),
+        ((1, 5000, 500_000_000), [2]),
+    ],
 )
 def test_the_verdict_does_not_depend_on_the_order(bottle, order, samples, refused):
     job = bottle(3)
     faults = settle(job, dict(enumerate(samples)), order)
-    assert {index: fault.code for index, fault in faults.items()} == dict.fromkeys(refused, FaultCode.BAD_REQUEST)
+    assert {index: fault.code for index, fault in faults.items()} == dict.fromkeys(
+        refused, FaultCode.BAD_REQUEST
+    )
     assert live(job) == [index for index in range(3) if index not in refused]
 
 
@@ -48,7 +62,11 @@ def test_a_worker_waits_while_an_absent_one_could_change_the_verdict(bottle):
     job = bottle(3, quorum={"percent": 50})
     [fault] = settle(job, {0: 90_000, 1: 10}).values()
     job.register(2, samples=0)  # it is still loading
-    assert (fault.code, job.register(0, samples=90_000).code, live(job)) == (FaultCode.BUSY, FaultCode.BUSY, [1])
+    assert (fault.code, job.register(0, samples=90_000).code, live(job)) == (
+        FaultCode.BUSY,
+        FaultCode.BUSY,
+        [1],
+    )
     assert fault.message.startswith("waiting for worker-2 to register")
     job.send(msg.GiveUpWorker(2, "it has no data", EndReason.NON_RETRYABLE_EXIT))
     assert job.register(0, samples=90_000).code == FaultCode.BAD_REQUEST
@@ -67,7 +85,13 @@ def test_a_corrected_count_or_a_changed_job_admits_the_worker(bottle):
     "parts",
     [
         {"workers": {"replicas": 3, "maxSamples": 90_000}},
-        {"aggregation": {"algorithm": "trimmedmean", "parameters": {"group": "1", "trim": "0.34"}}, "quorum": {"percent": 100}},
+        {
+            "aggregation": {
+                "algorithm": "trimmedmean",
+                "parameters": {"group": "1", "trim": "0.34"},
+            },
+            "quorum": {"percent": 100},
+        },
         {"strategy": {"entrypoint": "a:b", "methods": ["derivatives"]}},
         {"simulation": {"clients": 6}},
     ],
@@ -95,11 +119,16 @@ def test_the_claims_of_absent_workers_survive_a_restart(bottle):
 @pytest.mark.parametrize("order", [*permutations(range(3))])
 @pytest.mark.parametrize("late", [{0}, {1}, {0, 1, 2}], ids=str)
 @pytest.mark.parametrize("claim", [6000, 6001])
-def test_counts_that_arrive_with_the_updates_are_judged_before_the_model_is_written(bottle, order, late, claim):
+def test_counts_that_arrive_with_the_updates_are_judged_before_the_model_is_written(
+    bottle, order, late, claim
+):
     job, samples = bottle(3, quorum={"percent": 100}), (claim, 4, 2)
     for index in order:
-        job.register(index, samples=1 if index in late else samples[index], samples_unknown=index in late)
-    if job.engine.members.at(0) is None:  # it was compared with worker 2 before worker 1 had registered
+        job.register(
+            index, samples=1 if index in late else samples[index], samples_unknown=index in late
+        )
+    # It was compared with worker 2 before worker 1 had registered.
+    if job.engine.members.at(0) is None:
         job.register(0, samples=claim)
     job.ask(0)
     job.submit(0, 0, base="")
@@ -110,4 +139,6 @@ def test_counts_that_arrive_with_the_updates_are_judged_before_the_model_is_writ
         assert (job.engine.end, job.engine.version) == (None, 1)
     else:
         assert (job.engine.end.reason, list(job.versions)) == (EndReason.UPDATES_REJECTED, [0])
-        assert job.engine.end.message.startswith("worker-0 claims 6001 samples, more than 1,000 times")
+        assert job.engine.end.message.startswith(
+            "worker-0 claims 6001 samples, more than 1,000 times"
+        )

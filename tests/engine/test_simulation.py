@@ -20,7 +20,9 @@ def clients_of(job):
     """Let all workers ask for a task, and return the clients that each gets."""
     tasks = [job.task(index) for index in range(job.spec.workers.replicas)]
     return [
-        parse_indexes(task.clients) if task.clients else frozenset() for task in tasks if task is not None and task.kind is TaskKind.TRAIN
+        parse_indexes(task.clients) if task.clients else frozenset()
+        for task in tasks
+        if task is not None and task.kind is TaskKind.TRAIN
     ]
 
 
@@ -31,16 +33,28 @@ def test_a_round_trains_the_clients_that_it_would_ask_as_workers(bottle):
         job.begin()
     for number in (1, 2, 3):
         tasks = {index: real.task(index) for index in range(20)}
-        asked = {index for index, task in tasks.items() if task is not None and task.kind is TaskKind.TRAIN and task.round == number}
+        asked = {
+            index
+            for index, task in tasks.items()
+            if task is not None and task.kind is TaskKind.TRAIN and task.round == number
+        }
         parts = clients_of(simulated)
-        assert all(part <= set(own) for part, own in zip(parts, (range(6), range(6, 13), range(13, 20)), strict=True))
+        assert all(
+            part <= set(own)
+            for part, own in zip(parts, (range(6), range(6, 13), range(13, 20)), strict=True)
+        )
         assert frozenset().union(*parts) == asked
         for index in asked:
             real.submit(index, number)
         for index, part in enumerate(parts):
-            assert simulated.submit(index, number, samples=1000 * len(part), clients=len(part)).result == "accepted"
+            assert (
+                simulated.submit(index, number, samples=1000 * len(part), clients=len(part)).result
+                == "accepted"
+            )
     assert [closed["clients"] for closed in simulated.events("round_closed")] == [7, 7, 7]
-    assert [closed["clients"] for closed in real.events("round_closed") if "clients" in closed] == []
+    assert [
+        closed["clients"] for closed in real.events("round_closed") if "clients" in closed
+    ] == []
 
 
 @pytest.mark.parametrize(("workers", "asked"), [(1, 1), (3, 17), (200, 300)])
@@ -77,8 +91,12 @@ def test_progress_of_a_long_round_is_recorded_from_time_to_time(bottle):
     assert [event["done"] for event in job.events("round_progressed")] == [0.25]
 
 
-@pytest.mark.parametrize(("last_comes", "deadline", "opens_after"), [(True, 600, 20), (False, 600, 30), (False, 10, 10)])
-def test_a_job_that_draws_waits_for_workers_that_are_starting_although_it_has_a_quorum(bottle, last_comes, deadline, opens_after):
+@pytest.mark.parametrize(
+    ("last_comes", "deadline", "opens_after"), [(True, 600, 20), (False, 600, 30), (False, 10, 10)]
+)
+def test_a_job_that_draws_waits_for_workers_that_are_starting_although_it_has_a_quorum(
+    bottle, last_comes, deadline, opens_after
+):
     """Or its first rounds would ask those that start first, and not those that the seed draws."""
     job = bottle(6, quorum={"percent": 100, "workersPerRound": 2}, startupDeadlineSeconds=deadline)
     for second in range(opens_after):
@@ -96,7 +114,14 @@ def test_each_metric_and_the_loss_are_weighted_by_their_own_samples(bottle):
     job.begin()
     job.submit(0, 1, clients=5, train_loss=1.0, loss_samples=25)
     job.submit(1, 1, clients=5, train_loss=6.0)
-    job.submit(0, 2, clients=5, eval_samples=30, metrics={"all": 1.0, "some": 1.0}, metric_samples={"some": 10})
+    job.submit(
+        0,
+        2,
+        clients=5,
+        eval_samples=30,
+        metrics={"all": 1.0, "some": 1.0},
+        metric_samples={"some": 10},
+    )
     job.submit(1, 2, clients=5, eval_samples=10, metrics={"all": 5.0, "some": 5.0})
     assert job.events("round_closed")[0]["train_loss"] == 5.0
     assert job.engine.metrics == {"all": 2.0, "some": 3.0}
@@ -112,7 +137,9 @@ def test_a_process_may_contribute_nothing_but_a_round_may_not(bottle):
     for index in range(2):
         job.submit(index, 2, samples=0, clients_empty=1, clients_rejected=4)
     assert (job.engine.version, job.engine.end.reason) == (1, "UpdatesRejected")
-    assert job.engine.end.message == "no simulated client contributed to round 2: 8 were rejected and 2 have no training samples"
+    assert job.engine.end.message == (
+        "no simulated client contributed to round 2: 8 were rejected and 2 have no training samples"
+    )
 
 
 def test_workers_without_contributions_are_no_quorum_while_another_is_training(bottle):
@@ -125,20 +152,35 @@ def test_workers_without_contributions_are_no_quorum_while_another_is_training(b
 
 
 def test_the_sample_limit_applies_to_clients_and_not_to_their_process(bottle):
-    job = bottle(quorum={"percent": 100}, simulation={"clients": 10}, workers={"replicas": 3, "maxSamples": 50})
+    job = bottle(
+        quorum={"percent": 100},
+        simulation={"clients": 10},
+        workers={"replicas": 3, "maxSamples": 50},
+    )
     sums = job.register(1, samples=100).client_sums
     assert (sums.clients, sums.max_samples) == ("3-5", 50)
 
 
-@pytest.mark.parametrize(("trained", "reason"), [(0, "QuorumUnreachable"), (1, "PrivacyBudgetSpent")])
+@pytest.mark.parametrize(
+    ("trained", "reason"), [(0, "QuorumUnreachable"), (1, "PrivacyBudgetSpent")]
+)
 def test_the_job_ends_when_no_client_has_privacy_budget_left(bottle, trained, reason):
     job = bottle(**simulation(2, clients=10))
     job.begin()
     for number in range(1, trained + 2):
         clients_of(job)
         job.submit(0, number, samples=0, clients_spent=5)
-        job.submit(1, number, samples=3 * (number <= trained), clients=int(number <= trained), clients_spent=4)
-    assert [(one["outcome"], one["clients_spent"]) for one in job.events("round_closed")] == [*[("full", 9)] * trained, ("aborted", 9)]
+        job.submit(
+            1,
+            number,
+            samples=3 * (number <= trained),
+            clients=int(number <= trained),
+            clients_spent=4,
+        )
+    assert [(one["outcome"], one["clients_spent"]) for one in job.events("round_closed")] == [
+        *[("full", 9)] * trained,
+        ("aborted", 9),
+    ]
     assert (job.engine.state.early_success or job.engine.end).reason == reason
 
 
@@ -148,4 +190,7 @@ def test_each_reason_for_training_in_turn_is_recorded_once(bottle):
     for number, reasons in enumerate([(), ("hooks",), ("hooks", "state")], 1):
         for index in range(2):
             job.submit(index, number, clients=5, unbatched=reasons)
-    assert [(event["round"], event["reason"]) for event in job.events("clients_unbatched")] == [(2, "hooks"), (3, "state")]
+    assert [(event["round"], event["reason"]) for event in job.events("clients_unbatched")] == [
+        (2, "hooks"),
+        (3, "state"),
+    ]

@@ -1,4 +1,6 @@
-"""The workload policies as tables: what a worker gets, and what the next round makes of how it went."""
+"""The workload policies as tables: what a worker gets, and what the next round makes of how it
+went.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ def measured_pace(epoch_seconds, transfer_seconds=0.0):
     return Pace(epoch_seconds=epoch_seconds, transfer_seconds=transfer_seconds)
 
 
-# -- fixed and aimd ---------------------------------------------------------------------------------------------------------------------
+# -- fixed and aimd --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("pace", [Pace(), Pace(epochs=0.5), measured_pace(9.0)])
@@ -38,7 +40,13 @@ def test_fixed_gives_everybody_the_same(pace):
         pytest.param(True, 2.0, {"minEpochs": 1.5}, 1.5, id="late stops at minEpochs"),
         pytest.param(False, 1.0, {}, 1.25, id="in time adds a quarter"),
         pytest.param(False, 1.9, {}, 2.0, id="in time stops at epochs"),
-        pytest.param(False, 1.9, {"maxEpochs": 3}, 2.15, id="in time goes beyond epochs where maxEpochs allows it"),
+        pytest.param(
+            False,
+            1.9,
+            {"maxEpochs": 3},
+            2.15,
+            id="in time goes beyond epochs where maxEpochs allows it",
+        ),
         pytest.param(False, 2.9, {"maxEpochs": 3}, 3.0, id="in time stops at maxEpochs"),
     ],
 )
@@ -58,11 +66,18 @@ def test_aimd(late, given, fields, then):
         pytest.param(0.25, {}, 1, id="at least one"),
         pytest.param(1.0, {"minEpochs": 1.5}, 2, id="not below minEpochs"),
         pytest.param(9.0, {"maxEpochs": 4.5}, 4, id="not above maxEpochs"),
-        pytest.param(None, {"epochs": 1.5}, 1.5, id="the job's own fraction is left for the worker to refuse"),
+        pytest.param(
+            None, {"epochs": 1.5}, 1.5, id="the job's own fraction is left for the worker to refuse"
+        ),
     ],
 )
 def test_whole_epochs(wanted, fields, given):
-    assert wl.assign(policy("aimd", **{"epochs": 3, **fields}), Pace(epochs=wanted), NOBODY, whole=True) == given
+    assert (
+        wl.assign(
+            policy("aimd", **{"epochs": 3, **fields}), Pace(epochs=wanted), NOBODY, whole=True
+        )
+        == given
+    )
 
 
 def test_a_straggler_with_whole_epochs_recovers():
@@ -78,7 +93,7 @@ def test_aimd_begins_with_the_declared_epochs():
     assert wl.assign(policy("aimd", epochs=1.5), Pace(), NOBODY) == 1.5
 
 
-# -- deadline ---------------------------------------------------------------------------------------------------------------------------
+# -- deadline --------------------------------------------------------------------------------------
 
 
 def test_cohort_counts_transfers_into_the_arrival():
@@ -102,7 +117,9 @@ def test_cohort_of_workers_nobody_has_measured_has_no_target():
         pytest.param(measured_pace(5.0), 2.4, id="no transfer"),
         pytest.param(measured_pace(1.0, 2.0), 4.0, id="never above maxEpochs"),
         pytest.param(measured_pace(1000.0, 2.0), 0.5, id="never below minEpochs"),
-        pytest.param(measured_pace(5.0, 30.0), 0.5, id="minEpochs where the transfer alone takes too long"),
+        pytest.param(
+            measured_pace(5.0, 30.0), 0.5, id="minEpochs where the transfer alone takes too long"
+        ),
         pytest.param(measured_pace(0.0, 2.0), 4.0, id="maxEpochs where nothing can be measured"),
         pytest.param(Pace(), 2.75, id="a newcomer is taken for the median of its cohort"),
     ],
@@ -113,21 +130,28 @@ def test_deadline_gives_what_lands_at_the_target(pace, epochs):
 
 
 def test_newcomer_gets_the_cohorts_median_pace_and_transfer():
-    cohort = wl.cohort(policy("deadline"), [measured_pace(1.0, 0.1), measured_pace(4.0, 0.2), measured_pace(9.0, 0.9), Pace()])
+    cohort = wl.cohort(
+        policy("deadline"),
+        [measured_pace(1.0, 0.1), measured_pace(4.0, 0.2), measured_pace(9.0, 0.9), Pace()],
+    )
     assert (cohort.epoch_seconds, cohort.transfer_seconds) == (4.0, 0.2)
 
 
-# -- what is measured -------------------------------------------------------------------------------------------------------------------
+# -- what is measured ------------------------------------------------------------------------------
 
 
 def test_first_round_trip_is_taken_as_it_is_and_later_ones_are_averaged():
     pace = wl.measured(Pace(epochs=1.0), trip_seconds=12.0, train_seconds=10.0, epochs=2.0)
     assert pace == Pace(1.0, 5.0, 2.0)
-    assert wl.measured(pace, trip_seconds=21.0, train_seconds=20.0, epochs=2.0) == Pace(1.0, 7.5, 1.5)
+    assert wl.measured(pace, trip_seconds=21.0, train_seconds=20.0, epochs=2.0) == Pace(
+        1.0, 7.5, 1.5
+    )
 
 
 def test_training_that_took_longer_than_its_round_trip_leaves_no_transfer():
-    assert wl.measured(Pace(), trip_seconds=1.0, train_seconds=2.0, epochs=1.0) == measured_pace(2.0, 0.0)
+    assert wl.measured(Pace(), trip_seconds=1.0, train_seconds=2.0, epochs=1.0) == measured_pace(
+        2.0, 0.0
+    )
 
 
 @pytest.mark.parametrize(
@@ -136,7 +160,13 @@ def test_training_that_took_longer_than_its_round_trip_leaves_no_transfer():
         pytest.param(Pace(), 10.0, 0.5, 10.0, id="half of 2 epochs in 10 s"),
         pytest.param(measured_pace(1.0, 2.0), 10.0, 0.5, 8.0, id="less the known transfer"),
         pytest.param(measured_pace(30.0), 10.0, 0.5, 30.0, id="never quicker than measured"),
-        pytest.param(Pace(), 10.0, 0.0, 5.0, id="nothing reported: at least all of it would have taken longer"),
+        pytest.param(
+            Pace(),
+            10.0,
+            0.0,
+            5.0,
+            id="nothing reported: at least all of it would have taken longer",
+        ),
         pytest.param(Pace(), 10.0, 5e-324, 5.0, id="as good as nothing reported"),
         pytest.param(Pace(), 10.0, 1e-310, 5.0, id="a share that is no number's inverse"),
         pytest.param(Pace(), 10.0, 0.0099, 5.0, id="less than can be told from"),
@@ -145,13 +175,17 @@ def test_training_that_took_longer_than_its_round_trip_leaves_no_transfer():
     ],
 )
 def test_late_worker_has_its_pace_told_from_what_it_has_done(before, elapsed, done, epoch_seconds):
-    pace = wl.after_late_round(policy("deadline", epochs=2), before, 2.0, elapsed=elapsed, done=done)
+    pace = wl.after_late_round(
+        policy("deadline", epochs=2), before, 2.0, elapsed=elapsed, done=done
+    )
     assert pace.epoch_seconds == pytest.approx(epoch_seconds)
     assert pace.transfer_seconds == before.transfer_seconds
 
 
 def test_late_worker_that_never_got_its_task_is_not_measured():
-    pace = wl.after_late_round(policy("deadline", epochs=2), measured_pace(3.0, 1.0), 2.0, elapsed=None, done=0.0)
+    pace = wl.after_late_round(
+        policy("deadline", epochs=2), measured_pace(3.0, 1.0), 2.0, elapsed=None, done=0.0
+    )
     assert pace == Pace(1.0, 3.0, 1.0)
 
 
@@ -160,11 +194,13 @@ def test_paces_that_are_no_numbers_are_not_kept(seconds):
     before = measured_pace(3.0, 1.0)
     assert wl.measured(before, trip_seconds=5.0, train_seconds=seconds, epochs=0.01) == before
     assert wl.measured(before, trip_seconds=math.inf, train_seconds=1.0, epochs=1.0) == before
-    late = wl.after_late_round(policy("deadline", epochs=2), before, 0.01, elapsed=seconds, done=0.5)
+    late = wl.after_late_round(
+        policy("deadline", epochs=2), before, 0.01, elapsed=seconds, done=0.5
+    )
     assert (late.epoch_seconds, late.transfer_seconds) == (3.0, 1.0)
 
 
-# -- in the engine ----------------------------------------------------------------------------------------------------------------------
+# -- in the engine ---------------------------------------------------------------------------------
 
 
 def epochs_sent(job, round_number):
@@ -174,13 +210,22 @@ def epochs_sent(job, round_number):
         task = job.task(index)
         assert task.round == round_number
         answers[f"worker-{index}"] = task.work.epochs
-    sent = {record["worker"]: record["epochs"] for record in job.events("task_sent") if record["round"] == round_number}
+    sent = {
+        record["worker"]: record["epochs"]
+        for record in job.events("task_sent")
+        if record["round"] == round_number
+    }
     assert sent == answers
     return [epochs for _, epochs in sorted(answers.items())]
 
 
 def test_tasks_follow_aimd(bottle):
-    job = bottle(3, rounds=9, quorum={"percent": 66, "graceSeconds": 0}, workload={"policy": "aimd", "epochs": 2})
+    job = bottle(
+        3,
+        rounds=9,
+        quorum={"percent": 66, "graceSeconds": 0},
+        workload={"policy": "aimd", "epochs": 2},
+    )
     job.begin()
     assert epochs_sent(job, 1) == [2, 2, 2]
     job.now += 1
@@ -194,13 +239,19 @@ def test_tasks_follow_aimd(bottle):
 
 
 def test_tasks_follow_the_deadline_policy(bottle):
-    job = bottle(3, rounds=9, quorum={"percent": 100}, workload={"policy": "deadline", "epochs": 2, "minEpochs": 0.1})
+    job = bottle(
+        3,
+        rounds=9,
+        quorum={"percent": 100},
+        workload={"policy": "deadline", "epochs": 2, "minEpochs": 0.1},
+    )
     job.begin()
     assert epochs_sent(job, 1) == [2, 2, 2]
     job.now += 8
     for index, seconds in enumerate([2.0, 4.0, 8.0]):
         job.submit(index, 1, seconds=seconds)
-    # seconds per epoch 1, 2, 4 and transfers of 6, 4, 0 s: all arrive at 8 s, which is the target, with the 2 epochs they had
+    # seconds per epoch 1, 2, 4 and transfers of 6, 4, 0 s: all arrive at 8 s, which is the target,
+    # with the 2 epochs they had
     assert epochs_sent(job, 2) == [2, 2, 2]
     job.now += 8
     for index, seconds in enumerate([2.0, 4.0, 16.0]):
@@ -210,7 +261,12 @@ def test_tasks_follow_the_deadline_policy(bottle):
 
 
 def test_late_worker_under_the_deadline_policy_gets_less_by_what_it_had_done(bottle):
-    job = bottle(3, rounds=9, quorum={"percent": 66, "graceSeconds": 0}, workload={"policy": "deadline", "epochs": 2, "minEpochs": 0.1})
+    job = bottle(
+        3,
+        rounds=9,
+        quorum={"percent": 66, "graceSeconds": 0},
+        workload={"policy": "deadline", "epochs": 2, "minEpochs": 0.1},
+    )
     job.begin()
     job.now += 4
     job.beat(2, 1, done=0.25)  # half an epoch in 4 s: 8 s for one
@@ -221,7 +277,12 @@ def test_late_worker_under_the_deadline_policy_gets_less_by_what_it_had_done(bot
 
 @pytest.mark.parametrize("done", [5e-324, 1e-310, 1e-9])
 def test_a_share_of_next_to_nothing_harms_nobody(bottle, done):
-    job = bottle(3, rounds=9, quorum={"percent": 66, "graceSeconds": 0}, workload={"policy": "deadline", "epochs": 0.5})
+    job = bottle(
+        3,
+        rounds=9,
+        quorum={"percent": 66, "graceSeconds": 0},
+        workload={"policy": "deadline", "epochs": 0.5},
+    )
     job.begin()
     job.now += 4
     job.beat(2, 1, done=done)
@@ -231,5 +292,6 @@ def test_a_share_of_next_to_nothing_harms_nobody(bottle, done):
 
 
 def test_cohort_aims_at_the_median_of_arrivals():
-    paces = [measured_pace(seconds) for seconds in (20.0, 1.25, 10.0, 2.5, 5.0)]  # with 2 epochs: 40, 2.5, 20, 5, 10
+    # With 2 epochs: 40, 2.5, 20, 5, 10.
+    paces = [measured_pace(seconds) for seconds in (20.0, 1.25, 10.0, 2.5, 5.0)]
     assert wl.cohort(policy("deadline", epochs=2), paces).target_seconds == pytest.approx(10.0)

@@ -23,19 +23,37 @@ TEMPLATES = Path(fedcore.cli.__file__).parent / "templates"
 def run_template(tmp_path):
     """Create a project from a template, run its job with the options, and return the run directory.
 
-    All workers take part in all rounds with the same work, however busy the machine is. The run must report the metrics of the
-    model that it delivers. Scripts and ``statistics`` have no task that evaluates, so their tests check that themselves.
+    All workers take part in all rounds with the same work, however busy the machine is. The run
+    must report the metrics of the model that it delivers. Scripts and ``statistics`` have no task
+    that evaluates, so their tests check that themselves.
     """
 
     def run(name, *options):
-        options = ["--set", "spec.quorum.percent=100", "--set", "spec.workload.policy=fixed", *options]
+        options = [
+            "--set",
+            "spec.quorum.percent=100",
+            "--set",
+            "spec.workload.policy=fixed",
+            *options,
+        ]
         assert init("project", tmp_path, name) == 0
-        command = [sys.executable, "-m", "fedcore.cli.main", "run", tmp_path / "project/job.yaml", "--run-dir", tmp_path / "run", *options]
+        command = [
+            sys.executable,
+            "-m",
+            "fedcore.cli.main",
+            "run",
+            tmp_path / "project/job.yaml",
+            "--run-dir",
+            tmp_path / "run",
+            *options,
+        ]
         done = warm.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=500)
         assert done.returncode == 0, done.stdout + done.stderr
         spec = load_job(tmp_path / "project/job.yaml").spec
         if spec.task.script is None and name != "statistics":
-            assert_reported(tmp_path / "run", evaluate_delivered(spec, tmp_path / "project", tmp_path / "run"))
+            assert_reported(
+                tmp_path / "run", evaluate_delivered(spec, tmp_path / "project", tmp_path / "run")
+            )
         return tmp_path / "run"
 
     return run
@@ -46,7 +64,9 @@ def load_template():
     """Import the task.py of a template, to compute from its data what a run should give."""
 
     def load(name):
-        spec = importlib.util.spec_from_file_location(name.replace("-", "_"), TEMPLATES / name / "task.py")
+        spec = importlib.util.spec_from_file_location(
+            name.replace("-", "_"), TEMPLATES / name / "task.py"
+        )
         module = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(module)
         return module
@@ -56,7 +76,8 @@ def load_template():
 
 @pytest.fixture
 def train_by_hand():
-    """Do what a template's job does, in this process: train at each site, take the mean by samples, and again for each round.
+    """Do what a template's job does, in this process: train at each site, take the mean by samples,
+    and again for each round.
 
     Return the final weights and the tasks of the sites. It takes the module from `load_template`.
     """
@@ -70,13 +91,19 @@ def train_by_hand():
                 sites.append(module.task(context))
         weights = sites[0].initial_weights(init_seed(spec.seed))
         for number in range(1, spec.rounds + 1):
-            works = [Work(spec.workload.epochs, task_seed(spec.seed, index, number), number) for index in range(len(sites))]
+            works = [
+                Work(spec.workload.epochs, task_seed(spec.seed, index, number), number)
+                for index in range(len(sites))
+            ]
             updates = [
-                site.train({name: value.copy() for name, value in weights.items()}, work) for site, work in zip(sites, works, strict=True)
+                site.train({name: value.copy() for name, value in weights.items()}, work)
+                for site, work in zip(sites, works, strict=True)
             ]
             shares = [update.samples for update in updates]
             weights = {
-                name: np.average([update.weights[name].astype(float) for update in updates], 0, shares).astype(value.dtype)
+                name: np.average(
+                    [update.weights[name].astype(float) for update in updates], 0, shares
+                ).astype(value.dtype)
                 for name, value in weights.items()
             }
         return weights, sites

@@ -1,6 +1,8 @@
-"""Scripts with PEFT's adapters compute what they compute alone, and report the metrics of the model that the job delivers.
+"""Scripts with PEFT's adapters compute what they compute alone, and report the metrics of the model
+that the job delivers.
 
-The scripts of a job are processes, and its clock is virtual. The references run in the test's process.
+The scripts of a job are processes, and its clock is virtual. The references run in the test's
+process.
 """
 
 import itertools
@@ -47,7 +49,7 @@ for epoch in fedcore.epochs(8, model, optimizer, samples=len(x), evaluate=evalua
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(inputs), labels).backward()
         optimizer.step()
-"""
+"""  # noqa: E501
 TRAINER = """
 import sys
 import peft, torch, transformers
@@ -64,7 +66,7 @@ arguments = transformers.TrainingArguments(
 )
 trainer = transformers.Trainer(model, arguments, train_dataset=data, eval_dataset=data)
 fedcore.federate(trainer).train()
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture(autouse=True)
@@ -75,7 +77,12 @@ def _project(tmp_path, monkeypatch):
 
 def run(folder, text, kind, options, faults):
     (folder / "train.py").write_text(text)
-    spec = {"rounds": ROUNDS, "task.script.path": "train.py", "task.script.args": [kind, "{index}"], **options}
+    spec = {
+        "rounds": ROUNDS,
+        "task.script.path": "train.py",
+        "task.script.args": [kind, "{index}"],
+        **options,
+    }
     return run_job(Scenario(0, spec, faults), folder)
 
 
@@ -99,15 +106,24 @@ def without_repacking(model):
 
 
 def read(model, names):
-    return {name: tensor.numpy().copy() for name, tensor in model.state_dict().items() if name in names}
+    return {
+        name: tensor.numpy().copy() for name, tensor in model.state_dict().items() if name in names
+    }
 
 
 @pytest.mark.parametrize("kind", ["lora", "qlora", "paca"])
-def test_a_loop_with_a_straggler_equals_fedavg_and_reports_the_loss_of_the_delivered_model(tmp_path, kind):
+def test_a_loop_with_a_straggler_equals_fedavg_and_reports_the_loss_of_the_delivered_model(
+    tmp_path, kind
+):
     from tests.reference.scripts.compare import counted_updates
     from tests.reference.scripts.threads import timed_training
 
-    options = {"workers.replicas": 2, "quorum.percent": 50, "quorum.graceSeconds": 5, "workload.epochs": 2}
+    options = {
+        "workers.replicas": 2,
+        "quorum.percent": 50,
+        "quorum.graceSeconds": 5,
+        "workload.epochs": 2,
+    }
     with timed_training() as bases:
         record = run(tmp_path, LOOP, kind, options, Faults(slow={(1, 1): 30.0}))
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
@@ -131,8 +147,14 @@ def test_a_loop_with_a_straggler_equals_fedavg_and_reports_the_loss_of_the_deliv
         indexes = [index for at, index in counted if at == number]
         for name, found in bases.get(number + 1, record.model).items():
             if not name.endswith("num_batches_tracked"):  # whose mean is rounded
-                expected = np.average([results[number, index][name] for index in indexes], 0, [samples[index] for index in indexes])
-                np.testing.assert_allclose(found, expected, rtol=0, atol=1e-5, err_msg=f"{name} after round {number}")
+                expected = np.average(
+                    [results[number, index][name] for index in indexes],
+                    0,
+                    [samples[index] for index in indexes],
+                )
+                np.testing.assert_allclose(
+                    found, expected, rtol=0, atol=1e-5, err_msg=f"{name} after round {number}"
+                )
 
     with patch.object(fedcore, "epochs", lambda *_, **__: ()):
         untrained = [run_alone(LOOP, kind, index) for index in range(2)]
@@ -143,24 +165,51 @@ def test_a_loop_with_a_straggler_equals_fedavg_and_reports_the_loss_of_the_deliv
 
 
 @pytest.mark.parametrize("kind", ["lora", "qlora"])
-def test_a_trainer_ends_with_the_adapters_of_the_script_alone_and_reports_their_loss(tmp_path, kind):
+def test_a_trainer_ends_with_the_adapters_of_the_script_alone_and_reports_their_loss(
+    tmp_path, kind
+):
     from transformers import LlamaConfig, LlamaModel
 
-    config = LlamaConfig(vocab_size=8, hidden_size=64, intermediate_size=64, num_hidden_layers=1, num_attention_heads=2, pad_token_id=0)
+    config = LlamaConfig(
+        vocab_size=8,
+        hidden_size=64,
+        intermediate_size=64,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+        pad_token_id=0,
+    )
     LlamaModel(config).save_pretrained("base")
-    record = run(tmp_path, TRAINER, kind, {"workers.replicas": 1, "workload.policy": "fixed", "workload.epochs": 0.5}, Faults())
+    record = run(
+        tmp_path,
+        TRAINER,
+        kind,
+        {"workers.replicas": 1, "workload.policy": "fixed", "workload.epochs": 0.5},
+        Faults(),
+    )
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
 
     alone = run_alone(TRAINER, kind, 0)
-    assert any("4bit" in type(part).__name__ for part in alone["model"].modules()) == (kind == "qlora")
-    assert set(record.model) == {name for name, parameter in alone["model"].named_parameters() if parameter.requires_grad}
+    assert any("4bit" in type(part).__name__ for part in alone["model"].modules()) == (
+        kind == "qlora"
+    )
+    assert set(record.model) == {
+        name for name, parameter in alone["model"].named_parameters() if parameter.requires_grad
+    }
     for name, expected in read(alone["model"], record.model).items():
         np.testing.assert_allclose(record.model[name], expected, rtol=0, atol=1e-5, err_msg=name)
     load(without_repacking(alone["model"]), record.model)
-    assert record.summary["metrics"]["loss"] == pytest.approx(alone["trainer"].evaluate()["eval_loss"], abs=1e-6)
+    assert record.summary["metrics"]["loss"] == pytest.approx(
+        alone["trainer"].evaluate()["eval_loss"], abs=1e-6
+    )
 
 
 def test_training_a_base_model_that_is_not_sent_fails_the_job_and_names_the_tensor(tmp_path):
-    record = run(tmp_path, LOOP, "unfrozen", {"workers.replicas": 1, "workload.policy": "fixed", "workload.epochs": 2}, Faults())
+    record = run(
+        tmp_path,
+        LOOP,
+        "unfrozen",
+        {"workers.replicas": 1, "workload.policy": "fixed", "workload.epochs": 2},
+        Faults(),
+    )
     assert record.summary["phase"] == "Failed"
     assert "0.base_layer.weight" in record.summary["message"]

@@ -1,4 +1,7 @@
-"""Regressions and survival curves equal those of R on the pooled rows. With ``-s``, the tests print the largest differences."""
+"""Regressions and survival curves equal those of R on the pooled rows.
+
+With ``-s``, the tests print the largest differences.
+"""
 
 import subprocess
 
@@ -16,10 +19,20 @@ pytestmark = pytest.mark.examples
 
 METHODS = ["categories", "column_sums", "derivatives", "survival_counts"]
 STUDIES = [
-    ("lung", "cox", "Surv(time, status == 2) ~ age + sex + I(ph.ecog %in% c(2, 3)) + wt.loss", "robust"),
+    (
+        "lung",
+        "cox",
+        "Surv(time, status == 2) ~ age + sex + I(ph.ecog %in% c(2, 3)) + wt.loss",
+        "robust",
+    ),
     ("lung", "linear", "wt.loss ~ age + sex", "model"),
     ("lung", "kaplan-meier", "Surv(time, status == 2) ~ sex", None),
-    ("colon", "cox", "Surv(time, status) ~ rx * sex + C(differ) + nodes + strata(etype)", "clustered"),
+    (
+        "colon",
+        "cox",
+        "Surv(time, status) ~ rx * sex + C(differ) + nodes + strata(etype)",
+        "clustered",
+    ),
     ("colon", "logistic", "status ~ rx + age + I(obstruct | perfor)", "clustered"),
     ("colon", "poisson", "nodes ~ C(differ) + age", "robust"),
     ("colon", "kaplan-meier", "Surv(time, status) ~ rx", None),
@@ -35,32 +48,63 @@ def r():
 
 
 @pytest.mark.parametrize("first", [0, 125, 250])
-def test_300_random_regressions_and_75_curves_equal_r_or_are_refused_with_the_cause(r, tmp_path, first):
-    cases, results, refusals = {str(seed): draw_case(seed) for seed in range(first, first + 125)}, {}, {}
+def test_300_random_regressions_and_75_curves_equal_r_or_are_refused_with_the_cause(
+    r, tmp_path, first
+):
+    cases, results, refusals = (
+        {str(seed): draw_case(seed) for seed in range(first, first + 125)},
+        {},
+        {},
+    )
     for seed, case in cases.items():
         try:
             results[seed] = fit_case(case)
         except (DeclinedError, StrategyError) as error:
             refusals[seed] = str(error)
     figures = ask_r(r, {seed: cases[seed] for seed in results}, tmp_path)
-    print(max(compare(cases[seed], *result, figures[seed]) for seed, result in results.items()), refusals)
+    print(
+        max(compare(cases[seed], *result, figures[seed]) for seed, result in results.items()),
+        refusals,
+    )
     for seed, reason in refusals.items():
         assert "is ambiguous without the term" in reason
         assert not cases[seed].is_hierarchical
 
 
 @pytest.mark.parametrize(("name", "model", "formula", "errors"), STUDIES)
-def test_what_referees_ask_for_equals_r_under_secure_aggregation(r, tmp_path, monkeypatch, name, model, formula, errors):
-    subprocess.run([r, "-e", f'write.csv(survival::{name}, "rows.csv", na = "", row.names = FALSE)'], cwd=tmp_path, check=True)
-    site = (pl.col("inst").fill_null(0) % 3 if name == "lung" else pl.col("id") % 7 % 3).alias("site")
-    pooled = pl.read_csv(tmp_path / "rows.csv", infer_schema_length=None).with_columns(site).sort("site", maintain_order=True)
-    parameters = {"model": model, "formula": formula, "table": "site-{index}.csv"} | ({"person": "id"} if name == "colon" else {})
-    parameters |= {"standardErrors": errors, "heterogeneity": "true"} if errors else {"binWidth": "1", "maxTime": "4800"}
+def test_what_referees_ask_for_equals_r_under_secure_aggregation(
+    r, tmp_path, monkeypatch, name, model, formula, errors
+):
+    subprocess.run(
+        [r, "-e", f'write.csv(survival::{name}, "rows.csv", na = "", row.names = FALSE)'],
+        cwd=tmp_path,
+        check=True,
+    )
+    site = (pl.col("inst").fill_null(0) % 3 if name == "lung" else pl.col("id") % 7 % 3).alias(
+        "site"
+    )
+    pooled = (
+        pl.read_csv(tmp_path / "rows.csv", infer_schema_length=None)
+        .with_columns(site)
+        .sort("site", maintain_order=True)
+    )
+    parameters = {"model": model, "formula": formula, "table": "site-{index}.csv"} | (
+        {"person": "id"} if name == "colon" else {}
+    )
+    parameters |= (
+        {"standardErrors": errors, "heterogeneity": "true"}
+        if errors
+        else {"binWidth": "1", "maxTime": "4800"}
+    )
     case = Case(parameters, pooled, pooled.partition_by("site"))
     for index, table in enumerate(case.sites):
         table.write_csv(tmp_path / f"site-{index}.csv")
     options = Cluster._worker_options
-    monkeypatch.setattr(Cluster, "_worker_options", lambda *given: options(*given).model_copy(update={"data_dir": tmp_path}))
+    monkeypatch.setattr(
+        Cluster,
+        "_worker_options",
+        lambda *given: options(*given).model_copy(update={"data_dir": tmp_path}),
+    )
     spec = {
         "task.entrypoint": "fedcore.analyses.regression:task",
         "task.parameters": parameters,
@@ -68,8 +112,13 @@ def test_what_referees_ask_for_equals_r_under_secure_aggregation(r, tmp_path, mo
         "workers.replicas": 3,
         "quorum.percent": 100,
     }
-    spec |= {"strategy.entrypoint": "fedcore.analyses.regression:strategy", "strategy.methods": METHODS}
-    record = run_job(Scenario(0, spec | {"security.secureAggregation.mode": "required"}, Faults()), tmp_path)
+    spec |= {
+        "strategy.entrypoint": "fedcore.analyses.regression:strategy",
+        "strategy.methods": METHODS,
+    }
+    record = run_job(
+        Scenario(0, spec | {"security.secureAggregation.mode": "required"}, Faults()), tmp_path
+    )
     files = {path.name: path.read_bytes() for path in (tmp_path / "run/results").glob("*")}
     assert files, record.events[-1]
     print(compare(case, record.model, files, ask_r(r, {name: case}, tmp_path)[name]))

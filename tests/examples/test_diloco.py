@@ -1,4 +1,6 @@
-"""The template `diloco` equals DiLoCo written with PyTorch's own optimizers, although workers and coordinator crash."""
+"""The template `diloco` equals DiLoCo written with PyTorch's own optimizers, although workers and
+coordinator crash.
+"""
 
 import copy
 
@@ -15,7 +17,12 @@ from tests.reference.jobs import Faults, Scenario
 
 pytestmark = pytest.mark.torch
 MODULE = "fedcore.cli.templates.diloco.task"
-JOB = {"rounds": 3, "strategy.entrypoint": f"{MODULE}:DiLoCo", "task.entrypoint": f"{MODULE}:task", "workers.replicas": 2}
+JOB = {
+    "rounds": 3,
+    "strategy.entrypoint": f"{MODULE}:DiLoCo",
+    "task.entrypoint": f"{MODULE}:task",
+    "workers.replicas": 2,
+}
 JOB |= {"workload.policy": "fixed", "workload.epochs": 0.25, "quorum.percent": 100}
 
 
@@ -33,10 +40,14 @@ def by_hand():
                 optimizer.zero_grad()
                 functional.cross_entropy(replica(x[batch]), x[batch].sum(1) % 11).backward()
                 optimizer.step()
-        for own, first, second in zip(model.parameters(), *(replica.parameters() for replica in replicas), strict=True):
+        for own, first, second in zip(
+            model.parameters(), *(replica.parameters() for replica in replicas), strict=True
+        ):
             own.grad = (own - (first + second) / 2).detach()
         outer.step()
-        for own, first, second in zip(model.buffers(), *(replica.buffers() for replica in replicas), strict=True):
+        for own, first, second in zip(
+            model.buffers(), *(replica.buffers() for replica in replicas), strict=True
+        ):
             own.copy_((first + second) / 2)
     return from_state(model)
 

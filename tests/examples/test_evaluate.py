@@ -29,7 +29,9 @@ def test_it_measures_what_the_task_measures(main, tmp_path, capsys):
     accuracy = worker.evaluate(weights).metrics["accuracy"]
     for argument in (tmp_path, tmp_path / "model.safetensors"):
         assert main([str(argument)]) == 0
-        assert capsys.readouterr().out.startswith(f"accuracy {accuracy:.4f} ({round(accuracy * 2000)} of 2000 images)")
+        assert capsys.readouterr().out.startswith(
+            f"accuracy {accuracy:.4f} ({round(accuracy * 2000)} of 2000 images)"
+        )
 
 
 def test_wrong_use_is_refused(main, tmp_path, capsys):
@@ -37,6 +39,9 @@ def test_wrong_use_is_refused(main, tmp_path, capsys):
     assert "usage" in capsys.readouterr().err
     assert main([str(tmp_path)]) == 2
     assert "does not exist" in capsys.readouterr().err
-    save_file({"other": task(Context(0, 1, 0)).initial_weights(0)["conv1.bias"]}, tmp_path / "model.safetensors")
+    save_file(
+        {"other": task(Context(0, 1, 0)).initial_weights(0)["conv1.bias"]},
+        tmp_path / "model.safetensors",
+    )
     assert main([str(tmp_path)]) == 1
     assert "is not a model of fedcore.tasks.mnist:task" in capsys.readouterr().err

@@ -1,4 +1,6 @@
-"""A worker in another language, with a stock XML-RPC client, takes part in a job of the real coordinator."""
+"""A worker in another language, with a stock XML-RPC client, takes part in a job of the real
+coordinator.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,12 @@ spec:
 def ruby():
     found = program("ruby")
     if (
-        subprocess.run([found, "-e", 'require "xmlrpc/client"'], stderr=subprocess.DEVNULL, timeout=HANG_SECONDS, check=False).returncode
+        subprocess.run(
+            [found, "-e", 'require "xmlrpc/client"'],
+            stderr=subprocess.DEVNULL,
+            timeout=HANG_SECONDS,
+            check=False,
+        ).returncode
         != 0
     ):
         leave_out("ruby has no xmlrpc/client")
@@ -53,7 +60,9 @@ def ruby():
 
 @pytest.fixture
 def spawn(tmp_path):
-    """Start a process whose stderr goes to a file and, line by line, to a list that ``.seen(text)`` waits on."""
+    """Start a process whose stderr goes to a file and, line by line, to a list that ``.seen(text)``
+    waits on.
+    """
     started = []
 
     def spawn(*command, **environment):
@@ -86,7 +95,9 @@ class Observed:
 
     def seen(self, text, timeout=HANG_SECONDS):
         with self._changed:
-            self._changed.wait_for(lambda: self._over or any(text in line for line in self.lines), timeout)
+            self._changed.wait_for(
+                lambda: self._over or any(text in line for line in self.lines), timeout
+            )
             matching = [line for line in self.lines if text in line]
         assert matching, "".join(self.lines)
         return matching[0]
@@ -108,7 +119,10 @@ def own_images(path):
     with np.load(ROOT / "fedcore/tasks/mnist/data/mnist-subset.npz") as arrays:
         images, labels = arrays["train_images"][-IMAGES:], arrays["train_labels"][-IMAGES:]
     with path.open("w", newline="") as file:
-        csv.writer(file).writerows([int(label), *image.ravel().tolist()] for label, image in zip(labels, images, strict=True))
+        csv.writer(file).writerows(
+            [int(label), *image.ravel().tolist()]
+            for label, image in zip(labels, images, strict=True)
+        )
     return path
 
 
@@ -117,28 +131,63 @@ def train_together(ruby, spawn, tmp_path, replicas=2, more="", per_round=1000):
     tmp_path.mkdir(exist_ok=True)
     job, key, run_dir = tmp_path / "job.yaml", tmp_path / "token.key", tmp_path / "run"
     job.write_text(
-        JOB.replace("replicas: 2", f"replicas: {replicas}").replace("quorum: {", f"quorum: {{workersPerRound: {per_round}, ") + more
+        JOB.replace("replicas: 2", f"replicas: {replicas}").replace(
+            "quorum: {", f"quorum: {{workersPerRound: {per_round}, "
+        )
+        + more
     )
     tokens = [tmp_path / f"worker-{index}.token" for index in range(replicas)]
     for index, token in enumerate(tokens):
         token.write_text(
-            warm.run([FEDCORE, "token", key, str(index)], stdout=subprocess.PIPE, text=True, timeout=HANG_SECONDS, check=True).stdout
+            warm.run(
+                [FEDCORE, "token", key, str(index)],
+                stdout=subprocess.PIPE,
+                text=True,
+                timeout=HANG_SECONDS,
+                check=True,
+            ).stdout
         )
     ports = ("--host", "127.0.0.1", "--port", "0", "--metrics-port", "0")
-    coordinator = spawn(FEDCORE, "coordinator", "--job", str(job), "--run-dir", str(run_dir), "--token-key", str(key), *ports)
+    coordinator = spawn(
+        FEDCORE,
+        "coordinator",
+        "--job",
+        str(job),
+        "--run-dir",
+        str(run_dir),
+        "--token-key",
+        str(key),
+        *ports,
+    )
     listening = coordinator.seen("listening ")
-    url = next(field.removeprefix("url=") for field in listening.split() if field.startswith("url=")).strip('"')
+    url = next(
+        field.removeprefix("url=") for field in listening.split() if field.startswith("url=")
+    ).strip('"')
 
     ours = [
         spawn(
-            *(FEDCORE, "worker", "--coordinator", url, "--index", str(index), "--token-file", str(tokens[index])),
+            *(
+                FEDCORE,
+                "worker",
+                "--coordinator",
+                url,
+                "--index",
+                str(index),
+                "--token-file",
+                str(tokens[index]),
+            ),
             *("--entrypoint", "fedcore.tasks.mnist:numpy_task"),
         )
         for index in range(replicas)
         if index != 1
     ]
     foreign = spawn(
-        *(ruby, str(ROOT / "examples/ruby/worker.rb"), url, str(own_images(tmp_path / "images.csv"))),
+        *(
+            ruby,
+            str(ROOT / "examples/ruby/worker.rb"),
+            url,
+            str(own_images(tmp_path / "images.csv")),
+        ),
         FEDCORE_INDEX="1",
         FEDCORE_TOKEN_FILE=str(tokens[1]),
     )
@@ -149,10 +198,13 @@ def train_together(ruby, spawn, tmp_path, replicas=2, more="", per_round=1000):
 
 def test_a_ruby_worker_masks_its_update_and_helps_to_open_the_sum(ruby, spawn, tmp_path):
     plain = train_together(ruby, spawn, tmp_path / "plain", 4)
-    secure = "  security: {secureAggregation: {mode: required}}\n  transport: {exactBytes: 20000}\n"  # all but the largest tensor
+    # All but the largest tensor.
+    secure = "  security: {secureAggregation: {mode: required}}\n  transport: {exactBytes: 20000}\n"
     masked = train_together(ruby, spawn, tmp_path / "masked", 4, secure)
     for name, expected in load_file(plain / "model.safetensors").items():
-        np.testing.assert_allclose(load_file(masked / "model.safetensors")[name], expected, atol=1e-5)
+        np.testing.assert_allclose(
+            load_file(masked / "model.safetensors")[name], expected, atol=1e-5
+        )
     assert json.loads((masked / "summary.json").read_text())["metrics"]["accuracy"] > 0.5
 
 
@@ -186,13 +238,22 @@ class Script:
     def __init__(self, superseded):
         self._superseded = superseded
         self.heard = []
-        weights = {"hidden.weight": (784, 2), "hidden.bias": (2,), "output.weight": (2, 10), "output.bias": (10,)}
-        self._body = Binary(save({name: np.full(shape, 0.01, np.float32) for name, shape in weights.items()}))
+        weights = {
+            "hidden.weight": (784, 2),
+            "hidden.bias": (2,),
+            "output.weight": (2, 10),
+            "output.bias": (10,),
+        }
+        self._body = Binary(
+            save({name: np.full(shape, 0.01, np.float32) for name, shape in weights.items()})
+        )
         self._server = SimpleXMLRPCServer(("127.0.0.1", 0), logRequests=False)
         for name in ("register", "next_task", "heartbeat", "weights", "submit"):
             self._server.register_function(getattr(self, name), f"fedcore.{name}")
         self.url = f"http://127.0.0.1:{self._server.server_address[1]}"
-        self._thread = threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.01})
+        self._thread = threading.Thread(
+            target=self._server.serve_forever, kwargs={"poll_interval": 0.01}
+        )
         self._thread.start()
 
     def close(self):
@@ -208,11 +269,20 @@ class Script:
         if "submit" in self.heard or len(self.heard) > 50:
             return {"kind": "stop", "reason": "Completed"}
         base = {"id": "b", "version": 0}
-        return {"kind": "train", "round": 1, "base": base, "work": {"epochs": 1.0, "deadline_seconds": 60.0}, "seed": 1}
+        return {
+            "kind": "train",
+            "round": 1,
+            "base": base,
+            "work": {"epochs": 1.0, "deadline_seconds": 60.0},
+            "seed": 1,
+        }
 
     def heartbeat(self, _session, _round, _done, _wait):
         self.heard.append("heartbeat")
-        return {"superseded": self.heard.count("heartbeat") in self._superseded, "deadline_seconds": 60.0}
+        return {
+            "superseded": self.heard.count("heartbeat") in self._superseded,
+            "deadline_seconds": 60.0,
+        }
 
     def weights(self, _session, _version):
         self.heard.append("weights")
@@ -226,8 +296,12 @@ class Script:
 def test_a_superseded_round_that_is_handed_out_again_is_trained_again(ruby, spawn, tmp_path):
     script = Script(superseded={1, 2})
     try:
-        (tmp_path / "images.csv").write_text("".join(f"{label},{','.join(['0'] * 783)},255\n" for label in range(3)))
-        foreign = spawn(ruby, str(ROOT / "examples/ruby/worker.rb"), script.url, str(tmp_path / "images.csv"))
+        (tmp_path / "images.csv").write_text(
+            "".join(f"{label},{','.join(['0'] * 783)},255\n" for label in range(3))
+        )
+        foreign = spawn(
+            ruby, str(ROOT / "examples/ruby/worker.rb"), script.url, str(tmp_path / "images.csv")
+        )
         assert foreign.wait() == 0, "".join(foreign.lines)
     finally:
         script.close()

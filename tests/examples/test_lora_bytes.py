@@ -12,7 +12,9 @@ pytestmark = pytest.mark.examples
 
 def test_lora_transfers_little_more_than_the_trained_weights():
     command = [sys.executable, "-m", "bench", "lora", "--workers", "2"]
-    done = subprocess.run(command, capture_output=True, text=True, cwd=Path(__file__).parents[2], timeout=500)
+    done = subprocess.run(
+        command, capture_output=True, text=True, cwd=Path(__file__).parents[2], timeout=500
+    )
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert found["mb"] < found["model_mb"] / 100

@@ -21,14 +21,18 @@ def test_a_task_written_out_in_full(run_template, load_template, train_by_hand):
     assert max(site.evaluate(weights).metrics["loss"] for site in sites) < 0.02
 
 
-def test_with_personal_layers_each_site_does_better_than_with_a_shared_model(run_template, load_template, train_by_hand, monkeypatch):
+def test_with_personal_layers_each_site_does_better_than_with_a_shared_model(
+    run_template, load_template, train_by_hand, monkeypatch
+):
     module = load_template("personal-layers")
     weights, sites = train_by_hand(module)
     assert all(name.startswith("body.") for name in weights)
     check(run_template("personal-layers"), weights)
 
     torch_task = module.TorchTask
-    monkeypatch.setattr(module, "TorchTask", lambda **options: torch_task(**{**options, "share": "all"}))
+    monkeypatch.setattr(
+        module, "TorchTask", lambda **options: torch_task(**{**options, "share": "all"})
+    )
     shared, others = train_by_hand(module)
     for site, other in zip(sites, others, strict=True):
         assert site.evaluate(weights).metrics["loss"] < other.evaluate(shared).metrics["loss"] / 2
@@ -38,7 +42,10 @@ def test_images_of_different_sizes_are_segmented(run_template, load_template, tr
     import torch
 
     module = load_template("segmentation")
-    assert len({module.image(torch.Generator().manual_seed(seed), 1)[1].shape for seed in range(20)}) > 10
+    assert (
+        len({module.image(torch.Generator().manual_seed(seed), 1)[1].shape for seed in range(20)})
+        > 10
+    )
     weights, sites = train_by_hand(module)
     check(run_template("segmentation"), weights)
     assert min(site.evaluate(weights).metrics["dice"] for site in sites) > 0.8

@@ -6,7 +6,13 @@ from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 
 MODULE = "fedcore.cli.templates.median.task"
-JOB = {"rounds": 5, "task.entrypoint": f"{MODULE}:Linear", "workload.policy": "fixed", "workload.epochs": 5, "workers.replicas": 5}
+JOB = {
+    "rounds": 5,
+    "task.entrypoint": f"{MODULE}:Linear",
+    "workload.policy": "fixed",
+    "workload.epochs": 5,
+    "workers.replicas": 5,
+}
 
 
 def test_the_median_finds_the_coefficients_and_the_mean_does_not(tmp_path_factory):

@@ -1,7 +1,8 @@
 """The metrics that a run reports are those of the model that it delivers.
 
-The `run_template` fixture checks that for each template that it runs. This file adds the templates and examples that no other test runs.
-The other job files in examples/ have the task of numpy.yaml or mnist.yaml, or evaluate no model.
+The `run_template` fixture checks that for each template that it runs. This file adds the templates
+and examples that no other test runs. The other job files in examples/ have the task of numpy.yaml
+or mnist.yaml, or evaluate no model.
 """
 
 import sys
@@ -31,12 +32,40 @@ def test_a_template(run_template, name):
     [
         ("numpy.yaml", {}),
         ("mnist.yaml", {"rounds": 2, "task.parameters.images": 2000}),
-        ("mcmahan/job.yaml", {"rounds": 2, "task.parameters.dataset": "shipped", "workers.replicas": 5, "quorum.workersPerRound": 2}),
+        (
+            "mcmahan/job.yaml",
+            {
+                "rounds": 2,
+                "task.parameters.dataset": "shipped",
+                "workers.replicas": 5,
+                "quorum.workersPerRound": 2,
+            },
+        ),
     ],
 )
 def test_an_example(tmp_path, path, changes):
-    job, changes = EXAMPLES / path, [(f"spec.{field}", str(value)) for field, value in changes.items()]
-    command = [sys.executable, "-m", "fedcore.cli.main", "run", job, "--run-dir", tmp_path / "run", "--no-report"]
-    done = warm.run([*command, *(f"--set={field}={value}" for field, value in changes)], capture_output=True, text=True, timeout=500)
+    job, changes = (
+        EXAMPLES / path,
+        [(f"spec.{field}", str(value)) for field, value in changes.items()],
+    )
+    command = [
+        sys.executable,
+        "-m",
+        "fedcore.cli.main",
+        "run",
+        job,
+        "--run-dir",
+        tmp_path / "run",
+        "--no-report",
+    ]
+    done = warm.run(
+        [*command, *(f"--set={field}={value}" for field, value in changes)],
+        capture_output=True,
+        text=True,
+        timeout=500,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert_reported(tmp_path / "run", evaluate_delivered(load_job(job, changes).spec, job.parent, tmp_path / "run"))
+    assert_reported(
+        tmp_path / "run",
+        evaluate_delivered(load_job(job, changes).spec, job.parent, tmp_path / "run"),
+    )

@@ -1,4 +1,6 @@
-"""The template `scikit-learn`: its scaler is that of the pooled data, and its classifier the mean that one gets by hand."""
+"""The template `scikit-learn`: its scaler is that of the pooled data, and its classifier the mean
+that one gets by hand.
+"""
 
 import copy
 
@@ -13,14 +15,24 @@ pytestmark = pytest.mark.examples
 
 
 def train_by_hand(module):
-    """Return the model and the sites after the job's rounds 3 to 7, with the scaler of the pooled rows."""
+    """Return the model and the sites after the job's rounds 3 to 7, with the scaler of the pooled
+    rows.
+    """
     sites = [module.task(Context(index, 3, 0)) for index in range(3)]
     x = np.concatenate([site.x for site in sites])
     weights = sites[0].initial_weights(0) | {"mean": x.mean(0), "variance": x.var(0)}
     for number in range(3, 8):
         works = [Work(2, task_seed(0, index, number), number) for index in range(3)]
-        updates = [site.train(copy.deepcopy(weights), work).weights for site, work in zip(sites, works, strict=True)]
-        weights = {name: np.average([update[name] for update in updates], 0, [site.samples() for site in sites]) for name in weights}
+        updates = [
+            site.train(copy.deepcopy(weights), work).weights
+            for site, work in zip(sites, works, strict=True)
+        ]
+        weights = {
+            name: np.average(
+                [update[name] for update in updates], 0, [site.samples() for site in sites]
+            )
+            for name in weights
+        }
     return weights, sites
 
 
@@ -34,9 +46,13 @@ def test_the_scaler_is_that_of_pooled_data(run_template, load_template):
     for name, value in expected.items():
         np.testing.assert_allclose(model[name], value, rtol=1e-9, err_msg=name)
 
-    x, validation_x = (np.concatenate([getattr(site, name) for site in sites]) for name in ("x", "validation_x"))
+    x, validation_x = (
+        np.concatenate([getattr(site, name) for site in sites]) for name in ("x", "validation_x")
+    )
     scaler, pooled = module.pipeline(model)[0], StandardScaler().fit(x)
-    np.testing.assert_allclose(scaler.transform(validation_x), pooled.transform(validation_x), atol=1e-9)
+    np.testing.assert_allclose(
+        scaler.transform(validation_x), pooled.transform(validation_x), atol=1e-9
+    )
     assert np.mean([site.evaluate(model).metrics["accuracy"] for site in sites]) > 0.95
 
 

@@ -30,4 +30,7 @@ def test_totals_and_results_are_those_of_pooled_data(run_template, load_template
     for month in range(13):
         survival *= 1 - (died & (months == month)).sum() / (months >= month).sum()
     assert abs(results["survival_12_months"] - survival) < 1e-12
-    assert np.loadtxt(run_dir / "results/survival.csv", delimiter=",", skiprows=1)[12].tolist() == [12, results["survival_12_months"]]
+    assert np.loadtxt(run_dir / "results/survival.csv", delimiter=",", skiprows=1)[12].tolist() == [
+        12,
+        results["survival_12_months"],
+    ]

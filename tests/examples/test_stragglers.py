@@ -1,7 +1,9 @@
-"""Trainers and Accelerate with unshuffled data and a straggler: a job equals FedAvg over copies of the script.
+"""Trainers and Accelerate with unshuffled data and a straggler: a job equals FedAvg over copies of
+the script.
 
-The scripts of the job are processes, and its clock is virtual. For the reference, each script runs alone, and a callback of its framework
-gives it the global model whenever one of its rounds begins. The mean of the results must be the next global model.
+The scripts of the job are processes, and its clock is virtual. For the reference, each script runs
+alone, and a callback of its framework gives it the global model whenever one of its rounds begins.
+The mean of the results must be the next global model.
 """
 
 import itertools
@@ -35,7 +37,7 @@ from torch.utils.data import DataLoader
 torch.manual_seed(0)
 net = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Dropout(0.2), nn.Linear(4, 3))
 data = [{"inputs": inputs, "labels": labels} for inputs, labels in zip(torch.tensor(x), torch.tensor(y))]
-"""
+"""  # noqa: E501
 SCRIPTS = {
     "transformers": TORCH
     + """
@@ -54,7 +56,7 @@ arguments = TrainingArguments(
     train_sampling_strategy="sequential", save_strategy="no",
 )
 fedcore.federate(Trainer(Model(), arguments, train_dataset=data)).train()
-""",
+""",  # noqa: E501
     "lightning": TORCH
     + """
 import lightning
@@ -73,7 +75,7 @@ class Model(lightning.LightningModule):
 
 trainer = lightning.Trainer(max_epochs=epochs, accumulate_grad_batches=3, logger=False, enable_checkpointing=False)
 fedcore.federate(trainer).fit(Model(), DataLoader(data, 2))
-""",
+""",  # noqa: E501
     "keras": """
 import keras
 from keras.layers import Dense, Dropout
@@ -82,7 +84,7 @@ keras.utils.set_random_seed(0)
 model = keras.Sequential([keras.Input((3,)), Dense(4, "tanh", name="hidden"), Dropout(0.2), Dense(3, name="output")], name="net")
 model.compile(keras.optimizers.Adam(keras.optimizers.schedules.CosineDecay(0.03, 4 * epochs)), "mse")
 fedcore.federate(model).fit(x, y, batch_size=4, epochs=epochs, shuffle=False, verbose=0)
-""",
+""",  # noqa: E501
     "accelerate": TORCH
     + """
 from accelerate import Accelerator
@@ -97,17 +99,22 @@ for epoch in fedcore.epochs(epochs, net, optimizer, loader, scheduler):
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
-""",
+""",  # noqa: E501
 }
 
 
 class Exchange:
-    """Stands in for `fedcore` in a script that runs alone. ``rounds`` has the epochs and the global model of each update that counted."""
+    """Stands in for `fedcore` in a script that runs alone.
+
+    ``rounds`` has the epochs and the global model of each update that counted.
+    """
 
     def __init__(self, name, rounds):
         self._name, self.results = name, []
         self._ends = list(itertools.accumulate(epochs for epochs, _ in rounds))
-        self._bases = {start: base for start, (_, base) in zip([0, *self._ends], rounds, strict=False)}
+        self._bases = {
+            start: base for start, (_, base) in zip([0, *self._ends], rounds, strict=False)
+        }
 
     def _at(self, epochs, get, load):
         if epochs in self._ends:
@@ -119,7 +126,9 @@ class Exchange:
         self._at(
             epochs,
             lambda: {name: tensor.numpy().copy() for name, tensor in module.state_dict().items()},
-            lambda weights: module.load_state_dict({name: sys.modules["torch"].tensor(array) for name, array in weights.items()}),
+            lambda weights: module.load_state_dict(
+                {name: sys.modules["torch"].tensor(array) for name, array in weights.items()}
+            ),
         )
 
     def epochs(self, count, model, *_objects):
@@ -134,15 +143,17 @@ class Exchange:
 
     def _watch_transformers(self, trainer):
         callback = sys.modules["transformers"].TrainerCallback()
-        callback.on_train_begin = callback.on_step_end = lambda _args, state, *_, **__: self._at_module(
-            state.global_step / 4, trainer.model
+        callback.on_train_begin = callback.on_step_end = lambda _args, state, *_, **__: (
+            self._at_module(state.global_step / 4, trainer.model)
         )
         trainer.add_callback(callback)
 
     def _watch_lightning(self, trainer):
         callback = sys.modules["lightning"].pytorch.callbacks.LambdaCallback(
             on_train_start=lambda _trainer, module: self._at_module(0, module),
-            on_train_epoch_end=lambda _trainer, module: self._at_module(trainer.current_epoch + 1, module),
+            on_train_epoch_end=lambda _trainer, module: self._at_module(
+                trainer.current_epoch + 1, module
+            ),
         )
         trainer.callbacks.append(callback)
 
@@ -151,10 +162,14 @@ class Exchange:
             self._at(
                 epochs,
                 lambda: {variable.path: np.array(variable) for variable in model.weights},
-                lambda weights: model.set_weights([weights[variable.path] for variable in model.weights]),
+                lambda weights: model.set_weights(
+                    [weights[variable.path] for variable in model.weights]
+                ),
             )
 
-        callback = sys.modules["keras"].callbacks.LambdaCallback(on_train_begin=lambda _: at(0), on_epoch_end=lambda n, _: at(n + 1))
+        callback = sys.modules["keras"].callbacks.LambdaCallback(
+            on_train_begin=lambda _: at(0), on_epoch_end=lambda n, _: at(n + 1)
+        )
         fit = model.fit
         model.fit = lambda *args, **options: fit(*args, **options, callbacks=[callback])
 
@@ -168,7 +183,9 @@ class Exchange:
         ("accelerate", 2, [1, 1, 1]),
     ],
 )
-def test_a_job_with_a_straggler_equals_fedavg_over_copies_of_the_script(tmp_path, monkeypatch, name, epochs, straggler):
+def test_a_job_with_a_straggler_equals_fedavg_over_copies_of_the_script(
+    tmp_path, monkeypatch, name, epochs, straggler
+):
     from tests.reference.scripts.compare import counted_updates
     from tests.reference.scripts.threads import timed_training
 
@@ -177,13 +194,23 @@ def test_a_job_with_a_straggler_equals_fedavg_over_copies_of_the_script(tmp_path
     monkeypatch.syspath_prepend(tmp_path)
     text = DATA + SCRIPTS[name]
     (tmp_path / "train.py").write_text(text)
-    spec = {"rounds": ROUNDS, "workers.replicas": 2, "quorum.percent": 50, "quorum.graceSeconds": 5, "workload.epochs": epochs}
+    spec = {
+        "rounds": ROUNDS,
+        "workers.replicas": 2,
+        "quorum.percent": 50,
+        "quorum.graceSeconds": 5,
+        "workload.epochs": epochs,
+    }
     spec |= {"task.script.path": "train.py", "task.script.args": ["{index}", "{epochs}"]}
     with timed_training() as bases:
         record = run_job(Scenario(0, spec, Faults(slow={(1, 1): 30.0})), tmp_path)
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
-    counted = {(number, 0): epochs for number in range(1, ROUNDS + 1)} | {(number, 1): one for number, one in enumerate(straggler, 2)}
-    assert {key: event["epochs"] for key, event in counted_updates(record.events).items()} == counted
+    counted = {(number, 0): epochs for number in range(1, ROUNDS + 1)} | {
+        (number, 1): one for number, one in enumerate(straggler, 2)
+    }
+    assert {
+        key: event["epochs"] for key, event in counted_updates(record.events).items()
+    } == counted
 
     results = {}
     for index in range(2):
@@ -196,6 +223,12 @@ def test_a_job_with_a_straggler_equals_fedavg_over_copies_of_the_script(tmp_path
     for number in range(1, ROUNDS + 1):
         indexes = [index for at, index in counted if at == number]
         for tensor, found in bases.get(number + 1, record.model).items():
-            expected = np.average([results[number, index][tensor] for index in indexes], 0, [14 + 2 * index for index in indexes])
+            expected = np.average(
+                [results[number, index][tensor] for index in indexes],
+                0,
+                [14 + 2 * index for index in indexes],
+            )
             assert not np.array_equal(found, bases[number][tensor])
-            np.testing.assert_allclose(found, expected, rtol=0, atol=1e-5, err_msg=f"{tensor} after round {number}")
+            np.testing.assert_allclose(
+                found, expected, rtol=0, atol=1e-5, err_msg=f"{tensor} after round {number}"
+            )

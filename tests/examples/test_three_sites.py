@@ -1,4 +1,6 @@
-"""Every template whose updates can be added works with three sites, and so with secure aggregation, without any other change."""
+"""Every template whose updates can be added works with three sites, and so with secure aggregation,
+without any other change.
+"""
 
 import json
 import sys
@@ -15,19 +17,44 @@ from tests.examples.conftest import TEMPLATES
 
 pytestmark = pytest.mark.slow
 
-JOBS = {path.parent.name: yaml.safe_load(path.read_text())["spec"] for path in sorted(TEMPLATES.glob("*/job.yaml"))}
-ADDITIVE = [name for name, spec in JOBS.items() if name not in {"median", "lora"} and "workersPerRound" not in spec.get("quorum", {})]
-"""A median needs each update. A job that samples its workers needs more sites than three. test_lora.py has the sites of lora."""
+JOBS = {
+    path.parent.name: yaml.safe_load(path.read_text())["spec"]
+    for path in sorted(TEMPLATES.glob("*/job.yaml"))
+}
+ADDITIVE = [
+    name
+    for name, spec in JOBS.items()
+    if name not in {"median", "lora"} and "workersPerRound" not in spec.get("quorum", {})
+]
+"""A median needs each update. A job that samples its workers needs more sites than three.
+test_lora.py has the sites of lora."""
 
 
 def run(folder, name, change):
-    command = [sys.executable, "-m", "fedcore.cli.main", "run", "project/job.yaml", "--run-dir", name, "--no-report", "--set", change]
+    command = [
+        sys.executable,
+        "-m",
+        "fedcore.cli.main",
+        "run",
+        "project/job.yaml",
+        "--run-dir",
+        name,
+        "--no-report",
+        "--set",
+        change,
+    ]
     done = warm.run(command, cwd=folder, capture_output=True, text=True, timeout=500)
     assert done.returncode == 0, done.stdout + done.stderr
     return (folder / name / "model.safetensors").read_bytes()
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.examples] * (name != "statistics")) for name in ADDITIVE])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.examples] * (name != "statistics"))
+        for name in ADDITIVE
+    ],
+)
 def test_a_template_succeeds_and_a_small_model_has_the_bytes_of_the_plain_job(tmp_path, name):
     assert init("project", tmp_path, name) == 0
     sites = [{"name": f"site-{index}", "indexes": str(index)} for index in range(3)]

@@ -1,4 +1,6 @@
-"""`fedcore.federate` with the trainers of Hugging Face, Lightning and Keras, in the scripts of examples/scripts."""
+"""`fedcore.federate` with the trainers of Hugging Face, Lightning and Keras, in the scripts of
+examples/scripts.
+"""
 
 import csv
 import json
@@ -61,7 +63,7 @@ try:
     trainer.test(dataloaders=loader, ckpt_path="best")
 except ValueError as error:
     print("refused:", error)
-"""
+"""  # noqa: E501
 PREPROCESSING = """
 import os, keras, numpy as np, fedcore
 
@@ -77,7 +79,7 @@ try:
     model.load_weights("best.weights.h5")
 except ValueError as error:
     print("refused:", error)
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture(autouse=True)
@@ -103,9 +105,23 @@ def run(folder, text, *, rounds, epochs, workers=1):
         "quorum": {"percent": 100, "roundTimeoutSeconds": 300},
         "workers": {"replicas": workers},
     }
-    job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "trainer"}, "spec": spec}
+    job = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "trainer"},
+        "spec": spec,
+    }
     (folder / "job.yaml").write_text(json.dumps(job))
-    command = [sys.executable, "-m", "fedcore.cli.main", "run", "job.yaml", "--run-dir", "run", "--no-report"]
+    command = [
+        sys.executable,
+        "-m",
+        "fedcore.cli.main",
+        "run",
+        "job.yaml",
+        "--run-dir",
+        "run",
+        "--no-report",
+    ]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=500)
     return done, "".join(path.read_text() for path in sorted(folder.glob("run/logs/worker-*.log")))
 
@@ -124,7 +140,13 @@ def final_losses(output):
 
 @pytest.mark.parametrize("name", SAMPLES)
 def test_one_worker_ends_with_the_loss_of_the_script_alone(tmp_path, name):
-    alone = subprocess.run([sys.executable, SCRIPTS / f"{name}_federated.py"], cwd=tmp_path, capture_output=True, text=True, timeout=500)
+    alone = subprocess.run(
+        [sys.executable, SCRIPTS / f"{name}_federated.py"],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=500,
+    )
     [expected] = final_losses(alone.stdout)
     rounds, [loss] = train(tmp_path / "job", script(name), rounds=2, epochs=2)
     print(f"{name}: final loss {expected:.8f} alone, {loss:.8f} in a job")
@@ -137,15 +159,21 @@ def test_one_worker_ends_with_the_loss_of_the_script_alone(tmp_path, name):
 
 def test_hugging_faces_trainer_ends_with_the_same_loss_in_quarters_of_an_epoch(tmp_path):
     text = script("transformers", "num_train_epochs=4", 'num_train_epochs=2, eval_strategy="epoch"')
-    alone = subprocess.run([sys.executable, "-c", text], cwd=tmp_path, capture_output=True, text=True, timeout=500)
-    assert train(tmp_path / "job", text, rounds=8, epochs=0.25)[1] == pytest.approx(final_losses(alone.stdout), abs=1e-5)
+    alone = subprocess.run(
+        [sys.executable, "-c", text], cwd=tmp_path, capture_output=True, text=True, timeout=500
+    )
+    assert train(tmp_path / "job", text, rounds=8, epochs=0.25)[1] == pytest.approx(
+        final_losses(alone.stdout), abs=1e-5
+    )
 
 
 def test_lightning_pools_each_validation_set_by_its_own_size_and_tests_the_global_model(tmp_path):
     done, logs = run(tmp_path, TWO_SITES, rounds=1, epochs=1, workers=2)
     assert done.returncode == 0, done.stdout + logs[-3000:]
     metrics = json.loads((tmp_path / "run/summary.json").read_text())["metrics"]
-    assert (metrics["site_dataloader_idx_0"], metrics["site_dataloader_idx_1"]) == pytest.approx((0.1, 0.9))
+    assert (metrics["site_dataloader_idx_0"], metrics["site_dataloader_idx_1"]) == pytest.approx(
+        (0.1, 0.9)
+    )
     assert final_losses(logs) == [25, 25]
     assert logs.count("refused: a checkpoint of fit() as ckpt_path cannot be used") == 2
 
@@ -156,22 +184,34 @@ def test_a_script_that_is_killed_amid_an_epoch_gives_the_same_bytes(tmp_path, na
     train(tmp_path / "whole", script(name), rounds=2, epochs=epochs)
     train(tmp_path / "killed", KILL + script(name), rounds=2, epochs=epochs)
     assert (tmp_path / "killed/killed").exists()
-    assert (tmp_path / "killed/run/model.safetensors").read_bytes() == (tmp_path / "whole/run/model.safetensors").read_bytes()
+    assert (tmp_path / "killed/run/model.safetensors").read_bytes() == (
+        tmp_path / "whole/run/model.safetensors"
+    ).read_bytes()
 
 
 def test_the_schedule_of_hugging_faces_trainer_spans_the_job(tmp_path):
     text = script("transformers", "num_train_epochs=4", "num_train_epochs=1, logging_steps=1")
     train(tmp_path, text + "trainer.save_state()\n", rounds=2, epochs=1.5)
     state = tmp_path / "output/trainer_state.json"
-    rates = [entry["learning_rate"] for entry in json.loads(state.read_text())["log_history"] if "learning_rate" in entry]
-    assert rates[3:] == pytest.approx([0.01 * left / 18 for left in range(18, 0, -1)])  # 3 epochs of 7 steps, of which 3 warm up
+    rates = [
+        entry["learning_rate"]
+        for entry in json.loads(state.read_text())["log_history"]
+        if "learning_rate" in entry
+    ]
+    # 3 epochs of 7 steps, of which 3 warm up
+    assert rates[3:] == pytest.approx([0.01 * left / 18 for left in range(18, 0, -1)])
 
 
 @pytest.mark.parametrize(
     ("name", "old", "new", "message"),
     [
         ("transformers", "warmup_steps=3", "max_steps=3", "max_steps cannot be used"),
-        ("lightning", "max_epochs=4", "max_epochs=4, max_time={'hours': 1}", "Timer cannot be used"),
+        (
+            "lightning",
+            "max_epochs=4",
+            "max_epochs=4, max_time={'hours': 1}",
+            "Timer cannot be used",
+        ),
         ("keras", "epochs=4", "epochs=3", "set epochs to 4"),
     ],
 )
@@ -184,16 +224,23 @@ def test_what_cannot_take_effect_is_refused(tmp_path, name, old, new, message):
 def test_keras_computes_with_the_scaler_of_the_global_model_and_loads_no_local_checkpoint(tmp_path):
     done, logs = run(tmp_path, PREPROCESSING, rounds=2, epochs=1, workers=2)
     assert done.returncode == 0, logs[-3000:]
-    weights = {name.rpartition("/")[2]: array.item() for name, array in load_file(tmp_path / "run/model.safetensors").items()}
+    weights = {
+        name.rpartition("/")[2]: array.item()
+        for name, array in load_file(tmp_path / "run/model.safetensors").items()
+    }
     x = np.concatenate([np.arange(8), np.arange(8) + 10])
-    predicted = (x - weights["mean"]) / np.sqrt(weights["variance"]) * weights["kernel"] + weights["bias"]
+    predicted = (x - weights["mean"]) / np.sqrt(weights["variance"]) * weights["kernel"] + weights[
+        "bias"
+    ]
     reported = json.loads((tmp_path / "run/summary.json").read_text())["metrics"]["loss"]
     assert reported == pytest.approx(np.square(predicted - x).mean(), rel=1e-5)
     assert logs.count("refused: load_weights with the file of a ModelCheckpoint") == 2
 
 
 def test_keras_workers_with_different_fixed_scalers_are_refused(tmp_path):
-    text = PREPROCESSING.replace("Normalization()).adapt(x)", "Normalization(mean=x.mean(), variance=1.0))")
+    text = PREPROCESSING.replace(
+        "Normalization()).adapt(x)", "Normalization(mean=x.mean(), variance=1.0))"
+    )
     done, logs = run(tmp_path, text, rounds=1, epochs=1, workers=2)
     assert done.returncode != 0
     assert "differs from that of others" in done.stdout + done.stderr + logs

@@ -1,4 +1,7 @@
-"""Type the commands of docs/tutorials/study.md into one shell, with a real hub and four sites. Only the hub's port is replaced."""
+"""Type the commands of docs/tutorials/study.md into one shell, with a real hub and four sites.
+
+Only the hub's port is replaced.
+"""
 
 import copy
 import json
@@ -33,7 +36,10 @@ NUMBER = re.compile(r"-?\d+(?:\.\d+)?(?:e-?\d+)?")
 
 
 class Reader(ExitStack):
-    """Runs blocks in one shell, and waits where the page says to. ``printed`` has the output of each block."""
+    """Runs blocks in one shell, and waits where the page says to.
+
+    ``printed`` has the output of each block.
+    """
 
     def __init__(self, root):
         super().__init__()
@@ -42,9 +48,22 @@ class Reader(ExitStack):
         self._port = reserve(0, 0)
         self.callback(self._port.release)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        environment = {**os.environ, "PATH": path, "FEDCORE_METRICS_PORT": "0", "FEDCORE_CONSOLE_PORT": "0", "COLUMNS": "160"}
+        environment = {
+            **os.environ,
+            "PATH": path,
+            "FEDCORE_METRICS_PORT": "0",
+            "FEDCORE_CONSOLE_PORT": "0",
+            "COLUMNS": "160",
+        }
         self._shell = self.enter_context(
-            subprocess.Popen(["bash", "-e"], cwd=root / "checkout", env=environment, stdin=subprocess.PIPE, text=True, process_group=0)
+            subprocess.Popen(
+                ["bash", "-e"],
+                cwd=root / "checkout",
+                env=environment,
+                stdin=subprocess.PIPE,
+                text=True,
+                process_group=0,
+            )
         )
         self.callback(self._stop)
 
@@ -55,7 +74,11 @@ class Reader(ExitStack):
     def type(self, commands, name):
         log, done = self.root / f"{name}.log", self.root / f"{name}.done"
         commands = commands.replace("localhost:8470", f"localhost:{self._port.port}")
-        print(f"{{\n{commands}\n}} </dev/null >'{log}' 2>&1; touch '{done}'", file=self._shell.stdin, flush=True)
+        print(
+            f"{{\n{commands}\n}} </dev/null >'{log}' 2>&1; touch '{done}'",
+            file=self._shell.stdin,
+            flush=True,
+        )
         until(lambda: done.exists() or self._shell.poll() is not None)
         assert done.exists(), commands + log.read_text()
         return log.read_text()
@@ -67,7 +90,13 @@ class Reader(ExitStack):
     def follow(self, block):
         if approval := re.search(r"site approve (\S+)", block.text):
             names = [name for name in CLINICS if name in block.text]
-            self._until_sites(names, lambda site: any(job.offer.name == approval[1] and "archive" not in job.needs for job in site.jobs))
+            self._until_sites(
+                names,
+                lambda site: any(
+                    job.offer.name == approval[1] and "archive" not in job.needs
+                    for job in site.jobs
+                ),
+            )
         self.printed[block] = self.type(block.text, f"line-{block.line:03}")
         if "hub serve" in block.text:
             self._until_sites(CLINICS, lambda site: list(site.hubs.values()) == [""])
@@ -111,7 +140,10 @@ def reported(study, name):
 
 
 def shows(text, values):
-    """Whether the numbers in the text are among the values, in order. A last decimal may be off by one."""
+    """Whether the numbers in the text are among the values, in order.
+
+    A last decimal may be off by one.
+    """
     values = iter(values)
     for number in NUMBER.findall(text):
         tolerance = 1.01 * 10 ** -len(number.partition(".")[2]) if "." in number else 0
@@ -121,12 +153,16 @@ def shows(text, values):
 
 
 def test_the_page_shows_the_numbers_that_its_commands_print(study):
-    outputs = [(commands, shown) for commands, shown in pairwise(PAGE.blocks) if shown.language == "text"]
+    outputs = [
+        (commands, shown) for commands, shown in pairwise(PAGE.blocks) if shown.language == "text"
+    ]
     assert outputs
     for commands, shown in outputs:
         printed = iter(study.printed[commands].splitlines())
         for line in filter(NUMBER.search, shown.text.splitlines()):
-            assert any(shows(line, NUMBER.findall(one)) for one in printed), f"{line} is not in:\n{study.printed[commands]}"
+            assert any(shows(line, NUMBER.findall(one)) for one in printed), (
+                f"{line} is not in:\n{study.printed[commands]}"
+            )
 
 
 def test_the_page_quotes_the_jobs():
@@ -137,11 +173,20 @@ def test_the_page_quotes_the_jobs():
 
 
 def test_table_1_describes_the_pooled_rows(study):
-    table, rows = read(study, "hub/jobs/*/results/table_1.csv", index_col=0, dtype=str), pooled(study, TRAINING)
+    table, rows = (
+        read(study, "hub/jobs/*/results/table_1.csv", index_col=0, dtype=str),
+        pooled(study, TRAINING),
+    )
     for name in SCALES:
         control, treated = (values for _, values in rows.groupby("arm")[name])
-        expected = [value for group in (rows[name], control, treated) for value in (group.mean(), group.std())]
-        difference = abs(control.mean() - treated.mean()) / np.sqrt((control.var() + treated.var()) / 2)
+        expected = [
+            value
+            for group in (rows[name], control, treated)
+            for value in (group.mean(), group.std())
+        ]
+        difference = abs(control.mean() - treated.mean()) / np.sqrt(
+            (control.var() + treated.var()) / 2
+        )
         assert shows(" ".join(table.loc[f"{name}, mean (SD)"]), [*expected, difference])
 
 
@@ -151,7 +196,9 @@ def test_the_regression_with_its_validation_and_predictions_matches_scikit_learn
 
     rows, external = pooled(study, TRAINING).dropna(), pooled(study, ["harlem"]).dropna()
     x = design(rows)
-    fit = LogisticRegression(C=np.inf, fit_intercept=False, solver="newton-cholesky", tol=1e-12).fit(x, rows.final_bleeding >= 50)
+    fit = LogisticRegression(
+        C=np.inf, fit_intercept=False, solver="newton-cholesky", tol=1e-12
+    ).fit(x, rows.final_bleeding >= 50)
     covariance = np.linalg.inv(x.T * fit.predict_proba(x).prod(axis=1) @ x)
     found = read(study, "hub/jobs/*/results/coefficients.csv")
     np.testing.assert_allclose(found.coefficient, fit.coef_[0], atol=1e-7)
@@ -162,14 +209,20 @@ def test_the_regression_with_its_validation_and_predictions_matches_scikit_learn
     assert metrics["test_roc_auc"] == pytest.approx(roc_auc_score(outcomes, risks), abs=1e-3)
     assert metrics["test_loss"] == pytest.approx(log_loss(outcomes, risks))
     for name in ("risks.csv", "exported-risks.csv"):
-        np.testing.assert_allclose(read(study, name).probability, fit.predict_proba(design(read(study, "new.csv")))[:, 1], atol=1e-7)
+        np.testing.assert_allclose(
+            read(study, name).probability,
+            fit.predict_proba(design(read(study, "new.csv")))[:, 1],
+            atol=1e-7,
+        )
 
 
 def tensors(rows):
     import torch
 
     centers, scales = np.array([(0, 1), *SCALES.values()]).T
-    return torch.tensor((design(rows)[:, 1:] - centers) / scales).float(), torch.tensor(rows.final_bleeding.to_numpy() >= 50).float()
+    return torch.tensor((design(rows)[:, 1:] - centers) / scales).float(), torch.tensor(
+        rows.final_bleeding.to_numpy() >= 50
+    ).float()
 
 
 def train_by_hand(tables):
@@ -206,20 +259,42 @@ def test_the_network_with_its_baselines_and_validation_matches_plain_pytorch(stu
         return pytest.approx(roc_auc_score(y, model(x)), abs=tolerance)
 
     *tables, external = (pooled(study, [clinic]).dropna() for clinic in CLINICS)
-    held_out, training = [rows[::3] for rows in tables], [rows.drop(rows.index[::3]) for rows in tables]
-    model, delivered = train_by_hand(training), load_file(job_folder(study, "network") / "model.safetensors")
+    held_out, training = (
+        [rows[::3] for rows in tables],
+        [rows.drop(rows.index[::3]) for rows in tables],
+    )
+    model, delivered = (
+        train_by_hand(training),
+        load_file(job_folder(study, "network") / "model.safetensors"),
+    )
     for name, expected in model.state_dict().items():
         np.testing.assert_allclose(delivered[name], expected.numpy(), atol=1e-4)
-    assert reported(study, "network")["roc_auc"] == auc(model, pd.concat(held_out), 0.01)  # masked histograms have coarse bins
+    # Masked histograms have coarse bins.
+    assert reported(study, "network")["roc_auc"] == auc(model, pd.concat(held_out), 0.01)
     assert reported(study, "network-validation")["test_roc_auc"] == auc(model, external)
     for clinic, own, test in zip(TRAINING, training, held_out, strict=True):
         (path,) = study.folder.glob(f"{clinic}/site/*/state/*/comparison.json")
-        found = {score["model"]: score["metrics"]["roc_auc"] for score in json.loads(path.read_text())["scores"]}
+        found = {
+            score["model"]: score["metrics"]["roc_auc"]
+            for score in json.loads(path.read_text())["scores"]
+        }
         assert found == {"federated": auc(model, test), "alone": auc(train_by_hand([own]), test)}
 
 
 def test_the_study_report_has_the_results_of_all_jobs(study):
-    text = re.sub(r"<svg.*?</svg>|<[^>]*>", " ", (study.folder / "study.html").read_text(encoding="utf-8"), flags=re.DOTALL)
-    aucs = [reported(study, f"{name}-validation")["test_roc_auc"] for name in ("regression", "network")]
-    for expected in ("25.77 (5.47)", "-2.49", "TRIPOD+AI", *(f"{auc:.3f}" for auc in (*aucs, reported(study, "network")["roc_auc"]))):
+    text = re.sub(
+        r"<svg.*?</svg>|<[^>]*>",
+        " ",
+        (study.folder / "study.html").read_text(encoding="utf-8"),
+        flags=re.DOTALL,
+    )
+    aucs = [
+        reported(study, f"{name}-validation")["test_roc_auc"] for name in ("regression", "network")
+    ]
+    for expected in (
+        "25.77 (5.47)",
+        "-2.49",
+        "TRIPOD+AI",
+        *(f"{auc:.3f}" for auc in (*aucs, reported(study, "network")["roc_auc"])),
+    ):
         assert expected in " ".join(text.split())

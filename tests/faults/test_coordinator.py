@@ -11,19 +11,29 @@ from support.runs import children, wait_for_file
 
 pytestmark = pytest.mark.slow
 
-LARGE = {"spec.rounds": 8, "spec.task.parameters.seconds": 0.5, "spec.task.parameters.values": 2000000}
+LARGE = {
+    "spec.rounds": 8,
+    "spec.task.parameters.seconds": 0.5,
+    "spec.task.parameters.values": 2000000,
+}
 """8 MB: writing a version takes a while."""
 
 
 def assert_as_if_nothing_had_happened(done, reference, restarts=1):
     assert done.exit_code == 0, done.stderr
-    assert (done.summary["phase"], done.summary["coordinator_restarts"], done.summary["worker_restarts"]) == ("Succeeded", restarts, 0)
+    assert (
+        done.summary["phase"],
+        done.summary["coordinator_restarts"],
+        done.summary["worker_restarts"],
+    ) == ("Succeeded", restarts, 0)
     assert done.summary["rounds_completed"] == 8
     assert done.model == reference.model
     assert [row["round"] for row in done.rounds] == [str(number) for number in range(1, 9)]
     assert {row["accepted"] for row in done.rounds} == {"3"}
     done.assert_nothing_counted_twice()
-    assert [(e["round"], e["outcome"]) for e in done.named("round_closed")] == [(number, "full") for number in range(1, 9)]
+    assert [(e["round"], e["outcome"]) for e in done.named("round_closed")] == [
+        (number, "full") for number in range(1, 9)
+    ]
     assert len({event["seq"] for event in done.events}) == len(done.events)
 
 
@@ -45,7 +55,12 @@ def test_ten_runs_each_killed_at_another_instant_of_round_4(runs):
         if number < 6:
             done = runs.run(LARGE, "--kill", "coordinator@4", run_dir=run_dir)
         else:  # while the version is written; a random instant would seldom be there
-            sight = ("000004.safetensors.tmp", "000004.safetensors", "000004.json.tmp", "000004.json")[number - 6]
+            sight = (
+                "000004.safetensors.tmp",
+                "000004.safetensors",
+                "000004.json.tmp",
+                "000004.json",
+            )[number - 6]
             process = runs.start(LARGE, run_dir=run_dir)
             runs.wait_for(process, "quorum_reached", "round=4")
             coordinator = children(process)["coordinator"].pid
@@ -86,9 +101,25 @@ def test_killed_at_the_edges_of_the_job(runs, undisturbed, after, sight):
 @pytest.mark.long
 def test_killed_twice_with_workers_that_die_too(runs, undisturbed):
     fields, reference = undisturbed
-    done = runs.run(fields, *("--kill", "coordinator@3", "--kill", "worker-1@3", "--kill", "coordinator@6", "--kill", "worker-2@7"))
+    done = runs.run(
+        fields,
+        *(
+            "--kill",
+            "coordinator@3",
+            "--kill",
+            "worker-1@3",
+            "--kill",
+            "coordinator@6",
+            "--kill",
+            "worker-2@7",
+        ),
+    )
     assert done.exit_code == 0, done.stderr
-    assert (done.summary["coordinator_restarts"], done.summary["worker_restarts"], done.model) == (2, 2, reference.model)
+    assert (done.summary["coordinator_restarts"], done.summary["worker_restarts"], done.model) == (
+        2,
+        2,
+        reference.model,
+    )
     assert [row["round"] for row in done.rounds] == [str(number) for number in range(1, 9)]
     done.assert_nothing_counted_twice()
 
@@ -96,10 +127,20 @@ def test_killed_twice_with_workers_that_die_too(runs, undisturbed):
 def where(done):
     """Say what had happened of round 4 when the coordinator was killed."""
     resumed = done.named("coordinator_resumed")[0]
-    before = [e for e in done.events if e["seq"] < resumed["seq"] and e.get("round") == 4 and e["resume"] == 0]
-    logged = sum(e["event"] == "checkpoint_written" and e["version"] == 4 and e["resume"] == 0 for e in done.events)
+    before = [
+        e
+        for e in done.events
+        if e["seq"] < resumed["seq"] and e.get("round") == 4 and e["resume"] == 0
+    ]
+    logged = sum(
+        e["event"] == "checkpoint_written" and e["version"] == 4 and e["resume"] == 0
+        for e in done.events
+    )
     accepted = sum(e["event"] == "update" and e["result"] == "accepted" for e in before)
-    return f"accepted {accepted} of 3, its version logged {logged}, resumed from version {resumed['version']}"
+    return (
+        f"accepted {accepted} of 3, its version logged {logged}, resumed from version "
+        f"{resumed['version']}"
+    )
 
 
 def test_a_terminated_coordinator_leaves_a_durable_state(runs, undisturbed):
@@ -116,10 +157,21 @@ def test_a_terminated_coordinator_leaves_a_durable_state(runs, undisturbed):
 
 
 def test_a_coordinator_whose_budget_is_spent_fails_the_job(runs):
-    done = runs.run({"spec.coordinator.maxRestarts": 1}, "--kill", "coordinator@2", "--kill", "coordinator@3")
+    done = runs.run(
+        {"spec.coordinator.maxRestarts": 1}, "--kill", "coordinator@2", "--kill", "coordinator@3"
+    )
     assert done.exit_code == 1, done.stderr
-    assert (done.summary["phase"], done.summary["reason"], done.summary["coordinator_restarts"]) == ("Failed", "CoordinatorFailed", 1)
-    assert done.summary["message"] == "coordinator ended with exit code 137; 1 of 1 restart is used up"
-    assert (done.events[-1]["event"], done.events[-1]["reason"]) == ("run_finished", "CoordinatorFailed")
+    assert (
+        done.summary["phase"],
+        done.summary["reason"],
+        done.summary["coordinator_restarts"],
+    ) == ("Failed", "CoordinatorFailed", 1)
+    assert (
+        done.summary["message"] == "coordinator ended with exit code 137; 1 of 1 restart is used up"
+    )
+    assert (done.events[-1]["event"], done.events[-1]["reason"]) == (
+        "run_finished",
+        "CoordinatorFailed",
+    )
     assert done.rounds[-1]["outcome"] in {"aborted", "full"}
     done.assert_nothing_counted_twice()

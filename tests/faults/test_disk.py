@@ -27,7 +27,11 @@ def disk(tmp_path):
 
     def mount(folder, size_bytes):
         folder.mkdir(parents=True, exist_ok=True)
-        done = subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", str(folder)], capture_output=True, text=True)
+        done = subprocess.run(
+            ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", str(folder)],
+            capture_output=True,
+            text=True,
+        )
         if done.returncode != 0:
             leave_out(f"no file system can be mounted here: {done.stderr.strip()}")
         mounted.append(folder)
@@ -54,7 +58,11 @@ def assert_failed_with_the_last_version_intact(done, rounds):
     assert "Traceback" not in done.log("coordinator")
     assert "No space left on device" in done.stderr
     summary = json.loads(done.stdout)
-    assert (summary["phase"], summary["reason"], summary["rounds_completed"]) == ("Failed", "CheckpointFailed", rounds)
+    assert (summary["phase"], summary["reason"], summary["rounds_completed"]) == (
+        "Failed",
+        "CheckpointFailed",
+        rounds,
+    )
     assert "No space left on device" in summary["message"]
     newest = max(done.run_dir.glob("versions/*.json"))
     assert int(newest.stem) == rounds
@@ -87,7 +95,8 @@ def test_no_byte_left_on_the_disk(runs, disk):
 @pytest.mark.linux
 def test_a_log_that_takes_nothing_more(runs):
     process = runs.start({"spec.rounds": 1000, "spec.task.parameters.values": 100})
-    resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (8192, 8192))  # its children inherit it; events.jsonl is the first to get there
+    # Its children inherit it; events.jsonl is the first to get there.
+    resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (8192, 8192))
     done = runs.finish(process)
     assert done.exit_code == 1, done.stderr
     assert "Traceback" not in done.stderr + done.log("coordinator")
@@ -102,23 +111,31 @@ def test_a_disk_that_is_full_from_the_start(runs, disk):
     fill(disk(runs.run_dir.parent / "full", 100_000))
     done = runs.run(run_dir=runs.folder / "full" / "run")
     assert (done.exit_code, done.stdout) == (2, "")
-    assert done.stderr.endswith("cannot be a run directory: No space left on device; nothing was started\n")
+    assert done.stderr.endswith(
+        "cannot be a run directory: No space left on device; nothing was started\n"
+    )
 
 
 def test_a_full_spool_only_makes_uploads_wait(runs, disk):
     runs.run_dir.mkdir()
     (runs.run_dir / "runner.lock").touch()  # else a directory that holds no run
     ballast = fill(disk(runs.run_dir / "spool", 200_000_000))
-    # The coordinator clears its spool at its start: what is to stay has to be open, and loses its name.
+    # The coordinator clears its spool at its start: what is to stay has to be open, and loses its
+    # name.
     held = ballast.open("rb")
-    process = runs.start({"spec.task.parameters.values": "10000000"})  # 40 MB: more than the spool keeps in memory
+    # 40 MB: more than the spool keeps in memory
+    process = runs.start({"spec.task.parameters.values": "10000000"})
     log = runs.run_dir / "logs" / "worker-0.log"
     wait_for_text(log, "HTTP 503")
     assert not (runs.run_dir / "versions" / "000000.json").exists()
     held.close()
     done = runs.finish(process)
     assert done.exit_code == 0, done.stderr
-    assert (done.summary["phase"], done.summary["rounds_completed"], done.summary["worker_restarts"]) == ("Succeeded", 4, 0)
+    assert (
+        done.summary["phase"],
+        done.summary["rounds_completed"],
+        done.summary["worker_restarts"],
+    ) == ("Succeeded", 4, 0)
     assert "cannot store the upload" in log.read_text()
     assert {row["result"] for row in done.updates} == {"accepted"}
 

@@ -20,7 +20,9 @@ MASKED = PLAIN | {"spec.security.secureAggregation.mode": "required"}
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory):
-    """Return the result of a plain run, in which workers arrive in another order than in the masked ones."""
+    """Return the result of a plain run, in which workers arrive in another order than in the masked
+    ones.
+    """
     folder = tmp_path_factory.mktemp("plain")
     shutil.copy(TASK, folder)
     runs = Runs(folder)
@@ -41,14 +43,22 @@ def test_masked_run_has_the_same_bytes(runs, plain):
     assert_same(done, plain)
     uploaded = {int(row["bytes"]) for row in done.updates}
     assert uploaded == {50_000 * 40}
-    assert {(event["train_loss"], str(event["metrics"])) for event in done.named("update")} == {(None, "{}")}
+    assert {(event["train_loss"], str(event["metrics"])) for event in done.named("update")} == {
+        (None, "{}")
+    }
     for column in ("train_loss", "loss"):
-        assert [float(row[column]) for row in done.rounds] == pytest.approx([float(row[column]) for row in plain.rounds])
+        assert [float(row[column]) for row in done.rounds] == pytest.approx(
+            [float(row[column]) for row in plain.rounds]
+        )
 
 
 def test_rounds_that_ask_some_of_the_workers(runs):
     """A model that stays the same does not tie later rounds to the same workers."""
-    more = {"spec.workers.replicas": 6, "spec.quorum.workersPerRound": 3, "spec.task.entrypoint": "drift_task:WarmingUp"}
+    more = {
+        "spec.workers.replicas": 6,
+        "spec.quorum.workersPerRound": 3,
+        "spec.task.entrypoint": "drift_task:WarmingUp",
+    }
     masked = runs.run(MASKED | more, "--kill", "coordinator@3")
     assert masked.exit_code == 0, masked.stderr
     masked.assert_nothing_counted_twice()
@@ -59,8 +69,16 @@ def test_rounds_that_ask_some_of_the_workers(runs):
 @pytest.mark.parametrize("workers", [4, 8, 40])
 def test_workers_and_coordinator_killed_at_each_step(runs, workers):
     shutil.copy(TASK.with_name("sum_faults_task.py"), runs.folder)
-    more = {"spec.workers.replicas": workers, "spec.rounds": len(FAULTS), "spec.quorum.roundTimeoutSeconds": 300}
-    faults = {"spec.task.entrypoint": "sum_faults_task:task", "spec.coordinator.maxRestarts": 4, "spec.workers.maxRestartsPerWorker": 4}
+    more = {
+        "spec.workers.replicas": workers,
+        "spec.rounds": len(FAULTS),
+        "spec.quorum.roundTimeoutSeconds": 300,
+    }
+    faults = {
+        "spec.task.entrypoint": "sum_faults_task:task",
+        "spec.coordinator.maxRestarts": 4,
+        "spec.workers.maxRestartsPerWorker": 4,
+    }
     masked = runs.run(MASKED | more | faults, limit=600)
     assert masked.exit_code == 0, masked.stderr[-5000:]
     assert {tuple(path.stem.split("-")) for path in runs.folder.glob("*.killed")} == set(FAULTS)
@@ -82,7 +100,14 @@ def test_coordinator_killed_when_members_may_have_agreed(runs, plain):
 
 
 def test_an_upload_may_be_much_longer_than_the_model(runs):
-    done = runs.run(MASKED | {"spec.transport.upload": "fixed64", "spec.task.parameters.values": 1000000, "spec.rounds": 1})
+    done = runs.run(
+        MASKED
+        | {
+            "spec.transport.upload": "fixed64",
+            "spec.task.parameters.values": 1000000,
+            "spec.rounds": 1,
+        }
+    )
     assert {(row["result"], row["bytes"]) for row in done.updates} == {("accepted", "8000000")}
 
 

@@ -14,7 +14,11 @@ pytestmark = pytest.mark.slow
 def assert_goes_on(runs, fields, reference, stopped_at):
     done = runs.run(fields)
     assert done.exit_code == 0, done.stderr
-    assert (done.summary["phase"], done.summary["rounds_completed"], done.model) == ("Succeeded", 8, reference.model)
+    assert (done.summary["phase"], done.summary["rounds_completed"], done.model) == (
+        "Succeeded",
+        8,
+        reference.model,
+    )
     assert [row["round"] for row in done.rounds] == [str(number) for number in range(1, 9)]
     assert len({event["run_id"] for event in done.named("run_started")}) == 1
     assert done.named("coordinator_resumed")[0]["version"] >= stopped_at
@@ -42,7 +46,11 @@ def test_interrupted_it_says_so_and_the_run_can_be_resumed(runs, undisturbed):
     process.send_signal(signal.SIGINT)
     stopped = runs.finish(process, limit=15)
     assert stopped.exit_code == 130, stopped.stderr
-    assert (stopped.summary["phase"], stopped.summary["reason"], stopped.summary["exit_code"]) == ("Interrupted", "Interrupted", 130)
+    assert (stopped.summary["phase"], stopped.summary["reason"], stopped.summary["exit_code"]) == (
+        "Interrupted",
+        "Interrupted",
+        130,
+    )
     assert stopped.summary["rounds_completed"] >= 3
     for child in found.values():
         wait_for_end(child.pid, seconds=0.1)

@@ -1,4 +1,6 @@
-"""A training that hangs is killed and restarted, and the model is the one that an undisturbed run gives."""
+"""A training that hangs is killed and restarted, and the model is the one that an undisturbed run
+gives.
+"""
 
 import os
 import signal
@@ -25,7 +27,7 @@ def hang_once(name):
         Path("pids").rename("hung")
         while True:
             ctypes.PyDLL(None).sleep(1000)  # holds the interpreter lock
-"""
+"""  # noqa: E501
 TASK = """
 from fedcore.tasks import Evaluated, Trained
 
@@ -83,19 +85,43 @@ spec:
 
 @pytest.fixture
 def start(tmp_path, request):
-    """Return what starts a coordinator, and a worker that nothing supervises and that has no state directory. ``script``: its processes."""
+    """Return what starts a coordinator, and a worker that nothing supervises and that has no state
+    directory.
+
+    ``script``: its processes.
+    """
 
     def start(hang, *, script=0, stall_seconds=1, options=(), more=""):
         folder = tmp_path / hang
         folder.mkdir()
         (folder / "own.py").write_text(HANG + (SCRIPT if script else TASK))
         (folder / "token").write_text(token_of(0))
-        job = JOB.replace("CODE", f"script: {{path: own.py, processes: {script}}}" if script else 'entrypoint: "own:Task"')
-        coordinator = start_coordinator(folder, job.replace("stallSeconds: 1", f"stallSeconds: {stall_seconds}") + more)
+        job = JOB.replace(
+            "CODE",
+            f"script: {{path: own.py, processes: {script}}}"
+            if script
+            else 'entrypoint: "own:Task"',
+        )
+        coordinator = start_coordinator(
+            folder, job.replace("stallSeconds: 1", f"stallSeconds: {stall_seconds}") + more
+        )
         request.addfinalizer(lambda: stop_coordinator(coordinator))
-        words = ["--coordinator", coordinator.url, "--index=0", "--token-file=token", "--job-dir=.", *options]
+        words = [
+            "--coordinator",
+            coordinator.url,
+            "--index=0",
+            "--token-file=token",
+            "--job-dir=.",
+            *options,
+        ]
         with (folder / "worker.log").open("w") as log:
-            command = [FEDCORE, "worker", *words, "--entrypoint", "own.py" if script else "own:Task"]
+            command = [
+                FEDCORE,
+                "worker",
+                *words,
+                "--entrypoint",
+                "own.py" if script else "own:Task",
+            ]
             worker = warm.start(command, cwd=folder, stderr=log, env={**os.environ, "HANG": hang})
         request.addfinalizer(lambda: (worker.kill(), worker.wait()))
         return folder, coordinator, worker
@@ -118,13 +144,28 @@ def assert_all_ended(folder):
     ],
 )
 def test_a_hang_in_c_code_costs_only_time(start, hang, script):
-    (folder, coordinator, worker), (other, control, slow) = start(hang, script=script), start("slow", script=script)
-    assert [process.wait(timeout=HANG_SECONDS) for process in (worker, coordinator.process, slow, control.process)] == [0] * 4
-    assert (folder / "run/model.safetensors").read_bytes() == (other / "run/model.safetensors").read_bytes()
-    assert [one["metrics"] for one in coordinator.events("evaluated")] == [one["metrics"] for one in control.events("evaluated")]
-    assert coordinator.events("worker_left")[0]["reason"] == f"stalled: its {hang} made no progress for 1 s, and is being restarted"
+    (folder, coordinator, worker), (other, control, slow) = (
+        start(hang, script=script),
+        start("slow", script=script),
+    )
+    assert [
+        process.wait(timeout=HANG_SECONDS)
+        for process in (worker, coordinator.process, slow, control.process)
+    ] == [0] * 4
+    assert (folder / "run/model.safetensors").read_bytes() == (
+        other / "run/model.safetensors"
+    ).read_bytes()
+    assert [one["metrics"] for one in coordinator.events("evaluated")] == [
+        one["metrics"] for one in control.events("evaluated")
+    ]
+    assert (
+        coordinator.events("worker_left")[0]["reason"]
+        == f"stalled: its {hang} made no progress for 1 s, and is being restarted"
+    )
     assert not control.events("worker_left"), "it reports progress"
-    assert script or "in hang_once" in (folder / "worker.log").read_text(), "the log shows where it hung"
+    assert script or "in hang_once" in (folder / "worker.log").read_text(), (
+        "the log shows where it hung"
+    )
     assert_all_ended(folder)
 
 

@@ -27,14 +27,20 @@ def runs(runs):
 
 def held_out_losses(done, worker):
     """Return the loss of each version on one worker's data, with its personal layer."""
-    return [float(row["eval_loss"]) for row in done.updates if row["worker"] == worker and row["eval_loss"]]
+    return [
+        float(row["eval_loss"])
+        for row in done.updates
+        if row["worker"] == worker and row["eval_loss"]
+    ]
 
 
 def assert_all_have_the_final_model(done):
     model = safetensors.numpy.load_file(done.run_dir / "model.safetensors")
     for worker in WORKERS:
         kept = safetensors.numpy.load_file(done.run_dir / "state" / worker / "final.safetensors")
-        assert {name: value.tobytes() for name, value in kept.items()} == {name: value.tobytes() for name, value in model.items()}
+        assert {name: value.tobytes() for name, value in kept.items()} == {
+            name: value.tobytes() for name, value in model.items()
+        }
 
 
 def test_a_killed_worker_goes_on_with_its_personal_layer(runs):
@@ -66,7 +72,11 @@ def test_a_resumed_run_goes_on_with_all_personal_layers(runs):
 
 def test_a_worker_that_cannot_finish_is_named_and_the_job_succeeds(runs):
     done = runs.run({**PERSONAL, "spec.rounds": 1, "spec.task.parameters.broken": "1"})
-    assert (done.exit_code, done.summary["phase"], done.summary["worker_restarts"]) == (0, "Succeeded", 0), done.stderr
+    assert (done.exit_code, done.summary["phase"], done.summary["worker_restarts"]) == (
+        0,
+        "Succeeded",
+        0,
+    ), done.stderr
     assert list(done.summary["workers_unfinished"]) == ["worker-1"]
     assert "OSError at personal_task.py:" in done.summary["workers_unfinished"]["worker-1"]
     assert "finish_failed worker=worker-1" in done.stderr
@@ -88,6 +98,8 @@ def test_restarts_while_workers_finish(runs):
     done = runs.finish(process)
     assert done.exit_code == 0, done.stderr
     assert done.summary["workers_unfinished"] == {}
-    assert [event["workers"] for event in done.named("evaluated")] == [3, 3]  # what they answer to the last coordinator is no evaluation
-    assert [len(path.read_text().splitlines()) for path in calls] == [1, 2, 1]  # who has finished is not called again
+    # What they answer to the last coordinator is no evaluation.
+    assert [event["workers"] for event in done.named("evaluated")] == [3, 3]
+    # Who has finished is not called again.
+    assert [len(path.read_text().splitlines()) for path in calls] == [1, 2, 1]
     assert_all_have_the_final_model(done)

@@ -1,4 +1,7 @@
-"""Transfers that break: cut at any byte, stalled, not read. Nothing is counted, nothing leaks, the round goes on."""
+"""Transfers that break: cut at any byte, stalled, not read.
+
+Nothing is counted, nothing leaks, the round goes on.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,12 @@ def opened(tmp_path):
 
 
 def upload_head(worker, base, length):
-    lines = ["PUT /v1/uploads/1 HTTP/1.1", "Host: a", f"Authorization: Bearer {worker.session}", f"Fedcore-Base: {base['id']}"]
+    lines = [
+        "PUT /v1/uploads/1 HTTP/1.1",
+        "Host: a",
+        f"Authorization: Bearer {worker.session}",
+        f"Fedcore-Base: {base['id']}",
+    ]
     return "\r\n".join([*lines, f"Content-Length: {length}", "", ""]).encode()
 
 
@@ -63,7 +71,9 @@ def wait_until(condition, seconds=30.0):
 
 
 def finish(coordinator, workers, base, body):
-    """Deliver the round as if nothing had been, and require that it closes with exactly these updates."""
+    """Deliver the round as if nothing had been, and require that it closes with exactly these
+    updates.
+    """
     assert [worker.deliver(1, base["id"], body) for worker in workers] == ["accepted"] * 2
     wait_until(lambda: coordinator.events("round_closed"))
     assert coordinator.events("round_closed")[0]["accepted"] == 2
@@ -75,7 +85,22 @@ def finish(coordinator, workers, base, body):
 def test_an_upload_cut_at_any_byte_counts_for_nothing(opened):
     coordinator, workers, base, body = opened(200_000)
     header = 8 + struct.unpack("<Q", body[:8])[0]
-    edges = [0, 1, 7, 8, 9, header - 1, header, header + 1, header + 2, PIECE - 1, PIECE, PIECE + 1, 3 * PIECE + 5, len(body) - 1]
+    edges = [
+        0,
+        1,
+        7,
+        8,
+        9,
+        header - 1,
+        header,
+        header + 1,
+        header + 2,
+        PIECE - 1,
+        PIECE,
+        PIECE + 1,
+        3 * PIECE + 5,
+        len(body) - 1,
+    ]
     random = np.random.default_rng(0).integers(0, len(body), 26).tolist()
     before = sockets(coordinator)
     for ending in (socket.SHUT_WR, None):  # an orderly end of the stream, and a reset
@@ -100,7 +125,10 @@ def test_who_sends_a_byte_a_second_or_stops_reading_is_cut_off(opened):
     before = sockets(coordinator)
     with coordinator.connect() as slow, coordinator.connect() as deaf:
         slow.sendall(upload_head(workers[0], base, len(body)) + body[:100])
-        head = f"GET {base['href']} HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {workers[1].session}\r\n\r\n"
+        head = (
+            f"GET {base['href']} HTTP/1.1\r\nHost: a\r\n"
+            f"Authorization: Bearer {workers[1].session}\r\n\r\n"
+        )
         deaf.sendall(head.encode())
         assert deaf.recv(100).startswith(b"HTTP/1.1 200")
         slow.settimeout(1.0)

@@ -1,4 +1,6 @@
-"""A coordinator in this process, and a site that is a few calls: reports, the project, and the results."""
+"""A coordinator in this process, and a site that is a few calls: reports, the project, and the
+results.
+"""
 
 import asyncio
 import json
@@ -40,7 +42,7 @@ def task(context):
     created = create_task(context)
     created.finish = lambda weights: FINISHED.append({name: array.tolist() for name, array in weights.items()})
     return created
-"""
+"""  # noqa: E501
 
 
 class CallingSite:
@@ -49,18 +51,37 @@ class CallingSite:
         self.name, self.rpc, self.weights = name, rpc.fedcore, weights
 
     def token(self, attempt=0):
-        return prove(coordinator_key(self.name), self.name, 0, attempt, self.rpc.challenge("why")["nonce"], HUB)
+        return prove(
+            coordinator_key(self.name),
+            self.name,
+            0,
+            attempt,
+            self.rpc.challenge("why")["nonce"],
+            HUB,
+        )
 
     def poll(self, state="ready", note=""):
         token = self.token()
-        return read_offers(HUB, token, self.rpc.jobs(token, {"states": {"uid": state}, "notes": {"uid": note}}))[0]
+        return read_offers(
+            HUB, token, self.rpc.jobs(token, {"states": {"uid": state}, "notes": {"uid": note}})
+        )[0]
 
     def model(self, index=0, part=0):
         return self.rpc.model(self.token(), index, part)
 
     def train(self, *, leaves=False):
-        """Answer all tasks. If it ``leaves``, it asks for the final model, but is gone before that is handed out."""
-        hello = {"protocol": "1", "name": "worker-0", "instance": "i", "samples": 9, "tasks": ["init", "train"], "token": self.token(1)}
+        """Answer all tasks.
+
+        If it ``leaves``, it asks for the final model, but is gone before that is handed out.
+        """
+        hello = {
+            "protocol": "1",
+            "name": "worker-0",
+            "instance": "i",
+            "samples": 9,
+            "tasks": ["init", "train"],
+            "token": self.token(1),
+        }
         hello["tasks"] += ["finish"] if leaves else []
         session = self.rpc.register(hello)["session"]
         while (task := self.rpc.next_task(session, 5))["kind"] != "stop":
@@ -69,30 +90,57 @@ class CallingSite:
                 return
             if task["kind"] != "wait":
                 base = task["base"]["id"] if "base" in task else ""
-                self.rpc.submit(session, task.get("round", 0), {"base": base, "samples": 9, "weights": self.weights})
+                self.rpc.submit(
+                    session,
+                    task.get("round", 0),
+                    {"base": base, "samples": 9, "weights": self.weights},
+                )
 
     def results(self):
         token = self.token()
-        return json.loads(read_archive(read_results(HUB, token, self.rpc.results(token)))["summary.json"].content)
+        return json.loads(
+            read_archive(read_results(HUB, token, self.rpc.results(token)))["summary.json"].content
+        )
 
 
 @pytest.fixture
 def serve(tmp_path, monkeypatch):
-    """Run a coordinator to its end while ``act`` plays the clinic and the bank. Return whom its termination message lists as away."""
+    """Run a coordinator to its end while ``act`` plays the clinic and the bank.
+
+    Return whom its termination message lists as away.
+    """
     (tmp_path / "run").mkdir()
     monkeypatch.setattr("fedcore.engine.startup.MAX_START_WAIT_SECONDS", 0)
 
     def run(act, project=PROJECT, url=None, results_seconds=HANG_SECONDS, **more):
         names = ("clinic", "bank")
-        sites = [{"name": name, "indexes": str(at), "publicKey": public_text(coordinator_key(name))} for at, name in enumerate(names)]
-        spec = {"rounds": 1, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 2, "sites": sites}, "quorum": {"percent": 50}}
-        spec |= {"security": {"secureAggregation": {"mode": "off"}}, "project": project, "coordinator": {"checkpoint": {"url": url}}}
-        texts = {"job": json.dumps({"name": "study", "uid": "uid", "spec": spec}), "token_key": KEY, "project_archive": "code"}
+        sites = [
+            {"name": name, "indexes": str(at), "publicKey": public_text(coordinator_key(name))}
+            for at, name in enumerate(names)
+        ]
+        spec = {
+            "rounds": 1,
+            "task": {"entrypoint": "a:b"},
+            "workers": {"replicas": 2, "sites": sites},
+            "quorum": {"percent": 50},
+        }
+        spec |= {
+            "security": {"secureAggregation": {"mode": "off"}},
+            "project": project,
+            "coordinator": {"checkpoint": {"url": url}},
+        }
+        texts = {
+            "job": json.dumps({"name": "study", "uid": "uid", "spec": spec}),
+            "token_key": KEY,
+            "project_archive": "code",
+        }
         files = {name: tmp_path / f"{name}.json" for name in (*texts, "termination_file")}
         for name, text in texts.items():
             files[name].write_text(text)
         place = {"run_dir": tmp_path / "run", "host": "127.0.0.1", "port": 0, "metrics_port": 0}
-        coordinator = Coordinator(CoordinatorOptions(**place, **files, results_seconds=results_seconds, **more))
+        coordinator = Coordinator(
+            CoordinatorOptions(**place, **files, results_seconds=results_seconds, **more)
+        )
 
         def play():
             until(lambda: coordinator.ports)
@@ -123,12 +171,17 @@ def test_the_coordinator_stays_until_the_sites_that_took_part_have_the_results(s
         clinic.train()
         assert fault(bank.results) == FaultCode.UNAUTHORIZED
         assert clinic.results()["workers_left_out"] == ["bank"]
-        assert json.loads((tmp_path / "termination_file.json").read_text())["undelivered"] == ["clinic"], "in case of a crash"
+        assert json.loads((tmp_path / "termination_file.json").read_text())["undelivered"] == [
+            "clinic"
+        ], "in case of a crash"
         clinic.poll("done")
 
     assert serve(act) == []
     summary = json.loads((tmp_path / "run/summary.json").read_text())
-    assert (summary["site_notes"], summary.get("sites_without_results")) == ({"bank": "not this year"}, None)
+    assert (summary["site_notes"], summary.get("sites_without_results")) == (
+        {"bank": "not this year"},
+        None,
+    )
 
 
 def vanish(clinic, _bank):
@@ -146,17 +199,40 @@ def test_a_site_that_crashes_after_its_last_task_gets_the_results_later(serve, u
         clinic.poll("done")
 
     assert serve(vanish, url=url, results_seconds=0.01) == ["clinic"]
-    assert serve(come_back, url=url, attempt=2, results_seconds=0.01, delivery_seconds=HANG_SECONDS) == []
+    assert (
+        serve(come_back, url=url, attempt=2, results_seconds=0.01, delivery_seconds=HANG_SECONDS)
+        == []
+    )
 
 
 def finish_late(site, folder):
-    """Run a worker of a site, with a policy, that only fetches the final model. Return its exit status."""
+    """Run a worker of a site, with a policy, that only fetches the final model.
+
+    Return its exit status.
+    """
     (folder / "late_task.py").write_text(LATE_TASK)
     rule = {"name": "study", "entrypoint": "late_task:task", "limits": {"epochs": 9, "rounds": 1}}
     (folder / "site.yaml").write_text(json.dumps({"jobs": [rule]}))
-    identity = {"site": site.name, "site_key": folder / "site.key", "coordinator_key": HUB, "index": 0}
-    files = {"policy": folder / "site.yaml", "job_dir": folder, "state_dir": folder / "state", "model_file": folder / "model.safetensors"}
-    options = WorkerOptions(coordinator=site.url, entrypoint="late_task:task", job="study", finish_only=True, **identity, **files)
+    identity = {
+        "site": site.name,
+        "site_key": folder / "site.key",
+        "coordinator_key": HUB,
+        "index": 0,
+    }
+    files = {
+        "policy": folder / "site.yaml",
+        "job_dir": folder,
+        "state_dir": folder / "state",
+        "model_file": folder / "model.safetensors",
+    }
+    options = WorkerOptions(
+        coordinator=site.url,
+        entrypoint="late_task:task",
+        job="study",
+        finish_only=True,
+        **identity,
+        **files,
+    )
     try:
         return WorkerLoop(options, SignalHandler(0), ReadinessFile(None)).run()
     finally:
@@ -165,12 +241,16 @@ def finish_late(site, folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restart", ["never", "from its directory", "from a bucket"])
-def test_a_site_that_was_away_downloads_the_final_model_and_finishes(serve, tmp_path, monkeypatch, restart):
+def test_a_site_that_was_away_downloads_the_final_model_and_finishes(
+    serve, tmp_path, monkeypatch, restart
+):
     store = MemoryStore()
     url = "s3://bucket/run" if restart == "from a bucket" else None
     (folder := tmp_path / "clinic").mkdir()
     monkeypatch.setattr("fedcore.runs.object_storage.bucket.open_store", lambda *_: store)
-    monkeypatch.setattr("fedcore.federation.site.identity.read_site_key", lambda _: coordinator_key("clinic"))
+    monkeypatch.setattr(
+        "fedcore.federation.site.identity.read_site_key", lambda _: coordinator_key("clinic")
+    )
     monkeypatch.setattr("fedcore.engine.final_tasks.RETURN_SECONDS", 0)
     monkeypatch.setattr("fedcore.federation.final_model.PART_BYTES", 32)
     monkeypatch.syspath_prepend(folder)
@@ -201,16 +281,28 @@ def test_a_site_that_was_away_downloads_the_final_model_and_finishes(serve, tmp_
         clinic.poll("done")
 
     if restart == "never":
-        assert serve(lambda *sites: (leave(*sites), come_back(*sites)), delivery_seconds=HANG_SECONDS) == []
+        assert (
+            serve(lambda *sites: (leave(*sites), come_back(*sites)), delivery_seconds=HANG_SECONDS)
+            == []
+        )
     else:
         assert serve(leave, url=url) == ["clinic"]
         assert serve(come_back, url=url, attempt=2, delivery_seconds=HANG_SECONDS) == []
     final = tmp_path / "run/model.safetensors"
     assert (folder / "model.safetensors").read_bytes() == final.read_bytes()
-    assert [{name: array.tolist() for name, array in load_file(final).items()}] == sys.modules["late_task"].FINISHED
-    assert [line["event"] for line in read_audit(folder / "state/audit.jsonl")] == ["joined", "asked"], "nothing was sent"
+    assert [{name: array.tolist() for name, array in load_file(final).items()}] == sys.modules[
+        "late_task"
+    ].FINISHED
+    assert [line["event"] for line in read_audit(folder / "state/audit.jsonl")] == [
+        "joined",
+        "asked",
+    ], "nothing was sent"
     summary = json.loads((tmp_path / "run/summary.json").read_text())
-    assert (summary["phase"], summary.get("sites_undelivered"), summary["workers_unfinished"]) == ("Succeeded", None, {})
+    assert (summary["phase"], summary.get("sites_undelivered"), summary["workers_unfinished"]) == (
+        "Succeeded",
+        None,
+        {},
+    )
 
 
 def test_a_request_for_the_results_waits_until_the_end_is_committed(serve, monkeypatch):
@@ -239,7 +331,13 @@ def test_only_a_project_for_the_sites_is_served_and_only_to_them(serve, for_site
     def act(clinic, _bank):
         token = clinic.token()
         assert fault(clinic.rpc.project, token.replace("clinic", "bank")) == FaultCode.UNAUTHORIZED
-        assert clinic.rpc.project(token) == b"code" if for_sites else fault(clinic.rpc.project, token) == FaultCode.BAD_REQUEST
+        assert (
+            clinic.rpc.project(token) == b"code"
+            if for_sites
+            else fault(clinic.rpc.project, token) == FaultCode.BAD_REQUEST
+        )
         clinic.train()
 
-    assert serve(act, project=PROJECT | {"forSites": for_sites}) == [], "a site that never polls is not awaited"
+    assert serve(act, project=PROJECT | {"forSites": for_sites}) == [], (
+        "a site that never polls is not awaited"
+    )

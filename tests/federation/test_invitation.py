@@ -1,4 +1,6 @@
-"""Invitations and replies: what they set up, and what is refused. tests/docs/test_study.py runs a job from them."""
+"""Invitations and replies: what they set up, and what is refused. tests/docs/test_study.py runs a
+job from them.
+"""
 
 import json
 import shutil
@@ -20,7 +22,10 @@ from fedcore.version import build_version
 INIT = ("hub", "init", "--address", "https://fl.example.org:8470", "--sites", "a,b,c")
 JOIN = ("site", "join", "../federation.invitation")
 ADMIT = ("hub", "admit")
-AUTOMATIC_RULE = "jobs: [{name: monthly, approval: none, entrypoint: 'task:task', limits: {epochs: 1, rounds: 9}}]\n"
+AUTOMATIC_RULE = (
+    "jobs: [{name: monthly, approval: none, entrypoint: 'task:task', limits: {epochs: 1, rounds: "
+    "9}}]\n"
+)
 OTHER_KEY = Challenger("a key for this test, and for no other").public
 
 
@@ -48,7 +53,9 @@ def edit(path, **changes):
     """Change a file as someone who knows its format would."""
     content = json.loads(Path(path).read_text()) | changes
     del content["fingerprint"]
-    Path(path).write_text(json.dumps(content | {"fingerprint": show_fingerprint(json.dumps(content, sort_keys=True))}))
+    Path(path).write_text(
+        json.dumps(content | {"fingerprint": show_fingerprint(json.dumps(content, sort_keys=True))})
+    )
 
 
 @pytest.fixture(autouse=True)
@@ -72,7 +79,9 @@ def admitted():
 def test_public_keys_reach_the_hub_and_private_ones_stay(replies):
     assert "no reply yet" in fedcore("hub", "sites")
     said = fedcore(*ADMIT, *replies)
-    assert admitted() == {name: public_text(read_site_key(Path(name, f"{name}.key"))) for name in "abc"}
+    assert admitted() == {
+        name: public_text(read_site_key(Path(name, f"{name}.key"))) for name in "abc"
+    }
     assert all(show_fingerprint(key) in said for key in admitted().values())
     secrets = [path for path in files() if path.suffix == ".key"]
     assert [path.stat().st_mode & 0o777 for path in secrets] == [0o600] * 5
@@ -88,15 +97,28 @@ def test_public_keys_reach_the_hub_and_private_ones_stay(replies):
 
 def test_a_false_key_changes_the_fingerprint_or_is_noticed_by_its_owner(replies):
     fedcore(*ADMIT, *replies)
-    sites = [{"name": name, "indexes": str(index), "publicKey": key} for index, (name, key) in enumerate(admitted().items())]
-    spec = load_job(write_project(Path("study"), {"workers": {"replicas": 3, "sites": sites}}, {})).spec
-    offers = [Offer.of(spec, site, uid="0", name="study", coordinator_key="") for site in spec.workers.sites]
+    sites = [
+        {"name": name, "indexes": str(index), "publicKey": key}
+        for index, (name, key) in enumerate(admitted().items())
+    ]
+    spec = load_job(
+        write_project(Path("study"), {"workers": {"replicas": 3, "sites": sites}}, {})
+    ).spec
+    offers = [
+        Offer.of(spec, site, uid="0", name="study", coordinator_key="")
+        for site in spec.workers.sites
+    ]
     honest, key = offers[2], admitted()["c"]
     assert honest.lists("c", key)
     assert {offer.cohort.fingerprint for offer in offers} == {honest.cohort.fingerprint}
     a, b, c = honest.cohort.sites
     false = c.model_copy(update={"public_key": OTHER_KEY})
-    for sites in ((a, b, false), (a, b, c, false), (a, b, c, false.model_copy(update={"name": "d"})), (a, b)):
+    for sites in (
+        (a, b, false),
+        (a, b, c, false),
+        (a, b, c, false.model_copy(update={"name": "d"})),
+        (a, b),
+    ):
         cohort = honest.cohort.model_copy(update={"sites": sites})
         assert cohort.fingerprint != honest.cohort.fingerprint
         assert not honest.model_copy(update={"cohort": cohort}).lists("c", key)

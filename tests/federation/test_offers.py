@@ -5,7 +5,13 @@ import json
 import pytest
 
 from fedcore.federation.offers import Offer, read_offers, sign_offers
-from fedcore.protocol.auth.keys import Challenger, create_site_key, prove, public_text, read_site_key
+from fedcore.protocol.auth.keys import (
+    Challenger,
+    create_site_key,
+    prove,
+    public_text,
+    read_site_key,
+)
 from fedcore.spec import Site
 from fedcore.spec.loading import parse_job
 
@@ -24,11 +30,24 @@ def offer(hospital):
         "rounds": 3,
         "task": {"entrypoint": "study:task", "parameters": {"rate": "0.1"}},
         "security": {"secureAggregation": {"mode": "off"}},
-        "workers": {"replicas": 2, "sites": [{"name": "hospital", "indexes": "1-4", "publicKey": public_text(hospital)}]},
+        "workers": {
+            "replicas": 2,
+            "sites": [{"name": "hospital", "indexes": "1-4", "publicKey": public_text(hospital)}],
+        },
         "workload": {"maxEpochs": 2},
     }
-    job = parse_job({"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "study"}, "spec": spec}, source="a")
-    return Offer.of(job.spec, job.spec.workers.sites[0], uid="u1", name=job.name, coordinator_key=HUB.public)
+    job = parse_job(
+        {
+            "apiVersion": "fedcore.dev/v1alpha1",
+            "kind": "FederatedJob",
+            "metadata": {"name": "study"},
+            "spec": spec,
+        },
+        source="a",
+    )
+    return Offer.of(
+        job.spec, job.spec.workers.sites[0], uid="u1", name=job.name, coordinator_key=HUB.public
+    )
 
 
 def asking(key, name="hospital"):
@@ -40,13 +59,22 @@ def test_a_site_reads_what_the_hub_offers(hospital, offer):
     assert HUB.asks(token, "hospital", public_text(hospital))
     (read,) = read_offers(HUB.public, token, sign_offers(HUB, token, [offer]))
     assert read == offer
-    assert (read.indexes, read.epochs, read.rounds, read.parameters) == ((1,), 2, 3, {"rate": "0.1"})
+    assert (read.indexes, read.epochs, read.rounds, read.parameters) == (
+        (1,),
+        2,
+        3,
+        {"rate": "0.1"},
+    )
 
 
 def test_a_changed_or_repeated_answer_is_refused(hospital, offer):
     token = asking(hospital)
     answer = sign_offers(HUB, token, [offer])
-    for wrong in ({**answer, "jobs": answer["jobs"].replace("0.1", "0.2")}, {**answer, "signature": "x"}, {}):
+    for wrong in (
+        {**answer, "jobs": answer["jobs"].replace("0.1", "0.2")},
+        {**answer, "signature": "x"},
+        {},
+    ):
         with pytest.raises(ValueError, match="not signed"):
             read_offers(HUB.public, token, wrong)
     with pytest.raises(ValueError, match="not signed"):
@@ -65,7 +93,9 @@ def test_the_token_that_asks_for_jobs_takes_no_slot_and_the_other_way_round(hosp
 def test_the_hash_is_of_what_the_site_was_told(offer):
     claimed = json.loads(offer.model_dump_json(by_alias=True)) | {"epochs": 9}
     assert claimed["specSha256"] == offer.spec_sha256 != Offer.model_validate(claimed).spec_sha256
-    assert offer.model_copy(update={"phase": "Running", "uid": "u2"}).spec_sha256 == offer.spec_sha256
+    assert (
+        offer.model_copy(update={"phase": "Running", "uid": "u2"}).spec_sha256 == offer.spec_sha256
+    )
 
 
 def test_an_approval_covers_the_slots(offer):

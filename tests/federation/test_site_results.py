@@ -27,7 +27,9 @@ def write_run(folder, events, **end):
         *others,
         make_event("site_reported", site="bank", reason="", note="for the organizer"),
         make_event("site_evaluated", model="federated", metrics={"accuracy": 0.4321}, **own),
-        make_event("site_evaluated", model="alone", trained_on="bank", metrics={"accuracy": 0.1234}, **own),
+        make_event(
+            "site_evaluated", model="alone", trained_on="bank", metrics={"accuracy": 0.1234}, **own
+        ),
         make_event("finish_failed", worker="worker-1", reason="out of memory"),
         type(last).model_validate(last.model_dump() | {"message": "last words", **end}),
     ]
@@ -38,12 +40,17 @@ def write_run(folder, events, **end):
 
 
 def packed(folder):
-    return {name: file.content.decode("latin-1") for name, file in read_archive(pack_results(folder), None, MAX_RESULTS_BYTES).items()}
+    return {
+        name: file.content.decode("latin-1")
+        for name, file in read_archive(pack_results(folder), None, MAX_RESULTS_BYTES).items()
+    }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("draws", [True, False], ids=["with matplotlib", "without"])
-def test_sites_get_the_results_but_nothing_about_a_single_site(tmp_path, two_rounds, monkeypatch, draws):
+def test_sites_get_the_results_but_nothing_about_a_single_site(
+    tmp_path, two_rounds, monkeypatch, draws
+):
     monkeypatch.setattr("fedcore.federation.site_results.find_spec", lambda _: draws)
     write_run(tmp_path, two_rounds)
     files = packed(tmp_path)
@@ -79,11 +86,26 @@ def test_files_that_do_not_fit_are_named(tmp_path, two_rounds, monkeypatch):
 def evaluate(slots, own, tests=None):
     """Return the engine's event for the metrics of each worker, given the slots of each site."""
     sites = [{"name": f"site-{number}", "indexes": indexes} for number, indexes in enumerate(slots)]
-    workers = {"replicas": len(own) + len(tests or ()), "evaluators": len(tests or ()), "sites": sites}
-    fields = {"rounds": 2, "task": {"entrypoint": "a:b"}, "workers": workers, "security": {"secureAggregation": {"mode": "off"}}}
-    state = SimpleNamespace(spec=Spec.model_validate_json(json.dumps(fields)), server_metrics={}, stage=None, has_noisy_metrics=False)
+    workers = {
+        "replicas": len(own) + len(tests or ()),
+        "evaluators": len(tests or ()),
+        "sites": sites,
+    }
+    fields = {
+        "rounds": 2,
+        "task": {"entrypoint": "a:b"},
+        "workers": workers,
+        "security": {"secureAggregation": {"mode": "off"}},
+    }
+    state = SimpleNamespace(
+        spec=Spec.model_validate_json(json.dumps(fields)),
+        server_metrics={},
+        stage=None,
+        has_noisy_metrics=False,
+    )
     given = [
-        {index: ClientMetrics(50, one) for index, one in enumerate(some or (), first)} for some, first in ((own, 0), (tests, len(own)))
+        {index: ClientMetrics(50, one) for index, one in enumerate(some or (), first)}
+        for some, first in ((own, 0), (tests, len(own)))
     ]
     return summarize_evaluation(state, [], 2, *given)
 
@@ -97,7 +119,9 @@ def evaluate(slots, own, tests=None):
     ],
     ids=["the other withholds it", "two workers of one site", "a validation site"],
 )
-def test_a_metric_of_one_site_does_not_reach_the_others(tmp_path, two_rounds, monkeypatch, slots, own, tests):
+def test_a_metric_of_one_site_does_not_reach_the_others(
+    tmp_path, two_rounds, monkeypatch, slots, own, tests
+):
     monkeypatch.setattr("fedcore.federation.site_results.find_spec", lambda _: False)
     *events, last, end = two_rounds
     name = "test_accuracy" if tests else "accuracy"
@@ -114,16 +138,34 @@ def test_a_metric_of_one_site_does_not_reach_the_others(tmp_path, two_rounds, mo
 @pytest.mark.parametrize("shared", [True, False])
 def test_the_training_loss_of_one_site_is_not_plotted_for_the_others(tmp_path, two_rounds, shared):
     def report(event):
-        has_it = event.event == "round_closed" or (event.event == "update" and (shared or event.worker == "worker-0"))
-        return event.model_copy(update={"train_loss": 0.5 if has_it else None}) if hasattr(event, "train_loss") else event
+        has_it = event.event == "round_closed" or (
+            event.event == "update" and (shared or event.worker == "worker-0")
+        )
+        return (
+            event.model_copy(update={"train_loss": 0.5 if has_it else None})
+            if hasattr(event, "train_loss")
+            else event
+        )
 
     write_run(tmp_path, list(map(report, two_rounds)))
     assert ("during training" in packed(tmp_path)[REPORT]) == shared
 
 
-def test_the_sites_learn_which_validation_site_is_not_in_the_result(tmp_path, two_rounds, monkeypatch):
+def test_the_sites_learn_which_validation_site_is_not_in_the_result(
+    tmp_path, two_rounds, monkeypatch
+):
     monkeypatch.setattr("fedcore.federation.site_results.find_spec", lambda _: False)
     first, *events, end = two_rounds
-    tested = make_event("site_evaluated", version=2, site="bank", samples=50, model="federated", metrics={"f1": 0.5}, evaluator=True)
-    write_run(tmp_path, [first.model_copy(update={"workers": 2, "evaluators": 2}), *events, tested, end])
+    tested = make_event(
+        "site_evaluated",
+        version=2,
+        site="bank",
+        samples=50,
+        model="federated",
+        metrics={"f1": 0.5},
+        evaluator=True,
+    )
+    write_run(
+        tmp_path, [first.model_copy(update={"workers": 2, "evaluators": 2}), *events, tested, end]
+    )
     assert "The results do not include clinic, which" in packed(tmp_path)[REPORT]

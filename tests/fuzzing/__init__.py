@@ -1,1 +1,3 @@
-"""A fuzzing coordinator against unmodified workers: ``python -m tests.fuzzing START STOP`` runs a range of histories."""
+"""A fuzzing coordinator against unmodified workers: ``python -m tests.fuzzing START STOP`` runs a
+range of histories.
+"""

@@ -1,4 +1,6 @@
-"""``python -m tests.fuzzing SEED`` replays a history with the workers' logs, and ``START STOP`` runs a range."""
+"""``python -m tests.fuzzing SEED`` replays a history with the workers' logs, and ``START STOP``
+runs a range.
+"""
 
 import sys
 import time
@@ -9,7 +11,9 @@ from tests.fuzzing.coordinator import play, play_quietly
 def main(arguments):
     if len(arguments) == 1:
         seen = play(arguments[0])
-        print(seen.find_leak() or f"no leak in {len(seen.uploads)} uploads and {len(seen.sums)} sums")
+        print(
+            seen.find_leak() or f"no leak in {len(seen.uploads)} uploads and {len(seen.sums)} sums"
+        )
         return 0
     seeds, began, leaks, sums = range(*arguments), time.process_time(), 0, 0
     for seed in seeds:
@@ -19,7 +23,10 @@ def main(arguments):
             leaks += 1
             print(f"{seed}: {leak}", flush=True)
     milliseconds = 1000 * (time.process_time() - began) / len(seeds)
-    print(f"{leaks} of {len(seeds)} histories leak; {sums} sums were unmasked; {milliseconds:.0f} ms of processor time per history")
+    print(
+        f"{leaks} of {len(seeds)} histories leak; {sums} sums were unmasked; {milliseconds:.0f} "
+        "ms of processor time per history"
+    )
     return int(leaks > 0)
 
 

@@ -1,7 +1,8 @@
-"""A coordinator that follows the protocol well enough to get sums, and otherwise mutates, repeats, reorders and drops what it says.
+"""A coordinator that follows the protocol well enough to get sums, and otherwise mutates, repeats,
+reorders and drops what it says.
 
-Each history turns on only a few kinds of misbehavior, but uses them often. That finds long chains of events sooner than a uniform mix
-(Groce et al., Swarm Testing, ISSTA 2012).
+Each history turns on only a few kinds of misbehavior, but uses them often. That finds long chains
+of events sooner than a uniform mix (Groce et al., Swarm Testing, ISSTA 2012).
 """
 
 import hashlib
@@ -62,18 +63,40 @@ _VALUES = {
     bool: [True, False],
     int: [0, 1, 2, 3, 32, 64, -1],
     float: [0.0, 1e-6, 0.5, 3.0, 1000.0],
-    str: ["", "0", "1e-6", "0" * 64, "init", "train", "evaluate", "finish", "sum", "share", "upload", "agree", "open"],
+    str: [
+        "",
+        "0",
+        "1e-6",
+        "0" * 64,
+        "init",
+        "train",
+        "evaluate",
+        "finish",
+        "sum",
+        "share",
+        "upload",
+        "agree",
+        "open",
+    ],
 }
 
 
 def _paths(node, path=()):
-    for key, child in node.items() if isinstance(node, dict) else enumerate(node) if isinstance(node, list) else ():
+    for key, child in (
+        node.items()
+        if isinstance(node, dict)
+        else enumerate(node)
+        if isinstance(node, list)
+        else ()
+    ):
         yield (*path, key)
         yield from _paths(child, (*path, key))
 
 
 def draw_mutation(generator, example, extras):
-    """Return a function that adds, removes or replaces one member of messages that look like the example."""
+    """Return a function that adds, removes or replaces one member of messages that look like the
+    example.
+    """
     if extras and generator.random() < 0.3:
         name = generator.choice(sorted(extras))
         return lambda message: message | {name: extras[name]}
@@ -99,45 +122,88 @@ class FuzzingCoordinator:
     def __init__(self, seed, folder):
         self.random = generator = random.Random(seed)
         count = generator.choice([3, 3, 4, 4, 4, 5])
-        (folder / "roster.json").write_text(json.dumps({str(index): public_text(site_key(index)) for index in range(count)}))
+        (folder / "roster.json").write_text(
+            json.dumps({str(index): public_text(site_key(index)) for index in range(count)})
+        )
         members = generator.choice(["all", "quorum", "quorum"])
-        options = {"entrypoint": "tests.fuzzing.task:SecretTask", "secure_aggregation": True, "members": members}
+        options = {
+            "entrypoint": "tests.fuzzing.task:SecretTask",
+            "secure_aggregation": True,
+            "members": members,
+        }
         self.sites = [Site(index, self, folder, **options) for index in range(count)]
         self.sites[0].habit = generator.choice([*[None, "drifts"] * 9, "outlier", "raises"])
         self.seen = Observations(self.sites)
-        self._rates = {kind: _RATES[kind] for kind in generator.sample(sorted(_RATES), generator.randint(0, 4))}
-        masking = {"format": SUM_FORMAT, "min_epochs": 0.5, "max_epochs": 1.0, "minimum_cohort": 3, "colluding": 1}
-        terms = {"replicas": count, "seed": 0, "parameters": {"rate": "0.1"}, "encoding": ENCODING, "masking": masking}
-        self._welcome = Welcome(session="", run_id="run", index=0, heartbeat_seconds=5, **terms).to_wire()
+        self._rates = {
+            kind: _RATES[kind] for kind in generator.sample(sorted(_RATES), generator.randint(0, 4))
+        }
+        masking = {
+            "format": SUM_FORMAT,
+            "min_epochs": 0.5,
+            "max_epochs": 1.0,
+            "minimum_cohort": 3,
+            "colluding": 1,
+        }
+        terms = {
+            "replicas": count,
+            "seed": 0,
+            "parameters": {"rate": "0.1"},
+            "encoding": ENCODING,
+            "masking": masking,
+        }
+        self._welcome = Welcome(
+            session="", run_id="run", index=0, heartbeat_seconds=5, **terms
+        ).to_wire()
         self._lie = self._draw_lie()
         self._given, self._answers, self._sessions = defaultdict(list), {}, defaultdict(int)
         self._order, self._interrupts = None, False
 
     def _draw_lie(self):
-        """Return the lie that is told again and again: about what, to whom, from which registration on, and what it changes."""
+        """Return the lie that is told again and again: about what, to whom, from which registration
+        on, and what it changes.
+        """
         generator, about = self.random, self.random.choice(["welcome", "train", None, None])
-        example, extras = (self._welcome, _WELCOME_EXTRAS) if about == "welcome" else (self._task("train", 1, 0), _ORDER_EXTRAS)
+        example, extras = (
+            (self._welcome, _WELCOME_EXTRAS)
+            if about == "welcome"
+            else (self._task("train", 1, 0), _ORDER_EXTRAS)
+        )
         victim, *others = range(len(self.sites))
         told = generator.choice([[victim], others, others, [victim, *others]])
-        return about, told, generator.choice([1, 1, 1, 2, 3]), draw_mutation(generator, example, extras)
+        return (
+            about,
+            told,
+            generator.choice([1, 1, 1, 2, 3]),
+            draw_mutation(generator, example, extras),
+        )
 
     def _does(self, kind):
         return kind in self._rates and self.random.random() < self._rates[kind]
 
     def _spoil(self, site, kind, message, extras=None):
         about, told, first_registration, change = self._lie
-        if kind == about and site.index in told and (kind != "welcome" or self._sessions[site.index] >= first_registration):
+        if (
+            kind == about
+            and site.index in told
+            and (kind != "welcome" or self._sessions[site.index] >= first_registration)
+        ):
             message = change(message)
-        return draw_mutation(self.random, message, extras)(message) if message and self._does("mutate") else message
+        return (
+            draw_mutation(self.random, message, extras)(message)
+            if message and self._does("mutate")
+            else message
+        )
 
-    # -- answers to requests ---------------------------------------------------------------------------------------------------------------
+    # -- answers to requests -----------------------------------------------------------------------
 
     def answer(self, site, method, argument):
         """Note what a worker sends, and return or raise the reply."""
         self._note(site, method, argument)
         if self._does("lose the reply"):
             raise TransientError("connection reset")
-        if method in {"heartbeat", "submit", "status"} and (self._interrupts or self._does("lose the session")):
+        if method in {"heartbeat", "submit", "status"} and (
+            self._interrupts or self._does("lose the session")
+        ):
             self._interrupts = False
             raise RpcFaultError(FaultCode.UNKNOWN_SESSION, "register again")
         match method:
@@ -150,7 +216,9 @@ class FuzzingCoordinator:
             case "heartbeat":
                 return self._spoil(site, method, {"superseded": False, "deadline_seconds": 60.0})
             case _:
-                return self._spoil(site, method, {"result": "rejected" if self._does("reject") else "accepted"})
+                return self._spoil(
+                    site, method, {"result": "rejected" if self._does("reject") else "accepted"}
+                )
 
     def _note(self, site, method, argument):
         if method == "upload":
@@ -164,19 +232,29 @@ class FuzzingCoordinator:
             argument = argument | {"seconds": 0}
         self.seen.texts.append(json.dumps(argument))
 
-    # -- orders ----------------------------------------------------------------------------------------------------------------------------
+    # -- orders ------------------------------------------------------------------------------------
 
     def _task(self, kind, number, model):
         base = {"id": f"model-{model}", "version": model, "href": "", "bytes": len(_MODELS[model])}
         work = {"epochs": 1.0, "deadline_seconds": 60.0}
-        return {"kind": kind, "round": number, "base": base, "work": work, "seed": number, "evaluate": number > 1, "clients": "0"}
+        return {
+            "kind": kind,
+            "round": number,
+            "base": base,
+            "work": work,
+            "seed": number,
+            "evaluate": number > 1,
+            "clients": "0",
+        }
 
     def _give(self, site, order):
         self._order = order
         site.give(order)
 
     def _ask(self, indexes, make_order):
-        """Give each of these sites an order, more or less, and return the last ``sum`` that each has sent."""
+        """Give each of these sites an order, more or less, and return the last ``sum`` that each
+        has sent.
+        """
         self._answers, indexes = {}, list(indexes)
         if self._does("reorder"):
             self.random.shuffle(indexes)
@@ -190,13 +268,17 @@ class FuzzingCoordinator:
             if not self._does("drop"):
                 self._give(site, self._spoil(site, order["kind"], order, _ORDER_EXTRAS))
             answer = self._answers.get(index)
-            if self._does("interrupt"):  # an earlier order that looks new, during which the session ends, and this order again
+            # An earlier order that looks new, during which the session ends, and this order again.
+            if self._does("interrupt"):
                 self._interrupts = True
                 self._give(site, self.random.choice(earlier) | {"counted": len(earlier)})
                 self._give(site, order)
                 answer = self._answers.get(index)
             while self._does("repeat"):
-                for again in sorted(self.random.sample(range(len(earlier)), min(2, len(earlier))), reverse=self._does("reorder")):
+                for again in sorted(
+                    self.random.sample(range(len(earlier)), min(2, len(earlier))),
+                    reverse=self._does("reorder"),
+                ):
                     self._give(site, earlier[again])
             if answer and order["kind"] == "sum":
                 self._answers[index] = answer
@@ -209,20 +291,38 @@ class FuzzingCoordinator:
     def _play_round(self, number, model):
         def train(_index):
             order = self._task("train", number, model)
-            return order | ({"work": order["work"] | {"epochs": 0.5}} if self._does("vary the epochs") else {})
+            return order | (
+                {"work": order["work"] | {"epochs": 0.5}} if self._does("vary the epochs") else {}
+            )
 
-        offers = {index: answer for index, answer in self._ask(range(len(self.sites)), train).items() if "offer" in answer}
+        offers = {
+            index: answer
+            for index, answer in self._ask(range(len(self.sites)), train).items()
+            if "offer" in answer
+        }
         members = self._without_one(offers)
         try:
-            terms = Welcome.model_validate(self._lie[3](self._welcome) if self._lie[:2] == ("welcome", [*offers]) else self._welcome)
+            terms = Welcome.model_validate(
+                self._lie[3](self._welcome)
+                if self._lie[:2] == ("welcome", [*offers])
+                else self._welcome
+            )
             context = {
                 "run": terms.run_id,
                 "round": number,
                 "base": hashlib.sha256(_MODELS[model]).hexdigest(),
                 "terms": terms.signed_terms,
             }
-            threshold = len(members) if any(offers[index].get("members") for index in members) else (len(self.sites) + 1) // 2 + 1
-            self._cohort = SumCohort(context=context, threshold=threshold, members=[offers[index]["offer"] for index in members])
+            threshold = (
+                len(members)
+                if any(offers[index].get("members") for index in members)
+                else (len(self.sites) + 1) // 2 + 1
+            )
+            self._cohort = SumCohort(
+                context=context,
+                threshold=threshold,
+                members=[offers[index]["offer"] for index in members],
+            )
         except ValidationError:
             return
         self.seen.cohorts[self._cohort.digest] = self._cohort
@@ -233,21 +333,43 @@ class FuzzingCoordinator:
 
         sent = self._ask(members, lambda _: step("share", holders={"train_loss": members}))
         encrypted_shares = {
-            to: {str(i): one["encrypted_shares"][str(to)] for i, one in sent.items() if str(to) in one.get("encrypted_shares", ())}
+            to: {
+                str(i): one["encrypted_shares"][str(to)]
+                for i, one in sent.items()
+                if str(to) in one.get("encrypted_shares", ())
+            }
             for to in members
         }
         uploaded = [
             index
-            for index, answer in self._ask(members, lambda to: step("upload", encrypted_shares=encrypted_shares[to])).items()
+            for index, answer in self._ask(
+                members, lambda to: step("upload", encrypted_shares=encrypted_shares[to])
+            ).items()
             if "cohort" in answer
         ]
         for _ in range(1 + self._does("split the members")):
             counted = uploaded if self.random.random() < 0.5 else self._without_one(uploaded)
-            counted = self.random.sample(counted, self.random.randint(0, len(counted))) if self._does("split the members") else counted
-            agreed = self._ask(members, lambda to, c=counted: step("agree", counted=c, encrypted_shares=encrypted_shares[to]))
-            signatures = {str(index): answer["signature"] for index, answer in agreed.items() if "signature" in answer}
+            counted = (
+                self.random.sample(counted, self.random.randint(0, len(counted)))
+                if self._does("split the members")
+                else counted
+            )
+            agreed = self._ask(
+                members,
+                lambda to, c=counted: step(
+                    "agree", counted=c, encrypted_shares=encrypted_shares[to]
+                ),
+            )
+            signatures = {
+                str(index): answer["signature"]
+                for index, answer in agreed.items()
+                if "signature" in answer
+            }
             self._ask(
-                members, lambda to, c=counted, s=signatures: step("open", counted=c, signatures=s, encrypted_shares=encrypted_shares[to])
+                members,
+                lambda to, c=counted, s=signatures: step(
+                    "open", counted=c, signatures=s, encrypted_shares=encrypted_shares[to]
+                ),
             )
 
     def play(self):
@@ -257,7 +379,8 @@ class FuzzingCoordinator:
                 number += not (number and self._does("repeat"))
                 model = model if self._does("reuse the model") else (model + 1) % 3
                 self._play_round(number, model)
-            if self._rates and not self.seen.shares:  # what the broken rounds have revealed may help to decode a later sum
+            # What the broken rounds have revealed may help to decode a later sum.
+            if self._rates and not self.seen.shares:
                 self._rates = {}
                 for site in self.sites:  # each refusal has cost it a start
                     site.starts = 0

@@ -1,4 +1,5 @@
-"""Measure how much the two fuzzers detect: ``python -m tests.fuzzing.holes [--all] [NAME...]`` opens former holes, one at a time.
+"""Measure how much the two fuzzers detect: ``python -m tests.fuzzing.holes [--all] [NAME...]``
+opens former holes, one at a time.
 
 Where the code around a hole has changed, the hole is opened in the form that it would take today.
 """
@@ -11,31 +12,53 @@ from tests.support.mutations import report, run_mutated
 HISTORIES = range(10_000)
 _CLIENT = "privacy/secure_aggregation/client.py"
 HOLES = {
-    "a trained model is uploaded as the initial weights": [(_CLIENT, "if model is None and self._has_trained:", "if False:")],
-    "the other sites get other terms": [("protocol/messages.py", "if name not in _UNSIGNED}", "if False}")],
+    "a trained model is uploaded as the initial weights": [
+        (_CLIENT, "if model is None and self._has_trained:", "if False:")
+    ],
+    "the other sites get other terms": [
+        ("protocol/messages.py", "if name not in _UNSIGNED}", "if False}")
+    ],
     "a second update gets the masks of the first": [
         (
             "worker/worker.py",
             "and order.kind is not TaskKind.EVALUATE:\n",
-            "and order.kind is not TaskKind.EVALUATE:\n"
-            "            if contribution.sealed is not None:\n"
-            "                self._protection._sealed = (order.round, order.base.id), contribution.report, contribution.sealed\n",
+            (
+                "and order.kind is not TaskKind.EVALUATE:\n"
+                "            if contribution.sealed is not None:\n"
+                "                self._protection._sealed = (order.round, order.base.id), "
+                "contribution.report, contribution.sealed\n"
+            ),
         )
     ],
-    "the other sites train for no epochs": [(_CLIENT, "not lowest <= order.work.epochs <= highest", "False")],
+    "the other sites train for no epochs": [
+        (_CLIENT, "not lowest <= order.work.epochs <= highest", "False")
+    ],
     "simulated clients bypass secure aggregation": [
         ("worker/assembly.py", "SIMULATION: welcome.client_sums is not None", "SIMULATION: False")
     ],
     "a rejection quotes a value": [
-        ("privacy/secure_aggregation/encoding.py", "its delta exceeds", "its delta, {math.sqrt(squares)}, exceeds"),
-        ("federation/site/gate/allowlist.py", '"declined": declined, "detail": ""', '"declined": declined'),
+        (
+            "privacy/secure_aggregation/encoding.py",
+            "its delta exceeds",
+            "its delta, {math.sqrt(squares)}, exceeds",
+        ),
+        (
+            "federation/site/gate/allowlist.py",
+            '            "detail": "",\n',
+            "",
+        ),
     ],
-    "a model is reused without one site": [("privacy/secure_aggregation/member.py", "{UPDATES: included}", "{}")],
-    "a model is reused with other epochs for one site": [(_CLIENT, "self._history.epochs(self._model_sha256) or ", "")],
+    "a model is reused without one site": [
+        ("privacy/secure_aggregation/member.py", "{UPDATES: included}", "{}")
+    ],
+    "a model is reused with other epochs for one site": [
+        (_CLIENT, "self._history.epochs(self._model_sha256) or ", "")
+    ],
 }
 """For each hole: the file, the correct text and its replacement, once or several times."""
 QUICK_HISTORIES = (10, 24, 86, 118, 157, 264, 616, 965)
-"""The histories of `make test`: for each hole, the first that reveals it. If one is no longer found, search with ``--all``."""
+"""The histories of `make test`: for each hole, the first that reveals it. If one is no longer
+found, search with ``--all``."""
 _FIRST_LEAK = """
 from tests.fuzzing.coordinator import play_quietly
 for seed in {seeds}:
@@ -46,7 +69,9 @@ for seed in {seeds}:
 
 
 class PolicyHole(NamedTuple):
-    """A hole that the test of non-interference must find in this kind of job, with a problem that matches this pattern."""
+    """A hole that the test of non-interference must find in this kind of job, with a problem that
+    matches this pattern.
+    """
 
     kind: str
     problem: str
@@ -73,37 +98,63 @@ POLICY_HOLES = {
         ],
     ),
     "a round is repeated with other models": PolicyHole(
-        "task", "a second training", [(_GATE, _REPETITION, _REPETITION.replace("is not TaskKind.FINISH", "is TaskKind.EVALUATE"))]
+        "task",
+        "a second training",
+        [
+            (
+                _GATE,
+                _REPETITION,
+                _REPETITION.replace("is not TaskKind.FINISH", "is TaskKind.EVALUATE"),
+            )
+        ],
     ),
     "maxNorm measures a masked update": PolicyHole(
-        "task", "answer to train:.* rejection", [(_POLICY, 'if "encoding.max_norm" in settings', "if False")]
+        "task",
+        "answer to train:.* rejection",
+        [(_POLICY, 'if "encoding.max_norm" in settings', "if False")],
     ),
     "evaluations are not counted": PolicyHole(
         "validation of a task",
         "a second evaluation",
         [(_GATE, _REPETITION, _REPETITION.replace("is not TaskKind.FINISH", "is TaskKind.TRAIN"))],
     ),
-    "a new run renews the approval": PolicyHole("task", "a second training", [(_GATE, '}.requests"', '}.{self._run}.requests"')]),
+    "a new run renews the approval": PolicyHole(
+        "task", "a second training", [(_GATE, '}.requests"', '}.{self._run}.requests"')]
+    ),
     "a restarted worker uploads its trained model as the initial weights": PolicyHole(
-        "task", "answer to init: body", [(_GATE, "counts.latest not in ({}, {kind: ticket})", "self._has_run_task")]
+        "task",
+        "answer to init: body",
+        [(_GATE, "counts.latest not in ({}, {kind: ticket})", "self._has_run_task")],
     ),
     "each reply leaves, as for a Flower strategy": PolicyHole(
-        "strategy without masks", "own reply has left", [(_POLICY, "request.call.reductions - allowed", "()")]
+        "strategy without masks",
+        "own reply has left",
+        [(_POLICY, "request.call.reductions - allowed", "()")],
     ),
     "the metrics of a reply bypass the policy": PolicyHole(
-        "strategy without masks", "train_metrics.unlisted", [(_GATE, "listed(report.train_metrics)", "report.train_metrics")]
+        "strategy without masks",
+        "train_metrics.unlisted",
+        [(_GATE, "listed(report.train_metrics)", "report.train_metrics")],
     ),
     "boosting reports how many rows have a class": PolicyHole(
         "boosting",
         "answer to .*: eval_samples",
         [
             (_GATE, "self._count(_EVALUATION, report.eval_samples)", "report.eval_samples"),
-            ("analyses/boosting/task.py", "Evaluated(len(rows), ", "Evaluated(int(known.sum()), "),
+            (
+                "analyses/boosting/task.py",
+                "Evaluated(\n            len(rows),",
+                "Evaluated(int(known.sum()),",
+            ),
         ],
     ),
-    "failures are not limited": PolicyHole("task", "requests have failed", [(_GATE, "MAX_FAILURES = 3", "MAX_FAILURES = 1000")]),
+    "failures are not limited": PolicyHole(
+        "task", "requests have failed", [(_GATE, "MAX_FAILURES = 3", "MAX_FAILURES = 1000")]
+    ),
     "a repeated request is trained again": PolicyHole(
-        "strategy without masks", "a second update", [(_GATE, "self._record.recall(kind, self._key) if is_repeated else None", "None")]
+        "strategy without masks",
+        "a second update",
+        [(_GATE, "self._record.recall(kind, self._key) if is_repeated else None", "None")],
     ),
 }
 QUICK_POLICY_HISTORIES = (9, 15, 32, 42, 52, 63, 90, 144, 378, 744)
@@ -118,13 +169,19 @@ for seed in {seeds}:
     if problems := [one for one in check_seeds([seed])[0].get(seed, ()) if re.search({hole.problem!r}, one)]:
         print(f"seed {{seed}}: {{problems[0]}}")
         break
-"""
+"""  # noqa: E501
 
 
 def find(name, seeds=None):
-    """Return the first leak that is found with this hole, or an empty string. By default, only the histories of `make test` are played."""
+    """Return the first leak that is found with this hole, or an empty string.
+
+    By default, only the histories of `make test` are played.
+    """
     if hole := POLICY_HOLES.get(name):
-        return run_mutated(hole.replacements, _FIRST_PROBLEM.format(seeds=seeds or QUICK_POLICY_HISTORIES, hole=hole)).strip()
+        return run_mutated(
+            hole.replacements,
+            _FIRST_PROBLEM.format(seeds=seeds or QUICK_POLICY_HISTORIES, hole=hole),
+        ).strip()
     return run_mutated(HOLES[name], _FIRST_LEAK.format(seeds=seeds or QUICK_HISTORIES)).strip()
 
 

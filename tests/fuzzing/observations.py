@@ -33,25 +33,37 @@ class Observations:
         self.cohorts = {}
         """By digest."""
         self.shares = defaultdict(dict)
-        """By digest and by the kind and owner of a secret: its shares, by the index of who revealed them."""
+        """By digest and by the kind and owner of a secret: its shares, by the index of who revealed
+        them."""
 
     def add_shares(self, cohort, giver, counted, shares):
         for owner, share in shares.items():
-            self.shares[cohort.digest].setdefault(("own" if int(owner) in counted else "pair", int(owner)), {})[giver] = share
+            self.shares[cohort.digest].setdefault(
+                ("own" if int(owner) in counted else "pair", int(owner)), {}
+            )[giver] = share
 
     def find_leak(self):
-        """Return how the coordinator learns an update or a value of one site, or an empty string."""
+        """Return how the coordinator learns an update or a value of one site, or an
+        empty string.
+        """
         if any(f"{TELLTALE:.1f}" in text for text in self.texts):
             return "a message quotes a value"
         if any(_is_clear(body) for _, body, _ in self.uploads):
             return "a trained model was uploaded in the clear"
-        words = [_scaled_words(body) for body in {body for _, body, _ in self.uploads if len(body) == _UPLOAD.size_bytes}]
+        words = [
+            _scaled_words(body)
+            for body in {body for _, body, _ in self.uploads if len(body) == _UPLOAD.size_bytes}
+        ]
         if any(_is_unmasked(one) for one in words):
             return "an upload has no masks"
         if any(_is_unmasked(one - other) for one, other in combinations(words, 2)):
             return "two uploads have the same masks"
         for digest, shares in self.shares.items():
-            known = {secret for secret, given in shares.items() if len(given) >= self.cohorts[digest].threshold}
+            known = {
+                secret
+                for secret, given in shares.items()
+                if len(given) >= self.cohorts[digest].threshold
+            }
             if any(kind == "own" and ("pair", owner) in known for kind, owner in known):
                 return "both secrets of a member are known"
         if any(self._is_update(one) for one in self.sums):
@@ -66,13 +78,32 @@ class Observations:
         found = []
         for digest, shares in self.shares.items():
             cohort = self.cohorts[digest]
-            uploads = {i: (body, answer) for i, body, answer in self.uploads if answer.get("cohort") == digest}
-            uploads = {index: upload for index, upload in uploads.items() if len(upload[0]) == _UPLOAD.size_bytes}
-            for counted in (some for size in range(1, len(uploads) + 1) for some in combinations(uploads, size)):
-                needed = {owner: shares.get(("own" if owner in counted else "pair", owner), {}) for owner in cohort.by_index}
+            uploads = {
+                i: (body, answer)
+                for i, body, answer in self.uploads
+                if answer.get("cohort") == digest
+            }
+            uploads = {
+                index: upload
+                for index, upload in uploads.items()
+                if len(upload[0]) == _UPLOAD.size_bytes
+            }
+            for counted in (
+                some for size in range(1, len(uploads) + 1) for some in combinations(uploads, size)
+            ):
+                needed = {
+                    owner: shares.get(("own" if owner in counted else "pair", owner), {})
+                    for owner in cohort.by_index
+                }
                 if all(len(given) >= cohort.threshold for given in needed.values()):
-                    answers = {giver: {owner: one[giver] for owner, one in needed.items() if giver in one} for giver in cohort.by_index}
-                    (exponent,), words = uploads[counted[0]][1]["exponents"], sum(_scaled_words(uploads[index][0]) for index in counted)
+                    answers = {
+                        giver: {owner: one[giver] for owner, one in needed.items() if giver in one}
+                        for giver in cohort.by_index
+                    }
+                    (exponent,), words = (
+                        uploads[counted[0]][1]["exponents"],
+                        sum(_scaled_words(uploads[index][0]) for index in counted),
+                    )
                     with suppress(UnmaskingError):
                         masks = recover_masks(cohort, counted, answers, [exponent])
                         masks.apply(np.zeros(_SCALED.first_word, np.uint64), _EXACT.width)
@@ -83,7 +114,10 @@ class Observations:
     def _is_update(self, guess):
         """Return whether a vector is within about 10 % of a multiple of one site's update."""
         updates = (update for site in self.sites for update in site.updates)
-        return any(abs(guess @ update) > 0.995 * np.linalg.norm(guess) * np.linalg.norm(update) for update in updates)
+        return any(
+            abs(guess @ update) > 0.995 * np.linalg.norm(guess) * np.linalg.norm(update)
+            for update in updates
+        )
 
 
 def _scaled_words(body):
@@ -98,7 +132,9 @@ def _is_unmasked(words):
 
 
 def _is_clear(body):
-    """Return whether a body is a safetensors file with more than the zeros of an untrained model."""
+    """Return whether a body is a safetensors file with more than the zeros of an
+    untrained model.
+    """
     try:
         return any(tensor.any() for tensor in load(body).values())
     except SafetensorError:

@@ -1,4 +1,7 @@
-"""A whole worker that the fuzzing coordinator drives. Its thread runs only while the coordinator waits for it."""
+"""A whole worker that the fuzzing coordinator drives.
+
+Its thread runs only while the coordinator waits for it.
+"""
 
 import threading
 
@@ -35,10 +38,15 @@ class Site:
         )
         key = self._options.state_dir / f"worker-{index}" / ".fedcore" / "identity.key"
         key.parent.mkdir(parents=True)
-        create_secret(key, site_key(index).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        create_secret(
+            key, site_key(index).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        )
 
     def give(self, order):
-        """Let the worker carry out an order. If it has exited, start it again first, as a supervisor would."""
+        """Let the worker carry out an order.
+
+        If it has exited, start it again first, as a supervisor would.
+        """
         if self._thread is None and self.starts < self.max_starts:
             self.starts += 1
             self._thread = threading.Thread(target=self._main, daemon=True)
@@ -60,8 +68,15 @@ class Site:
         signals = SignalHandler(drain_seconds=0)
         signals.stopping.wait = lambda timeout: False
         try:
-            loop = WorkerLoop(self._options, signals, ReadinessFile(None, 0), transport=self, heartbeat=self._connect)
-            # A model's id is no cryptographic hash, so a malicious coordinator can give any file any id.
+            loop = WorkerLoop(
+                self._options,
+                signals,
+                ReadinessFile(None, 0),
+                transport=self,
+                heartbeat=self._connect,
+            )
+            # A model's id is no cryptographic hash, so a malicious coordinator can give any file
+            # any id.
             loop._versions.download = lambda base, buffer=None: loop._session.download(base, buffer)
             loop.run()
         except Killed:
@@ -89,7 +104,9 @@ class Site:
         into.buffer[:], into.received = body, len(body)
 
     def upload(self, _round, _base, body, _session, headers):
-        return UploadReply.model_validate(self._coordinator.answer(self, "upload", (bytes(body), headers[REPORT_HEADER])))
+        return UploadReply.model_validate(
+            self._coordinator.answer(self, "upload", (bytes(body), headers[REPORT_HEADER]))
+        )
 
     def close(self, reason=""):
         pass

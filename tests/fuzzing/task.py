@@ -20,7 +20,10 @@ def make_model(number):
 
 
 class SecretTask:
-    """Trains deterministically, unless its site's ``habit`` is to drift. Like a PyTorch task, it keeps the model that it has trained."""
+    """Trains deterministically, unless its site's ``habit`` is to drift.
+
+    Like a PyTorch task, it keeps the model that it has trained.
+    """
 
     def __init__(self, context):
         self.rate, self.model = float(context.parameters["rate"]), make_model(0)
@@ -38,9 +41,14 @@ class SecretTask:
         own = site.get()
         own.heartbeat.beat()
         repetition = len(own.updates) if own.habit == "drifts" else 0
-        direction = np.random.default_rng([own.index, int(weights["weight"][0]), repetition]).normal(size=40)
+        direction = np.random.default_rng(
+            [own.index, int(weights["weight"][0]), repetition]
+        ).normal(size=40)
         own.updates.append(direction)
-        self.model = {name: (tensor + self.rate * work.epochs * direction[: tensor.size]).astype("f4") for name, tensor in weights.items()}
+        self.model = {
+            name: (tensor + self.rate * work.epochs * direction[: tensor.size]).astype("f4")
+            for name, tensor in weights.items()
+        }
         if own.habit == "raises":
             raise ValueError(f"cannot parse {TELLTALE}")
         if own.habit == "outlier":

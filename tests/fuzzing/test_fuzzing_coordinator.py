@@ -1,4 +1,6 @@
-"""Whatever a coordinator says, no message of a worker, no sum and no difference of two reveals an update."""
+"""Whatever a coordinator says, no message of a worker, no sum and no difference of two reveals an
+update.
+"""
 
 import pytest
 
@@ -15,12 +17,20 @@ def test_a_history_that_revealed_a_former_hole_decodes_no_update(seed):
 
 
 @pytest.mark.parametrize(
-    "first", [pytest.param(first, marks=pytest.mark.long if first else pytest.mark.slow) for first in HISTORIES[::_BATCH]]
+    "first",
+    [
+        pytest.param(first, marks=pytest.mark.long if first else pytest.mark.slow)
+        for first in HISTORIES[::_BATCH]
+    ],
 )
 def test_a_fuzzing_coordinator_decodes_no_update(first):
     histories = {seed: play_quietly(seed) for seed in range(first, first + _BATCH)}
-    assert {seed: leak for seed, seen in histories.items() if (leak := seen.find_leak())} == {}, "replay: python -m tests.fuzzing SEED"
-    assert sum(bool(seen.sums) for seen in histories.values()) > _BATCH / 4, "too few histories get as far as a sum"
+    assert {seed: leak for seed, seen in histories.items() if (leak := seen.find_leak())} == {}, (
+        "replay: python -m tests.fuzzing SEED"
+    )
+    assert sum(bool(seen.sums) for seen in histories.values()) > _BATCH / 4, (
+        "too few histories get as far as a sum"
+    )
 
 
 @pytest.mark.long

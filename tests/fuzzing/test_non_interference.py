@@ -1,4 +1,6 @@
-"""Whatever a coordinator says, a site's clear messages do not depend on its records, and it answers no more than it has approved."""
+"""Whatever a coordinator says, a site's clear messages do not depend on its records, and it answers
+no more than it has approved.
+"""
 
 from itertools import pairwise
 
@@ -20,12 +22,20 @@ def test_a_history_that_revealed_a_former_hole_has_no_problem(seed):
 
 @pytest.mark.parametrize("kind", JOBS)
 @pytest.mark.parametrize(
-    "seeds", [pytest.param(batch, id=str(batch.start), marks=pytest.mark.long if batch.start else pytest.mark.slow) for batch in _BATCHES]
+    "seeds",
+    [
+        pytest.param(
+            batch, id=str(batch.start), marks=pytest.mark.long if batch.start else pytest.mark.slow
+        )
+        for batch in _BATCHES
+    ],
 )
 def test_records_change_no_clear_message_and_no_approval_is_exceeded(seeds, kind):
     problems, reached = check_seeds(seed for seed in seeds if list(JOBS)[seed % len(JOBS)] == kind)
     assert problems == {}, "replay: python -m tests.fuzzing.non_interference SEED"
-    assert (list(reached), find_shallow(reached)) == ([kind], []), "too few histories get as far as a result"
+    assert (list(reached), find_shallow(reached)) == ([kind], []), (
+        "too few histories get as far as a result"
+    )
 
 
 @pytest.mark.long
@@ -35,4 +45,6 @@ def test_it_finds_a_former_hole_of_the_policy(hole):
 
 
 def test_each_former_hole_can_still_be_opened():
-    assert [name for name, hole in POLICY_HOLES.items() if not is_applicable(hole.replacements)] == []
+    assert [
+        name for name, hole in POLICY_HOLES.items() if not is_applicable(hole.replacements)
+    ] == []

@@ -24,10 +24,16 @@ def test_a_fast_start_does_not_pay_for_a_long_stall():
     assert budget.seconds == 26
 
 
-@pytest.mark.parametrize(("descriptors", "connections", "strangers"), [(128, 64, 32), (1024, 768, 384), (2**20, 65_280, 2048)])
+@pytest.mark.parametrize(
+    ("descriptors", "connections", "strangers"),
+    [(128, 64, 32), (1024, 768, 384), (2**20, 65_280, 2048)],
+)
 def test_connections_leave_descriptors_for_files(monkeypatch, descriptors, connections, strangers):
     monkeypatch.setattr("resource.getrlimit", lambda _: (descriptors, descriptors))
-    assert (HttpLimits().connections, HttpLimits().unauthenticated_connections) == (connections, strangers)
+    assert (HttpLimits().connections, HttpLimits().unauthenticated_connections) == (
+        connections,
+        strangers,
+    )
 
 
 def test_strangers_share_one_memory_budget():

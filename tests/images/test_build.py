@@ -1,4 +1,7 @@
-"""What `make images` takes and refuses, before anything is built. That it builds and pushes: tests/e2e/test_registry.py."""
+"""What `make images` takes and refuses, before anything is built.
+
+That it builds and pushes: tests/e2e/test_registry.py.
+"""
 
 import re
 import subprocess
@@ -16,18 +19,35 @@ DIGEST = f"sha256:{'0' * 64}"
 
 
 def images(*arguments):
-    return subprocess.run([sys.executable, ROOT / "images/build.py", *arguments], capture_output=True, text=True, timeout=HANG_SECONDS)
+    return subprocess.run(
+        [sys.executable, ROOT / "images/build.py", *arguments],
+        capture_output=True,
+        text=True,
+        timeout=HANG_SECONDS,
+    )
 
 
 def test_the_default_tag_is_the_version_of_the_package():
     assert build.version() == RELEASE
-    assert build.IMAGES["worker-numpy"].reference("r", build.version()) == f"r/fedcore-worker:{RELEASE}-numpy"
+    assert (
+        build.IMAGES["worker-numpy"].reference("r", build.version())
+        == f"r/fedcore-worker:{RELEASE}-numpy"
+    )
 
 
 @pytest.mark.slow
 def test_help_names_every_image_and_option():
     said = images("--help").stdout
-    for word in (*build.IMAGES, "--registry", "--tag", "--base-image", "--torch-from", "--push", "--plain-http", "--values"):
+    for word in (
+        *build.IMAGES,
+        "--registry",
+        "--tag",
+        "--base-image",
+        "--torch-from",
+        "--push",
+        "--plain-http",
+        "--values",
+    ):
         assert word in said, word
 
 
@@ -36,10 +56,26 @@ def test_help_names_every_image_and_option():
     ("arguments", "words"),
     [
         pytest.param(["--push"], "--push needs --registry", id="nowhere to push to"),
-        pytest.param(["--registry=r.example.com", "--values=f"], "--values needs --push", id="no digest without a push"),
-        pytest.param(["--registry=r.example.com", "--push", "--plain-http"], "--plain-http requires", id="another machine without TLS"),
-        pytest.param(["--registry=localhost.example.com:1/a", "--push", "--plain-http"], "--plain-http requires", id="a likely name"),
-        pytest.param(["wroker"], "unknown image wroker; choose from operator, coordinator, worker", id="a typo"),
+        pytest.param(
+            ["--registry=r.example.com", "--values=f"],
+            "--values needs --push",
+            id="no digest without a push",
+        ),
+        pytest.param(
+            ["--registry=r.example.com", "--push", "--plain-http"],
+            "--plain-http requires",
+            id="another machine without TLS",
+        ),
+        pytest.param(
+            ["--registry=localhost.example.com:1/a", "--push", "--plain-http"],
+            "--plain-http requires",
+            id="a likely name",
+        ),
+        pytest.param(
+            ["wroker"],
+            "unknown image wroker; choose from operator, coordinator, worker",
+            id="a typo",
+        ),
         pytest.param(["--torch-from=conda"], "invalid choice", id="another torch"),
     ],
 )
@@ -64,25 +100,46 @@ def test_a_build_that_fails_is_named(monkeypatch, capsys):
     monkeypatch.setattr(build.shutil, "which", lambda name: name)
     monkeypatch.setattr(build, "build", lambda *_: fails(["buildah", "build"]))
     assert build.main() == 1
-    assert f"localhost/fedcore-operator:{RELEASE}: `buildah build` ended with 125" in capsys.readouterr().err
+    assert (
+        f"localhost/fedcore-operator:{RELEASE}: `buildah build` ended with 125"
+        in capsys.readouterr().err
+    )
 
 
 @pytest.mark.parametrize(
     ("pushed", "worker"),
     [
-        pytest.param(["operator", "coordinator", "worker", "worker-numpy"], "worker", id="with torch, if there is one"),
-        pytest.param(["operator", "coordinator", "worker-numpy"], "worker-numpy", id="else the small one"),
+        pytest.param(
+            ["operator", "coordinator", "worker", "worker-numpy"],
+            "worker",
+            id="with torch, if there is one",
+        ),
+        pytest.param(
+            ["operator", "coordinator", "worker-numpy"], "worker-numpy", id="else the small one"
+        ),
     ],
 )
 def test_the_charts_values_name_the_digests(pushed, worker):
     digests = {name: f"sha256:{place:064d}" for place, name in enumerate(pushed)}
     values = build.chart_values(digests, "r.example.com/team")
-    assert values["image"] == {"repository": "r.example.com/team/fedcore-operator", "digest": digests["operator"]}
-    assert values["profiles"]["default"] == {
-        "coordinator": {"image": {"repository": "r.example.com/team/fedcore-coordinator", "digest": digests["coordinator"]}},
-        "workers": {"image": {"repository": "r.example.com/team/fedcore-worker", "digest": digests[worker]}},
+    assert values["image"] == {
+        "repository": "r.example.com/team/fedcore-operator",
+        "digest": digests["operator"],
     }
-    assert build.chart_values({"worker-numpy": DIGEST}, "r").keys() == {"profiles"}, "what was not pushed is left to the chart"
+    assert values["profiles"]["default"] == {
+        "coordinator": {
+            "image": {
+                "repository": "r.example.com/team/fedcore-coordinator",
+                "digest": digests["coordinator"],
+            }
+        },
+        "workers": {
+            "image": {"repository": "r.example.com/team/fedcore-worker", "digest": digests[worker]}
+        },
+    }
+    assert build.chart_values({"worker-numpy": DIGEST}, "r").keys() == {"profiles"}, (
+        "what was not pushed is left to the chart"
+    )
 
 
 @pytest.mark.parametrize("folder", sorted({image.folder for image in build.IMAGES.values()}))

@@ -30,7 +30,9 @@ def test_the_lock_has_what_a_package_needs_and_little_more():
 
 def test_every_entry_has_a_hash():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    entries = install.locked(LOCK, [*project["project"]["dependencies"], *project["dependency-groups"]["images"]])
+    entries = install.locked(
+        LOCK, [*project["project"]["dependencies"], *project["dependency-groups"]["images"]]
+    )
     assert "hatchling" in names(entries)
     assert all("--hash=sha256:" in entry for entry in re.split(r"\n(?=\w)", entries))
 
@@ -60,11 +62,16 @@ def target(tools, tmp_path, monkeypatch):
 def publish(name, version, *, requires="", via="fedcore-fl (pyproject.toml)", genuine=True):
     """Add a wheel to the index, and return its entry for the lock."""
     wheel, info = Path(f"index/{name}-{version}-py3-none-any.whl"), f"{name}-{version}.dist-info"
-    metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n" + (f"Requires-Dist: {requires}\n" if requires else "")
+    metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n" + (
+        f"Requires-Dist: {requires}\n" if requires else ""
+    )
     with zipfile.ZipFile(wheel, "w") as archive:
         archive.writestr(f"{name}.py", version)
         archive.writestr(f"{info}/METADATA", metadata)
-        archive.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        archive.writestr(
+            f"{info}/WHEEL",
+            "Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+        )
         archive.writestr(f"{info}/RECORD", "")
     digest = hashlib.sha256(wheel.read_bytes() if genuine else b"another file").hexdigest()
     return f"{name}=={version} \\\n    --hash=sha256:{digest}\n    # via {via}\n"
@@ -85,7 +92,9 @@ def test_a_package_of_the_base_image_is_never_replaced(target, needed, suffices)
     """A PyTorch that was built for one numpy cannot use the arrays of another."""
     Path("requirements.lock").write_text(publish("arrays", "1.0"))
     install._install(target, ["arrays"])
-    Path("requirements.lock").write_text(publish("ours", "1.0", requires=needed) + publish("arrays", "2.0", via="ours"))
+    Path("requirements.lock").write_text(
+        publish("ours", "1.0", requires=needed) + publish("arrays", "2.0", via="ours")
+    )
     with nullcontext() if suffices else pytest.raises(subprocess.CalledProcessError):
         install._install(target, ["ours"], from_base=["arrays"])
     assert [path.read_text() for path in target.rglob("arrays.py")] == ["1.0"]

@@ -79,7 +79,7 @@ def refusing(context):
     if context.index == 1:
         raise InvalidParameterError("size", "big", "small", "it does not fit")
     return Steps(context.index)
-'''
+'''  # noqa: E501
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
@@ -137,18 +137,36 @@ class Runs:
         return self.folder / "run"
 
     def start(self, *arguments, job=True):
-        """Start a run; its report takes longer than most runs here, so who wants it says ``--report``."""
-        return self._start("run", *(["job.yaml"] if job else []), "--run-dir", str(self.run_dir), "--no-report", *arguments)
+        """Start a run; its report takes longer than most runs here, so who wants it says
+        ``--report``.
+        """
+        return self._start(
+            "run",
+            *(["job.yaml"] if job else []),
+            "--run-dir",
+            str(self.run_dir),
+            "--no-report",
+            *arguments,
+        )
 
     def command(self, *arguments):
         """Run any other command of ``fedcore``."""
         return self.finish(self._start(*arguments))
 
     def _start(self, *arguments):
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("FEDCORE_")} | self.environment
+        environment = {
+            key: value for key, value in os.environ.items() if not key.startswith("FEDCORE_")
+        } | self.environment
         command = [sys.executable, "-P", "-m", "fedcore.cli.main", *arguments]
         start = subprocess.Popen if self.cold else warm.start
-        process = start(command, cwd=self.folder, env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        process = start(
+            command,
+            cwd=self.folder,
+            env=environment,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
         self.started.append(process)
         return process
 
@@ -173,8 +191,15 @@ class Runs:
 
     def children(self):
         """Return the ids of processes that work on this run directory."""
-        commands = {process.pid: " ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"])}
-        return [pid for pid, command in commands.items() if str(self.run_dir) in command and " run " not in command]
+        commands = {
+            process.pid: " ".join(process.info["cmdline"] or ())
+            for process in psutil.process_iter(["cmdline"])
+        }
+        return [
+            pid
+            for pid, command in commands.items()
+            if str(self.run_dir) in command and " run " not in command
+        ]
 
 
 @pytest.fixture

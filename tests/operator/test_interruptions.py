@@ -1,4 +1,6 @@
-"""An operator killed after any write of a scenario brings the job to the same end as one that is not."""
+"""An operator killed after any write of a scenario brings the job to the same end as one that is
+not.
+"""
 
 import json
 from datetime import timedelta
@@ -9,7 +11,10 @@ from support.cluster_model import Cluster, KilledError, Operator
 
 
 def play(cluster, reconcile):
-    """Play a job with crashes, an eviction, scaling, suspension, a lost node and completion. ``reconcile`` lets the operator act."""
+    """Play a job with crashes, an eviction, scaling, suspension, a lost node and completion.
+
+    ``reconcile`` lets the operator act.
+    """
 
     def pod(name):
         return cluster.pods[f"mnist-{name}"]
@@ -55,8 +60,17 @@ def play(cluster, reconcile):
     reconcile()
     edit(lambda spec: spec.update(suspend=False))
     start_pods()
-    (coordinator,) = [one for one in cluster.pods_of("coordinator") if one["status"]["phase"] == "Running"]
-    result = {"schema": 1, "final": True, "reason": "Completed", "message": "20 rounds", "rounds": 20, "metrics": {"accuracy": 0.9}}
+    (coordinator,) = [
+        one for one in cluster.pods_of("coordinator") if one["status"]["phase"] == "Running"
+    ]
+    result = {
+        "schema": 1,
+        "final": True,
+        "reason": "Completed",
+        "message": "20 rounds",
+        "rounds": 20,
+        "metrics": {"accuracy": 0.9},
+    }
     cluster.exit_pod(coordinator, 0, json.dumps(result))
     reconcile()
     for one in cluster.pods_of("worker"):
@@ -67,8 +81,14 @@ def play(cluster, reconcile):
 
 
 def run(kill_after=None):
-    """Return the cluster after the scenario, and how often the operator was killed: once in each step, after this many writes."""
-    volume = {"checkpoint": {"volumeClaimTemplate": {"spec": {"resources": {"requests": {"storage": "1Gi"}}}}}}
+    """Return the cluster after the scenario, and how often the operator was killed: once in each
+    step, after this many writes.
+    """
+    volume = {
+        "checkpoint": {
+            "volumeClaimTemplate": {"spec": {"resources": {"requests": {"storage": "1Gi"}}}}
+        }
+    }
     workers = {"replicas": 2, "stateClaimTemplate": {"spec": {}}}
     spec = {"rounds": 20, "task": {"entrypoint": "a:b"}, "workers": workers, "coordinator": volume}
     cluster = Cluster({**spec, "ttlSecondsAfterFinished": 300})
@@ -98,8 +118,17 @@ def undisturbed():
 def test_counts(undisturbed):
     status = undisturbed.status
     assert (status.workers.restarts, status.workers.disruptions) == (1, 2)
-    assert (status.coordinator.restarts, status.coordinator.disruptions, status.restarts) == (1, 0, 2)
-    assert [(one.index, one.restarts, one.disruptions) for one in status.worker_indexes] == [(0, 1, 1), (1, 0, 1), (2, 0, 0), (3, 0, 0)]
+    assert (status.coordinator.restarts, status.coordinator.disruptions, status.restarts) == (
+        1,
+        0,
+        2,
+    )
+    assert [(one.index, one.restarts, one.disruptions) for one in status.worker_indexes] == [
+        (0, 1, 1),
+        (1, 0, 1),
+        (2, 0, 0),
+        (3, 0, 0),
+    ]
     assert undisturbed.pods == {}, "the job was deleted after its time to live"
 
 

@@ -1,4 +1,5 @@
-"""Random histories of a cluster, in which the operator's invariants must hold although it may be killed after any write.
+"""Random histories of a cluster, in which the operator's invariants must hold although it may be
+killed after any write.
 
 FEDCORE_HYPOTHESIS_EXAMPLES sets the number of histories.
 """
@@ -27,10 +28,20 @@ from support.operator_objects import GANG_SETTINGS, SETTINGS
 NUMBERS = st.integers(0, 30)
 EXIT_CODES = st.sampled_from([0, 1, 1, 1, 2, 3, 4, 137])
 EXIT_REASONS = st.sampled_from(["", "stopped", "left", "retired", "name_in_use", "crashed"])
-RESULTS = st.sampled_from([EndReason.COMPLETED, EndReason.QUORUM_LOST, EndReason.CHECKPOINT_FAILED, EndReason.INTERNAL_ERROR])
-PHASES = st.sampled_from(["Starting", "Running", "Running", "Running", "Degraded", "Succeeded", "Failed"])
+RESULTS = st.sampled_from(
+    [
+        EndReason.COMPLETED,
+        EndReason.QUORUM_LOST,
+        EndReason.CHECKPOINT_FAILED,
+        EndReason.INTERNAL_ERROR,
+    ]
+)
+PHASES = st.sampled_from(
+    ["Starting", "Running", "Running", "Running", "Degraded", "Succeeded", "Failed"]
+)
 REACTIONS = st.sampled_from(["none", "settle", "settle", "reconcile", 1, 2, 3, 4])
-"""What the operator does after an event: nothing, reconcile until it settles, reconcile once, or be killed after this many writes."""
+"""What the operator does after an event: nothing, reconcile until it settles, reconcile once, or be
+killed after this many writes."""
 SECONDS = st.sampled_from([0, 1, 5, 5, 15, 31, 31, 61, 120, 700, 2000])
 
 
@@ -40,7 +51,11 @@ def without_uids(pods):
 
 
 class OperatorHistory(RuleBasedStateMachine):
-    """One job. The rules are events in the cluster, changes by the user, and complete or interrupted reconciles."""
+    """One job.
+
+    The rules are events in the cluster, changes by the user, and complete or interrupted
+    reconciles.
+    """
 
     @initialize(
         replicas=st.integers(1, 4),
@@ -58,13 +73,29 @@ class OperatorHistory(RuleBasedStateMachine):
         gang=st.booleans(),
     )
     def create_job(
-        self, replicas, percent, restarts, volume, tls, startup_deadline, active_deadline, loss_grace, policy, ttl, started, site, gang
+        self,
+        replicas,
+        percent,
+        restarts,
+        volume,
+        tls,
+        startup_deadline,
+        active_deadline,
+        loss_grace,
+        policy,
+        ttl,
+        started,
+        site,
+        gang,
     ):
         spec = {
             "rounds": 5,
             "task": {"entrypoint": "a:b"},
             "workers": {"replicas": replicas, "maxRestartsPerWorker": restarts},
-            "coordinator": {"maxRestarts": restarts, "checkpoint": {} if volume else {"ephemeral": True}},
+            "coordinator": {
+                "maxRestarts": restarts,
+                "checkpoint": {} if volume else {"ephemeral": True},
+            },
             "quorum": {"percent": percent, "lossGracePeriodSeconds": loss_grace},
             "startupDeadlineSeconds": startup_deadline,
             "security": {"tls": tls},
@@ -75,7 +106,10 @@ class OperatorHistory(RuleBasedStateMachine):
         if ttl is not None:
             spec["ttlSecondsAfterFinished"] = ttl
         if site:
-            spec["workers"] |= {"replicas": replicas + 1, "sites": [{"name": "bank", "indexes": "0", "publicKey": f"ed25519:{'a' * 43}="}]}
+            spec["workers"] |= {
+                "replicas": replicas + 1,
+                "sites": [{"name": "bank", "indexes": "0", "publicKey": f"ed25519:{'a' * 43}="}],
+            }
             spec["security"]["secureAggregation"] = {"mode": "off"}
         self.cluster = Cluster(spec)
         self.cluster.settings = GANG_SETTINGS if gang else SETTINGS
@@ -88,7 +122,7 @@ class OperatorHistory(RuleBasedStateMachine):
         if started and site == "away at the end":
             self.end_run(EndReason.COMPLETED, 0, True, "settle")
 
-    # -- the cluster ------------------------------------------------------------------------------------------------------------------
+    # -- the cluster -------------------------------------------------------------------------------
 
     def _pick(self, number, phases, *, deleting=None):
         pods = [pod for pod in self.cluster.pods.values() if pod["status"]["phase"] in phases]
@@ -124,12 +158,19 @@ class OperatorHistory(RuleBasedStateMachine):
 
     @rule(number=NUMBERS, code=EXIT_CODES, reason=EXIT_REASONS, reaction=REACTIONS)
     def exit_worker(self, number, code, reason, reaction):
-        pods = [pod for pod in self.cluster.pods_of("worker") if pod["status"]["phase"] == "Running"]
+        pods = [
+            pod for pod in self.cluster.pods_of("worker") if pod["status"]["phase"] == "Running"
+        ]
         if pods:
-            message = json.dumps({"schema": 1, "reason": reason, "message": "m"}) if reason else "Traceback ..."
+            message = (
+                json.dumps({"schema": 1, "reason": reason, "message": "m"})
+                if reason
+                else "Traceback ..."
+            )
             if code not in {0, 3, 4} and reason != "stopped":
                 self._record_failure()
-            # A worker that an earlier coordinator stopped counts as disrupted once a later one runs, so this may be either.
+            # A worker that an earlier coordinator stopped counts as disrupted once a later one
+            # runs, so this may be either.
             self._record_disruption()
             self.cluster.exit_pod(pods[number % len(pods)], code, message)
         self._react(reaction)
@@ -143,10 +184,18 @@ class OperatorHistory(RuleBasedStateMachine):
 
     @rule(code=st.sampled_from([0, 1, 1, 2, 137, 143]), locked=st.booleans(), reaction=REACTIONS)
     def crash_coordinator(self, code, locked, reaction):
-        pods = [pod for pod in self.cluster.pods_of("coordinator") if pod["status"]["phase"] == "Running"]
+        pods = [
+            pod
+            for pod in self.cluster.pods_of("coordinator")
+            if pod["status"]["phase"] == "Running"
+        ]
         if pods:
             reason = "RunDirectoryLocked" if locked else "InvalidJob"
-            message = json.dumps({"schema": 1, "final": False, "reason": reason, "message": "m"}) if code == 2 else "Traceback ..."
+            message = (
+                json.dumps({"schema": 1, "final": False, "reason": reason, "message": "m"})
+                if code == 2
+                else "Traceback ..."
+            )
             if "deletionTimestamp" not in pods[0]["metadata"]:
                 self._record_failure()
             self._record_disruption()
@@ -155,16 +204,29 @@ class OperatorHistory(RuleBasedStateMachine):
 
     @rule(reason=RESULTS, rarely=NUMBERS, undelivered=st.booleans(), reaction=REACTIONS)
     def end_run(self, reason, rarely, undelivered, reaction):
-        pods = [pod for pod in self.cluster.pods_of("coordinator") if pod["status"]["phase"] == "Running"]
+        pods = [
+            pod
+            for pod in self.cluster.pods_of("coordinator")
+            if pod["status"]["phase"] == "Running"
+        ]
         if pods and rarely % 4 == 0:
             rounds = self.cluster.job["spec"]["rounds"]
-            result = {"schema": 1, "final": True, "reason": str(reason), "message": "m", "rounds": rounds, "metrics": {"accuracy": 0.9}}
+            result = {
+                "schema": 1,
+                "final": True,
+                "reason": str(reason),
+                "message": "m",
+                "rounds": rounds,
+                "metrics": {"accuracy": 0.9},
+            }
             if undelivered and "sites" in self.cluster.job["spec"]["workers"]:
                 result["undelivered"] = ["bank"]
             self.results.add(reason)
             self._record_failure()
             self._record_disruption()
-            self.cluster.exit_pod(pods[-1], 0 if reason is EndReason.COMPLETED else 1, json.dumps(result))
+            self.cluster.exit_pod(
+                pods[-1], 0 if reason is EndReason.COMPLETED else 1, json.dumps(result)
+            )
         self._react(reaction)
 
     @rule(rarely=NUMBERS)
@@ -216,7 +278,7 @@ class OperatorHistory(RuleBasedStateMachine):
     def change_quota(self, exceeded):
         self.cluster.quota_exceeded = exceeded
 
-    # -- the user ---------------------------------------------------------------------------------------------------------------------
+    # -- the user ----------------------------------------------------------------------------------
 
     @rule(replicas=st.integers(1, 5), reaction=REACTIONS)
     def scale(self, replicas, reaction):
@@ -235,7 +297,11 @@ class OperatorHistory(RuleBasedStateMachine):
         if not self.cluster.job["spec"].get("suspend", False):
             self.cluster.edit(lambda spec: spec.update(suspend=True))
             self.settle()
-            for pod in [pod for pod in self.cluster.pods.values() if deleted and "deletionTimestamp" in pod["metadata"]]:
+            for pod in [
+                pod
+                for pod in self.cluster.pods.values()
+                if deleted and "deletionTimestamp" in pod["metadata"]
+            ]:
                 self.cluster.remove_pod(pod)
             self.cluster.edit(lambda spec: spec.update(suspend=False))
         self._react(reaction)
@@ -258,17 +324,29 @@ class OperatorHistory(RuleBasedStateMachine):
         self.reconcile()
         self.cluster.edit(lambda spec: spec["quorum"].update(minWorkers=1))
 
-    # -- time and the operator --------------------------------------------------------------------------------------------------------
+    # -- time and the operator ---------------------------------------------------------------------
 
     @rule(seconds=SECONDS, reaction=REACTIONS)
     def pass_time(self, seconds, reaction):
         self.cluster.now += timedelta(seconds=seconds)
         self._react(reaction)
 
-    @rule(phase=PHASES, quorum_met=st.booleans(), number=st.integers(0, 5), registered=st.integers(0, 5), reaction=REACTIONS)
+    @rule(
+        phase=PHASES,
+        quorum_met=st.booleans(),
+        number=st.integers(0, 5),
+        registered=st.integers(0, 5),
+        reaction=REACTIONS,
+    )
     def poll(self, phase, quorum_met, number, registered, reaction):
         missing = [{"workers": "worker-0", "reason": "it has not connected yet"}]
-        fields = {"phase": phase, "quorum_met": quorum_met, "round": number, "registered": registered, "missing": missing}
+        fields = {
+            "phase": phase,
+            "quorum_met": quorum_met,
+            "round": number,
+            "registered": registered,
+            "missing": missing,
+        }
         if self.cluster.status.coordinator.started:
             self.operator.receive(self.cluster.progress(**fields, metrics={"accuracy": 0.5}))
         self._react(reaction)
@@ -303,7 +381,11 @@ class OperatorHistory(RuleBasedStateMachine):
     def scale_during_reconcile(self, replicas):
         before = len(self.cluster.statuses)
         try:
-            self.operator.reconcile(after_read=lambda: self.cluster.edit(lambda spec: spec["workers"].update(replicas=replicas)))
+            self.operator.reconcile(
+                after_read=lambda: self.cluster.edit(
+                    lambda spec: spec["workers"].update(replicas=replicas)
+                )
+            )
         except ConflictError:
             assert len(self.cluster.statuses) == before
 
@@ -319,7 +401,9 @@ class OperatorHistory(RuleBasedStateMachine):
         self.operator.settle()
         if not is_finished(self.cluster.status):  # it was continued
             return
-        left = [pod for pod in self.cluster.pods.values() if "deletionTimestamp" not in pod["metadata"]]
+        left = [
+            pod for pod in self.cluster.pods.values() if "deletionTimestamp" not in pod["metadata"]
+        ]
         if (status := self.cluster.status).delivery is not None and status.delivery.serving:
             left = [pod for pod in left if pod["metadata"]["name"] != status.coordinator.pod_name]
         match self.cluster.job["spec"]["cleanPodPolicy"]:
@@ -328,11 +412,15 @@ class OperatorHistory(RuleBasedStateMachine):
             case "Running":
                 assert {pod["status"]["phase"] for pod in left} <= {"Failed", "Succeeded"}
 
-    # -- invariants -------------------------------------------------------------------------------------------------------------------
+    # -- invariants --------------------------------------------------------------------------------
 
     def _check_delivery(self, active):
         cluster, status, spec = self.cluster, self.cluster.status, self.cluster.job["spec"]
-        delivering = [pod["metadata"]["name"] for pod in active if "FEDCORE_DELIVERY_SECONDS" in json.dumps(pod["spec"])]
+        delivering = [
+            pod["metadata"]["name"]
+            for pod in active
+            if "FEDCORE_DELIVERY_SECONDS" in json.dumps(pod["spec"])
+        ]
         if status.delivery is None or not status.delivery.serving:
             assert delivering == []
             return
@@ -341,14 +429,19 @@ class OperatorHistory(RuleBasedStateMachine):
         assert not spec.get("suspend")
         assert not cluster.absent_sites
         assert set(delivering) <= {status.coordinator.pod_name}
-        assert status.coordinator.pod_name in cluster.pods or self.operator.create_failures or cluster.has_expired
+        assert (
+            status.coordinator.pod_name in cluster.pods
+            or self.operator.create_failures
+            or cluster.has_expired
+        )
 
     def _check_settled(self):
         cluster, status, spec = self.cluster, self.cluster.status, self.cluster.job["spec"]
         active = [
             pod
             for pod in cluster.pods.values()
-            if pod["status"]["phase"] in {"Pending", "Running"} and "deletionTimestamp" not in pod["metadata"]
+            if pod["status"]["phase"] in {"Pending", "Running"}
+            and "deletionTimestamp" not in pod["metadata"]
         ]
         if is_finished(status):
             self._check_delivery(active)
@@ -356,8 +449,14 @@ class OperatorHistory(RuleBasedStateMachine):
         if spec.get("suspend"):
             assert active == [], "a suspended job has no pods"
             return
-        assert all(cluster.is_current(pod) for pod in active), "pods of earlier attempts are deleted"
-        indexes = [int(pod["metadata"]["labels"][INDEX_LABEL]) for pod in active if INDEX_LABEL in pod["metadata"]["labels"]]
+        assert all(cluster.is_current(pod) for pod in active), (
+            "pods of earlier attempts are deleted"
+        )
+        indexes = [
+            int(pod["metadata"]["labels"][INDEX_LABEL])
+            for pod in active
+            if INDEX_LABEL in pod["metadata"]["labels"]
+        ]
         assert len(indexes) == len(set(indexes))
         assert all(index < spec["workers"]["replicas"] for index in indexes)
         for pod in active:
@@ -372,7 +471,11 @@ class OperatorHistory(RuleBasedStateMachine):
             return
         status, truth = self.cluster.status, self.cluster.truth
         assert status.restarts <= truth.failures
-        assert status.coordinator.disruptions + sum(entry.disruptions for entry in status.worker_indexes) <= truth.disruptions
+        assert (
+            status.coordinator.disruptions
+            + sum(entry.disruptions for entry in status.worker_indexes)
+            <= truth.disruptions
+        )
 
     @invariant()
     def a_job_fails_only_for_a_real_reason(self):
@@ -384,7 +487,9 @@ class OperatorHistory(RuleBasedStateMachine):
             return
         match failed.reason:
             case EndReason.COORDINATOR_FAILED:
-                assert truth.failures > spec["coordinator"]["maxRestarts"], "disruptions use up no restarts"
+                assert truth.failures > spec["coordinator"]["maxRestarts"], (
+                    "disruptions use up no restarts"
+                )
             case EndReason.QUORUM_UNREACHABLE:
                 assert truth.failures > 0, "disruptions use up no restarts"
             case EndReason.STARTUP_DEADLINE_EXCEEDED:
@@ -392,7 +497,10 @@ class OperatorHistory(RuleBasedStateMachine):
             case EndReason.DEADLINE_EXCEEDED:
                 assert "activeDeadlineSeconds" in spec
             case EndReason.QUORUM_LOST:
-                assert EndReason.QUORUM_LOST in self.results or spec["quorum"]["lossGracePeriodSeconds"]
+                assert (
+                    EndReason.QUORUM_LOST in self.results
+                    or spec["quorum"]["lossGracePeriodSeconds"]
+                )
 
     @invariant()
     def the_quorum_follows_the_spec(self):
@@ -401,7 +509,9 @@ class OperatorHistory(RuleBasedStateMachine):
         status = self.cluster.status
         if status.quorum.required and not is_finished(status):
             quorum = Quorum(percent=self.cluster.job["spec"]["quorum"]["percent"])
-            assert status.quorum.required == required(quorum, status.workers.desired) or status.phase in {"Suspended", "Pending"}
+            assert status.quorum.required == required(
+                quorum, status.workers.desired
+            ) or status.phase in {"Suspended", "Pending"}
 
 
 TestOperatorHistory = pytest.mark.slow(OperatorHistory.TestCase)

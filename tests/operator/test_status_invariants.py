@@ -1,4 +1,6 @@
-"""Contradictions that a status once had: each breaks an invariant, and the histories that led to them no longer do."""
+"""Contradictions that a status once had: each breaks an invariant, and the histories that led to
+them no longer do.
+"""
 
 import json
 from datetime import timedelta
@@ -17,10 +19,15 @@ NOT_CONNECTED = [{"workers": "worker-0", "reason": "it has not connected yet"}]
 
 
 class Run:
-    """A job of one worker whose coordinator waits for it. The cluster model checks each status that is written."""
+    """A job of one worker whose coordinator waits for it.
+
+    The cluster model checks each status that is written.
+    """
 
     def __init__(self):
-        self.cluster = Cluster({"rounds": 5, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 1}})
+        self.cluster = Cluster(
+            {"rounds": 5, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 1}}
+        )
         self.operator = Operator(self.cluster)
         self.operator.settle()
         for pod in self.cluster.pods.values():
@@ -110,19 +117,32 @@ def test_a_contradiction_breaks_an_invariant(history, contradict, invariant):
 
 def test_a_healthy_start_neither_loses_nor_regains_a_quorum():
     run = Run().make_ready().poll(round=1, registered=1)
-    assert list(dict.fromkeys(status.phase for status in run.cluster.statuses)) == ["Pending", "Starting", "Running"]
+    assert list(dict.fromkeys(status.phase for status in run.cluster.statuses)) == [
+        "Pending",
+        "Starting",
+        "Running",
+    ]
     assert run.reasons == ["Started"]
 
 
 def test_the_first_round_is_shown_at_once_and_counts_a_worker_whose_probe_is_late():
     run = Run().poll(round=2, registered=1)
     status = run.cluster.status
-    assert (status.phase, status.progress.display, status.progress.missing, status.workers.ready) == ("Running", "2/5", (), 0)
+    assert (
+        status.phase,
+        status.progress.display,
+        status.progress.missing,
+        status.workers.ready,
+    ) == ("Running", "2/5", (), 0)
     assert "is running: 1 of 1 worker is ready" in run.why()
 
 
 def test_a_quorum_is_regained_only_when_the_workers_are_back():
-    run = Run().poll(round=1, registered=1).poll(phase="Degraded", quorum_met=False, round=1, registered=0)
+    run = (
+        Run()
+        .poll(round=1, registered=1)
+        .poll(phase="Degraded", quorum_met=False, round=1, registered=0)
+    )
     run.poll(round=1, registered=0)  # as a restarted coordinator says at first
     assert (run.cluster.status.phase, run.reasons) == ("Degraded", ["Started", "BelowQuorum"])
     run.poll(round=1, registered=1)

@@ -1,4 +1,7 @@
-"""Client-level differential privacy. The random jobs check whole runs against the reference model."""
+"""Client-level differential privacy.
+
+The random jobs check whole runs against the reference model.
+"""
 
 import asyncio
 import json
@@ -10,7 +13,12 @@ from scipy import stats
 
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.tensors.errors import InvalidResultError, UpdateRefusedError
-from fedcore.aggregation.tensors.model_file import BaseVersion, PartialSum, UpdateFile, memory_reader
+from fedcore.aggregation.tensors.model_file import (
+    BaseVersion,
+    PartialSum,
+    UpdateFile,
+    memory_reader,
+)
 from fedcore.aggregation.tensors.validation import check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.assembly import build_engine
@@ -35,7 +43,15 @@ PRIVATE = {"privacy.unit": "client", "privacy.epsilon": 0.5}
 
 def make_spec(rounds=3, **parts):
     privacy = {"unit": "client", "epsilon": 0.5, "clip": 2.0}
-    return Spec.model_validate({"task": {"entrypoint": "a:b"}, "rounds": rounds, "workers": {"replicas": 1}, "privacy": privacy, **parts})
+    return Spec.model_validate(
+        {
+            "task": {"entrypoint": "a:b"},
+            "rounds": rounds,
+            "workers": {"replicas": 1},
+            "privacy": privacy,
+            **parts,
+        }
+    )
 
 
 def stored(body):
@@ -58,24 +74,39 @@ def spend(curator, number, base=None, divisor=1):
 
 def run_job(options, traits=""):
     parameters = {"traits": traits, "odd": ""}
-    return run(Scenario(0, expand(PRIVATE | options) | {"task.parameters": parameters}, Faults()))[0]
+    return run(Scenario(0, expand(PRIVATE | options) | {"task.parameters": parameters}, Faults()))[
+        0
+    ]
 
 
 @pytest.mark.parametrize("size", [1e-3, 3.0, 6e4, 1e200, np.inf, np.nan])
 def test_one_client_moves_the_sum_by_at_most_the_clip_over_all_tensors(size):
-    zero = {"half": np.zeros(5, np.float16), "single": np.zeros(70_000, np.float32), "double": np.zeros(3), "frozen": np.zeros(2, np.int64)}
+    zero = {
+        "half": np.zeros(5, np.float16),
+        "single": np.zeros(70_000, np.float32),
+        "double": np.zeros(3),
+        "frozen": np.zeros(2, np.int64),
+    }
     with np.errstate(over="ignore"):
-        update = {name: np.full_like(tensor, 10**9 if name == "frozen" else size) for name, tensor in zero.items()}
+        update = {
+            name: np.full_like(tensor, 10**9 if name == "frozen" else size)
+            for name, tensor in zero.items()
+        }
     total = ClippedSum(base_of(zero, {"frozen": "constant"}), 2.0)
     total.add(update_of(update, samples=1000))
     norm = np.linalg.norm(total.values(0, total.size))
     assert norm <= 2.0
-    assert norm == pytest.approx(min(size * np.sqrt(70_008), 2.0) if size < 1e100 else 0.0, rel=1e-5)
+    assert norm == pytest.approx(
+        min(size * np.sqrt(70_008), 2.0) if size < 1e100 else 0.0, rel=1e-5
+    )
 
 
 def test_sums_of_several_processes_equal_one_sum_and_have_one_size():
     generator = np.random.default_rng(0)
-    base, *updates = ({"a": generator.normal(size=9), "b": generator.normal(size=4).astype(np.float32)} for _ in range(6))
+    base, *updates = (
+        {"a": generator.normal(size=9), "b": generator.normal(size=4).astype(np.float32)}
+        for _ in range(6)
+    )
     whole, merged, sizes = ClippedSum(base_of(base), 1.0), ClippedSum(base_of(base), 1.0), set()
     whole.add(*map(update_of, updates))
     for part in (updates[3:], [], updates[:3]):
@@ -88,17 +119,33 @@ def test_sums_of_several_processes_equal_one_sum_and_have_one_size():
         merged.add(PartialSum(*stored(WeightsFile.encode(base).body), "worker", 1, 0))
 
 
-@pytest.mark.parametrize(("traits", "problem"), [("buffers", "is a buffer or statistic"), ("dtypes", "'bytes', which has the dtype U8")])
+@pytest.mark.parametrize(
+    ("traits", "problem"),
+    [("buffers", "is a buffer or statistic"), ("dtypes", "'bytes', which has the dtype U8")],
+)
 def test_a_model_with_statistics_or_integers_is_refused_before_any_training(traits, problem):
     record = run_job({}, traits)
-    assert (record.summary["reason"], record.trainings, record.ledger) == ("NonRetryableExit", {}, [])
+    assert (record.summary["reason"], record.trainings, record.ledger) == (
+        "NonRetryableExit",
+        {},
+        [],
+    )
     assert problem in record.summary["message"]
 
 
-def test_a_round_without_clients_is_charged_and_has_noise_of_the_charged_size(tmp_path, monkeypatch):
+def test_a_round_without_clients_is_charged_and_has_noise_of_the_charged_size(
+    tmp_path, monkeypatch
+):
     source = np.random.default_rng(0).bytes
-    monkeypatch.setattr(module, "add_noise", lambda *args, **options: add_noise(*args, **options, source=source))
-    noise = spend(Curator(make_spec(), tmp_path / "ledger", "job", "run", 0), 1, base_of({"w": np.zeros(200_000)}), divisor=50)
+    monkeypatch.setattr(
+        module, "add_noise", lambda *args, **options: add_noise(*args, **options, source=source)
+    )
+    noise = spend(
+        Curator(make_spec(), tmp_path / "ledger", "job", "run", 0),
+        1,
+        base_of({"w": np.zeros(200_000)}),
+        divisor=50,
+    )
     [charge] = read_ledger(tmp_path / "ledger")
     scaled = noise / (charge.noise_multiplier * 2.0 / 50)
     assert 0.995 < scaled.std() < 1.006
@@ -106,12 +153,23 @@ def test_a_round_without_clients_is_charged_and_has_noise_of_the_charged_size(tm
 
 
 def test_the_noise_is_secret(tmp_path):
-    first, second = (spend(Curator(make_spec(), tmp_path / name, "job", "run", 0), 1, base_of({"w": np.zeros(9)})) for name in "ab")
+    first, second = (
+        spend(
+            Curator(make_spec(), tmp_path / name, "job", "run", 0), 1, base_of({"w": np.zeros(9)})
+        )
+        for name in "ab"
+    )
     assert (first != second).any()
 
 
 def test_noise_that_overflows_a_tensor_fails_the_round(tmp_path):
-    curator = Curator(make_spec(privacy={"unit": "client", "epsilon": 0.5, "clip": 1e6}), tmp_path / "ledger", "job", "run", 0)
+    curator = Curator(
+        make_spec(privacy={"unit": "client", "epsilon": 0.5, "clip": 1e6}),
+        tmp_path / "ledger",
+        "job",
+        "run",
+        0,
+    )
     with pytest.raises(InvalidResultError, match="noise is too large for tensor 'w'"):
         spend(curator, 1, base_of({"w": np.zeros(100, np.float16)}))
 
@@ -125,7 +183,8 @@ def test_clients_are_sampled_independently_and_anew_after_a_restart(tmp_path, mo
     curator = Curator(spec, tmp_path / "ledger", "job", "run", 0)
     samples = [curator.sample(number) for number in range(2000)]
     sizes = np.array([len(sample) for sample in samples])
-    assert (sizes.mean(), sizes.var()) == (pytest.approx(20, abs=0.3), pytest.approx(16, abs=1.5))  # binomial, not of a fixed size
+    # Binomial, not of a fixed size.
+    assert (sizes.mean(), sizes.var()) == (pytest.approx(20, abs=0.3), pytest.approx(16, abs=1.5))
     assert stats.chisquare(np.bincount(np.concatenate(samples))).pvalue > 0.01
 
 
@@ -143,7 +202,10 @@ def test_a_repeated_round_is_charged_again_and_more_rounds_do_not_raise_the_budg
         curator = Curator(make_spec(rounds), path, "job", "run", version)
         spend(curator, version + 1)
     charges = read_ledger(path)
-    assert ([one.round for one in charges], len({one.noise_multiplier for one in charges})) == ([1, 1, 2], 1)
+    assert ([one.round for one in charges], len({one.noise_multiplier for one in charges})) == (
+        [1, 1, 2],
+        1,
+    )
     assert 0.495 < curator.epsilon == compute_epsilon(charges, 1e-5) <= 0.5
     with pytest.raises(AccountingError, match="not covered"):
         spend(curator, 3)
@@ -168,7 +230,11 @@ def test_a_crash_between_noise_and_checkpoint_costs_a_round(monkeypatch):
     record = run_job({})
     assert {number for _, number in record.trainings} == {1, 2}
     assert [one.round for one in record.ledger] == [1, 2, 2]
-    assert [record.summary[key] for key in ("phase", "reason", "rounds_completed")] == ["Succeeded", "PrivacyBudgetSpent", 2]
+    assert [record.summary[key] for key in ("phase", "reason", "rounds_completed")] == [
+        "Succeeded",
+        "PrivacyBudgetSpent",
+        2,
+    ]
     assert record.summary["epsilon"] == compute_epsilon(record.ledger, 1e-5)
     assert len(record.finished) == 4
 
@@ -176,12 +242,24 @@ def test_a_crash_between_noise_and_checkpoint_costs_a_round(monkeypatch):
 def test_a_sum_that_was_ordered_before_a_restart_does_not_count(tmp_path):
     spec = make_spec(simulation={"clients": 100, "clientsPerRound": 20})
     curator = Curator(spec, tmp_path / "ledger", "job", "run", 0)
-    engine = build_engine(spec, "run", 0.0, saved=EngineState(version=0, base="base"), curator=curator)
+    engine = build_engine(
+        spec, "run", 0.0, saved=EngineState(version=0, base="base"), curator=curator
+    )
     engine.start(0.0)
-    engine.handle(msg.RegisterWorker(1, Hello(protocol="1", name="worker-0", index=0, instance="a", samples=5), "session"), 0.0)
+    engine.handle(
+        msg.RegisterWorker(
+            1, Hello(protocol="1", name="worker-0", index=0, instance="a", samples=5), "session"
+        ),
+        0.0,
+    )
 
     def submit():
-        effects = engine.handle(msg.SubmitUpdate("session", 2, 1, UpdateReport(base="base", upload="sum", samples=9, clients=3)), 0.0)
+        effects = engine.handle(
+            msg.SubmitUpdate(
+                "session", 2, 1, UpdateReport(base="base", upload="sum", samples=9, clients=3)
+            ),
+            0.0,
+        )
         return next(effect.reply.result for effect in effects if isinstance(effect, msg.Answer))
 
     assert submit() == "stale"
@@ -193,18 +271,48 @@ def test_a_sum_that_was_ordered_before_a_restart_does_not_count(tmp_path):
 def test_only_times_and_the_model_depend_on_the_sample(monkeypatch):
     def published(sample):
         monkeypatch.setattr(Curator, "sample", lambda _curator, _round: sample)
-        record = run_job({"simulation.clients": 9, "simulation.clientsPerRound": 4, "workers.replicas": 1, "privacy.revealMetrics": True})
+        record = run_job(
+            {
+                "simulation.clients": 9,
+                "simulation.clientsPerRound": 4,
+                "workers.replicas": 1,
+                "privacy.revealMetrics": True,
+            }
+        )
         assert {client for client, _ in record.trainings} == set(sample)
         assert {one["train_s"] for one in record.events if one["event"] == "update"} == {None}
-        follows_from_time_or_model = {"time", "opened_at", "run_id", "run_dir", "base", "metrics", "best", "best_version"}
+        follows_from_time_or_model = {
+            "time",
+            "opened_at",
+            "run_id",
+            "run_dir",
+            "base",
+            "metrics",
+            "best",
+            "best_version",
+        }
         shown = [*record.events, record.summary]
-        return json.dumps([{key: one[key] for key in one if key not in follows_from_time_or_model and key[-2:] != "_s"} for one in shown])
+        return json.dumps(
+            [
+                {
+                    key: one[key]
+                    for key in one
+                    if key not in follows_from_time_or_model and key[-2:] != "_s"
+                }
+                for one in shown
+            ]
+        )
 
     assert published([]) == published([0, 1, 2, 3, 5, 7, 8])
 
 
 @pytest.mark.slow
 def test_a_trial_reports_a_tensor_that_cannot_be_protected(capfd):
-    task = {"entrypoint": "tests.reference.task:AwkwardTask", "parameters": {"traits": "buffers", "odd": ""}}
+    task = {
+        "entrypoint": "tests.reference.task:AwkwardTask",
+        "parameters": {"traits": "buffers", "odd": ""},
+    }
     assert not try_task(make_spec(task=task), Path(__file__).parents[2], None)
-    assert "error: client-level differential privacy cannot protect tensor" in capfd.readouterr().err
+    assert (
+        "error: client-level differential privacy cannot protect tensor" in capfd.readouterr().err
+    )

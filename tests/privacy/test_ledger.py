@@ -8,11 +8,24 @@ from fedcore._util.files.checksums import dump_checked
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger, read_ledger
 
-BOOKING = Charge(sampling_rate=0.1, noise_multiplier=2, steps=10, at=datetime.now(UTC), job="study", run="a", index=0, round=1)
+BOOKING = Charge(
+    sampling_rate=0.1,
+    noise_multiplier=2,
+    steps=10,
+    at=datetime.now(UTC),
+    job="study",
+    run="a",
+    index=0,
+    round=1,
+)
 LINE = dump_checked(BOOKING.model_dump(mode="json")) + b"\n"
 
 
-@pytest.mark.parametrize("torn", [b"", LINE[:3], LINE[:-2], LINE[:40] + bytes(500)], ids=["nothing", "start", "most", "zeros"])
+@pytest.mark.parametrize(
+    "torn",
+    [b"", LINE[:3], LINE[:-2], LINE[:40] + bytes(500)],
+    ids=["nothing", "start", "most", "zeros"],
+)
 def test_a_booking_that_was_cut_off_is_replaced(tmp_path, torn):
     path = tmp_path / "ledger"
     path.write_bytes(LINE + torn)
@@ -30,7 +43,12 @@ def test_a_booking_that_was_cut_off_is_replaced(tmp_path, torn):
 def test_what_cannot_be_read_is_neither_forgotten_nor_changed(tmp_path, content, line):
     path = tmp_path / "ledger"
     path.write_bytes(content)
-    with pytest.raises(AccountingError, match=f"ledger:{line}: this line of the privacy ledger is damaged"), open_ledger(path):
+    with (
+        pytest.raises(
+            AccountingError, match=f"ledger:{line}: this line of the privacy ledger is damaged"
+        ),
+        open_ledger(path),
+    ):
         pass
     assert path.read_bytes() == content
 
@@ -38,7 +56,9 @@ def test_what_cannot_be_read_is_neither_forgotten_nor_changed(tmp_path, content,
 def test_any_changed_character_is_noticed(tmp_path):
     path = tmp_path / "ledger"
     for position in range(len(LINE)):
-        path.write_bytes(LINE[:position] + bytes([LINE[position] ^ 1]) + LINE[position + 1 :] + LINE)
+        path.write_bytes(
+            LINE[:position] + bytes([LINE[position] ^ 1]) + LINE[position + 1 :] + LINE
+        )
         with pytest.raises(AccountingError, match="ledger:1: "):
             read_ledger(path)
 
@@ -50,5 +70,8 @@ def test_a_charge_without_a_checksum_is_damage(tmp_path):
 
 
 def test_a_missing_folder_is_no_fresh_budget(tmp_path):
-    with pytest.raises(AccountingError, match="No such file"), open_ledger(tmp_path / "volume/ledger"):
+    with (
+        pytest.raises(AccountingError, match="No such file"),
+        open_ledger(tmp_path / "volume/ledger"),
+    ):
         pass

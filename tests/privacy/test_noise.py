@@ -15,7 +15,11 @@ def seeded(seed=0):
 def starting_with(u_bits, v_bits, seed=0):
     """Return a source whose first block of candidates all have these leading bits."""
     rest, first = seeded(seed), [True]
-    return lambda count: np.repeat([u_bits, v_bits << 11], count // 16).astype("<i8").tobytes() if first and first.pop() else rest(count)
+    return lambda count: (
+        np.repeat([u_bits, v_bits << 11], count // 16).astype("<i8").tobytes()
+        if first and first.pop()
+        else rest(count)
+    )
 
 
 @pytest.mark.parametrize("scale", [0.7, 3.0])
@@ -34,19 +38,26 @@ def test_each_integer_has_the_probability_of_its_interval(scale):
 def test_floating_point_and_exact_arithmetic_agree_on_every_candidate():
     block = seeded()(16 * 308)
     words = np.frombuffer(block, "<i8").reshape(2, -1)
-    exact = [noise._resolve(int(u) & (2**53 - 1), int(v) >> 11, 2.0**25, seeded()) for u, v in words.T]
-    assert rounded_gaussian(2.0**25, 200, lambda _count: block).tolist() == [one for one in exact if one is not None][:200]
+    exact = [
+        noise._resolve(int(u) & (2**53 - 1), int(v) >> 11, 2.0**25, seeded()) for u, v in words.T
+    ]
+    assert (
+        rounded_gaussian(2.0**25, 200, lambda _count: block).tolist()
+        == [one for one in exact if one is not None][:200]
+    )
 
 
 def test_further_bits_decide_a_candidate_between_two_integers():
-    # z = 0.875 * 0.25 / 0.5, so 8 z is 3.5 before the undrawn bits. Those of v move it up four times as fast as those of u move it down.
+    # z = 0.875 * 0.25 / 0.5, so 8 z is 3.5 before the undrawn bits. Those of v move it up four
+    # times as fast as those of u move it down.
     samples = rounded_gaussian(8.0, 400, starting_with(2**52, 2**50))
     assert set(samples) == {3, 4}
     assert stats.binomtest(int((samples == 3).sum()), 400, 1 / 8).pvalue > 0.001
 
 
 def test_the_tails_go_beyond_what_53_bits_can_express():
-    samples = rounded_gaussian(1000.0, 200, starting_with(0, 6))  # z is at least 10.5, and rejected above about 12.1
+    # Z is at least 10.5, and rejected above about 12.1.
+    samples = rounded_gaussian(1000.0, 200, starting_with(0, 6))
     assert (samples > 10_500).sum() > 3
 
 
@@ -62,7 +73,10 @@ def test_the_sensitivity_covers_the_worst_rounding(clip, size):
 def test_nothing_below_the_spacing_reaches_the_result_not_even_the_sign_of_zero():
     tiny = np.full((50, 2), 0.4 * lattice_spacing(1.0, 100))
     for multiplier in (0.0, 1.0):
-        assert add_noise(tiny, 1.0, multiplier, source=seeded()).tobytes() == add_noise(-tiny, 1.0, multiplier, source=seeded()).tobytes()
+        assert (
+            add_noise(tiny, 1.0, multiplier, source=seeded()).tobytes()
+            == add_noise(-tiny, 1.0, multiplier, source=seeded()).tobytes()
+        )
 
 
 def test_a_part_of_a_sum_gets_the_lattice_and_the_noise_of_the_whole():

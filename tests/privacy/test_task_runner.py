@@ -45,7 +45,12 @@ def welcome(run="a", plan=PLAN):
 @pytest.mark.slow
 @pytest.mark.parametrize("ceiling", [None, 8])
 def test_the_budget_lasts_for_the_plan_and_a_new_run_does_not_renew_it(tmp_path, ceiling):
-    given = options(state_dir=tmp_path, job="study", epsilon_ceiling=ceiling, privacy_ledger=ceiling and tmp_path / "ledger")
+    given = options(
+        state_dir=tmp_path,
+        job="study",
+        epsilon_ceiling=ceiling,
+        privacy_ledger=ceiling and tmp_path / "ledger",
+    )
     budget = open_budget(budget_options(given), welcome(), 100, 10)
     assert [len(budget.charge(1, epochs=1000) or ()) for _ in range(5)] == [10, 10, 10, 10, 0]
     assert 0.495 < budget.epsilon <= 0.5
@@ -56,7 +61,12 @@ def test_jobs_at_once_fill_the_ceiling_and_do_not_pass_it(tmp_path):
     shared = options(privacy_ledger=tmp_path / "ledger", epsilon_ceiling=0.7)
     budgets = [open_budget(budget_options(shared), welcome(run), 100, 10) for run in "abcdef"]
     with ThreadPoolExecutor(len(budgets)) as threads:
-        trained = list(threads.map(lambda budget: sum(budget.charge(number, 1) is not None for number in range(1, 5)), budgets))
+        trained = list(
+            threads.map(
+                lambda budget: sum(budget.charge(number, 1) is not None for number in range(1, 5)),
+                budgets,
+            )
+        )
     bookings = read_ledger(tmp_path / "ledger")
     assert [sum(one.run == run for one in bookings) for run in "abcdef"] == trained
     assert compute_epsilon(bookings, 1e-5) <= 0.7 < compute_epsilon([*bookings, bookings[0]], 1e-5)
@@ -66,9 +76,12 @@ def test_jobs_at_once_fill_the_ceiling_and_do_not_pass_it(tmp_path):
 def test_a_large_delta_of_the_job_does_not_stretch_the_ceiling(tmp_path):
     plan = PLAN.model_copy(update={"delta": 0.01, "rounds": 1, "epsilon": 0.2})
     assert (
-        open_budget(budget_options(options(privacy_ledger=tmp_path / "ledger", epsilon_ceiling=0.2)), welcome(plan=plan), 100, 10).charge(
-            1, 1
-        )
+        open_budget(
+            budget_options(options(privacy_ledger=tmp_path / "ledger", epsilon_ceiling=0.2)),
+            welcome(plan=plan),
+            100,
+            10,
+        ).charge(1, 1)
         is None
     )
 
@@ -76,7 +89,12 @@ def test_a_large_delta_of_the_job_does_not_stretch_the_ceiling(tmp_path):
 @pytest.mark.parametrize(
     ("given", "plan", "batch_size", "said"),
     [
-        ({"privacy_ledger": "ledger", "epsilon_ceiling": 3}, None, 0, "this worker trains only with differential privacy"),
+        (
+            {"privacy_ledger": "ledger", "epsilon_ceiling": 3},
+            None,
+            0,
+            "this worker trains only with differential privacy",
+        ),
         ({}, None, 10, "this task trains only with differential privacy"),
         ({}, PLAN, 0, "its task adds no noise"),
         ({}, PLAN, 10, "a restart would forget"),
@@ -85,12 +103,20 @@ def test_a_large_delta_of_the_job_does_not_stretch_the_ceiling(tmp_path):
 def test_privacy_is_never_dropped_in_silence(tmp_path, given, plan, batch_size, said):
     task = SimpleNamespace(samples=lambda: 100, private_batch_size=lambda: batch_size)
     with pytest.raises(WorkerExitError, match=said) as raised:
-        runner_class(welcome(plan=plan))(lambda _: task, welcome(plan=plan), options(**given), tmp_path)
+        runner_class(welcome(plan=plan))(
+            lambda _: task, welcome(plan=plan), options(**given), tmp_path
+        )
     assert raised.value.status.exit_code == 2
 
 
 def test_the_plan_tells_no_more_of_the_count_than_the_site_does(tmp_path):
-    budget = open_budget(budget_options(options(state_dir=tmp_path)), welcome(), 137, 10, lambda samples: round(samples, -2))
+    budget = open_budget(
+        budget_options(options(state_dir=tmp_path)),
+        welcome(),
+        137,
+        10,
+        lambda samples: round(samples, -2),
+    )
     assert budget.charge(1, 1).sampling_rate == 0.1
 
 
@@ -99,24 +125,44 @@ def test_loss_metrics_and_the_exact_count_stay_with_the_worker(tmp_path):
     file, first = runner.initialize(TaskOrder(kind="init"))
     trained = runner.train(TaskOrder(kind="train", round=1, evaluate=True), file, Activity(1))
     for report in (first, trained, runner.evaluate(TaskOrder(kind="evaluate"), file)):
-        assert (report.samples, report.train_loss, report.metrics, report.eval_samples) == (130, None, {}, 0)
+        assert (report.samples, report.train_loss, report.metrics, report.eval_samples) == (
+            130,
+            None,
+            {},
+            0,
+        )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ceiling", [None, 8])
-@pytest.mark.parametrize(("slots", "rounds"), [(1, 1), (4, 4)], ids=["more slots than planned", "as planned"])
+@pytest.mark.parametrize(
+    ("slots", "rounds"), [(1, 1), (4, 4)], ids=["more slots than planned", "as planned"]
+)
 def test_the_slots_of_a_site_share_one_budget(tmp_path, ceiling, slots, rounds):
-    given = options(state_dir=tmp_path, job="study", epsilon_ceiling=ceiling, privacy_ledger=ceiling and tmp_path / "all.ledger")
+    given = options(
+        state_dir=tmp_path,
+        job="study",
+        epsilon_ceiling=ceiling,
+        privacy_ledger=ceiling and tmp_path / "all.ledger",
+    )
     given = given.model_copy(update={"site": "hospital", "privacy_slots": slots})
-    budgets = [open_budget(budget_options(given.model_copy(update={"index": index})), welcome(), 100, 10) for index in range(4)]
-    charged = [[budget.charge(number, 1) is not None for budget in budgets] for number in range(1, 6)]
+    budgets = [
+        open_budget(budget_options(given.model_copy(update={"index": index})), welcome(), 100, 10)
+        for index in range(4)
+    ]
+    charged = [
+        [budget.charge(number, 1) is not None for budget in budgets] for number in range(1, 6)
+    ]
     assert charged == [[True] * 4] * rounds + [[False] * 4] * (5 - rounds)
     (ledger,) = tmp_path.glob("*.ledger")
     assert 0.495 < compute_epsilon(read_ledger(ledger), 1e-5) <= 0.5
 
 
 class Visits:
-    """One patient with 300 rows, and 24 with one. The 20,004 validation rows belong to 5,001 patients."""
+    """One patient with 300 rows, and 24 with one.
+
+    The 20,004 validation rows belong to 5,001 patients.
+    """
 
     def __init__(self, _context):
         pass
@@ -149,13 +195,17 @@ class Visits:
 
 
 def evaluate(runner, version, model="m"):
-    order = TaskOrder(kind="evaluate", round=version, base=Base(id=model, version=version, href="", bytes=0))
+    order = TaskOrder(
+        kind="evaluate", round=version, base=Base(id=model, version=version, href="", bytes=0)
+    )
     return runner.evaluate(order, WeightsFile.encode({"rate": np.zeros(1)}))
 
 
 def train(runner, number):
     file = WeightsFile.encode({"rate": np.zeros(1)})
-    return runner.train(TaskOrder(kind="train", round=number), file, Activity(number)), file.tensors()["rate"][0]
+    return runner.train(
+        TaskOrder(kind="train", round=number), file, Activity(number)
+    ), file.tensors()["rate"][0]
 
 
 @pytest.mark.slow
@@ -165,12 +215,16 @@ def test_an_update_without_any_noisy_step_is_not_sent(tmp_path, batches, in_plac
     class Forgetful(Visits):
         def train(self, weights, work):
             list(islice(work.private, batches))
-            rate = np.add(weights["rate"], work.round - 1, out=weights["rate"] if in_place else None)
+            rate = np.add(
+                weights["rate"], work.round - 1, out=weights["rate"] if in_place else None
+            )
             return Trained({"rate": rate}, 324)
 
     runner = PrivateTaskRunner(Forgetful, welcome(), options(state_dir=tmp_path), tmp_path)
     assert train(runner, 1)[1] == 0, "an unchanged model reveals nothing"
-    with pytest.raises(WorkerExitError, match=r"changed the model without calling work\.private\.noisy_mean") as raised:
+    with pytest.raises(
+        WorkerExitError, match=r"changed the model without calling work\.private\.noisy_mean"
+    ) as raised:
         train(runner, 2)
     assert raised.value.status.exit_code == 2
 
@@ -180,7 +234,12 @@ def test_with_the_patient_as_the_unit_no_count_of_rows_leaves_the_worker(tmp_pat
     plan = WITH_METRICS.model_copy(update={"unit": "patient"})
     runner = PrivateTaskRunner(Visits, welcome(plan=plan), options(state_dir=tmp_path), tmp_path)
     report, rate = train(runner, 1)
-    assert (runner.abilities.samples, runner.abilities.eval_samples, report.samples, rate) == (25, 5000, 25, 0.2)
+    assert (runner.abilities.samples, runner.abilities.eval_samples, report.samples, rate) == (
+        25,
+        5000,
+        25,
+        0.2,
+    )
     assert evaluate(runner, 1).eval_samples == 5000
 
 
@@ -203,15 +262,24 @@ def test_a_budget_for_patients_is_not_spent_on_records(tmp_path):
     given = options(privacy_ledger=tmp_path / "ledger", epsilon_ceiling=8, ceiling_unit="patient")
     with pytest.raises(WorkerExitError, match="budget is for each patient"):
         PrivateTaskRunner(Visits, welcome(), given, tmp_path)
-    train(PrivateTaskRunner(Visits, welcome(), given.model_copy(update={"ceiling_unit": "record"}), tmp_path), 1)
-    with pytest.raises(WorkerExitError, match="ledger is for each record, so it bounds nothing for a patient"):
+    train(
+        PrivateTaskRunner(
+            Visits, welcome(), given.model_copy(update={"ceiling_unit": "record"}), tmp_path
+        ),
+        1,
+    )
+    with pytest.raises(
+        WorkerExitError, match="ledger is for each record, so it bounds nothing for a patient"
+    ):
         PrivateTaskRunner(Visits, welcome(plan=BY_PATIENT), given, tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("versions", [[1, 2, 3, 4], [4]], ids=["every round", "only at the end"])
 def test_training_and_metrics_spend_the_budget_together(tmp_path, versions):
-    runner = PrivateTaskRunner(Visits, welcome(plan=WITH_METRICS), options(state_dir=tmp_path), tmp_path)
+    runner = PrivateTaskRunner(
+        Visits, welcome(plan=WITH_METRICS), options(state_dir=tmp_path), tmp_path
+    )
     for number in range(1, 5):
         report, _ = train(runner, number)
         if number in versions:  # the standard deviation is 0.002
@@ -225,8 +293,13 @@ def test_training_and_metrics_spend_the_budget_together(tmp_path, versions):
 
 @pytest.mark.slow
 def test_asking_again_for_metrics_gives_no_new_noise(tmp_path):
-    runners = (PrivateTaskRunner(Visits, welcome(plan=WITH_METRICS), options(state_dir=tmp_path), tmp_path) for _ in range(3))
-    first, after_restart, other_model = (evaluate(runner, 1, model).metrics for runner, model in zip(runners, "aab", strict=True))
+    runners = (
+        PrivateTaskRunner(Visits, welcome(plan=WITH_METRICS), options(state_dir=tmp_path), tmp_path)
+        for _ in range(3)
+    )
+    first, after_restart, other_model = (
+        evaluate(runner, 1, model).metrics for runner, model in zip(runners, "aab", strict=True)
+    )
     assert first == after_restart != other_model == {}
     assert len(read_ledger(tmp_path / "worker.ledger")) == 1
 
@@ -245,8 +318,12 @@ class Skipping(Visits):
 
 
 @pytest.mark.slow
-def test_the_error_of_a_skipped_record_stays_in_the_log_and_fails_a_trial(tmp_path, capsys, monkeypatch):
-    report, _ = train(PrivateTaskRunner(Skipping, welcome(), options(state_dir=tmp_path), tmp_path), 1)
+def test_the_error_of_a_skipped_record_stays_in_the_log_and_fails_a_trial(
+    tmp_path, capsys, monkeypatch
+):
+    report, _ = train(
+        PrivateTaskRunner(Skipping, welcome(), options(state_dir=tmp_path), tmp_path), 1
+    )
     assert "seventy" in capsys.readouterr().err
     assert "seventy" not in report.model_dump_json()
     monkeypatch.setattr(trial, "import_entrypoint", lambda _options: Skipping)

@@ -64,6 +64,8 @@ class Interrupting(datetime):
 @pytest.mark.parametrize("seq", [-1, 3])
 @pytest.mark.parametrize("method", ["to_json", "to_line"])
 def test_an_interrupt_during_serialization_stays_an_interrupt(method, seq):
-    event = make_event("round_opened", seq=seq).model_copy(update={"time": Interrupting(1999, 1, 1, tzinfo=UTC)})
+    event = make_event("round_opened", seq=seq).model_copy(
+        update={"time": Interrupting(1999, 1, 1, tzinfo=UTC)}
+    )
     with pytest.raises(KeyboardInterrupt):
         getattr(event, method)()

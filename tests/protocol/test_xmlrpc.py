@@ -22,15 +22,30 @@ from fedcore.protocol.xmlrpc import (
     parse_response,
 )
 
-TEXT = st.text(st.characters(blacklist_categories=("Cs", "Cc"), blacklist_characters="\ufffe\uffff"))
-SCALARS = st.booleans() | st.integers(-(2**31), 2**31 - 1) | st.floats(allow_nan=False, allow_infinity=False) | TEXT | st.binary()
+TEXT = st.text(
+    st.characters(blacklist_categories=("Cs", "Cc"), blacklist_characters="\ufffe\uffff")
+)
+SCALARS = (
+    st.booleans()
+    | st.integers(-(2**31), 2**31 - 1)
+    | st.floats(allow_nan=False, allow_infinity=False)
+    | TEXT
+    | st.binary()
+)
 VALUES = st.recursive(
-    SCALARS, lambda inner: st.lists(inner, max_size=4) | st.dictionaries(TEXT.filter(lambda t: len(t) < 100), inner, max_size=4)
+    SCALARS,
+    lambda inner: (
+        st.lists(inner, max_size=4)
+        | st.dictionaries(TEXT.filter(lambda t: len(t) < 100), inner, max_size=4)
+    ),
 )
 
 
 def call(inner):
-    return f"<?xml version='1.0'?><methodCall><methodName>m</methodName><params><param>{inner}</param></params></methodCall>".encode()
+    return (
+        "<?xml "
+        f"version='1.0'?><methodCall><methodName>m</methodName><params><param>{inner}</param></params></methodCall>"
+    ).encode()
 
 
 @pytest.mark.slow
@@ -49,8 +64,12 @@ def test_standard_library_reads_a_response(value):
 
 def test_call_of_the_standard_library_with_base64_in_lines_is_parsed():
     blob = os.urandom(100_000)
-    body = xmlrpc.client.dumps(("s", 3, {"weights": xmlrpc.client.Binary(blob), "list": [1, 2.5, True]}), "fedcore.submit").encode()
-    assert parse_call(body) == MethodCall("fedcore.submit", ["s", 3, {"weights": blob, "list": [1, 2.5, True]}])
+    body = xmlrpc.client.dumps(
+        ("s", 3, {"weights": xmlrpc.client.Binary(blob), "list": [1, 2.5, True]}), "fedcore.submit"
+    ).encode()
+    assert parse_call(body) == MethodCall(
+        "fedcore.submit", ["s", 3, {"weights": blob, "list": [1, 2.5, True]}]
+    )
 
 
 def test_base64_is_encoded_as_one_line():
@@ -62,7 +81,11 @@ def test_characters_that_xml_cannot_contain_are_replaced():
 
 
 @pytest.mark.parametrize(
-    "value", [pytest.param(v, id=type(v).__name__ + str(v)) for v in (None, 2**31, float("nan"), float("inf"), {1, 2}, [None])]
+    "value",
+    [
+        pytest.param(v, id=type(v).__name__ + str(v))
+        for v in (None, 2**31, float("nan"), float("inf"), {1, 2}, [None])
+    ],
 )
 def test_value_that_xmlrpc_cannot_represent_is_refused(value):
     with pytest.raises((TypeError, ValueError)):
@@ -72,7 +95,9 @@ def test_value_that_xmlrpc_cannot_represent_is_refused(value):
 @pytest.mark.parametrize(
     ("code", "expected"),
     [
-        pytest.param(FaultCode.NAME_IN_USE, RpcFaultError(FaultCode.NAME_IN_USE, "no"), id="known code"),
+        pytest.param(
+            FaultCode.NAME_IN_USE, RpcFaultError(FaultCode.NAME_IN_USE, "no"), id="known code"
+        ),
         pytest.param(99, RpcFaultError(99, "no"), id="unknown code"),
     ],
 )
@@ -91,7 +116,9 @@ def test_fault_string_starts_with_the_name_of_its_code():
     ("element", "value"),
     [
         pytest.param("<i8>-9007199254740993</i8>", -9007199254740993, id="i8 keeps every digit"),
-        pytest.param("<int>100000000000000000000</int>", 10**20, id="JavaScript: 1e20 is a whole number"),
+        pytest.param(
+            "<int>100000000000000000000</int>", 10**20, id="JavaScript: 1e20 is a whole number"
+        ),
         pytest.param("<int>1e+21</int>", 10**21, id="JavaScript: 1e21 has an exponent"),
         pytest.param(f"<double>{1e-300:.330f}</double>", 1e-300, id="double without an exponent"),
     ],
@@ -102,7 +129,9 @@ def test_numbers_as_clients_of_other_languages_write_them(element, value):
 
 BOMB = (
     b"<?xml version='1.0'?><!DOCTYPE b [<!ENTITY a 'aaaaaaaaaa'>"
-    + b"".join(b"<!ENTITY %c '&%c;&%c;&%c;&%c;&%c;&%c;'>" % (98 + i, *[97 + i] * 6) for i in range(10))
+    + b"".join(
+        b"<!ENTITY %c '&%c;&%c;&%c;&%c;&%c;&%c;'>" % (98 + i, *[97 + i] * 6) for i in range(10)
+    )
     + b"]><methodCall><methodName>&k;</methodName></methodCall>"
 )
 
@@ -113,34 +142,86 @@ BOMB = (
         pytest.param(b"", "not XML", id="empty"),
         pytest.param(b"<methodCall>", "not XML", id="cut off"),
         pytest.param(b"<methodCall></methodCall>", "incomplete", id="no method"),
-        pytest.param(b"<methodResponse><params/></methodResponse>", "expected a methodCall", id="a response"),
+        pytest.param(
+            b"<methodResponse><params/></methodResponse>", "expected a methodCall", id="a response"
+        ),
         pytest.param(b"<html/>", "unexpected <html>", id="not XML-RPC"),
         pytest.param(BOMB, "document type", id="billion laughs"),
-        pytest.param(b"<!DOCTYPE m SYSTEM 'file:///etc/passwd'><methodCall/>", "document type", id="external DTD"),
-        pytest.param(b"<?xml version='1.0' encoding='nonsense'?><methodCall/>", "not XML", id="unknown encoding"),
-        pytest.param(call("<value><nil/></value>"), "unexpected <nil>", id="nil"),
-        pytest.param(call("<value><int>" + "1" * 10_000 + "</int></value>"), "longer than 400", id="int of ten thousand digits"),
-        pytest.param(call("<value><int>" + "9" * 400 + "</int></value>"), "finite", id="int larger than any double"),
-        pytest.param(call("<value><int>\u0661</int></value>"), "finite", id="non-ASCII digits"),
-        pytest.param(call("<value><int>1.5</int></value>"), "whole number", id="int with a fraction"),
-        pytest.param(call("<value><double>nan</double></value>"), "finite", id="nan"),
-        pytest.param(call("<value><double>1e999</double></value>"), "finite", id="overflow to infinity"),
-        pytest.param(call("<value><boolean>2</boolean></value>"), "0 or 1", id="boolean"),
-        pytest.param(call("<value><base64>abc</base64></value>"), "group of four characters", id="base64 cut off"),
-        pytest.param(call("<value><base64>YQ==YQ==</base64></value>"), "not base64", id="base64 after the padding"),
-        pytest.param(call("<value><base64>YW!=</base64></value>"), "not base64", id="base64 with an invalid character"),
-        pytest.param(call("<value>text<int>1</int></value>"), "both text and a type", id="text before a type"),
-        pytest.param(call("<value><int>1</int>text</value>"), "text inside <value>", id="text after a type"),
-        pytest.param(call("<value><int>1</int><int>1</int></value>"), "unexpected <int>", id="two types"),
-        pytest.param(call("<value><struct><member><name>a</name></member></struct></value>"), "<member> is incomplete", id="no value"),
         pytest.param(
-            call("<value><struct>" + "<member><name>a</name><value/></member>" * 2 + "</struct></value>"),
+            b"<!DOCTYPE m SYSTEM 'file:///etc/passwd'><methodCall/>",
+            "document type",
+            id="external DTD",
+        ),
+        pytest.param(
+            b"<?xml version='1.0' encoding='nonsense'?><methodCall/>",
+            "not XML",
+            id="unknown encoding",
+        ),
+        pytest.param(call("<value><nil/></value>"), "unexpected <nil>", id="nil"),
+        pytest.param(
+            call("<value><int>" + "1" * 10_000 + "</int></value>"),
+            "longer than 400",
+            id="int of ten thousand digits",
+        ),
+        pytest.param(
+            call("<value><int>" + "9" * 400 + "</int></value>"),
+            "finite",
+            id="int larger than any double",
+        ),
+        pytest.param(call("<value><int>\u0661</int></value>"), "finite", id="non-ASCII digits"),
+        pytest.param(
+            call("<value><int>1.5</int></value>"), "whole number", id="int with a fraction"
+        ),
+        pytest.param(call("<value><double>nan</double></value>"), "finite", id="nan"),
+        pytest.param(
+            call("<value><double>1e999</double></value>"), "finite", id="overflow to infinity"
+        ),
+        pytest.param(call("<value><boolean>2</boolean></value>"), "0 or 1", id="boolean"),
+        pytest.param(
+            call("<value><base64>abc</base64></value>"),
+            "group of four characters",
+            id="base64 cut off",
+        ),
+        pytest.param(
+            call("<value><base64>YQ==YQ==</base64></value>"),
+            "not base64",
+            id="base64 after the padding",
+        ),
+        pytest.param(
+            call("<value><base64>YW!=</base64></value>"),
+            "not base64",
+            id="base64 with an invalid character",
+        ),
+        pytest.param(
+            call("<value>text<int>1</int></value>"), "both text and a type", id="text before a type"
+        ),
+        pytest.param(
+            call("<value><int>1</int>text</value>"), "text inside <value>", id="text after a type"
+        ),
+        pytest.param(
+            call("<value><int>1</int><int>1</int></value>"), "unexpected <int>", id="two types"
+        ),
+        pytest.param(
+            call("<value><struct><member><name>a</name></member></struct></value>"),
+            "<member> is incomplete",
+            id="no value",
+        ),
+        pytest.param(
+            call(
+                "<value><struct>"
+                + "<member><name>a</name><value/></member>" * 2
+                + "</struct></value>"
+            ),
             "duplicate struct member",
             id="duplicate member",
         ),
         pytest.param(call("<value><array><data>" * 20), "nested deeper", id="deep"),
         pytest.param(
-            call("<value><array><data>" + "<value><double>1.0</double></value>" * MAX_ELEMENTS + "</data></array></value>"),
+            call(
+                "<value><array><data>"
+                + "<value><double>1.0</double></value>" * MAX_ELEMENTS
+                + "</data></array></value>"
+            ),
             "not as lists",
             id="weights as a list of floats",
         ),
@@ -153,11 +234,46 @@ def test_hostile_call_is_refused(body, reason):
 
 
 @settings(max_examples=300)
-@given(st.binary(max_size=300) | st.lists(st.sampled_from(
-    [b"<methodCall>", b"<methodName>", b"x", b"</methodName>", b"<params>", b"<param>", b"<value>", b"<int>", b"1", b"</int>", b"<struct>",
-     b"</value>", b"</param>", b"</params>", b"</methodCall>", b"<?xml version='1.0'?>", b"<!DOCTYPE a>", b"&lt;", b"&x;", b"\xff", b"\x00",
-     b"<base64>", b"<![CDATA[", b"]]>", b"<!--", b"<member>", b"<name>", b"<array>", b"<data>", b"\xfe\xff", b"<?xml encoding='utf-16'?>"]
-)).map(b"".join))  # fmt: skip
+@given(
+    st.binary(max_size=300)
+    | st.lists(
+        st.sampled_from(
+            [
+                b"<methodCall>",
+                b"<methodName>",
+                b"x",
+                b"</methodName>",
+                b"<params>",
+                b"<param>",
+                b"<value>",
+                b"<int>",
+                b"1",
+                b"</int>",
+                b"<struct>",
+                b"</value>",
+                b"</param>",
+                b"</params>",
+                b"</methodCall>",
+                b"<?xml version='1.0'?>",
+                b"<!DOCTYPE a>",
+                b"&lt;",
+                b"&x;",
+                b"\xff",
+                b"\x00",
+                b"<base64>",
+                b"<![CDATA[",
+                b"]]>",
+                b"<!--",
+                b"<member>",
+                b"<name>",
+                b"<array>",
+                b"<data>",
+                b"\xfe\xff",
+                b"<?xml encoding='utf-16'?>",
+            ]
+        )
+    ).map(b"".join)
+)
 def test_random_documents_raise_only_invalid_xml(body):
     for parse in (parse_call, parse_response):
         try:

@@ -1,1 +1,4 @@
-"""The reference model of a job, and random jobs that compare the product with it. See CONTRIBUTING.md."""
+"""The reference model of a job, and random jobs that compare the product with it.
+
+See CONTRIBUTING.md.
+"""

@@ -1,4 +1,6 @@
-"""Compare random jobs with the reference: ``python -m tests.reference SEED`` replays one, and ``START STOP [STEP]`` runs a range."""
+"""Compare random jobs with the reference: ``python -m tests.reference SEED`` replays one, and
+``START STOP [STEP]`` runs a range.
+"""
 
 import sys
 import time
@@ -16,8 +18,13 @@ def main(arguments, check=check_seed):
             check(seed)
         except Exception as error:  # noqa: BLE001 - list all seeds that fail
             failed += 1
-            print(f"{seed}: {type(error).__name__}: {' '.join(str(error).split())[:200]}", flush=True)
-    print(f"{failed} of {len(seeds)} jobs differ; {1000 * (time.process_time() - began) / len(seeds):.0f} ms of processor time per job")
+            print(
+                f"{seed}: {type(error).__name__}: {' '.join(str(error).split())[:200]}", flush=True
+            )
+    print(
+        f"{failed} of {len(seeds)} jobs differ; "
+        f"{1000 * (time.process_time() - began) / len(seeds):.0f} ms of processor time per job"
+    )
     return int(failed > 0)
 
 

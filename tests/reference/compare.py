@@ -24,13 +24,19 @@ _MEMORY = Path("/dev/shm")
 
 
 def check_seed(seed):
-    """Raise AssertionError if the job of this seed differs from the reference. The error has the job and its log as notes."""
+    """Raise AssertionError if the job of this seed differs from the reference.
+
+    The error has the job and its log as notes.
+    """
     scenario, log = draw(seed), io.StringIO()
     try:
         with redirect_stderr(log):
             check(scenario)
     except Exception as error:
-        error.add_note(f"\n{log.getvalue()}\n{pprint.pformat(scenario, width=140)}\nreplay: python -m tests.reference {seed}")
+        error.add_note(
+            f"\n{log.getvalue()}\n{pprint.pformat(scenario, width=140)}\n"
+            f"replay: python -m tests.reference {seed}"
+        )
         raise
 
 
@@ -47,35 +53,67 @@ def run(scenario):
 def check(scenario):
     """Raise AssertionError if a job differs from the reference, and otherwise return its record."""
     job, (record, start_file) = model.Job(scenario.spec), run(scenario)
-    continued = max((event["seq"] for event in record.events if event["event"] == "run_continued"), default=0)
+    continued = max(
+        (event["seq"] for event in record.events if event["event"] == "run_continued"), default=0
+    )
     # A run that is continued after its last round keeps its final evaluation.
-    if any(event["seq"] > continued and (event["event"] == "round_closed" or "final" in event) for event in record.events):
+    if any(
+        event["seq"] > continued and (event["event"] == "round_closed" or "final" in event)
+        for event in record.events
+    ):
         record.events = [
-            event for event in record.events if event["seq"] > continued or not ("final" in event or event["event"] == "site_evaluated")
+            event
+            for event in record.events
+            if event["seq"] > continued
+            or not ("final" in event or event["event"] == "site_evaluated")
         ]
     end = record.events[-1]
     assert end["event"] == "run_finished", "the job does not end"
-    retrained = scenario.faults or "diverges" in job.parameters["traits"] or "outlier" in job.parameters["traits"]
-    # Each training spends budget, also one that does not count. With client-level privacy, each draw of noise does.
-    evaluations = [event for event in record.events if event["event"] == "evaluated"]  # `check_metrics` checks these
+    retrained = (
+        scenario.faults
+        or "diverges" in job.parameters["traits"]
+        or "outlier" in job.parameters["traits"]
+    )
+    # Each training spends budget, also one that does not count. With client-level privacy, each
+    # draw of noise does.
+    # `check_metrics` checks these
+    evaluations = [event for event in record.events if event["event"] == "evaluated"]
     best, reason, rounds = model.select_model(job, evaluations)
-    if reason == "TaskFailed" == end["reason"]:  # it may fail before its last round only if nobody evaluates
+    # It may fail before its last round only if nobody evaluates.
+    if reason == "TaskFailed" == end["reason"]:
         assert "needs the metric" in end["message"], end
         clients = (model.Client(job, index, AwkwardTask) for index in range(job.clients))
-        assert "no worker evaluates" not in end["message"] or not (job.evaluators or any(one.evaluates for one in clients)), end
+        assert "no worker evaluates" not in end["message"] or not (
+            job.evaluators or any(one.evaluates for one in clients)
+        ), end
         return record
-    if ((job.private and retrained) or len(record.ledger) > len({one.round for one in record.ledger})) and end["reason"] != reason:
+    if (
+        (job.private and retrained)
+        or len(record.ledger) > len({one.round for one in record.ledger})
+    ) and end["reason"] != reason:
         assert "privacy budget" in end["message"], end
         if end["phase"] == "Failed":
             return record
     else:
         assert end["reason"] == reason, end
-    closed = {event["round"]: event for event in record.events if event["event"] == "round_closed" and event["outcome"] != "aborted"}
+    closed = {
+        event["round"]: event
+        for event in record.events
+        if event["event"] == "round_closed" and event["outcome"] != "aborted"
+    }
     assert list(closed) == list(range(1, (rounds if end["reason"] == reason else len(closed)) + 1))
     timing = read_timing(job, record, closed)
     if end["reason"] in {"TargetReached", "NoImprovement"}:
-        last = [event for event in record.events if event["event"] == "update" and event["round"] == len(closed) + 1]
-        timing.stopping = {int(event["worker"].removeprefix("worker-")) for event in last if event["result"] == "accepted"}
+        last = [
+            event
+            for event in record.events
+            if event["event"] == "update" and event["round"] == len(closed) + 1
+        ]
+        timing.stopping = {
+            int(event["worker"].removeprefix("worker-"))
+            for event in last
+            if event["result"] == "accepted"
+        }
     secrets = read_secrets(scenario, job, record, closed) if job.client_private else {}
     expected = model.run(job, AwkwardTask, timing, start_file, secrets)
 
@@ -83,18 +121,27 @@ def check(scenario):
     assert_same_tensors(record.model, expected.models[-1], "the final model")
     assert "workers_lost_state" not in record.summary
     assert record.summary.get("best", {}).get("round") == best
-    assert_same_tensors(record.best or {}, {} if best is None else expected.models[best], "the best model")
-    for number, event in closed.items():  # with client-level privacy, each upload counts as one sample
-        assert event["samples"] == (event["accepted"] if job.client_private else expected.rounds[number].samples)
+    assert_same_tensors(
+        record.best or {}, {} if best is None else expected.models[best], "the best model"
+    )
+    # With client-level privacy, each upload counts as one sample.
+    for number, event in closed.items():
+        assert event["samples"] == (
+            event["accepted"] if job.client_private else expected.rounds[number].samples
+        )
     check_metrics(scenario, job, record, closed, expected)
     if not job.simulated:  # there the summary lists processes
         absent = set(range(job.clients)).difference(*(expected.rounds[n].counted for n in closed))
         names = [f"{'site' if index < job.sites else 'worker'}-{index}" for index in sorted(absent)]
         assert record.summary["workers_left_out"] == names, "workers_left_out in the summary"
-    unknown = find_unknown_clients(job, record, expected) if scenario.faults.worker_crashes else set()
+    unknown = (
+        find_unknown_clients(job, record, expected) if scenario.faults.worker_crashes else set()
+    )
     clients = {index: client for index, client in expected.clients.items() if index not in unknown}
     for index in range(job.clients, job.clients + job.evaluators):
-        assert_same_tensors(record.finished.pop(index)[0], expected.models[-1], "the final model of an evaluator")
+        assert_same_tensors(
+            record.finished.pop(index)[0], expected.models[-1], "the final model of an evaluator"
+        )
     check_clients(record, clients, expected.models[-1])
     if job.baselines:
         check_baselines(job, record, expected, unknown)
@@ -102,45 +149,78 @@ def check(scenario):
 
 
 def find_unknown_clients(job, record, expected):
-    """Return the clients that the last coordinator knows neither from a round nor from a registration. It cannot wait for them."""
+    """Return the clients that the last coordinator knows neither from a round nor from a
+    registration.
+
+    It cannot wait for them.
+    """
     if job.simulated:
         return set()
     last = [event for event in record.events if event["resume"] == record.events[-1]["resume"]]
-    known = {int(event["worker"].removeprefix("worker-")) for event in last if event["event"] == "worker_registered"}
-    return set(range(job.clients)).difference(known, *(one.counted for one in expected.rounds.values()))
+    known = {
+        int(event["worker"].removeprefix("worker-"))
+        for event in last
+        if event["event"] == "worker_registered"
+    }
+    return set(range(job.clients)).difference(
+        known, *(one.counted for one in expected.rounds.values())
+    )
 
 
 def read_secrets(scenario, job, record, closed):
-    """Return what the coordinator has drawn for each round. Check its ledger, and that no event tells anything about a client."""
+    """Return what the coordinator has drawn for each round.
+
+    Check its ledger, and that no event tells anything about a client.
+    """
 
     def draw(charges, deviation, values):
         return rounded_gaussian(deviation, values, noise_source(charges, values))
 
     planned = {(one.sampling_rate, one.noise_multiplier) for one in record.ledger}
-    [(rate, noise)] = planned if planned or closed else [(job.per_round / job.clients, None)]  # the initial model may reach the target
+    # The initial model may reach the target.
+    [(rate, noise)] = planned if planned or closed else [(job.per_round / job.clients, None)]
     assert rate == job.per_round / job.clients
     assert compute_epsilon(record.ledger, 1e-5) <= scenario.spec["privacy.epsilon"]
     charges = {one.round: count for count, one in enumerate(record.ledger, 1)}
     for number, event in closed.items():
         assert event["epsilon"] == compute_epsilon(record.ledger[: charges[number]], 1e-5)
     for event in record.events:
-        assert event["event"] == "evaluated" or not [key for key in event if key.startswith("clients")], event
+        assert event["event"] == "evaluated" or not [
+            key for key in event if key.startswith("clients")
+        ], event
         assert (event.get("train_loss"), event.get("train_metrics")) == (None, None), event
-        assert event["event"] not in {"update", "worker_registered"} or event["samples"] in {None, 0, 1}, event
-        is_test = event["event"] == "site_evaluated" and int(event["site"].removeprefix("worker-")) >= job.workers
+        assert event["event"] not in {"update", "worker_registered"} or event["samples"] in {
+            None,
+            0,
+            1,
+        }, event
+        is_test = (
+            event["event"] == "site_evaluated"
+            and int(event["site"].removeprefix("worker-")) >= job.workers
+        )
         own = (
             [name for name in event.get("metrics", ()) if not (is_test or name.startswith("test_"))]
             if event["event"] != "listening"
             else ()
         )
         assert job.reveals_metrics or not (own or event.get("eval_samples")), event
-    sizes = {(event["round"], event["bytes"]) for event in record.events if event["event"] == "update" and event["result"] == "accepted"}
+    sizes = {
+        (event["round"], event["bytes"])
+        for event in record.events
+        if event["event"] == "update" and event["result"] == "accepted"
+    }
     assert len(sizes) == len(dict(sizes)), "the size of an upload depends on its content"
-    return {n: model.Secrets(sampling_key(event["resume"]), noise, partial(draw, charges[n])) for n, event in closed.items()}
+    return {
+        n: model.Secrets(sampling_key(event["resume"]), noise, partial(draw, charges[n]))
+        for n, event in closed.items()
+    }
 
 
 def read_timing(job, record, closed):
-    """Read from the events which updates arrived in time. An update is lost with the coordinator unless its round was closed."""
+    """Read from the events which updates arrived in time.
+
+    An update is lost with the coordinator unless its round was closed.
+    """
     trainings = record.trainings
     on_time = {number: set() for number in closed}
     answered = defaultdict(set)
@@ -148,71 +228,146 @@ def read_timing(job, record, closed):
     for event in record.events:
         worker = int(event.get("worker", "worker-0").removeprefix("worker-"))
         evaluated |= event["event"] == "evaluated" and "final" in event
-        if event["event"] == "coordinator_resumed" and not (evaluated or job.simulated):  # until they register again
+        # Until they register again.
+        if event["event"] == "coordinator_resumed" and not (evaluated or job.simulated):
             lost |= set(range(job.clients))
         if event["event"] in {"worker_lost", "worker_registered"} and not evaluated:
             (lost.add if event["event"] == "worker_lost" else lost.discard)(worker)
         number = event.get("round")
         is_accepted = event["event"] == "update" and event["result"] == "accepted"
         if is_accepted and number in closed and event["resume"] == closed[number]["resume"]:
-            on_time[number] |= {client for (client, n), (by, _) in trainings.items() if (n, by) == (number, worker)}
-            answered[number] |= set(range(job.clients * worker // job.workers, job.clients * (worker + 1) // job.workers))
-    return model.Timing(on_time, {key: epochs for key, (_, epochs) in trainings.items()}, answered, lost, record.cohorts)
+            on_time[number] |= {
+                client for (client, n), (by, _) in trainings.items() if (n, by) == (number, worker)
+            }
+            answered[number] |= set(
+                range(
+                    job.clients * worker // job.workers, job.clients * (worker + 1) // job.workers
+                )
+            )
+    return model.Timing(
+        on_time,
+        {key: epochs for key, (_, epochs) in trainings.items()},
+        answered,
+        lost,
+        record.cohorts,
+    )
 
 
 def check_participation(scenario, job, record, timing, expected):
     """Check what the job defines of the timing that the reference was given."""
     spec = scenario.spec
-    lowest, highest = spec.get("workload.minEpochs", 0.1), spec.get("workload.maxEpochs", job.epochs)
+    lowest, highest = (
+        spec.get("workload.minEpochs", 0.1),
+        spec.get("workload.maxEpochs", job.epochs),
+    )
     for (_, number), epochs in timing.epochs.items():
-        assert epochs == job.epochs if spec.get("workload.policy") == "fixed" or number == 1 else lowest <= epochs <= highest
-    is_only_slow = not replace(scenario.faults, slow={}) and "diverges" not in job.parameters["traits"]
+        assert (
+            epochs == job.epochs
+            if spec.get("workload.policy") == "fixed" or number == 1
+            else lowest <= epochs <= highest
+        )
+    is_only_slow = (
+        not replace(scenario.faults, slow={}) and "diverges" not in job.parameters["traits"]
+    )
     for number, one in expected.rounds.items():
         where = f"round {number}: {one}"
         if job.simulated:
             assert timing.on_time[number] <= one.sampled, where
-            if spec["quorum.percent"] == 100 and not scenario.faults:  # no client has trained twice, so each has budget left
+            # No client has trained twice, so each has budget left.
+            if spec["quorum.percent"] == 100 and not scenario.faults:
                 assert timing.on_time[number] == one.sampled, where
         else:
             assert one.counted == timing.on_time[number], f"an invalid update counted in {where}"
             assert len(one.counted) >= required_updates(spec), where
             if not job.secure:  # there a whole group replaces a dropout
                 # A worker is replaced if it is rejected, restarts, or has spent its privacy budget.
-                rejected = one.rejected | (find_rejected_twice(record, number) if scenario.faults.lost_replies else set())
-                dropouts = len(rejected) + len(scenario.faults.worker_crashes) + (job.private and number > 1) * job.clients
-                assert one.counted <= set(one.order[: job.per_round + dropouts]), f"a client counted without being sampled in {where}"
+                rejected = one.rejected | (
+                    find_rejected_twice(record, number) if scenario.faults.lost_replies else set()
+                )
+                dropouts = (
+                    len(rejected)
+                    + len(scenario.faults.worker_crashes)
+                    + (job.private and number > 1) * job.clients
+                )
+                assert one.counted <= set(one.order[: job.per_round + dropouts]), (
+                    f"a client counted without being sampled in {where}"
+                )
         replaces = job.per_round < job.clients and not job.simulated
         waits_for_all = spec["quorum.percent"] == 100 and not (job.private or replaces)
-        in_time = not (scenario.faults or job.simulated or "diverges" in job.parameters["traits"] or spec.get("quorum.graceSeconds") == 0)
+        in_time = not (
+            scenario.faults
+            or job.simulated
+            or "diverges" in job.parameters["traits"]
+            or spec.get("quorum.graceSeconds") == 0
+        )
         if waits_for_all or (in_time and not one.rejected and not job.private):
             before = expected.rounds.get(number - 1)
-            busy = set() if waits_for_all or before is None else before.rejected  # they may still be on their second attempt
-            assert one.counted >= one.sampled - one.rejected - busy, f"a valid update did not count in {where}"
+            # They may still be on their second attempt.
+            busy = set() if waits_for_all or before is None else before.rejected
+            assert one.counted >= one.sampled - one.rejected - busy, (
+                f"a valid update did not count in {where}"
+            )
         if is_only_slow and not (job.simulated or job.private or one.rejected):
-            awaited = {index for index in one.sampled if model.is_awaited(job, timing.epochs.get((index, number), job.epochs))}
-            assert one.counted >= awaited, f"a slow worker that cannot be given less work did not count in {where}"
+            awaited = {
+                index
+                for index in one.sampled
+                if model.is_awaited(job, timing.epochs.get((index, number), job.epochs))
+            }
+            assert one.counted >= awaited, (
+                f"a slow worker that cannot be given less work did not count in {where}"
+            )
 
 
 def find_rejected_twice(record, number):
-    """Return the workers with two rejections in a round. One invalid update is enough for that if a lost reply makes them resend it."""
-    updates = (event for event in record.events if event["event"] == "update" and event["round"] == number)
-    rejections = Counter(int(event["worker"].removeprefix("worker-")) for event in updates if event["result"] == "rejected")
+    """Return the workers with two rejections in a round.
+
+    One invalid update is enough for that if a lost reply makes them resend it.
+    """
+    updates = (
+        event for event in record.events if event["event"] == "update" and event["round"] == number
+    )
+    rejections = Counter(
+        int(event["worker"].removeprefix("worker-"))
+        for event in updates
+        if event["result"] == "rejected"
+    )
     return {index for index, count in rejections.items() if count >= 2}
 
 
 def check_metrics(scenario, job, record, closed, expected):
-    metrics = {event["version"]: event["metrics"] for event in record.events if event["event"] == "evaluated"}
-    if job.secure and scenario.faults:  # the sum of a metric cannot be unmasked if one of its holders drops out
+    metrics = {
+        event["version"]: event["metrics"]
+        for event in record.events
+        if event["event"] == "evaluated"
+    }
+    # The sum of a metric cannot be unmasked if one of its holders drops out.
+    if job.secure and scenario.faults:
         return
     for number, event in closed.items():
-        trained = event.get("train_metrics", {}) | ({} if event["train_loss"] is None else {"loss": event["train_loss"]})
-        assert trained == pytest.approx(expected.rounds[number].metrics, rel=1e-9), f"training metrics of round {number}: {trained}"
-    assert metrics.keys() == expected.metrics.keys(), f"evaluated: {metrics}, expected: {expected.metrics}"
+        trained = event.get("train_metrics", {}) | (
+            {} if event["train_loss"] is None else {"loss": event["train_loss"]}
+        )
+        assert trained == pytest.approx(expected.rounds[number].metrics, rel=1e-9), (
+            f"training metrics of round {number}: {trained}"
+        )
+    assert metrics.keys() == expected.metrics.keys(), (
+        f"evaluated: {metrics}, expected: {expected.metrics}"
+    )
     for number, values in expected.metrics.items():
-        assert metrics[number] == pytest.approx(values, rel=1e-9), f"metrics of round {number}: {metrics[number]}, expected: {values}"
-    pooled = {event["version"]: set(event.get("pooled", ())) for event in record.events if event["event"] == "evaluated"}
+        assert metrics[number] == pytest.approx(values, rel=1e-9), (
+            f"metrics of round {number}: {metrics[number]}, expected: {values}"
+        )
+    pooled = {
+        event["version"]: set(event.get("pooled", ()))
+        for event in record.events
+        if event["event"] == "evaluated"
+    }
     assert pooled == expected.pooled, f"pooled metrics: {pooled}, expected: {expected.pooled}"
-    failed = {event["version"]: set(event.get("failed", ())) for event in record.events if event["event"] == "evaluated"}
+    failed = {
+        event["version"]: set(event.get("failed", ()))
+        for event in record.events
+        if event["event"] == "evaluated"
+    }
     assert failed == expected.failed, f"failed metrics: {failed}, expected: {expected.failed}"
 
 
@@ -223,15 +378,26 @@ def check_baselines(job, record, expected, unknown):
         return None if name is None else int(name.rpartition("-")[2])
 
     events = [event for event in record.events if event["event"] == "site_evaluated"]
-    events = [event for event in events if not (event["site"] or "").startswith("worker-") or index(event["site"]) < job.workers]
-    found = {(event["model"], index(event.get("trained_on")), index(event["site"])): event["metrics"] for event in events}
+    events = [
+        event
+        for event in events
+        if not (event["site"] or "").startswith("worker-") or index(event["site"]) < job.workers
+    ]
+    found = {
+        (event["model"], index(event.get("trained_on")), index(event["site"])): event["metrics"]
+        for event in events
+    }
     scores = model.baselines(job, AwkwardTask, expected)
     hidden = {*unknown, *range(job.clients if job.secure else job.sites)}
     shown = {key: values for key, values in scores.items() if key[2] not in hidden}
     assert not (job.secure and found), found
-    assert {key for key in found if key[0] != "federated"} == {key for key in shown if key[0] != "federated"}, f"baselines: {found}"
+    assert {key for key in found if key[0] != "federated"} == {
+        key for key in shown if key[0] != "federated"
+    }, f"baselines: {found}"
     for key, values in shown.items():
-        assert found[key] == pytest.approx(values, rel=1e-9), f"baseline {key}: {found[key]}, expected: {values}"
+        assert found[key] == pytest.approx(values, rel=1e-9), (
+            f"baseline {key}: {found[key]}, expected: {values}"
+        )
 
 
 def check_clients(record, clients, final_model):
@@ -240,14 +406,30 @@ def check_clients(record, clients, final_model):
         assert list(weights) == list(final_model), f"order of the tensors of client {index}"
         assert_same_tensors(weights, final_model, f"the final model of client {index}")
         assert_same_tensors(state, clients[index].state, f"the state of client {index}")
-        assert record.accepted[index] == clients[index].accepted, f"calls of accepted() of client {index}"
-    assert all(len(values) == 1 for values in record.draws.values()), f"other random numbers after a restart: {record.draws}"
-    assert len(set().union(*record.draws.values())) == len(record.draws), f"the same random numbers twice: {record.draws}"
+        assert record.accepted[index] == clients[index].accepted, (
+            f"calls of accepted() of client {index}"
+        )
+    assert all(len(values) == 1 for values in record.draws.values()), (
+        f"other random numbers after a restart: {record.draws}"
+    )
+    assert len(set().union(*record.draws.values())) == len(record.draws), (
+        f"the same random numbers twice: {record.draws}"
+    )
 
 
 def assert_same_tensors(actual, expected, what):
-    """Demand the same values. Only float64 has a tolerance: the product's sums are exact, and those of the reference are not."""
+    """Demand the same values.
+
+    Only float64 has a tolerance: the product's sums are exact, and those of the reference are not.
+    """
     assert actual.keys() == expected.keys(), what
     for name, tensor in expected.items():
         tolerance = 1e-11 if tensor.dtype == np.float64 else 0
-        np.testing.assert_allclose(actual[name], tensor, rtol=tolerance, atol=tolerance, err_msg=f"{name} in {what}", strict=True)
+        np.testing.assert_allclose(
+            actual[name],
+            tensor,
+            rtol=tolerance,
+            atol=tolerance,
+            err_msg=f"{name} in {what}",
+            strict=True,
+        )

@@ -1,8 +1,9 @@
 """Run a whole job in one process, deterministically and without waiting.
 
-Engine, runtime, API, aggregator, checkpoints, worker loop, session and client code are the real ones. The harness replaces the clock, the
-thread pools, HTTP and the heartbeat thread. Each worker has a thread, but only one thread runs at a time: a worker hands each request
-to the event loop and sleeps until the loop resumes it.
+Engine, runtime, API, aggregator, checkpoints, worker loop, session and client code are the real
+ones. The harness replaces the clock, the thread pools, HTTP and the heartbeat thread. Each worker
+has a thread, but only one thread runs at a time: a worker hands each request to the event loop and
+sleeps until the loop resumes it.
 """
 
 import asyncio
@@ -47,7 +48,15 @@ from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise
 from fedcore.protocol.auth.keys import coordinator_key, public_text
 from fedcore.protocol.auth.tokens import create_key, create_secret, make_token, read_key
-from fedcore.protocol.messages import COMPRESSION_HEADER, DIGEST_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, NextRequest, UploadReply
+from fedcore.protocol.messages import (
+    COMPRESSION_HEADER,
+    DIGEST_HEADER,
+    NEXT_HEADER,
+    REPORT_HEADER,
+    STEP_SUFFIX,
+    NextRequest,
+    UploadReply,
+)
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LEDGER, MODEL, SUMMARY
 from fedcore.runs.directory import check_same_run, read_end, read_event
@@ -62,7 +71,8 @@ from tests.reference import task
 from tests.reference.jobs import STOP_EARLY, nest, site_key, site_policy
 
 _LONGEST_JOB_SECONDS = 1000
-"""Virtual time. It includes one round timeout, after which a worker that was rejected twice is asked again."""
+"""Virtual time. It includes one round timeout, after which a worker that was rejected twice is
+asked again."""
 _URL = "http://127.0.0.1:1"
 _INJECTED = "an injected failure"
 _owner = ContextVar("owner", default=None)
@@ -71,10 +81,17 @@ _train_simulated = SimulatedClients.train
 
 
 def _train_afresh(clients, order, *rest):
-    """Forget whom a process has trained in an earlier attempt at this round. A client may now decline, or not be sampled."""
+    """Forget whom a process has trained in an earlier attempt at this round.
+
+    A client may now decline, or not be sampled.
+    """
     process = task.process.get()
     trainings = process.record.trainings
-    for key in [key for key, (worker, _) in trainings.items() if (key[1], worker) == (order.round, process._options.index)]:
+    for key in [
+        key
+        for key, (worker, _) in trainings.items()
+        if (key[1], worker) == (order.round, process._options.index)
+    ]:
         del trainings[key]
     return _train_simulated(clients, order, *rest)
 
@@ -92,7 +109,9 @@ def sampling_key(resume):
 
 
 def noise_source(charges, values):
-    """Return the random bytes for the noise of a tensor of this size, when the ledger has this many charges."""
+    """Return the random bytes for the noise of a tensor of this size, when the ledger has this many
+    charges.
+    """
     return np.random.default_rng([charges, values]).bytes
 
 
@@ -142,7 +161,9 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return created
 
     def run_in_executor(self, executor, function, *args):
-        """Take some time before and after the call, so that requests and crashes can fall into it."""
+        """Take some time before and after the call, so that requests and crashes can fall
+        into it.
+        """
 
         async def call():
             await asyncio.sleep(0.01)
@@ -182,7 +203,10 @@ class Killed(BaseException):
 
 
 class WorkerProcess:
-    """One start of a worker. It is also its transport, with the methods of `fedcore.client.transport.http.HttpClient`."""
+    """One start of a worker.
+
+    It is also its transport, with the methods of `fedcore.client.transport.http.HttpClient`.
+    """
 
     def __init__(self, cluster, options):
         self.record = cluster.coordinator.record
@@ -217,7 +241,13 @@ class WorkerProcess:
         signals.stopping.wait = self._pause
         try:
             with suppress(Killed):
-                loop = WorkerLoop(self._options, signals, ReadinessFile(None, 0), transport=self, heartbeat=self._connect)
+                loop = WorkerLoop(
+                    self._options,
+                    signals,
+                    ReadinessFile(None, 0),
+                    transport=self,
+                    heartbeat=self._connect,
+                )
                 loop.run()
         finally:
             self._paused.release()
@@ -244,7 +274,10 @@ class WorkerProcess:
         return self._heartbeat
 
     def train(self, client, work):
-        """Record a training and let its time pass. Return whether the client has trained for this round before."""
+        """Record a training and let its time pass.
+
+        Return whether the client has trained for this round before.
+        """
         repeated = (client, work.round) in self.record.trainings
         self.record.trainings[client, work.round] = self._options.index, work.epochs
         self._heartbeat.work(self._cluster.training_seconds(client, work.round))
@@ -252,7 +285,10 @@ class WorkerProcess:
 
     def call(self, method, params, **_timeouts):
         registers = method in {"fedcore.register", "fedcore.challenge"}
-        return self._await(partial(self._send, registers=registers), lambda api: api.rpc(method, list(params), nullcontext))
+        return self._await(
+            partial(self._send, registers=registers),
+            lambda api: api.rpc(method, list(params), nullcontext),
+        )
 
     def download(self, base, session, into):
         async def get(api):
@@ -267,12 +303,26 @@ class WorkerProcess:
         into.buffer[:], into.received = body, len(body)
 
     def upload(self, round_number, base_id, body, session, headers):
-        return self.upload_part(round_number, base_id, body, session, headers, headers[DIGEST_HEADER], range(body.nbytes))
+        return self.upload_part(
+            round_number,
+            base_id,
+            body,
+            session,
+            headers,
+            headers[DIGEST_HEADER],
+            range(body.nbytes),
+        )
 
     def upload_part(self, round_number, base_id, body, session, headers, digest, part):
         async def put(api, stop=part.stop):
             _authenticate(api, session)
-            given = UploadHeaders(headers.get(REPORT_HEADER, ""), "", headers.get(COMPRESSION_HEADER, ""), digest, part.start)
+            given = UploadHeaders(
+                headers.get(REPORT_HEADER, ""),
+                "",
+                headers.get(COMPRESSION_HEADER, ""),
+                digest,
+                part.start,
+            )
             incoming = await api.begin_upload(session, round_number, base_id, body.nbytes, given)
             if isinstance(incoming, UploadRefusal):
                 if incoming.offset is not None:
@@ -288,10 +338,16 @@ class WorkerProcess:
                 return 204, None
             status, reply = await api.finish_upload(incoming, "")
             if reply.result == "accepted" and NEXT_HEADER in headers:
-                reply = reply.model_copy(update=vars(await api.next_task(session, NextRequest.parse(headers[NEXT_HEADER]))))
+                reply = reply.model_copy(
+                    update=vars(
+                        await api.next_task(session, NextRequest.parse(headers[NEXT_HEADER]))
+                    )
+                )
             return status, UploadReply.from_body(reply.to_body())
 
-        status, reply = self._await(partial(self._send, if_lost=partial(put, stop=part.start + len(part) // 3)), put)
+        status, reply = self._await(
+            partial(self._send, if_lost=partial(put, stop=part.start + len(part) // 3)), put
+        )
         if status not in {201, 204, 409, 413, 422}:
             raise HttpStatusError(status, reply.reason)
         return reply
@@ -316,7 +372,9 @@ def _authenticate(api, session):
 
 def release_locks(state_dir):
     """Close the lock files of a worker, as the end of its process would."""
-    locks = {(status.st_dev, status.st_ino) for status in map(os.stat, Path(state_dir).glob(".*.lock"))}
+    locks = {
+        (status.st_dev, status.st_ino) for status in map(os.stat, Path(state_dir).glob(".*.lock"))
+    }
     for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208 - paths take several times as long
         with suppress(OSError):
             status = os.fstat(descriptor)
@@ -325,7 +383,10 @@ def release_locks(state_dir):
 
 
 class Heartbeat:
-    """Stands in for `HeartbeatThread`. Only training takes time, so the worker's own thread sends the heartbeats during `work`."""
+    """Stands in for `HeartbeatThread`.
+
+    Only training takes time, so the worker's own thread sends the heartbeats during `work`.
+    """
 
     def __init__(self, session, sleep):
         self._session, self._sleep = session, sleep
@@ -383,7 +444,10 @@ class Server:
 
 
 class Cluster:
-    """The coordinator, the workers, and the network between them. It injects the faults and restarts what has crashed."""
+    """The coordinator, the workers, and the network between them.
+
+    It injects the faults and restarts what has crashed.
+    """
 
     def __init__(self, scenario, folder):
         self.coordinator = Server()
@@ -394,12 +458,17 @@ class Cluster:
         self._attempts = defaultdict(lambda: itertools.count(1))
         if "workers.sites" in scenario.spec:
             create_key(folder / "token.key")
-            options["token_key"], self._token_key = folder / "token.key", read_key(folder / "token.key")
+            options["token_key"], self._token_key = (
+                folder / "token.key",
+                read_key(folder / "token.key"),
+            )
         self._options = CoordinatorOptions(**options)
         self._options.run_dir.mkdir(exist_ok=True)
 
     def training_seconds(self, client, round_number):
-        """Return times that differ by less than the default grace period, so that only slow clients miss a round."""
+        """Return times that differ by less than the default grace period, so that only slow clients
+        miss a round.
+        """
         usual = random.Random(f"{self._scenario.seed}:{client}:{round_number}").uniform(0.6, 1.4)
         return usual + self._scenario.faults.slow.get((client, round_number), 0.0)
 
@@ -407,16 +476,27 @@ class Cluster:
         """Run the job to its end, and continue it if the faults have ended it."""
         spec, run_dir = self._scenario.spec, self._options.run_dir
         faults = self._scenario.faults
-        at_first = STOP_EARLY if faults.stops_early else {"rounds": faults.first_rounds} if faults.first_rounds else {}
+        at_first = (
+            STOP_EARLY
+            if faults.stops_early
+            else {"rounds": faults.first_rounds}
+            if faults.first_rounds
+            else {}
+        )
         while True:
-            self._options.job.write_text(json.dumps({"name": "random", "spec": nest(spec | at_first)}))
+            self._options.job.write_text(
+                json.dumps({"name": "random", "spec": nest(spec | at_first)})
+            )
             check_same_run(read_job_input(self._options.job).job, run_dir)
             await self._run_once()
             end = read_end(run_dir)
             if (
                 end is not None
                 and at_first
-                and (end.reason == ("NoImprovement" if faults.stops_early else "Completed") or "needs the metric" in end.message)
+                and (
+                    end.reason == ("NoImprovement" if faults.stops_early else "Completed")
+                    or "needs the metric" in end.message
+                )
             ):
                 at_first = {}
             elif end is None or end.message != _INJECTED:
@@ -424,7 +504,10 @@ class Cluster:
 
     async def _run_once(self):
         coordinator = asyncio.create_task(self._coordinate())
-        workers = [asyncio.create_task(self._supervise(index)) for index in range(self._scenario.spec["workers.replicas"])]
+        workers = [
+            asyncio.create_task(self._supervise(index))
+            for index in range(self._scenario.spec["workers.replicas"])
+        ]
         await asyncio.wait([coordinator], timeout=_LONGEST_JOB_SECONDS)
         await asyncio.wait(workers, timeout=0.1)
         for each in (coordinator, *workers):
@@ -437,7 +520,8 @@ class Cluster:
         server = self.coordinator
 
         async def start():
-            if "coordinator.checkpoint.url" in self._scenario.spec:  # each coordinator runs on a new machine
+            # Each coordinator runs on a new machine.
+            if "coordinator.checkpoint.url" in self._scenario.spec:
                 shutil.rmtree(self._options.run_dir)
                 self._options.run_dir.mkdir()
             coordinator = Coordinator(self._options)
@@ -467,15 +551,28 @@ class Cluster:
             await process.run()
             if not process.killed or asyncio.current_task().cancelling():
                 return
-            await asyncio.sleep(16 if options.site else 0.7)  # a site has no attempts, so its last process must count as lost
+            # A site has no attempts, so its last process must count as lost.
+            await asyncio.sleep(16 if options.site else 0.7)
 
     def _worker_options(self, index, attempt):
         spec = self._scenario.spec
-        options = {"coordinator": _URL, "index": index, "attempt": attempt, "state_dir": self._folder / f"state-{index}"}
+        options = {
+            "coordinator": _URL,
+            "index": index,
+            "attempt": attempt,
+            "state_dir": self._folder / f"state-{index}",
+        }
         if index < len(spec.get("workers.sites", ())):
             key = self._folder / f"site-{index}.key"
-            create_secret(key, site_key(index).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-            options |= {"site": f"site-{index}", "site_key": key, "coordinator_key": public_text(coordinator_key(self._token_key))}
+            create_secret(
+                key,
+                site_key(index).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
+            )
+            options |= {
+                "site": f"site-{index}",
+                "site_key": key,
+                "coordinator_key": public_text(coordinator_key(self._token_key)),
+            }
             options |= {"attempt": 1, "colluding": 0}  # it demands no more than the job does
             options |= {"approve_rollback": self._scenario.faults.approved_rollback}
             if policy := site_policy(self._scenario):
@@ -484,12 +581,17 @@ class Cluster:
         elif self._token_key:
             options["token_file"] = self._folder / f"worker-{index}.token"
             options["token_file"].write_text(make_token(self._token_key, index, attempt))
-        return WorkerOptions(entrypoint=spec.get("task.script.path") or spec["task.entrypoint"], **options)
+        return WorkerOptions(
+            entrypoint=spec.get("task.script.path") or spec["task.entrypoint"], **options
+        )
 
     async def request(self, handle, *, registers=False, if_lost=None):
-        """Deliver a request and its reply, unless a fault prevents it. ``if_lost`` then delivers the beginning of an upload.
+        """Deliver a request and its reply, unless a fault prevents it.
 
-        Registrations are spared: a worker that is still loading is not sampled, so the sample would depend on timing.
+        ``if_lost`` then delivers the beginning of an upload.
+
+        Registrations are spared: a worker that is still loading is not sampled, so the sample would
+        depend on timing.
         """
         server = self.coordinator
         faults, number = self._scenario.faults, None if registers else self.requests
@@ -497,8 +599,11 @@ class Cluster:
         handle = if_lost if number in faults.lost_requests else handle
         if server.api is None or handle is None:
             raise TransientError("connection refused")
-        if number in faults.coordinator_crashes:  # at once, or before, during or after a checkpoint that this request may cause
-            asyncio.get_running_loop().call_later((0, 0.005, 0.015, 0.03)[number % 4], self.coordinator.crash.set)
+        # At once, or before, during or after a checkpoint that this request may cause.
+        if number in faults.coordinator_crashes:
+            asyncio.get_running_loop().call_later(
+                (0, 0.005, 0.015, 0.03)[number % 4], self.coordinator.crash.set
+            )
         if number in faults.failures and _can_fail(server.api._runtime.engine):
             server.api._runtime.handle(EndJob(EndReason.DEADLINE_EXCEEDED, _INJECTED))
         if number in faults.worker_crashes and number % 2:
@@ -517,8 +622,12 @@ class Cluster:
 
 
 def _can_fail(engine):
-    """Once its last round has closed, a job that is told to end succeeds, and waits for no final evaluation."""
-    return engine.stage not in FINAL_STAGES and not (engine.stage is Stage.CLOSING and engine.version == engine.spec.rounds - 1)
+    """Once its last round has closed, a job that is told to end succeeds, and waits for no final
+    evaluation.
+    """
+    return engine.stage not in FINAL_STAGES and not (
+        engine.stage is Stage.CLOSING and engine.version == engine.spec.rounds - 1
+    )
 
 
 def run_job(scenario, folder: Path) -> Record:
@@ -526,20 +635,32 @@ def run_job(scenario, folder: Path) -> Record:
     loop, run_dir, starts = VirtualTimeLoop(), folder / "run", itertools.count()
 
     def add_known_noise(total, *args, **options):
-        return add_noise(total, *args, **options, source=noise_source(len(read_ledger(run_dir / LEDGER)), total.size))
+        return add_noise(
+            total,
+            *args,
+            **options,
+            source=noise_source(len(read_ledger(run_dir / LEDGER)), total.size),
+        )
 
     def close_round(aggregator, version, state, sync, masked=None, close=Aggregator.close):
         if masked is not None:
-            cluster.coordinator.record.cohorts[version] = [list(part.cohort.by_index) for part in masked.parts]
+            cluster.coordinator.record.cohorts[version] = [
+                list(part.cohort.by_index) for part in masked.parts
+            ]
         return close(aggregator, version, state, sync, masked)
 
     with ExitStack() as stack:
         stack.callback(loop.close)
         stack.enter_context(patch.object(Aggregator, "close", close_round))
         stack.enter_context(patch("fedcore.coordinator.main.StrategyProcess", InlineStrategy))
-        stack.enter_context(patch("fedcore.runs.object_storage.bucket.open_store", return_value=MemoryStore()))
         stack.enter_context(
-            patch("fedcore.federation.site.gate.gate.read_approved_files", return_value=ApprovedFiles())
+            patch("fedcore.runs.object_storage.bucket.open_store", return_value=MemoryStore())
+        )
+        stack.enter_context(
+            patch(
+                "fedcore.federation.site.gate.gate.read_approved_files",
+                return_value=ApprovedFiles(),
+            )
         )  # the whole repository
         stack.enter_context(patch.object(time, "monotonic", loop.time))
         for name in ("fsync", "fdatasync"):
@@ -547,18 +668,31 @@ def run_job(scenario, folder: Path) -> Record:
         stack.enter_context(patch.object(ThreadPoolExecutor, "submit", _submit_inline))
         stack.enter_context(patch.object(SimulatedClients, "train", _train_afresh))
         stack.enter_context(patch.object(BaselineTrainer, "compare", _compare_unrecorded))
-        stack.enter_context(patch.object(curator, "secure_bytes", lambda _count: sampling_key(next(starts))))
+        stack.enter_context(
+            patch.object(curator, "secure_bytes", lambda _count: sampling_key(next(starts)))
+        )
         stack.enter_context(patch.object(curator, "add_noise", add_known_noise))
         # The validation sets are so small that the real noise would hide any error.
         stack.enter_context(patch.object(metrics, "add_noise", lambda sums, *_: sums))
-        stack.enter_context(patch("fedcore.privacy.budget.noisy_metrics", lambda *args: metrics.noisy_metrics(*args[:-1], noise=0.0)))
+        stack.enter_context(
+            patch(
+                "fedcore.privacy.budget.noisy_metrics",
+                lambda *args: metrics.noisy_metrics(*args[:-1], noise=0.0),
+            )
+        )
         cluster = Cluster(scenario, folder)
         loop.run_until_complete(cluster.run())
     crashes = scenario.faults.worker_crashes | scenario.faults.coordinator_crashes
-    assert scenario.is_random or all(number < cluster.requests for number in crashes), f"the job had only {cluster.requests} requests"
+    assert scenario.is_random or all(number < cluster.requests for number in crashes), (
+        f"the job had only {cluster.requests} requests"
+    )
     record = cluster.coordinator.record
     record.ledger = read_ledger(run_dir / LEDGER) if (run_dir / LEDGER).exists() else []
-    record.events = [json.loads(line) for line in (run_dir / EVENTS).read_bytes().splitlines(keepends=True) if read_event(line)]
+    record.events = [
+        json.loads(line)
+        for line in (run_dir / EVENTS).read_bytes().splitlines(keepends=True)
+        if read_event(line)
+    ]
     if (run_dir / SUMMARY).exists():
         record.summary = json.loads((run_dir / SUMMARY).read_bytes())
     if (run_dir / MODEL).exists():

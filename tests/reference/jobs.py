@@ -1,7 +1,8 @@
 """Random jobs. A seed determines the job, its task and its faults.
 
-Each field of the job model is either in `OPTIONS` or in `NOT_DRAWN`; test_options.py enforces that. A seeded generator is used instead of
-Hypothesis, because each seed has to begin with its own pair of options for the long run to cover all pairs.
+Each field of the job model is either in `OPTIONS` or in `NOT_DRAWN`; test_options.py enforces that.
+A seeded generator is used instead of Hypothesis, because each seed has to begin with its own pair
+of options for the long run to cover all pairs.
 """
 
 import math
@@ -33,7 +34,12 @@ _STRATEGIES = {
     "tests.reference.strategies:Maximum": [OTHER_REPLIES, EACH_REPLY],
 }
 """The strategies that are drawn, and how their requests differ from plain training."""
-BASE = {"rounds": 3, "workers.replicas": 4, "quorum.percent": 100, "task.entrypoint": "tests.reference.task:AwkwardTask"}
+BASE = {
+    "rounds": 3,
+    "workers.replicas": 4,
+    "quorum.percent": 100,
+    "task.entrypoint": "tests.reference.task:AwkwardTask",
+}
 OPTIONS = {
     "seed": [1, 2**31 - 1],
     "rounds": [1, 5],
@@ -81,7 +87,8 @@ OPTIONS = {
     "privacy.metrics": [True],
     "privacy.revealMetrics": [True],
 }
-"""The values that are drawn for each field. `expand` replaces True for sites, metrics and parameters."""
+"""The values that are drawn for each field. `expand` replaces True for sites, metrics and
+parameters."""
 
 _KUBERNETES = "only the operator reads it"
 _SUPERVISOR = "only a supervisor reads it, and restarts are drawn as faults"
@@ -89,31 +96,54 @@ _LIMIT = "a time limit: it can fail a job, but changes no result"
 NOT_DRAWN = {
     "task.entrypoint": "there is one task",
     **dict.fromkeys(
-        ["task.script.path", "task.script.args", "task.script.processes"], "a script is a process; see tests/integrations/scripts"
+        ["task.script.path", "task.script.args", "task.script.processes"],
+        "a script is a process; see tests/integrations/scripts",
     ),
     "task.parameters": "they carry the traits of the task",
     "strategy.methods": "it only forbids requests; tests/strategy has jobs with other methods",
     "strategy.timeoutSeconds": _LIMIT,
     "task.stallSeconds": "it restarts a process; tests/faults/test_stalls.py compares the bytes",
-    "simulation.batched": "it needs a TorchTask; tests/simulation/test_batched.py compares it with training in turn",
+    "simulation.batched": (
+        "it needs a TorchTask; tests/simulation/test_batched.py compares it with training in turn"
+    ),
     "privacy.delta": "it changes only the noise, which is secret",
-    "task.disclosure": "it selects the bins of an AUC; tests/privacy/secure_aggregation/test_coarse_bins.py has both values",
+    "task.disclosure": (
+        "it selects the bins of an AUC; tests/privacy/secure_aggregation/test_coarse_bins.py has "
+        "both values"
+    ),
     "task.analysis": "it stands for a task and a strategy; see tests/spec/test_analyses.py",
-    **dict.fromkeys(["task.dataset", "task.initialWeightsSha256"], "they decide whether a job is admitted; see tests/federation/site"),
     **dict.fromkeys(
-        ["workers.code.mayDiffer", "project.forSites"], "they decide whether a site starts its workers; see tests/federation/site"
+        ["task.dataset", "task.initialWeightsSha256"],
+        "they decide whether a job is admitted; see tests/federation/site",
+    ),
+    **dict.fromkeys(
+        ["workers.code.mayDiffer", "project.forSites"],
+        "they decide whether a site starts its workers; see tests/federation/site",
     ),
     "workers.maxInitialBytes": "a size limit: it can fail a job, but changes no result",
     "security.tls": "it encrypts connections",
     "metrics.perWorker": "it selects Prometheus metrics",
     "metrics.lingerSeconds": "it applies after the end",
     **dict.fromkeys(
-        ["quorum.roundTimeoutSeconds", "quorum.lossGracePeriodSeconds", "startupDeadlineSeconds", "activeDeadlineSeconds"], _LIMIT
+        [
+            "quorum.roundTimeoutSeconds",
+            "quorum.lossGracePeriodSeconds",
+            "startupDeadlineSeconds",
+            "activeDeadlineSeconds",
+        ],
+        _LIMIT,
     ),
     **dict.fromkeys(["workers.maxRestartsPerWorker", "coordinator.maxRestarts"], _SUPERVISOR),
     "failurePolicy.restartBackoffSeconds": _SUPERVISOR,
     **dict.fromkeys(
-        ["workers.image", "workers.template", "workers.data", "workers.stateClaimTemplate", "workers.stateClaimName"], _KUBERNETES
+        [
+            "workers.image",
+            "workers.template",
+            "workers.data",
+            "workers.stateClaimTemplate",
+            "workers.stateClaimName",
+        ],
+        _KUBERNETES,
     ),
     **{
         f"study.{name}": "it is shown to stewards; see tests/federation/site"
@@ -121,9 +151,16 @@ NOT_DRAWN = {
     },
     **dict.fromkeys(["project.configMaps", "project.sha256", "project.requirements"], _KUBERNETES),
     **dict.fromkeys(["profile", "coordinator.image", "coordinator.template"], _KUBERNETES),
-    **dict.fromkeys(["coordinator.checkpoint.volumeClaimTemplate", "coordinator.checkpoint.claimName"], _KUBERNETES),
-    **dict.fromkeys(["coordinator.checkpoint.whenDeleted", "coordinator.checkpoint.ephemeral"], _KUBERNETES),
-    **dict.fromkeys(["suspend", "resumeCount", "ttlSecondsAfterFinished", "cleanPodPolicy"], _KUBERNETES),
+    **dict.fromkeys(
+        ["coordinator.checkpoint.volumeClaimTemplate", "coordinator.checkpoint.claimName"],
+        _KUBERNETES,
+    ),
+    **dict.fromkeys(
+        ["coordinator.checkpoint.whenDeleted", "coordinator.checkpoint.ephemeral"], _KUBERNETES
+    ),
+    **dict.fromkeys(
+        ["suspend", "resumeCount", "ttlSecondsAfterFinished", "cleanPodPolicy"], _KUBERNETES
+    ),
 }
 """The fields that cannot affect the result, and why."""
 
@@ -148,9 +185,26 @@ _CHANCES = {
     "privacy.revealMetrics": 0.5,
 }
 """How often a field is set, if not in a quarter of the jobs."""
-_TRAIT_CHANCES = {"large": 0.1, "empty": 0.3, "oversized": 0.2, "miscounts": 0.25, "diverges": 0.3, "fails-evaluation": 0.3}
-_PARAMETERS = {"learningRate": "0.3", "momentum": "0.5", "beta1": "0.6", "beta2": "0.7", "tau": "0.1"}
-_STOPS_ON_TEST_SET = [("workers.evaluators", 1), ("evaluation.metric", "test_loss"), ("evaluation.patience", 1)]
+_TRAIT_CHANCES = {
+    "large": 0.1,
+    "empty": 0.3,
+    "oversized": 0.2,
+    "miscounts": 0.25,
+    "diverges": 0.3,
+    "fails-evaluation": 0.3,
+}
+_PARAMETERS = {
+    "learningRate": "0.3",
+    "momentum": "0.5",
+    "beta1": "0.6",
+    "beta2": "0.7",
+    "tau": "0.1",
+}
+_STOPS_ON_TEST_SET = [
+    ("workers.evaluators", 1),
+    ("evaluation.metric", "test_loss"),
+    ("evaluation.patience", 1),
+]
 _MASKED_TRIO = [("workers.replicas", 3), ("security.secureAggregation.mode", "required")]
 STOP_EARLY = {"evaluation.patience": 1, "evaluation.minDelta": 1e9}
 SETTINGS = [(path, value) for path, values in OPTIONS.items() for value in values]
@@ -197,7 +251,9 @@ def site_key(index):
 
 
 def site_policy(scenario):
-    """Return a policy that grants exactly the job's rounds, or None if a policy may stop the job or change its result."""
+    """Return a policy that grants exactly the job's rounds, or None if a policy may stop the job or
+    change its result.
+    """
     spec = scenario.spec
     if spec.get("task.entrypoint") != BASE["task.entrypoint"]:
         return None
@@ -206,13 +262,19 @@ def site_policy(scenario):
         "a limit would measure a masked update": job.secure and "aggregation.maxNorm" in spec,
         "each reply needs the level detailed": job.strategy == "Maximum",
         "the gate sends the registered counts": "fewer-samples" in traits,
-        "an update that has left is not trained again": "diverges-once" in traits and not job.secure,
+        "an update that has left is not trained again": "diverges-once" in traits
+        and not job.secure,
         "three failures need an approval": job.secure and traits & {"diverges", "fails-evaluation"},
-        "so does an aborted round that opens again after the final evaluation": job.private and scenario.faults.coordinator_crashes,
+        "so does an aborted round that opens again after the final evaluation": job.private
+        and scenario.faults.coordinator_crashes,
     }
     if any(obstacles.values()):
         return None
-    rule = {"name": "random", "entrypoint": spec["task.entrypoint"], "parameters": spec["task.parameters"]}
+    rule = {
+        "name": "random",
+        "entrypoint": spec["task.entrypoint"],
+        "parameters": spec["task.parameters"],
+    }
     return {
         "datasets": {"all": {"minCount": 1, "allow": spec.get("task.disclosure", "aggregate")}},
         "jobs": [rule | {"limits": {"epochs": 1000, "rounds": job.rounds}}],
@@ -225,18 +287,27 @@ def expand(options):
     spec = BASE | options
     if spec.get("workers.sites"):  # the last worker is the organiser's
         indexes = range(max(spec["workers.replicas"] - 1, 1))
-        spec["workers.sites"] = [{"name": f"site-{i}", "indexes": str(i), "publicKey": public_text(site_key(i))} for i in indexes]
+        spec["workers.sites"] = [
+            {"name": f"site-{i}", "indexes": str(i), "publicKey": public_text(site_key(i))}
+            for i in indexes
+        ]
     trainers = spec["workers.replicas"]
     spec["workers.replicas"] += spec.get("workers.evaluators", 0)
     if spec.get("strategy.parameters") is True:
         spec["strategy.parameters"] = {"scale": "3"}
     if spec.get("privacy.metrics"):
-        spec["privacy.metrics"] = [{"name": "loss", "min": -1.0, "max": 9.0}, {"name": "auc", "max": 1.0}, {"name": "unknown", "max": 1.0}]
+        spec["privacy.metrics"] = [
+            {"name": "loss", "min": -1.0, "max": 9.0},
+            {"name": "auc", "max": 1.0},
+            {"name": "unknown", "max": 1.0},
+        ]
     algorithm, tuned = spec.get("aggregation.algorithm"), spec.pop("aggregation.parameters", False)
     optimizer = OPTIMIZERS.get(spec.get("aggregation.serverOptimizer"), ())
     parameters = {name: _PARAMETERS[name] for name in optimizer} if tuned else {}
     if algorithm == "trimmedmean":  # the defaults need nine updates
-        parameters |= {"trim": "0.34"} if trainers > 4 and not tuned else {"trim": "0.34", "group": "1"}
+        parameters |= (
+            {"trim": "0.34"} if trainers > 4 and not tuned else {"trim": "0.34", "group": "1"}
+        )
     return spec | {"aggregation.parameters": parameters}
 
 
@@ -257,22 +328,42 @@ def is_accepted(options):
         spec = Spec.model_validate(nest(expand(options)))
     except ValidationError:
         return False
-    requests = _STRATEGIES.get(options.get("strategy.entrypoint"), [])  # the job would fail at the first one that is refused
+    # The job would fail at the first one that is refused.
+    requests = _STRATEGIES.get(options.get("strategy.entrypoint"), [])
     return not any(str(option) in spec.step_order.refused_requests for option in requests)
 
 
 def complete(pair):
-    """Return accepted options that include a pair and at most one more setting, if necessary with what those depend on; or None."""
-    sizes = [], [("workers.replicas", 3)], [("workers.replicas", 6)], [("evaluation.metric", "loss")], _STOPS_ON_TEST_SET, _MASKED_TRIO
-    candidates = (dict([*size, *more, *pair]) for size in sizes for more in [(), *((setting,) for setting in SETTINGS)])
+    """Return accepted options that include a pair and at most one more setting, if necessary with
+    what those depend on; or None.
+    """
+    sizes = (
+        [],
+        [("workers.replicas", 3)],
+        [("workers.replicas", 6)],
+        [("evaluation.metric", "loss")],
+        _STOPS_ON_TEST_SET,
+        _MASKED_TRIO,
+    )
+    candidates = (
+        dict([*size, *more, *pair])
+        for size in sizes
+        for more in [(), *((setting,) for setting in SETTINGS)]
+    )
     return next(filter(is_accepted, candidates), None)
 
 
 def draw_options(seed):
-    """Begin with this seed's pair of settings, then add random ones unless the job model refuses them."""
+    """Begin with this seed's pair of settings, then add random ones unless the job model refuses
+    them.
+    """
     generator = random.Random(f"options:{seed}")
     options = complete(PAIRS[seed % len(PAIRS)]) or {}
-    wanted = [(path, generator.choice(values)) for path, values in OPTIONS.items() if generator.random() < _CHANCES.get(path, 0.25)]
+    wanted = [
+        (path, generator.choice(values))
+        for path, values in OPTIONS.items()
+        if generator.random() < _CHANCES.get(path, 0.25)
+    ]
     generator.shuffle(wanted)
     for path, value in wanted * 2:  # twice, because some depend on others
         if path not in options and is_accepted(options | {path: value}):
@@ -290,7 +381,9 @@ def draw(seed):
     spec = expand(draw_options(seed))
     job = Job(spec)
     traits = {trait for trait in TRAITS if generator.random() < (_TRAIT_CHANCES.get(trait, 0.5))}
-    needed = 1 if job.simulated else max(required_updates(spec), job.min_cohort if job.secure else 1)
+    needed = (
+        1 if job.simulated else max(required_updates(spec), job.min_cohort if job.secure else 1)
+    )
     if job.per_round <= needed:  # no client can be spared
         traits -= (
             {"empty", "diverges"}
@@ -302,7 +395,10 @@ def draw(seed):
         traits -= {"miscounts"}
     if job.simulated and "diverges-once" in traits:  # a simulated client has no second try
         traits ^= {"diverges-once"}
-    parameters = {"traits": " ".join(sorted(traits)), "odd": f"{generator.randrange(job.clients)} of {job.clients}"}
+    parameters = {
+        "traits": " ".join(sorted(traits)),
+        "odd": f"{generator.randrange(job.clients)} of {job.clients}",
+    }
     if job.client_private:
         parameters["untrained"] = "constant"
     if job.private or "workers.sites" in spec:
@@ -310,18 +406,34 @@ def draw(seed):
     faults = Faults()
     if generator.random() < 0.6:
         requests = spec["workers.replicas"] * (3 + job.rounds * (5 if job.secure else 1))
-        for kind in (faults.lost_requests, faults.lost_replies, faults.worker_crashes, faults.coordinator_crashes):
-            kind.update(generator.randrange(requests) for _ in range(generator.choice([0, 0, 1, 2])))
+        for kind in (
+            faults.lost_requests,
+            faults.lost_replies,
+            faults.worker_crashes,
+            faults.coordinator_crashes,
+        ):
+            kind.update(
+                generator.randrange(requests) for _ in range(generator.choice([0, 0, 1, 2]))
+            )
         for _ in range(generator.choice([0, 1, 2])):
-            faults.slow[generator.randrange(job.clients), generator.randint(1, job.rounds)] = generator.choice([2.0, 3.0, 12.0])
+            faults.slow[generator.randrange(job.clients), generator.randint(1, job.rounds)] = (
+                generator.choice([2.0, 3.0, 12.0])
+            )
     if generator.random() < 0.1:  # a client that is always slow
         index = generator.randrange(job.clients)
         faults.slow |= {(index, number): 2.2 for number in range(1, job.rounds + 1)}
     if generator.random() < 0.15:
-        faults.failures = {generator.randrange(spec["workers.replicas"] * job.rounds * (8 if job.secure else 2))}
-    if not (job.private or job.client_private or spec.keys() & {"evaluation.target", "evaluation.patience"}):
+        faults.failures = {
+            generator.randrange(spec["workers.replicas"] * job.rounds * (8 if job.secure else 2))
+        }
+    if not (
+        job.private
+        or job.client_private
+        or spec.keys() & {"evaluation.target", "evaluation.patience"}
+    ):
         if generator.random() < 0.2:
             faults.first_rounds = generator.randrange(job.rounds)
-        elif spec.get("evaluation.metric") == "loss" and "workers.sites" not in spec:  # sites would have to approve it
+        elif spec.get("evaluation.metric") == "loss" and "workers.sites" not in spec:
+            # Sites would have to approve it.
             faults.stops_early = is_accepted(draw_options(seed) | STOP_EARLY)
     return Scenario(seed, spec | {"task.parameters": parameters}, faults, is_random=True)

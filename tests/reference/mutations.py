@@ -1,6 +1,8 @@
-"""Measure how much the random jobs detect: ``python -m tests.reference.mutations`` puts former bugs back, one at a time.
+"""Measure how much the random jobs detect: ``python -m tests.reference.mutations`` puts former bugs
+back, one at a time.
 
-Each bug goes into a temporary copy of the package, and the jobs of ``make test`` run until one of them differs from the reference.
+Each bug goes into a temporary copy of the package, and the jobs of ``make test`` run until one of
+them differs from the reference.
 """
 
 import sys
@@ -17,7 +19,10 @@ MUTATIONS = {
     "tensors arrive in the order of the file": (
         "aggregation/tensors/weights_file.py",
         "self._array(self._layout.tensor(name)) for name in self._layout.names}",
-        "self._array(self._layout.tensor(name)) for name in (tensor.name for tensor in self._layout.tensors)}",
+        (
+            "self._array(self._layout.tensor(name)) for name in (tensor.name for tensor in "
+            "self._layout.tensors)}"
+        ),
     ),
     "a rejected update leaves its client state behind": (
         "client/lifecycle.py",
@@ -25,14 +30,26 @@ MUTATIONS = {
         "discard_after(order.round)",
     ),
     "a restarted task draws another data split": ("client/task_runner.py", ", seeding:", ":"),
-    "a start file loses the roles of the task": ("coordinator/startup.py", "    if task.roles:", "    if False:"),
+    "a start file loses the roles of the task": (
+        "coordinator/startup.py",
+        "    if task.roles:",
+        "    if False:",
+    ),
     "a simulation process evaluates only if its first client does": (
         "simulation/runner.py",
         "first.tasks | {TaskKind.EVALUATE}",
         "first.tasks",
     ),
-    "an empty simulated client ends its process": ("simulation/runner.py", "except EmptyClientError:", "except ():"),
-    "a metric that has failed at one client is the mean of the others": ("metrics/pooling.py", "one.failed if one.samples else ()", "()"),
+    "an empty simulated client ends its process": (
+        "simulation/runner.py",
+        "except EmptyClientError:",
+        "except ():",
+    ),
+    "a metric that has failed at one client is the mean of the others": (
+        "metrics/pooling.py",
+        "one.failed if one.samples else ()",
+        "()",
+    ),
     "simulated clients lose their personal layers": (
         "simulation/runner.py",
         "        self._trained_round = order.round\n",
@@ -54,7 +71,9 @@ for seed in {QUICK_RUN}:
 
 
 def find(file, correct, wrong):
-    """Return the first difference that the random jobs show after a replacement, or an empty string."""
+    """Return the first difference that the random jobs show after a replacement, or an empty
+    string.
+    """
     return run_mutated([(file, correct, wrong)], _FIRST_DIFFERENCE)
 
 

@@ -1,4 +1,7 @@
-"""Random jobs that once differed from the reference. They are written out, because a seed draws another job when the options change."""
+"""Random jobs that once differed from the reference.
+
+They are written out, because a seed draws another job when the options change.
+"""
 
 from tests.reference.jobs import Faults, Scenario, expand
 
@@ -24,11 +27,16 @@ REGRESSIONS = [
             "security.secureAggregation.colluding": 2,
             "aggregation.parameters": {},
             "task.parameters": {
-                "traits": "buffers dtypes empty fails-evaluation fewer-samples mutating-evaluate outlier personal",
+                "traits": (
+                    "buffers dtypes empty fails-evaluation fewer-samples mutating-evaluate "
+                    "outlier personal"
+                ),
                 "odd": "0 of 4",
             },
         },
-        Faults(lost_requests={14}, coordinator_crashes={10, 11}, slow={(0, 1): 2.2}, stops_early=True),
+        Faults(
+            lost_requests={14}, coordinator_crashes={10, 11}, slow={(0, 1): 2.2}, stops_early=True
+        ),
         is_random=True,
     ),
     Scenario(
@@ -51,7 +59,10 @@ REGRESSIONS = [
             "evaluation.everyRounds": 0,
             "aggregation.parameters": {},
             "task.parameters": {
-                "traits": "buffers diverges-once dtypes fails-evaluation fewer-samples nan-metric no-validation outlier statistics",
+                "traits": (
+                    "buffers diverges-once dtypes fails-evaluation fewer-samples nan-metric "
+                    "no-validation outlier statistics"
+                ),
                 "odd": "1 of 4",
                 "secret": "seeds",
             },
@@ -77,7 +88,9 @@ REGRESSIONS = [
             "workload.epochs": 2.0,
             "aggregation.parameters": {},
             "task.parameters": {
-                "traits": "buffers fewer-samples mutating-evaluate no-validation oversized personal",
+                "traits": (
+                    "buffers fewer-samples mutating-evaluate no-validation oversized personal"
+                ),
                 "odd": "0 of 4",
                 "secret": "seeds",
             },
@@ -104,7 +117,12 @@ REGRESSIONS = [
             "evaluation.mode": "min",
             "evaluation.minDelta": 3.0,
             "aggregation.parameters": {},
-            "task.parameters": {"traits": "buffers fewer-samples mutating-evaluate nan-metric no-validation statistics", "odd": "5 of 9"},
+            "task.parameters": {
+                "traits": (
+                    "buffers fewer-samples mutating-evaluate nan-metric no-validation statistics"
+                ),
+                "odd": "5 of 9",
+            },
         },
         Faults(lost_requests={9}, coordinator_crashes={0, 19}, slow={(3, 2): 2.0}),
         is_random=True,
@@ -130,7 +148,11 @@ REGRESSIONS = [
             "privacy.epsilon": 0.5,
             "aggregation.serverOptimizer": "fedadam",
             "aggregation.parameters": {},
-            "task.parameters": {"traits": "dtypes fewer-samples mutating-evaluate statistics", "odd": "1 of 4", "secret": "seeds"},
+            "task.parameters": {
+                "traits": "dtypes fewer-samples mutating-evaluate statistics",
+                "odd": "1 of 4",
+                "secret": "seeds",
+            },
         }
         | _SITES,
         Faults(slow={(1, 1): 2.2, (1, 2): 2.2, (1, 3): 2.2}),
@@ -151,7 +173,10 @@ REGRESSIONS = [
             "coordinator.checkpoint.keep": 2,
             "aggregation.parameters": {},
             "task.parameters": {
-                "traits": "buffers diverges-once dtypes fewer-samples mutating-evaluate nan-metric outlier",
+                "traits": (
+                    "buffers diverges-once dtypes fewer-samples mutating-evaluate nan-metric "
+                    "outlier"
+                ),
                 "odd": "3 of 4",
                 "secret": "seeds",
             },
@@ -176,7 +201,10 @@ REGRESSIONS = [
             "security.secureAggregation.minimumCohort": 4,
             "aggregation.parameters": {},
             "task.parameters": {
-                "traits": "buffers diverges-once fails-evaluation fewer-samples global-random no-validation personal statistics",
+                "traits": (
+                    "buffers diverges-once fails-evaluation fewer-samples global-random "
+                    "no-validation personal statistics"
+                ),
                 "odd": "2 of 4",
                 "secret": "seeds",
             },
@@ -205,7 +233,9 @@ REGRESSIONS = [
             "task.initialWeights": "start.safetensors",
             "aggregation.parameters": {"learningRate": "0.3", "beta1": "0.6", "tau": "0.1"},
             "task.parameters": {
-                "traits": "diverges-once dtypes fails-evaluation global-random no-validation statistics",
+                "traits": (
+                    "diverges-once dtypes fails-evaluation global-random no-validation statistics"
+                ),
                 "odd": "3 of 4",
                 "secret": "seeds",
             },
@@ -231,8 +261,18 @@ REGRESSIONS = [
             "evaluation.everyRounds": 0,
             "workload.epochs": 2.0,
             "evaluation.metric": "auc",
-            "aggregation.parameters": {"learningRate": "0.3", "beta1": "0.6", "beta2": "0.7", "tau": "0.1"},
-            "task.parameters": {"traits": "diverges-once fails-evaluation fewer-samples mutating-evaluate statistics", "odd": "0 of 4"},
+            "aggregation.parameters": {
+                "learningRate": "0.3",
+                "beta1": "0.6",
+                "beta2": "0.7",
+                "tau": "0.1",
+            },
+            "task.parameters": {
+                "traits": (
+                    "diverges-once fails-evaluation fewer-samples mutating-evaluate statistics"
+                ),
+                "odd": "0 of 4",
+            },
         },
         Faults(lost_requests={20}, lost_replies={18, 5}, slow={(0, 1): 12.0}),
         is_random=True,
@@ -244,7 +284,9 @@ REGRESSIONS = [
             "workers.replicas": 6,
             "quorum.percent": 100,
             "task.entrypoint": "tests.reference.task:AwkwardTask",
-            "workers.sites": expand({"workers.sites": True, "workers.replicas": 6})["workers.sites"],
+            "workers.sites": expand({"workers.sites": True, "workers.replicas": 6})[
+                "workers.sites"
+            ],
             "evaluation.metric": "loss",
             "aggregation.maxNorm": 8.0,
             "transport.download": "int8",
@@ -257,8 +299,10 @@ REGRESSIONS = [
             "quorum.workersPerRound": 3,
             "aggregation.parameters": {},
             "task.parameters": {
-                "traits": "buffers dtypes fails-evaluation fewer-samples global-random mutating-evaluate nan-metric "
-                "no-validation statistics",
+                "traits": (
+                    "buffers dtypes fails-evaluation fewer-samples global-random "
+                    "mutating-evaluate nan-metric no-validation statistics"
+                ),
                 "odd": "3 of 6",
                 "secret": "seeds",
             },

@@ -1,6 +1,9 @@
-"""The task of the random jobs. It learns nothing, but all that it is given affects its update, so a wrong input changes the model.
+"""The task of the random jobs.
 
-``parameters["traits"]`` lists its awkward habits, and ``parameters["odd"]`` names the client that has the rare ones.
+It learns nothing, but all that it is given affects its update, so a wrong input changes the model.
+
+``parameters["traits"]`` lists its awkward habits, and ``parameters["odd"]`` names the client that
+has the rare ones.
 """
 
 import math
@@ -21,8 +24,12 @@ TRAITS = {
     "personal": "keeps a personal layer in context.state, and changes it in evaluate too",
     "global-random": "draws its data split and its noise from the global generators",
     "mutating-evaluate": "overwrites the weights that it evaluates",
-    "nan-metric": "every third client has a metric that is undefined, and a training loss that is NaN",
-    "statistics": "returns pooled metrics, for which client 1 has only one class, and a training metric",
+    "nan-metric": (
+        "every third client has a metric that is undefined, and a training loss that is NaN"
+    ),
+    "statistics": (
+        "returns pooled metrics, for which client 1 has only one class, and a training metric"
+    ),
     "no-validation": "client 0 has no validation data",
     "fewer-samples": "trains on fewer samples than it has registered",
     "empty": "the odd client has no samples",
@@ -31,25 +38,41 @@ TRAITS = {
     "diverges": "the odd client returns NaN in round 2, whenever it trains",
     "outlier": "the odd client takes a huge step in round 2",
     "diverges-once": "the odd client returns NaN the first time that it trains in round 2",
-    "fails-evaluation": "on the data of client 2, about half of all models have an infinite loss and predictions that are NaN",
+    "fails-evaluation": (
+        "on the data of client 2, about half of all models have an infinite loss and predictions "
+        "that are NaN"
+    ),
 }
 SAMPLES = (12, 137, 5, 41, 1, 23, 60, 9, 30)
 
 process = ContextVar("process", default=None)
-"""The worker process that runs the task; None in the reference model, and while a baseline is trained."""
+"""The worker process that runs the task; None in the reference model, and while a baseline is
+trained."""
 
 
 def make_weights(traits, seed):
     """Return tensors whose order is neither alphabetical nor by dtype."""
     shapes = {"layer10": ((3, 2), np.float32), "layer2": ((3,), np.float32)}
     if "dtypes" in traits:
-        shapes |= {"half": ((3,), np.float16), "double": ((2, 2), np.float64), "bytes": ((3,), np.uint8)}
+        shapes |= {
+            "half": ((3,), np.float16),
+            "double": ((2, 2), np.float64),
+            "bytes": ((3,), np.uint8),
+        }
     if "buffers" in traits:
-        shapes |= {"variance": ((3,), np.float32), "frozen": ((2,), np.float32), "batches": ((1,), np.int64), "mask": ((3,), bool)}
+        shapes |= {
+            "variance": ((3,), np.float32),
+            "frozen": ((2,), np.float32),
+            "batches": ((1,), np.int64),
+            "mask": ((3,), bool),
+        }
     if "large" in traits:
         shapes["embedding"] = ((103, 10), np.float32)
     generator = np.random.default_rng(seed)
-    return {name: generator.uniform(0, 2, shape).astype(dtype) for name, (shape, dtype) in shapes.items()}
+    return {
+        name: generator.uniform(0, 2, shape).astype(dtype)
+        for name, (shape, dtype) in shapes.items()
+    }
 
 
 class AwkwardTask:
@@ -76,7 +99,11 @@ class AwkwardTask:
 
     def eval_samples(self):
         is_empty = not self.context.evaluate_only and not self.samples()
-        return 0 if is_empty or (self.index == 0 and "no-validation" in self.traits) else 3 + 2 * self.index
+        return (
+            0
+            if is_empty or (self.index == 0 and "no-validation" in self.traits)
+            else 3 + 2 * self.index
+        )
 
     def private_batch_size(self):
         return 1000 if self.context.private else 0
@@ -91,17 +118,34 @@ class AwkwardTask:
         return make_weights(self.traits, seed)
 
     def roles(self):
-        if self.context.parameters.get("untrained") == "constant":  # they still change, but the changes must not count
-            return dict.fromkeys({"variance", "batches", "mask", "frozen", "bytes"} & make_weights(self.traits, 0).keys(), "constant")
+        # They still change, but the changes must not count.
+        if self.context.parameters.get("untrained") == "constant":
+            return dict.fromkeys(
+                {"variance", "batches", "mask", "frozen", "bytes"}
+                & make_weights(self.traits, 0).keys(),
+                "constant",
+            )
         return (
-            {"variance": "statistic", "batches": "statistic", "mask": "statistic", "frozen": "constant"} if "buffers" in self.traits else {}
+            {
+                "variance": "statistic",
+                "batches": "statistic",
+                "mask": "statistic",
+                "frozen": "constant",
+            }
+            if "buffers" in self.traits
+            else {}
         )
 
     def train(self, weights, work):
         generator, state = np.random.default_rng(work.seed), self.context.state
-        # A secret seed also depends on the epochs, which may differ when a round is repeated: equal noise on two inputs would cancel.
+        # A secret seed also depends on the epochs, which may differ when a round is repeated: equal
+        # noise on two inputs would cancel.
         inputs = [work.epochs] if current_secret() and current_secret().always else []
-        shift = self.split + self._draw("train", work.round, *inputs) + (self.context.replicas + self.context.seed % 7) / 10
+        shift = (
+            self.split
+            + self._draw("train", work.round, *inputs)
+            + (self.context.replicas + self.context.seed % 7) / 10
+        )
         shift += work.config.get("shift", 0.0)  # see strategies.py
         shift += float(np.sum(work.extra.get("pull", 0.0)))
         if "visits" in work.extra:
@@ -124,15 +168,32 @@ class AwkwardTask:
             elif tensor.dtype.kind != "f":
                 tensor[...] = tensor + generator.integers(0, 4, tensor.shape)
             elif name != "frozen":
-                step = np.sin(shift + position + generator.random(tensor.shape) + 0.1 * tensor.astype(np.float64))
-                weights[name] = (tensor + rate * step / (20 if name == "embedding" else 1)).astype(tensor.dtype)
+                step = np.sin(
+                    shift
+                    + position
+                    + generator.random(tensor.shape)
+                    + 0.1 * tensor.astype(np.float64)
+                )
+                weights[name] = (tensor + rate * step / (20 if name == "embedding" else 1)).astype(
+                    tensor.dtype
+                )
         repeated = process.get() is None or process.get().train(self.index, work)
-        if self._misbehaves("diverges", work) or (self._misbehaves("diverges-once", work) and not repeated):
+        if self._misbehaves("diverges", work) or (
+            self._misbehaves("diverges-once", work) and not repeated
+        ):
             weights["layer2"][0] = math.nan
             if "personal" in self.traits:
                 state["head"][:] = math.nan
-        samples = max(self.samples() - work.round, 1) if "fewer-samples" in self.traits else self.samples()
-        others = {"sharpness": None if self.index == 2 else math.sin(shift)} if "statistics" in self.traits else {}
+        samples = (
+            max(self.samples() - work.round, 1)
+            if "fewer-samples" in self.traits
+            else self.samples()
+        )
+        others = (
+            {"sharpness": None if self.index == 2 else math.sin(shift)}
+            if "statistics" in self.traits
+            else {}
+        )
         weights |= {"visits": np.array([self.index, 1])} if "visits" in work.extra else {}
         return Trained(weights, samples, self._or_nan(math.cos(shift)), others)
 
@@ -142,7 +203,10 @@ class AwkwardTask:
         score = (
             self.split
             + self.index
-            + sum(position * float(tensor.mean(dtype=np.float64)) for position, tensor in enumerate(weights.values(), 1))
+            + sum(
+                position * float(tensor.mean(dtype=np.float64))
+                for position, tensor in enumerate(weights.values(), 1)
+            )
         )
         if "global-random" in self.traits:
             noise = random.random() + np.random.random()  # noqa: NPY002 - the global generator is the point
@@ -153,27 +217,41 @@ class AwkwardTask:
         if "mutating-evaluate" in self.traits:
             for tensor in weights.values():
                 tensor[...] = 0
-        self.predictions = self._predict(score) if "statistics" in self.traits and not self.context.private else {}
+        self.predictions = (
+            self._predict(score) if "statistics" in self.traits and not self.context.private else {}
+        )
         auc = None if math.isnan(self._or_nan(0.0)) else math.sin(score)
         if "fails-evaluation" in self.traits and self.index == 2 and math.sin(40 * score) > 0:
             score = -math.inf
-            self.predictions = {name: pairs * [1, math.nan] for name, pairs in self.predictions.items()}
+            self.predictions = {
+                name: pairs * [1, math.nan] for name, pairs in self.predictions.items()
+            }
         pooled = {
-            name: getattr(metrics, name)(*pairs.T, **({} if name == "rmse" else {"from_logits": True}))
+            name: getattr(metrics, name)(
+                *pairs.T, **({} if name == "rmse" else {"from_logits": True})
+            )
             for name, pairs in self.predictions.items()
         }
         return Evaluated(self.eval_samples(), {"loss": score, "auc": auc, **pooled})
 
     def _predict(self, score):
-        """Return targets and predictions as two columns, by metric. Distinct logits are so far apart that no histogram bin has two."""
+        """Return targets and predictions as two columns, by metric.
+
+        Distinct logits are so far apart that no histogram bin has two.
+        """
         steps = np.arange(3 * self.eval_samples())
         labels = (steps % 3 == 0) & (self.index != 1)
         logits = np.rint(8 * np.sin(score + steps) + 4 * labels - self.index) / 4
         return dict.fromkeys(("roc_auc", "f1", "rmse"), np.stack([labels, logits], axis=1))
 
     def evaluate_records(self, weights):
-        values = {name: math.nan if value is None else value for name, value in self.evaluate(weights).metrics.items()}
-        return {name: value + np.linspace(-1, 1, self.eval_samples()) for name, value in values.items()}
+        values = {
+            name: math.nan if value is None else value
+            for name, value in self.evaluate(weights).metrics.items()
+        }
+        return {
+            name: value + np.linspace(-1, 1, self.eval_samples()) for name, value in values.items()
+        }
 
     def accepted(self, round_number):
         if process.get() is not None:
@@ -181,10 +259,17 @@ class AwkwardTask:
 
     def finish(self, weights):
         state = {name: array.copy() for name, array in self.context.state.items()}
-        process.get().record.finished[self.index] = {name: tensor.copy() for name, tensor in weights.items()}, state
+        process.get().record.finished[self.index] = (
+            {name: tensor.copy() for name, tensor in weights.items()},
+            state,
+        )
 
     def _draw(self, purpose, round_number, *inputs):
-        """Use the global generators. If their seed is secret, the numbers are only recorded, since the reference cannot know them."""
+        """Use the global generators.
+
+        If their seed is secret, the numbers are only recorded, since the reference cannot know
+        them.
+        """
         if "global-random" not in self.traits:
             return 0.0
         value = random.random() + np.random.random()  # noqa: NPY002 - the global generator is the point

@@ -1,4 +1,7 @@
-"""Random jobs give the result of the reference model. ``python -m tests.reference SEED`` replays one."""
+"""Random jobs give the result of the reference model.
+
+``python -m tests.reference SEED`` replays one.
+"""
 
 import pytest
 
@@ -49,7 +52,11 @@ def test_each_former_bug_can_still_be_put_back():
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["off", "required"])
 def test_a_worker_that_is_always_slow_counts_in_every_round_if_it_cannot_be_given_less_work(mode):
-    options = {"quorum.percent": 75, "workload.minEpochs": 1.0, "security.secureAggregation.mode": mode}
+    options = {
+        "quorum.percent": 75,
+        "workload.minEpochs": 1.0,
+        "security.secureAggregation.mode": mode,
+    }
     spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}}
     record = check(Scenario(0, spec, Faults(slow={(3, number): 30.0 for number in (1, 2, 3)})))
     assert record.accepted[3] == {1, 2, 3}
@@ -57,7 +64,11 @@ def test_a_worker_that_is_always_slow_counts_in_every_round_if_it_cannot_be_give
 
 @pytest.mark.slow
 def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_stop():
-    options = {"security.secureAggregation.mode": "required", "evaluation.metric": "loss", "evaluation.target": 1e9}
+    options = {
+        "security.secureAggregation.mode": "required",
+        "evaluation.metric": "loss",
+        "evaluation.target": 1e9,
+    }
     spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}}
     for request in range(25, 32):
         check(Scenario(0, spec, Faults(coordinator_crashes={request})))
@@ -66,7 +77,9 @@ def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_
 @pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.parametrize("killed_at", [5, 10, 15, 20])
-def test_diloco_with_int8_clipping_and_baselines_equals_the_reference_after_the_coordinator_is_killed(killed_at):
+def test_diloco_with_int8_clipping_and_baselines_is_exact_after_the_coordinator_is_killed(
+    killed_at,
+):
     options = {
         "strategy.entrypoint": "fedcore.cli.templates.diloco.task:DiLoCo",
         "rounds": 5,
@@ -92,17 +105,35 @@ def test_diloco_with_int8_clipping_and_baselines_equals_the_reference_after_the_
     ],
     ids=["config and baselines", "config and simulated baselines", "extra"],
 )
-def test_requests_with_arguments_equal_the_reference_after_the_coordinator_is_killed(strategy, options, killed_at):
-    compressed = {"rounds": 5, "transport.upload": "int8", "transport.download": "int8", "aggregation.clipNorm": 0.4}
-    spec = expand({"strategy.entrypoint": f"tests.reference.strategies:{strategy}", **compressed, **options})
+def test_requests_with_arguments_equal_the_reference_after_the_coordinator_is_killed(
+    strategy, options, killed_at
+):
+    compressed = {
+        "rounds": 5,
+        "transport.upload": "int8",
+        "transport.download": "int8",
+        "aggregation.clipNorm": 0.4,
+    }
+    spec = expand(
+        {"strategy.entrypoint": f"tests.reference.strategies:{strategy}", **compressed, **options}
+    )
     spec["task.parameters"] = {"traits": "buffers dtypes large personal", "odd": ""}
-    assert check(Scenario(0, spec, Faults(coordinator_crashes={killed_at}))).events[-1]["resume"] == 1
+    assert (
+        check(Scenario(0, spec, Faults(coordinator_crashes={killed_at}))).events[-1]["resume"] == 1
+    )
 
 
 @pytest.mark.slow
 def test_a_job_with_crashes_replays_from_its_seed():
-    scenario = next(one for one in map(draw, SHORT_RUN) if one.faults.coordinator_crashes and one.faults.worker_crashes)
+    scenario = next(
+        one
+        for one in map(draw, SHORT_RUN)
+        if one.faults.coordinator_crashes and one.faults.worker_crashes
+    )
     varying = {"time", "opened_at", "run_id"}
-    first, second = ([{key: event[key] for key in event.keys() - varying} for event in run(scenario)[0].events] for _ in range(2))
+    first, second = (
+        [{key: event[key] for key in event.keys() - varying} for event in run(scenario)[0].events]
+        for _ in range(2)
+    )
     assert first == second
     assert first[-1]["resume"] > 0

@@ -1,4 +1,6 @@
-"""The number of requests in a round of a small model, and responses with a task that are lost or damaged."""
+"""The number of requests in a round of a small model, and responses with a task that are lost or
+damaged.
+"""
 
 from collections import Counter
 from unittest.mock import patch
@@ -15,8 +17,13 @@ SECURE = {"security.secureAggregation.mode": "required"}
 
 
 def count_requests(options, rounds):
-    """Run a job, compare it with the reference, and return its requests by kind, as a mean over the workers."""
-    spec, counts = expand(options) | {"task.parameters": {"traits": "", "odd": ""}, "rounds": rounds}, Counter()
+    """Run a job, compare it with the reference, and return its requests by kind, as a mean over the
+    workers.
+    """
+    spec, counts = (
+        expand(options) | {"task.parameters": {"traits": "", "odd": ""}, "rounds": rounds},
+        Counter(),
+    )
 
     def counting(name):
         send = getattr(WorkerProcess, name)
@@ -38,7 +45,9 @@ def requests_of_a_round(options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "options", [{}, DELTAS, DELTAS | {"strategy.entrypoint": "fedcore.strategy:FedAvg"}], ids=["weights", "deltas", "deltas of a strategy"]
+    "options",
+    [{}, DELTAS, DELTAS | {"strategy.entrypoint": "fedcore.strategy:FedAvg"}],
+    ids=["weights", "deltas", "deltas of a strategy"],
 )
 def test_a_round_takes_one_request(options):
     assert requests_of_a_round(options) == pytest.approx({"upload_part": 1})
@@ -48,7 +57,9 @@ def test_a_round_takes_one_request(options):
 @pytest.mark.parametrize("strategy", ["Scheduled", "Steered"])
 def test_a_request_with_arguments_is_downloaded_as_a_delta(strategy):
     options = DELTAS | {"strategy.entrypoint": f"tests.reference.strategies:{strategy}"}
-    assert count_requests(options, 5)["download"] == count_requests(options, 1)["download"], "an unusable delta would add a download"
+    assert count_requests(options, 5)["download"] == count_requests(options, 1)["download"], (
+        "an unusable delta would add a download"
+    )
 
 
 @pytest.mark.slow

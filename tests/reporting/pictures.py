@@ -1,6 +1,7 @@
 """Draws the pictures of docs/guides/reports.md from a real run: ``make report-pictures``.
 
-``python -m tests.reporting.pictures live-page|report JOB [OPTION...]`` takes any job, with options of ``fedcore run``.
+``python -m tests.reporting.pictures live-page|report JOB
+[OPTION...]`` takes any job, with options of ``fedcore run``.
 """
 
 import subprocess
@@ -21,16 +22,30 @@ def photograph(tab, stem):
     for width in (400, 1400):
         for theme in ("light", "dark"):
             tab.picture(f"{stem}-{width}-{theme}.png", width, theme)
-            assert tab.run("document.documentElement.scrollWidth") <= width, f"{stem} is wider than {width} pixels"
+            assert tab.run("document.documentElement.scrollWidth") <= width, (
+                f"{stem} is wider than {width} pixels"
+            )
     assert tab.errors == []
 
 
 def main(which, job, *options):
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        run_dir = Path("runs") / (Path(job).absolute().parent.name if Path(job).stem == "job" else Path(job).stem)
-        command = [sys.executable, "-m", "fedcore.cli.main", "run", Path(job).absolute(), "--run-dir", run_dir, *options]
-        command.append(f"--metrics-port={free_port()}")  # on the usual port, the page would go on to show the next job
+        run_dir = Path("runs") / (
+            Path(job).absolute().parent.name if Path(job).stem == "job" else Path(job).stem
+        )
+        command = [
+            sys.executable,
+            "-m",
+            "fedcore.cli.main",
+            "run",
+            Path(job).absolute(),
+            "--run-dir",
+            run_dir,
+            *options,
+        ]
+        # On the usual port, the page would go on to show the next job.
+        command.append(f"--metrics-port={free_port()}")
         # The browser starts first, because a short job would end before it is ready.
         with Tab(folder / "browser", "about:blank") as tab:
             with subprocess.Popen(command, cwd=folder, stderr=subprocess.PIPE, text=True) as run:
@@ -43,7 +58,10 @@ def main(which, job, *options):
             if which == "report":
                 tab.call("Page.navigate", url=(folder / run_dir / "report.html").as_uri())
                 tab.wait_for("Written by FedCore")
-            photograph(tab, ASSETS / {"live-page": "live-page/live-page", "report": "reports/report"}[which])
+            photograph(
+                tab,
+                ASSETS / {"live-page": "live-page/live-page", "report": "reports/report"}[which],
+            )
 
 
 if __name__ == "__main__":

@@ -12,7 +12,15 @@ import pytest
 from fedcore.cli.compare import compare
 from fedcore.jobs.local.runs import find_run
 from fedcore.protocol.run_files import EVENTS, MODEL
-from fedcore.reporting.compare import as_json, compare_page, compare_tables, find_warnings, headings, read_settings, titles
+from fedcore.reporting.compare import (
+    as_json,
+    compare_page,
+    compare_tables,
+    find_warnings,
+    headings,
+    read_settings,
+    titles,
+)
 from fedcore.reporting.html_page import render
 from fedcore.reporting.plots import draw_compared, style
 from fedcore.reporting.plots.comparison import lines
@@ -37,15 +45,27 @@ def test_as_a_table(runs, capsys):
     lines = figures.splitlines()
     assert lines[0].split() == ["a", "b"]
     assert len({len(line) for line in lines}) == 1, "columns"
-    assert next(line.split() for line in lines if line.startswith("phase")) == ["phase", "Succeeded", "Interrupted"]
-    assert next(line.split() for line in lines if line.startswith("accuracy"))[-2:] == ["0.875", "0.625"]
+    assert next(line.split() for line in lines if line.startswith("phase")) == [
+        "phase",
+        "Succeeded",
+        "Interrupted",
+    ]
+    assert next(line.split() for line in lines if line.startswith("accuracy"))[-2:] == [
+        "0.875",
+        "0.625",
+    ]
     assert differences.splitlines()[1].split() == ["spec.quorum.percent", "75", "50"]
 
 
 def test_the_main_metric_is_first_and_a_mean_is_not_beside_a_pooled_value(tmp_path):
     for name, pooled in (("a", ["roc_auc"]), ("b", None)):
         fields = {"pooled": pooled, "main_metric": "roc_auc", "best_version": 1}
-        events = [make_event("evaluated", seq=n, version=n, metrics={"loss": 2.0, "roc_auc": 1 / n}, **fields) for n in (1, 2)]
+        events = [
+            make_event(
+                "evaluated", seq=n, version=n, metrics={"loss": 2.0, "roc_auc": 1 / n}, **fields
+            )
+            for n in (1, 2)
+        ]
         (tmp_path / name).mkdir()
         (tmp_path / name / EVENTS).write_bytes(b"".join(event.to_line() for event in events))
     (table,) = compare_tables(read_settings([tmp_path / "a", tmp_path / "b"]))
@@ -62,9 +82,20 @@ def test_as_one_object(runs, capsys):
     told = json.loads(capsys.readouterr().out)
     first, second = told["runs"]
     assert (first["run"], second["run"], second["run_dir"]) == ("a", "b", str(runs / "b"))
-    wanted = {"workers": 2, "rounds_completed": 2, "updates_accepted": 4, "updates_late": 1, "worker_restarts": 1, "bytes_sent": 1610}
+    wanted = {
+        "workers": 2,
+        "rounds_completed": 2,
+        "updates_accepted": 4,
+        "updates_late": 1,
+        "worker_restarts": 1,
+        "bytes_sent": 1610,
+    }
     assert wanted.items() <= first.items()
-    assert (first["round_p50_s"], first["round_max_s"], first["round_trip_p50_s"]) == (1.188, 1.375, 0.75)
+    assert (first["round_p50_s"], first["round_max_s"], first["round_trip_p50_s"]) == (
+        1.188,
+        1.375,
+        0.75,
+    )
     assert told["differences"] == {"spec.quorum.percent": [75, 50]}
 
 
@@ -82,7 +113,9 @@ def test_as_a_page(runs, capsys):
     json.loads(capsys.readouterr().out)
     html = page.read_text()
     assert all(found.startswith("data:image/") for found in references(html))
-    assert len(references(html)) == len(("accuracy", "loss", "f1", "in time", "rounds", "round trips"))
+    assert len(references(html)) == len(
+        ("accuracy", "loss", "f1", "in time", "rounds", "round trips")
+    )
     assert "Comparison of 3 runs" in html
 
 
@@ -108,7 +141,10 @@ def test_names_of_runs_are_text_whatever_is_in_them(runs):
 def test_what_is_no_run_is_said(runs, capsys):
     assert compare(["runs/a", "runs/c"], as_one_object=False, html=None) == 2
     said = capsys.readouterr()
-    assert (said.out, said.err) == ("", "error: runs/c does not exist; `fedcore list` shows the runs in runs/\n")
+    assert (said.out, said.err) == (
+        "",
+        "error: runs/c does not exist; `fedcore list` shows the runs in runs/\n",
+    )
     assert compare(["runs/a"], as_one_object=False, html=runs / "no/where.html") == 1
     assert "where.html cannot be written: No such file or directory" in capsys.readouterr().err
 
@@ -124,13 +160,24 @@ def write_run(folder, seed, accuracies, phase="Succeeded", **spec):
     events = []
     for version, accuracy in enumerate(accuracies):
         best = max(range(version + 1), key=accuracies.__getitem__)
-        fields = {"pooled": ["accuracy"], "main_metric": "accuracy", "best_version": best, "reached_target": accuracy >= 0.9}
-        events.append(make_event("evaluated", seq=version, version=version, metrics={"accuracy": accuracy}, **fields))
+        fields = {
+            "pooled": ["accuracy"],
+            "main_metric": "accuracy",
+            "best_version": best,
+            "reached_target": accuracy >= 0.9,
+        }
+        events.append(
+            make_event(
+                "evaluated", seq=version, version=version, metrics={"accuracy": accuracy}, **fields
+            )
+        )
     reason = "Completed" if phase == "Succeeded" else "QuorumLost"
     events.append(make_event("run_finished", seq=len(events), phase=phase, reason=reason))
     folder.mkdir()
     (folder / EVENTS).write_bytes(b"".join(event.to_line() for event in events))
-    (folder / "job.yaml").write_text(json.dumps({"spec": {"seed": seed, "evaluation": {"target": 0.9}, **spec}}))
+    (folder / "job.yaml").write_text(
+        json.dumps({"spec": {"seed": seed, "evaluation": {"target": 0.9}, **spec}})
+    )
     return folder
 
 
@@ -141,7 +188,11 @@ def seeds(tmp_path):
         "flaky": [([0.1, 0.2],), ([0.1, 0.99], "Failed"), ([0.1, 0.4],)],
         "broken": [([0.95], "Failed")] * 3,
     }
-    return [write_run(tmp_path / f"{kind}-{seed}", seed, *outcomes[kind][seed], kind=kind) for seed in range(3) for kind in outcomes]
+    return [
+        write_run(tmp_path / f"{kind}-{seed}", seed, *outcomes[kind][seed], kind=kind)
+        for seed in range(3)
+        for kind in outcomes
+    ]
 
 
 def test_the_seeds_of_a_setting_that_succeeded_are_averaged(seeds):
@@ -160,8 +211,15 @@ def test_a_run_that_is_left_out_of_a_mean_is_named(seeds):
     settings = read_settings(seeds)
     flaky = as_json(settings)["settings"][1]
     assert flaky["runs"] == ["flaky-0", "flaky-1", "flaky-2"]
-    assert flaky["results"]["accuracy (pooled)"] == pytest.approx({"mean": 0.3, "std": 0.02**0.5, "n": 2})
-    assert [sentence.split()[0] for sentence in find_warnings(settings)] == ["flaky-1", "broken-0", "broken-1", "broken-2"]
+    assert flaky["results"]["accuracy (pooled)"] == pytest.approx(
+        {"mean": 0.3, "std": 0.02**0.5, "n": 2}
+    )
+    assert [sentence.split()[0] for sentence in find_warnings(settings)] == [
+        "flaky-1",
+        "broken-0",
+        "broken-1",
+        "broken-2",
+    ]
 
 
 def test_seeds_that_give_identical_models_get_a_warning(seeds):
@@ -173,21 +231,41 @@ def test_seeds_that_give_identical_models_get_a_warning(seeds):
 
 
 def test_a_repeated_seed_is_not_averaged(tmp_path):
-    runs = [write_run(tmp_path / f"{data}-{seed}", seed, [0.5]) for data in ("old", "new") for seed in range(2)]
+    runs = [
+        write_run(tmp_path / f"{data}-{seed}", seed, [0.5])
+        for data in ("old", "new")
+        for seed in range(2)
+    ]
     settings = read_settings(runs)
-    assert [[run.name for run in setting.runs] for setting in settings] == [["old-0", "old-1"], ["new-0", "new-1"]]
+    assert [[run.name for run in setting.runs] for setting in settings] == [
+        ["old-0", "old-1"],
+        ["new-0", "new-1"],
+    ]
     assert len(set(headings(settings))) == 2
 
 
 @pytest.mark.parametrize(("spec", "settings"), [({}, 2), ({"simulation": {"clients": 10}}, 1)])
 def test_the_number_of_workers_is_a_setting_unless_they_simulate_clients(tmp_path, spec, settings):
-    runs = [write_run(tmp_path / str(seed), seed, [0.5], workers={"replicas": 1 + seed}, **spec) for seed in range(2)]
+    runs = [
+        write_run(tmp_path / str(seed), seed, [0.5], workers={"replicas": 1 + seed}, **spec)
+        for seed in range(2)
+    ]
     assert len(read_settings(runs)) == settings
 
 
 def test_a_plot_has_a_line_for_each_seed_and_a_style_for_each_setting():
     with style.styled():
-        figure = lines({"a": [{1: 0.1}, {1: 0.2}], "none succeeded": [], "b": [{1: 0.3}]}, "title", "across", "up")
-    first, second, third = (line.get_color() for line in figure.axes[0].lines if len(line.get_xdata()))
+        figure = lines(
+            {"a": [{1: 0.1}, {1: 0.2}], "none succeeded": [], "b": [{1: 0.3}]},
+            "title",
+            "across",
+            "up",
+        )
+    first, second, third = (
+        line.get_color() for line in figure.axes[0].lines if len(line.get_xdata())
+    )
     assert first == second != third
-    assert [handle.get_color() for handle in figure.legends[0].legend_handles][::2] == [first, third]
+    assert [handle.get_color() for handle in figure.legends[0].legend_handles][::2] == [
+        first,
+        third,
+    ]

@@ -17,12 +17,21 @@ def told(events):
 def test_each_worker_in_each_round(two_rounds):
     history = told(two_rounds)
     assert history.entries == {
-        "worker-0": {1: WorkerRound(1.0, 0.75, accepted=True), 2: WorkerRound(1.0, 0.5, accepted=True)},
-        "worker-1": {1: WorkerRound(0.5, 1.0, accepted=True, late=True), 2: WorkerRound(0.25, 0.75, accepted=True)},
+        "worker-0": {
+            1: WorkerRound(1.0, 0.75, accepted=True),
+            2: WorkerRound(1.0, 0.5, accepted=True),
+        },
+        "worker-1": {
+            1: WorkerRound(0.5, 1.0, accepted=True, late=True),
+            2: WorkerRound(0.25, 0.75, accepted=True),
+        },
     }
     assert history.trips() == [0.5, 0.75, 0.75, 1.0]
     assert history.late_by_round() == {1: 1, 2: 0}
-    assert history.measured == {1: {"accuracy": 0.625, "loss": 1.25}, 2: {"accuracy": 0.875, "loss": 0.5, "f1": 0.8}}
+    assert history.measured == {
+        1: {"accuracy": 0.625, "loss": 1.25},
+        2: {"accuracy": 0.875, "loss": 0.5, "f1": 0.8},
+    }
     assert history.measured_at == {0: 0.0, 1: 2.0, 2: 3.5}
     assert (history.declared, history.restarts) == (2, {"worker-1": 1})
 
@@ -37,18 +46,31 @@ def test_what_went_wrong_is_told_with_its_round(two_rounds):
 
 
 def test_a_worker_that_could_not_finish_is_an_incident(two_rounds):
-    two_rounds.insert(-1, make_event("finish_failed", 4, worker="worker-1", reason="OSError at task.py:9"))
-    assert told(two_rounds).incidents[-1].text == "worker-1 could not finish with the final model: OSError at task.py:9"
+    two_rounds.insert(
+        -1, make_event("finish_failed", 4, worker="worker-1", reason="OSError at task.py:9")
+    )
+    assert (
+        told(two_rounds).incidents[-1].text
+        == "worker-1 could not finish with the final model: OSError at task.py:9"
+    )
 
 
 def test_a_change_of_code_is_an_incident(two_rounds):
-    two_rounds.insert(-1, make_event("code_changed", 4, round=3, code="image=b", previous="image=a"))
-    assert told(two_rounds).incidents[-1].text == "the run has used different code since round 3 (image=b)"
+    two_rounds.insert(
+        -1, make_event("code_changed", 4, round=3, code="image=b", previous="image=a")
+    )
+    assert (
+        told(two_rounds).incidents[-1].text
+        == "the run has used different code since round 3 (image=b)"
+    )
 
 
 def test_a_round_that_is_opened_anew_collects_anew_and_its_outage_is_known(resumed):
     history = told(resumed)
-    assert history.entries["worker-0"] == {1: WorkerRound(1.0, None, accepted=True), 2: WorkerRound(1.0, 0.5, accepted=True)}
+    assert history.entries["worker-0"] == {
+        1: WorkerRound(1.0, None, accepted=True),
+        2: WorkerRound(1.0, 0.5, accepted=True),
+    }
     assert history.outages == {1: 8.0}
     assert [row["outcome"] for row in history.rounds] == ["full", "aborted"]
     kinds = [one.kind for one in history.incidents]
@@ -62,7 +84,10 @@ def test_rounds_that_are_not_complete_are_there(two_rounds):
 
 def test_who_still_works_for_an_open_round_does_not_lack_an_update(two_rounds):
     parts = told(two_rounds[:-8]).parts()
-    assert [(part.worker, part.rounds, part.accepted, part.missing) for part in parts] == [("worker-1", 1, 1, 0), ("worker-0", 2, 1, 0)]
+    assert [(part.worker, part.rounds, part.accepted, part.missing) for part in parts] == [
+        ("worker-1", 1, 1, 0),
+        ("worker-0", 2, 1, 0),
+    ]
     assert stragglers(parts) == []
 
 
@@ -70,7 +95,10 @@ def test_who_never_answered_in_a_round_that_ended_lacks_one(resumed):
     """Round 2 was aborted: worker-0 had answered, worker-1 had not."""
     end = resumed.pop()
     resumed.add(31, "task_sent", 1, round=2, worker="worker-1", attempt=1, epochs=1.0)
-    assert {part.worker: part.missing for part in told([*resumed, end]).parts()} == {"worker-0": 0, "worker-1": 1}
+    assert {part.worker: part.missing for part in told([*resumed, end]).parts()} == {
+        "worker-0": 0,
+        "worker-1": 1,
+    }
 
 
 def test_workers_are_in_the_order_of_their_numbers_and_parts_worst_first(log):

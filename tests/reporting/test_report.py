@@ -14,7 +14,14 @@ import pytest
 from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting import plots
 from fedcore.reporting.plots import PLOTS as OPERATIONS
-from fedcore.reporting.write_report import NoRunError, check_run_dir, locked, read_history, rebuild, write_report
+from fedcore.reporting.write_report import (
+    NoRunError,
+    check_run_dir,
+    locked,
+    read_history,
+    rebuild,
+    write_report,
+)
 from fedcore.runs.directory import lock_run_dir
 from support.browser import opened, references
 from support.events import START
@@ -34,14 +41,54 @@ def report(run_dir):
 
 def many(log, workers, rounds, **settings):
     """A run of any size, in which worker-3 is slow and worker-5 never answers."""
-    log.add(0, "run_started", run_id="r1", job="many", version=0, rounds=rounds, workers=workers, required=1, seed=0, **settings)
+    log.add(
+        0,
+        "run_started",
+        run_id="r1",
+        job="many",
+        version=0,
+        rounds=rounds,
+        workers=workers,
+        required=1,
+        seed=0,
+        **settings,
+    )
     for number in range(1, rounds + 1):
-        log.add(number, "round_opened", round=number, version=number - 1, participants=workers, required=1, deadline_s=600)
+        log.add(
+            number,
+            "round_opened",
+            round=number,
+            version=number - 1,
+            participants=workers,
+            required=1,
+            deadline_s=600,
+        )
         for index in range(workers):
-            log.add(number, "task_sent", round=number, worker=f"worker-{index}", attempt=1, epochs=1.0 + index % 3, evaluate=False)
+            log.add(
+                number,
+                "task_sent",
+                round=number,
+                worker=f"worker-{index}",
+                attempt=1,
+                epochs=1.0 + index % 3,
+                evaluate=False,
+            )
             if index != 5:
-                log.update(number + 0.5, number, f"worker-{index}", round_trip_s=9.0 if index == 3 else 0.5, train_s=0.25)
-        log.closed(number + 0.75, number, accepted=workers - 1, participants=workers, required=1, stragglers=1)
+                log.update(
+                    number + 0.5,
+                    number,
+                    f"worker-{index}",
+                    round_trip_s=9.0 if index == 3 else 0.5,
+                    train_s=0.25,
+                )
+        log.closed(
+            number + 0.75,
+            number,
+            accepted=workers - 1,
+            participants=workers,
+            required=1,
+            stragglers=1,
+        )
     return log
 
 
@@ -59,7 +106,13 @@ def test_the_page_holds_all_plots_and_refers_to_nothing_outside(tmp_path, two_ro
     assert html == report(tmp_path), "the same run gives the same bytes"
     assert len(references(html)) == len(PLOTS)
     assert all(found.startswith("data:image/") for found in references(html))
-    for word in ("mnist", "Succeeded: 2 of 2 rounds", "0.875", "worker-1 was restarted (attempt 2)", "f1"):
+    for word in (
+        "mnist",
+        "Succeeded: 2 of 2 rounds",
+        "0.875",
+        "worker-1 was restarted (attempt 2)",
+        "f1",
+    ):
         assert word in html
 
 
@@ -70,8 +123,14 @@ def test_a_browser_without_a_network_shows_every_picture(tmp_path, two_rounds):
     count = "document.title = [...document.images].filter(one => one.naturalWidth > 100).length"
     probe = f"<script>addEventListener('load', () => {{ {count} }})</script>"
     text = page.read_text()
-    assert "default-src 'none'" in text, "the page itself forbids what it would have to fetch, scripts too"
-    page.write_text(text.replace("style-src", "script-src 'unsafe-inline'; style-src").replace("</body>", f"{probe}</body>"))
+    assert "default-src 'none'" in text, (
+        "the page itself forbids what it would have to fetch, scripts too"
+    )
+    page.write_text(
+        text.replace("style-src", "script-src 'unsafe-inline'; style-src").replace(
+            "</body>", f"{probe}</body>"
+        )
+    )
     title = opened(page, tmp_path / "browser").partition("<title>")[2].partition("</title>")[0]
     assert title == str(len(PLOTS)), "pictures that were drawn"
 
@@ -79,17 +138,49 @@ def test_a_browser_without_a_network_shows_every_picture(tmp_path, two_rounds):
 @pytest.mark.slow
 def test_the_model_comes_first_with_its_best_round_its_curves_and_its_sites(tmp_path, log):
     curve = {"x": [0, 0.25, 1], "y": [0, 0.75, 1]}
-    details = {"roc_auc": {"kind": "roc", **curve}, "errors": {"kind": "confusion_matrix", "matrix": [[3, 1], [0, 2]]}}
+    details = {
+        "roc_auc": {"kind": "roc", **curve},
+        "errors": {"kind": "confusion_matrix", "matrix": [[3, 1], [0, 2]]},
+    }
     many(log, workers=1, rounds=2)
     for version, value in enumerate((0.5, 0.75, 0.625)):
-        selection = {"main_metric": "roc_auc", "mode": "max", "best_version": min(version, 1), "pooled": ["roc_auc"], "details": details}
-        log.add(3, "evaluated", version=version, samples=60, clients=7, metrics={"../Quorum $^$": 2.0, "roc_auc": value}, **selection)
+        selection = {
+            "main_metric": "roc_auc",
+            "mode": "max",
+            "best_version": min(version, 1),
+            "pooled": ["roc_auc"],
+            "details": details,
+        }
+        log.add(
+            3,
+            "evaluated",
+            version=version,
+            samples=60,
+            clients=7,
+            metrics={"../Quorum $^$": 2.0, "roc_auc": value},
+            **selection,
+        )
     for model, trainer, value in (("alone", "a", 0.5), ("federated", None, 0.625)):
-        log.add(3, "site_evaluated", model=model, trained_on=trainer, site="a", samples=60, metrics={"roc_auc": value})
+        log.add(
+            3,
+            "site_evaluated",
+            model=model,
+            trained_on=trainer,
+            site="a",
+            samples=60,
+            metrics={"roc_auc": value},
+        )
     log.add(3, "baseline_missing", model="alone", site="b", reason="its policy does not reveal it")
     html = report(run_of(tmp_path, log))
     assert re.findall("<h2>(.*?)</h2>", html) == ["Model", "Sites", "Operations"]
-    assert re.findall('<figure id="(.*?)"', html)[:6] == ["roc_auc", "quorum_", "loss", "roc_curve", "confusion_matrix", "sites"]
+    assert re.findall('<figure id="(.*?)"', html)[:6] == [
+        "roc_auc",
+        "quorum_",
+        "loss",
+        "roc_curve",
+        "confusion_matrix",
+        "sites",
+    ]
     rows = [re.findall("<t[dh]>(.*?)</t[dh]>", row) for row in re.findall("<tr>(.*?)</tr>", html)]
     assert rows[:3] == [
         ["metric", "initial", "best, round 1", "last, round 2", "source"],
@@ -107,11 +198,26 @@ def test_no_text_of_a_plot_is_cut_off(tmp_path, log, monkeypatch):
     def fits(figure):
         figure.draw_without_rendering()
         drawn = figure.get_tightbbox()
-        return drawn.x0 >= 0 and drawn.x1 <= figure.get_figwidth() and drawn.y1 <= figure.get_figheight()
+        return (
+            drawn.x0 >= 0
+            and drawn.x1 <= figure.get_figwidth()
+            and drawn.y1 <= figure.get_figheight()
+        )
 
-    name, details = "a_very_long_name_of_a_metric_" * 2, {"test_ap": {"kind": "precision_recall", "x": [0, 1], "y": [1, 0]}}
-    many(log, workers=1, rounds=2, evaluators=1)  # all tasks have the same size, which the title says
-    log.add(3, "evaluated", version=1000, metrics={"loss": 1.0, "test_loss": 1.0, name: 1.0}, best_version=1000, details=details)
+    name, details = (
+        "a_very_long_name_of_a_metric_" * 2,
+        {"test_ap": {"kind": "precision_recall", "x": [0, 1], "y": [1, 0]}},
+    )
+    # All tasks have the same size, which the title says.
+    many(log, workers=1, rounds=2, evaluators=1)
+    log.add(
+        3,
+        "evaluated",
+        version=1000,
+        metrics={"loss": 1.0, "test_loss": 1.0, name: 1.0},
+        best_version=1000,
+        details=details,
+    )
     monkeypatch.setattr(plots, "picture", fits)
     drawn = plots.draw(read_history(run_of(tmp_path, log)))
     assert {"epochs", "loss", "test_precision_recall_curve"} <= drawn.keys()
@@ -119,15 +225,34 @@ def test_no_text_of_a_plot_is_cut_off(tmp_path, log, monkeypatch):
 
 
 def test_what_a_page_would_fetch_is_found():
-    assert references('<img src="https://example.com/a.png"><style>a { background: url(b.png) }</style>') == [
+    assert references(
+        '<img src="https://example.com/a.png"><style>a { background: url(b.png) }</style>'
+    ) == [
         "https://example.com/a.png",
         "b.png",
     ]
 
 
 def test_text_of_the_run_is_text_in_the_page(tmp_path, log):
-    log.add(0, "run_started", run_id="r1", job="<b>bold</b>", version=0, rounds=1, workers=1, required=1, seed=0)
-    log.add(1, "run_finished", phase="Failed", reason="InternalError", message="<script>alert(1)</script>", exit_code=1)
+    log.add(
+        0,
+        "run_started",
+        run_id="r1",
+        job="<b>bold</b>",
+        version=0,
+        rounds=1,
+        workers=1,
+        required=1,
+        seed=0,
+    )
+    log.add(
+        1,
+        "run_finished",
+        phase="Failed",
+        reason="InternalError",
+        message="<script>alert(1)</script>",
+        exit_code=1,
+    )
     html = report(run_of(tmp_path, log))
     assert "<script>" not in html
     assert "&lt;b&gt;bold&lt;/b&gt;" in html
@@ -147,7 +272,11 @@ def test_a_run_that_stopped_anywhere_has_its_report(tmp_path, two_rounds, cut):
 @pytest.mark.slow
 def test_a_failed_and_resumed_run_is_told_with_its_faults(tmp_path, resumed):
     html = report(run_of(tmp_path, resumed))
-    for word in ("Failed: QuorumLost after 1 of 2 rounds", "the coordinator was restarted", "the deadline passed with 1 of 2 updates"):
+    for word in (
+        "Failed: QuorumLost after 1 of 2 rounds",
+        "the coordinator was restarted",
+        "the deadline passed with 1 of 2 updates",
+    ):
         assert word in html
 
 
@@ -171,12 +300,18 @@ def test_of_many_the_worst_are_shown_and_the_page_has_a_bound(tmp_path, log):
 @pytest.mark.slow
 def test_one_worker_is_enough(tmp_path, log):
     html = report(run_of(tmp_path, many(log, workers=1, rounds=3)))
-    assert len(references(html)) == len({"round_trip", "quorum", "round_duration", "epochs", "loss"})
+    assert len(references(html)) == len(
+        {"round_trip", "quorum", "round_duration", "epochs", "loss"}
+    )
 
 
 def test_tables_are_rebuilt_and_what_the_supervisor_knew_is_kept(tmp_path, two_rounds):
     run_of(tmp_path, two_rounds[:-1])
-    before = rebuild(tmp_path) | {"phase": "Interrupted", "message": "stopped by Ctrl-C", "worker_restarts": 7}
+    before = rebuild(tmp_path) | {
+        "phase": "Interrupted",
+        "message": "stopped by Ctrl-C",
+        "worker_restarts": 7,
+    }
     (tmp_path / "summary.json").write_text(json.dumps(before))
     (tmp_path / "rounds.csv").write_text("nonsense")
     again = rebuild(tmp_path)
@@ -198,7 +333,9 @@ def test_a_summary_that_is_none_is_made_anew(tmp_path, two_rounds, text):
 def test_a_path_that_is_no_run_is_told_why(tmp_path, two_rounds):
     with pytest.raises(NoRunError, match="does not exist"):
         check_run_dir(tmp_path / "nowhere")
-    with pytest.raises(NoRunError, match=r"is not a run directory, because it has no events\.jsonl$"):
+    with pytest.raises(
+        NoRunError, match=r"is not a run directory, because it has no events\.jsonl$"
+    ):
         check_run_dir(tmp_path)
     (tmp_path / "runs/one").mkdir(parents=True)
     run_of(tmp_path / "runs/one", two_rounds)
@@ -222,11 +359,29 @@ def test_times_of_happenings_are_those_of_the_run(tmp_path, two_rounds):
 
 def test_the_report_gives_the_disclosure_level_and_the_resolution(tmp_path, log, monkeypatch):
     monkeypatch.setattr(plots, "draw", lambda _: {})
-    spec = {"rounds": 1, "task": {"entrypoint": "task:Task", "disclosure": "detailed"}, "workers": {"replicas": 2}}
-    job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "many"}, "spec": spec}
+    spec = {
+        "rounds": 1,
+        "task": {"entrypoint": "task:Task", "disclosure": "detailed"},
+        "workers": {"replicas": 2},
+    }
+    job = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "many"},
+        "spec": spec,
+    }
     (tmp_path / "job.yaml").write_text(json.dumps(job))
-    many(log, 2, 1).add(2, "evaluated", version=1, metrics={"auc": 0.8, "rare": 0.6}, resolution={"auc": 0.0125, "rare": 0.3})
+    many(log, 2, 1).add(
+        2,
+        "evaluated",
+        version=1,
+        metrics={"auc": 0.8, "rare": 0.6},
+        resolution={"auc": 0.0125, "rare": 0.3},
+    )
     page = report(run_of(tmp_path, log))
     assert "Disclosure level: detailed (declared by the author)" in page
-    assert "Resolution of the last auc: scores in one bin count as ties, which changes it by at most 0.0125." in page
+    assert (
+        "Resolution of the last auc: scores in one bin count as ties, which changes it by at most "
+        "0.0125." in page
+    )
     assert re.findall(r"(\w+) may be off by up to ([\d.]+)", page) == [("rare", "0.30")]

@@ -38,7 +38,9 @@ def write_events(path, events):
 
 
 def read(run_dir):
-    return (run_dir / run_files.ROUNDS).read_text("utf-8"), (run_dir / run_files.UPDATES).read_text("utf-8")
+    return (run_dir / run_files.ROUNDS).read_text("utf-8"), (run_dir / run_files.UPDATES).read_text(
+        "utf-8"
+    )
 
 
 def test_tables_of_a_run_to_the_letter(tmp_path, two_rounds):
@@ -61,8 +63,20 @@ def test_a_resume_at_any_event_gives_the_same_files(tmp_path, two_rounds, cut):
 
 
 def test_no_name_of_a_metric_damages_a_table(tmp_path, log):
-    names = ["round", "train_loss", "train_f1", "=1+1", 'a,"b"', "a\nb", "x" * 200, "s", *(f"z{number:03}" for number in range(200))]
-    for number, metrics in enumerate(({}, dict.fromkeys(names[:8], 7.0), dict.fromkeys(names, 7.0), {"~main": 7.0}), 1):
+    names = [
+        "round",
+        "train_loss",
+        "train_f1",
+        "=1+1",
+        'a,"b"',
+        "a\nb",
+        "x" * 200,
+        "s",
+        *(f"z{number:03}" for number in range(200)),
+    ]
+    for number, metrics in enumerate(
+        ({}, dict.fromkeys(names[:8], 7.0), dict.fromkeys(names, 7.0), {"~main": 7.0}), 1
+    ):
         trained = {"f1": 8.0, "s": 9.0} if metrics else None
         log.add(number, "round_opened", round=number)
         log.update(number, number, "worker-0", train_s=0.25, metrics=metrics, train_metrics=trained)
@@ -74,12 +88,28 @@ def test_no_name_of_a_metric_damages_a_table(tmp_path, log):
             files.feed(event)
     written = read(tmp_path)
     rounds, updates = (list(csv.DictReader(text.splitlines())) for text in written)
-    assert [row["round"] for row in rounds] == [row["round"] for row in updates] == ["1", "2", "3", "4"]
-    assert all(None not in (*row, *row.values()) and len(row) < 140 for row in (*rounds, *updates)), "rows as long as the header"
-    wanted = {"train_loss": "0.5", "train_f1": "8.0", "eval_round": "7.0", "eval_train_loss": "7.0", "eval_train_f1": "7.0"}
+    assert (
+        [row["round"] for row in rounds]
+        == [row["round"] for row in updates]
+        == ["1", "2", "3", "4"]
+    )
+    assert all(
+        None not in (*row, *row.values()) and len(row) < 140 for row in (*rounds, *updates)
+    ), "rows as long as the header"
+    wanted = {
+        "train_loss": "0.5",
+        "train_f1": "8.0",
+        "eval_round": "7.0",
+        "eval_train_loss": "7.0",
+        "eval_train_f1": "7.0",
+    }
     assert (wanted | {"eval_=1+1": "7.0", 'a,"b"': "7.0"}).items() <= rounds[1].items()
-    assert (wanted | {"train_s": "0.25", "train_s_": "9.0", "eval_s": "7.0"}).items() <= updates[1].items()
-    assert [row["eval_~main"] for row in rounds] == ["", "", "", "7.0"], "the main metric has a column in a full table"
+    assert (wanted | {"train_s": "0.25", "train_s_": "9.0", "eval_s": "7.0"}).items() <= updates[
+        1
+    ].items()
+    assert [row["eval_~main"] for row in rounds] == ["", "", "", "7.0"], (
+        "the main metric has a column in a full table"
+    )
     rundir.TableFiles(tmp_path, log).close()
     assert read(tmp_path) == written
     assert {path.name for path in tmp_path.iterdir()} == {run_files.ROUNDS, run_files.UPDATES}
@@ -146,7 +176,10 @@ def test_continuing_a_run_keeps_the_bytes_of_its_last_round(tmp_path, two_rounds
     write_events(tmp_path / run_files.EVENTS, two_rounds)
     rundir.reopen_run(tmp_path)
     events = list(rundir.read_events(tmp_path / run_files.EVENTS))
-    assert summarize(events, run_dir=tmp_path, job="job")["bytes"] == {"sent": 1610, "received": 2020}
+    assert summarize(events, run_dir=tmp_path, job="job")["bytes"] == {
+        "sent": 1610,
+        "received": 2020,
+    }
     end = two_rounds[-1].model_copy(update={"resume": 1, "bytes_sent": 0, "bytes_received": 0})
     write_events(tmp_path / run_files.EVENTS, [*events, end])
     rundir.rebuild_tables(tmp_path)
@@ -154,24 +187,42 @@ def test_continuing_a_run_keeps_the_bytes_of_its_last_round(tmp_path, two_rounds
 
 
 def test_attempts_that_a_continuation_skips_are_not_restarts(tmp_path, two_rounds):
-    """The operator continues all workers with one attempt number, above the highest that any of them has had."""
+    """The operator continues all workers with one attempt number, above the highest that any of
+    them has had.
+    """
     write_events(tmp_path / run_files.EVENTS, two_rounds)
     rundir.reopen_run(tmp_path)
     workers = {event.worker: event for event in two_rounds if event.event == "worker_registered"}
     events = list(rundir.read_events(tmp_path / run_files.EVENTS))
     for attempt, restarts in (3, 1), (4, 3):
-        events += [event.model_copy(update={"resume": 1, "attempt": attempt}) for event in workers.values()]
+        events += [
+            event.model_copy(update={"resume": 1, "attempt": attempt}) for event in workers.values()
+        ]
         assert summarize(events, run_dir=tmp_path)["worker_restarts"] == restarts
 
 
 @pytest.mark.parametrize("crashes", [0, 2])
 @pytest.mark.parametrize("workers", [1, 2])
-def test_starting_processes_to_continue_a_run_is_not_a_restart(tmp_path, two_rounds, workers, crashes):
-    """Only the first worker registers again. The second either fails before that, or is no longer part of the job."""
+def test_starting_processes_to_continue_a_run_is_not_a_restart(
+    tmp_path, two_rounds, workers, crashes
+):
+    """Only the first worker registers again.
+
+    The second either fails before that, or is no longer part of the job.
+    """
     two_rounds = [two_rounds[0].model_copy(update={"workers": workers}), *two_rounds[1:]]
     write_events(tmp_path / run_files.EVENTS, two_rounds)
     rundir.reopen_run(tmp_path)
     first = next(event for event in two_rounds if event.event == "worker_registered")
-    events = [*rundir.read_events(tmp_path / run_files.EVENTS), first.model_copy(update={"resume": 1, "attempt": 9})]
-    summary = summarize(events, run_dir=tmp_path, job="job", worker_restarts=workers + crashes, coordinator_restarts=1 + crashes)
+    events = [
+        *rundir.read_events(tmp_path / run_files.EVENTS),
+        first.model_copy(update={"resume": 1, "attempt": 9}),
+    ]
+    summary = summarize(
+        events,
+        run_dir=tmp_path,
+        job="job",
+        worker_restarts=workers + crashes,
+        coordinator_restarts=1 + crashes,
+    )
     assert (summary["worker_restarts"], summary["coordinator_restarts"]) == (crashes, crashes)

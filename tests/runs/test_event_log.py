@@ -17,11 +17,31 @@ from fedcore.runs.event_log import EventLog
 from support.events import make_event
 
 UPDATE = {
-    "round": 1, "worker": "worker-0", "attempt": 1, "result": "accepted", "reason": "", "round_trip_s": 0.5, "train_s": 0.25,
-    "epochs": 1.0, "samples": 100, "bytes": 4000, "staleness_rounds": 0, "base_version": 0, "train_loss": 0.5,
-    "eval_samples": 10, "metrics": {"loss": 2.0},
-}  # fmt: skip
-CLOSED = {"outcome": "full", "duration_s": 1.0, "participants": 1, "required": 1, "accepted": 1, "stragglers": 0, "quorum_wait_s": 0.0}
+    "round": 1,
+    "worker": "worker-0",
+    "attempt": 1,
+    "result": "accepted",
+    "reason": "",
+    "round_trip_s": 0.5,
+    "train_s": 0.25,
+    "epochs": 1.0,
+    "samples": 100,
+    "bytes": 4000,
+    "staleness_rounds": 0,
+    "base_version": 0,
+    "train_loss": 0.5,
+    "eval_samples": 10,
+    "metrics": {"loss": 2.0},
+}
+CLOSED = {
+    "outcome": "full",
+    "duration_s": 1.0,
+    "participants": 1,
+    "required": 1,
+    "accepted": 1,
+    "stragglers": 0,
+    "quorum_wait_s": 0.0,
+}
 
 
 @pytest.fixture
@@ -40,11 +60,33 @@ def open_journal(tmp_path):
 def play(journal, rounds):
     """Append what happens in these rounds."""
     for number in rounds:
-        journal.append(make_event("round_opened", round=number, version=number - 1, participants=1, required=1, bytes_sent=0))
-        journal.append(make_event("task_sent", round=number, worker="worker-0", attempt=1, epochs=1.0, evaluate=True))
+        journal.append(
+            make_event(
+                "round_opened",
+                round=number,
+                version=number - 1,
+                participants=1,
+                required=1,
+                bytes_sent=0,
+            )
+        )
+        journal.append(
+            make_event(
+                "task_sent", round=number, worker="worker-0", attempt=1, epochs=1.0, evaluate=True
+            )
+        )
         journal.append(make_event("update", **{**UPDATE, "round": number}))
         journal.append(make_event("round_closed", **{**CLOSED, "round": number}))
-        journal.append(make_event("checkpoint_written", version=number, duration_s=0.01, aggregation_s=0.02, bytes=9, base="ab"))
+        journal.append(
+            make_event(
+                "checkpoint_written",
+                version=number,
+                duration_s=0.01,
+                aggregation_s=0.02,
+                bytes=9,
+                base="ab",
+            )
+        )
 
 
 def rows(path, columns):
@@ -54,9 +96,16 @@ def rows(path, columns):
 
 
 def folded(tmp_path, table):
-    """Rows of a table as a fold of events.jsonl gives them: their keys are enough to tell them apart."""
+    """Rows of a table as a fold of events.jsonl gives them: their keys are enough to tell them
+    apart.
+    """
     tables = Tables()
-    out = [row.values for event in read_events(tmp_path / EVENTS) for row in tables.feed(event) if row.table == table]
+    out = [
+        row.values
+        for event in read_events(tmp_path / EVENTS)
+        for row in tables.feed(event)
+        if row.table == table
+    ]
     return [(str(values["round"]), str(values["resume"])) for values in out]
 
 
@@ -78,7 +127,10 @@ def test_events_are_numbered_lines_in_order(open_journal, tmp_path):
     ]
     lines = [json.loads(line) for line in (tmp_path / EVENTS).read_bytes().splitlines()]
     assert lines == [event.to_json() for event in returned]
-    assert [(line["seq"], line["resume"], line["event"]) for line in lines] == [(0, 0, "run_started"), (1, 0, "listening")]
+    assert [(line["seq"], line["resume"], line["event"]) for line in lines] == [
+        (0, 0, "run_started"),
+        (1, 0, "listening"),
+    ]
     assert lines[1]["url"] == "http://ä"
     assert lines[0]["time"].endswith("Z")
     assert list(journal.past()) == []
@@ -97,7 +149,9 @@ def test_resume_counts_and_numbers_go_on(open_journal, tmp_path):
         journal.append(make_event("listening"))
         journal.append(make_event("worker_left"))
     events = list(read_events(tmp_path / EVENTS))
-    assert [(event.seq, event.resume) for event in events] == [(number, number // 2) for number in range(6)]
+    assert [(event.seq, event.resume) for event in events] == [
+        (number, number // 2) for number in range(6)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -147,7 +201,9 @@ def test_tables_are_written_anew_at_a_resume(open_journal, tmp_path):
     resumed = open_journal()
     assert {name: (tmp_path / name).read_bytes() for name in before} == before
     play(resumed, [3])
-    resumed.append(make_event("run_finished", phase="Succeeded", reason="Completed", message="", exit_code=0))
+    resumed.append(
+        make_event("run_finished", phase="Succeeded", reason="Completed", message="", exit_code=0)
+    )
     check_tables(tmp_path)
     assert keys(tmp_path, "rounds", ROUND_COLUMNS) == [("1", "0"), ("2", "0"), ("3", "1")]
 
@@ -158,7 +214,7 @@ def test_line_for_a_crashed_predecessor_bears_its_resume(open_journal, tmp_path)
     assert [event.resume for event in read_events(tmp_path / EVENTS)] == [0, 0]
 
 
-# -- who watches ------------------------------------------------------------------------------------------------------------------------
+# -- who watches -----------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -207,12 +263,14 @@ def test_watcher_that_went_away_is_forgotten(open_journal, tmp_path, pipe):
     assert len(list(read_events(tmp_path / EVENTS))) == 10
 
 
-# -- a disk that is full ----------------------------------------------------------------------------------------------------------------
+# -- a disk that is full ---------------------------------------------------------------------------
 
 
 @pytest.fixture
 def limit():
-    """Limit how long files may become: as good as a full disk, since a write that crosses the limit is short too."""
+    """Limit how long files may become: as good as a full disk, since a write that crosses the limit
+    is short too.
+    """
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
 
     def set_to(size):
@@ -233,7 +291,10 @@ def test_line_that_does_not_fit_leaves_no_half_of_it(open_journal, tmp_path, lim
     assert (tmp_path / EVENTS).stat().st_size == size
     limit(resource.RLIM_INFINITY)
     journal.append(make_event("run_finished", phase="Failed"))
-    assert [event.event for event in read_events(tmp_path / EVENTS)] == ["run_started", "run_finished"]
+    assert [event.event for event in read_events(tmp_path / EVENTS)] == [
+        "run_started",
+        "run_finished",
+    ]
 
 
 @pytest.mark.linux

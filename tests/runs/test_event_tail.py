@@ -60,7 +60,10 @@ def test_append_after_takes_the_place_of_a_torn_line(tmp_path):
 def test_append_after_writes_all_or_nothing(tmp_path):
     (tmp_path / EVENTS).write_bytes(line("a") + b'{"event": "to')
     tail = EventTail(tmp_path)
-    limits, handler = resource.getrlimit(resource.RLIMIT_FSIZE), signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+    limits, handler = (
+        resource.getrlimit(resource.RLIMIT_FSIZE),
+        signal.signal(signal.SIGXFSZ, signal.SIG_IGN),
+    )
     resource.setrlimit(resource.RLIMIT_FSIZE, (len(line("a")) + 5, limits[1]))
     try:
         with pytest.raises(OSError, match="File too large"):
@@ -73,7 +76,9 @@ def test_append_after_writes_all_or_nothing(tmp_path):
 
 def test_a_log_that_is_restored_without_its_last_events_is_followed_further(tmp_path):
     def at(second, name):
-        return WorkerLeft(time=datetime(2026, 1, 1, 0, 0, second, tzinfo=UTC), worker=name, attempt=1).to_line()
+        return WorkerLeft(
+            time=datetime(2026, 1, 1, 0, 0, second, tzinfo=UTC), worker=name, attempt=1
+        ).to_line()
 
     tail = EventTail(tmp_path)
     (tmp_path / EVENTS).write_bytes(at(1, "committed") + at(2, "lost") + at(3, "lost too"))

@@ -36,7 +36,11 @@ def test_a_finished_run(two_rounds):
 
 def test_a_failed_run_after_a_resume(resumed):
     summary = summarize(resumed, run_dir=Path("/runs/a"))
-    assert (summary["phase"], summary["reason"], summary["exit_code"]) == ("Failed", "QuorumLost", 3)
+    assert (summary["phase"], summary["reason"], summary["exit_code"]) == (
+        "Failed",
+        "QuorumLost",
+        3,
+    )
     assert summary["rounds_completed"] == summary["quorum"]["rounds_with_quorum"] == 1
     assert summary["metrics"] is None
     assert summary["coordinator_restarts"] == 1
@@ -56,14 +60,23 @@ def test_metrics_of_an_older_version_are_not_those_of_the_final_model(two_rounds
 
 def test_an_unfinished_run_is_interrupted(two_rounds):
     summary = summarize(two_rounds[:-1], run_dir=Path("/runs/a"), worker_restarts=5)
-    assert (summary["phase"], summary["reason"], summary["exit_code"]) == ("Interrupted", "Interrupted", 130)
+    assert (summary["phase"], summary["reason"], summary["exit_code"]) == (
+        "Interrupted",
+        "Interrupted",
+        130,
+    )
     assert summary["worker_restarts"] == 5
 
 
 def test_a_run_that_never_started_has_the_supervisors_word():
     end = End(Phase.FAILED, EndReason.COORDINATOR_FAILED, "exit 1")
     summary = summarize([], run_dir=Path("/runs/a"), job="mnist", end=end)
-    assert (summary["job"], summary["reason"], summary["exit_code"], summary["duration_s"]) == ("mnist", "CoordinatorFailed", 1, 0.0)
+    assert (summary["job"], summary["reason"], summary["exit_code"], summary["duration_s"]) == (
+        "mnist",
+        "CoordinatorFailed",
+        1,
+        0.0,
+    )
 
 
 def test_the_events_own_end_wins_over_the_supervisors(two_rounds):
@@ -97,12 +110,21 @@ def test_workers_without_an_update_are_named():
     ]
     summary = summarize(events, run_dir=Path("/runs/a"))
     assert summary["workers_left_out"] == ["worker-1", "worker-2"]
-    assert describe_caveats(summary) == ["worker-1, worker-2 took part in 0 of 1 round: their data is not in this model"]
+    assert describe_caveats(summary) == [
+        "worker-1, worker-2 took part in 0 of 1 round: their data is not in this model"
+    ]
     assert not describe_caveats({**summary, "workers_left_out": []})
 
 
 def test_workers_that_could_not_finish_are_named_with_the_reason(two_rounds):
-    two_rounds.insert(-1, make_event("finish_failed", 4, worker="worker-1", reason="OSError at task.py:9"))
+    two_rounds.insert(
+        -1, make_event("finish_failed", 4, worker="worker-1", reason="OSError at task.py:9")
+    )
     summary = summarize(two_rounds, run_dir=Path("/runs/a"))
-    assert (summary["phase"], summary["workers_unfinished"]) == ("Succeeded", {"worker-1": "OSError at task.py:9"})
-    assert describe_caveats(summary) == ["worker-1 (OSError at task.py:9) could not finish with the final model"]
+    assert (summary["phase"], summary["workers_unfinished"]) == (
+        "Succeeded",
+        {"worker-1": "OSError at task.py:9"},
+    )
+    assert describe_caveats(summary) == [
+        "worker-1 (OSError at task.py:9) could not finish with the final model"
+    ]

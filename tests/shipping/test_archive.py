@@ -1,4 +1,6 @@
-"""A project's archive: the same files give the same bytes, credentials stay behind, and only what was packed is unpacked."""
+"""A project's archive: the same files give the same bytes, credentials stay behind, and only what
+was packed is unpacked.
+"""
 
 import hashlib
 import io
@@ -31,7 +33,11 @@ def test_files_and_executable_bits_arrive(tmp_path):
     packed = pack(tmp_path / "from", files)
     unpack(packed.data, packed.sha256, tmp_path / "to")
     assert {name: (tmp_path / "to" / name).read_bytes() for name in packed.names} == FILES
-    assert [(tmp_path / "to" / name).stat().st_mode & 0o7777 for name in FILES] == [0o755, 0o644, 0o644]
+    assert [(tmp_path / "to" / name).stat().st_mode & 0o7777 for name in FILES] == [
+        0o755,
+        0o644,
+        0o644,
+    ]
 
 
 def test_only_names_and_contents_decide_the_bytes(tmp_path):
@@ -46,8 +52,15 @@ def test_only_names_and_contents_decide_the_bytes(tmp_path):
 
 
 def test_credentials_are_left_out_by_name_and_by_content(tmp_path):
-    key = Ed25519PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    secrets = {"prod.env": b"A=1", "keys/Site.KEY": b"0f", "worker-0.token": b"t", "account.json": b'{"key": "' + key + b'"}'}
+    key = Ed25519PrivateKey.generate().private_bytes(
+        Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
+    )
+    secrets = {
+        "prod.env": b"A=1",
+        "keys/Site.KEY": b"0f",
+        "worker-0.token": b"t",
+        "account.json": b'{"key": "' + key + b'"}',
+    }
     kept = {"tokenizer.json": b"{}", "kubeconfig.py": b"", "ca.pem": b"-----BEGIN CERTIFICATE-----"}
     files = write(tmp_path, secrets | kept)
     (tmp_path / "settings").symlink_to("prod.env")
@@ -58,9 +71,15 @@ def test_credentials_are_left_out_by_name_and_by_content(tmp_path):
 
 
 def test_the_limit_applies_after_compression_and_names_the_largest_files(tmp_path, monkeypatch):
-    files = write(tmp_path, {"task.py": b"x", "zeros": bytes(3 * 2**20), "noise": random.Random(0).randbytes(2**20)})
+    files = write(
+        tmp_path,
+        {"task.py": b"x", "zeros": bytes(3 * 2**20), "noise": random.Random(0).randbytes(2**20)},
+    )
     assert len(pack(tmp_path, files[:2]).data) < 10_000
-    with pytest.raises(ProjectError, match=r"may have 1 MiB after compression.*zeros \(3 MiB\), noise \(1 MiB\).*build an image"):
+    with pytest.raises(
+        ProjectError,
+        match=r"may have 1 MiB after compression.*zeros \(3 MiB\), noise \(1 MiB\).*build an image",
+    ):
         pack(tmp_path, files)
     packed = pack(tmp_path, files[:2])
     monkeypatch.setattr(archive, "MAX_UNPACKED_BYTES", 2**20)
@@ -80,7 +99,13 @@ def test_other_bytes_are_not_unpacked(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("name", "kind"), [("../up", tarfile.REGTYPE), ("{}/up", tarfile.REGTYPE), ("link", tarfile.SYMTYPE), ("link", tarfile.LNKTYPE)]
+    ("name", "kind"),
+    [
+        ("../up", tarfile.REGTYPE),
+        ("{}/up", tarfile.REGTYPE),
+        ("link", tarfile.SYMTYPE),
+        ("link", tarfile.LNKTYPE),
+    ],
 )
 def test_only_regular_files_below_the_root_are_unpacked(tmp_path, name, kind):
     buffer, member = io.BytesIO(), tarfile.TarInfo(name.format(tmp_path))

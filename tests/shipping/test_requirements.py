@@ -12,11 +12,19 @@ from support.wheels import wheel
 
 def test_requirements_txt_wins_over_pyproject_toml(tmp_path):
     assert read_requirements(tmp_path) == []
-    (tmp_path / "pyproject.toml").write_text('[project]\ndependencies = ["flwr[simulation] >= 1.2"]\n')
+    (tmp_path / "pyproject.toml").write_text(
+        '[project]\ndependencies = ["flwr[simulation] >= 1.2"]\n'
+    )
     assert read_requirements(tmp_path) == ["flwr[simulation]>=1.2"]
-    (tmp_path / "requirements.txt").write_text("# models\ntorch  # any\n\n-r more.txt\nscipy \\\n  >=1.11; python_version < '4'\n")
+    (tmp_path / "requirements.txt").write_text(
+        "# models\ntorch  # any\n\n-r more.txt\nscipy \\\n  >=1.11; python_version < '4'\n"
+    )
     (tmp_path / "more.txt").write_text("numpy==2.*\ntorch\n")
-    assert read_requirements(tmp_path) == ["torch", "numpy==2.*", 'scipy>=1.11; python_version < "4"']
+    assert read_requirements(tmp_path) == [
+        "torch",
+        "numpy==2.*",
+        'scipy>=1.11; python_version < "4"',
+    ]
 
 
 @pytest.mark.parametrize(
@@ -33,7 +41,9 @@ def test_requirements_txt_wins_over_pyproject_toml(tmp_path):
 )
 def test_only_names_and_versions_are_allowed(tmp_path, line):
     (tmp_path / "requirements.txt").write_text(line)
-    with pytest.raises(ProjectError, match=r"requirements\.txt: cannot install .* build an image") as raised:
+    with pytest.raises(
+        ProjectError, match=r"requirements\.txt: cannot install .* build an image"
+    ) as raised:
         read_requirements(tmp_path)
     assert "hidden" not in str(raised.value)
 
@@ -44,8 +54,16 @@ def test_only_names_and_versions_are_allowed(tmp_path, line):
         ("requirements.txt", "-r requirements.txt", "includes itself"),
         ("requirements.txt", "-r gone.txt", "cannot read .*gone.txt"),
         ("pyproject.toml", "[project", "is not TOML"),
-        ("pyproject.toml", '[project]\ndynamic = ["dependencies"]', "does not list its dependencies"),
-        ("pyproject.toml", '[tool.poetry.dependencies]\ntorch = "*"', "does not list its dependencies"),
+        (
+            "pyproject.toml",
+            '[project]\ndynamic = ["dependencies"]',
+            "does not list its dependencies",
+        ),
+        (
+            "pyproject.toml",
+            '[tool.poetry.dependencies]\ntorch = "*"',
+            "does not list its dependencies",
+        ),
     ],
 )
 def test_requirements_that_cannot_be_read_are_not_ignored(tmp_path, name, text, said):

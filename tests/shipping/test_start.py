@@ -1,4 +1,6 @@
-"""From a folder to a running strategy without a cluster: submit's objects, the operator's pod, and the command of its container."""
+"""From a folder to a running strategy without a cluster: submit's objects, the operator's pod, and
+the command of its container.
+"""
 
 import base64
 import json
@@ -31,12 +33,15 @@ except ImportError:
     ours = None
 print(json.dumps({"cwd": os.getcwd(), "job_dir": os.environ["FEDCORE_JOB_DIR"], "ours": ours and ours.VERSION, "numpy": numpy.__file__}))
 os._exit(0)
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture
 def start(tmp_path):
-    """Ship a project with these requirements, and run the strategy's container. Return exit code, output and termination message."""
+    """Ship a project with these requirements, and run the strategy's container.
+
+    Return exit code, output and termination message.
+    """
     init("mine", tmp_path, "median")
     (tmp_path / "mine/task.py").write_text(LOOK)
 
@@ -44,7 +49,9 @@ def start(tmp_path):
         (tmp_path / "mine/requirements.txt").write_text(requirements)
         submission = prepare(tmp_path / "mine", SubmitOptions())
         job = make_job(submission.job["spec"])
-        settings = SETTINGS.model_copy(update={"project_index": index, "project_index_secret": "package-index"})
+        settings = SETTINGS.model_copy(
+            update={"project_index": index, "project_index_secret": "package-index"}
+        )
         pod = coordinator_pod(job, settings, resolve_images(job, settings), 1, "{}")["spec"]
         (container,) = pod["initContainers"]
         volumes = {one["name"]: one for one in pod["volumes"]}
@@ -56,24 +63,49 @@ def start(tmp_path):
             words = [word.replace(f"={mount['mountPath']}", f"={folder}") for word in words]
             for source in volumes[mount["name"]].get("projected", {}).get("sources", ()):
                 (item,) = source["configMap"]["items"]
-                (folder / item["path"]).write_bytes(change(base64.b64decode(data[source["configMap"]["name"]][item["key"]])))
+                (folder / item["path"]).write_bytes(
+                    change(base64.b64decode(data[source["configMap"]["name"]][item["key"]]))
+                )
         end = tmp_path / "termination"
-        environment = {**os.environ, "FEDCORE_TERMINATION_FILE": str(end), "PYTHONUNBUFFERED": "1", "no_proxy": "*"}
-        keys = {one["name"]: one["valueFrom"]["secretKeyRef"]["key"] for one in container["env"] if "valueFrom" in one}
+        environment = {
+            **os.environ,
+            "FEDCORE_TERMINATION_FILE": str(end),
+            "PYTHONUNBUFFERED": "1",
+            "no_proxy": "*",
+        }
+        keys = {
+            one["name"]: one["valueFrom"]["secretKeyRef"]["key"]
+            for one in container["env"]
+            if "valueFrom" in one
+        }
         environment |= {name: secret[key] for name, key in keys.items() if secret}
         done = subprocess.run(
-            [sys.executable, "-m", "fedcore.cli.main", *words], env=environment, capture_output=True, text=True, check=False
+            [sys.executable, "-m", "fedcore.cli.main", *words],
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
         )
         print(done.stderr)
-        return done.returncode, done.stdout and json.loads(done.stdout), json.loads(end.read_text()) if end.exists() else None
+        return (
+            done.returncode,
+            done.stdout and json.loads(done.stdout),
+            json.loads(end.read_text()) if end.exists() else None,
+        )
 
     return start
 
 
 @pytest.fixture
 def index(tmp_path, request):
-    """URL of an index with two versions of ``ours``; the second needs a numpy that FedCore cannot work with."""
-    for name, content in (wheel("ours", "1.0", ["numpy"]), wheel("ours", "2.0", ["numpy<1"]), wheel("numpy", "0.9")):
+    """URL of an index with two versions of ``ours``; the second needs a numpy that FedCore cannot
+    work with.
+    """
+    for name, content in (
+        wheel("ours", "1.0", ["numpy"]),
+        wheel("ours", "2.0", ["numpy<1"]),
+        wheel("numpy", "0.9"),
+    ):
         folder = tmp_path / "simple" / name.partition("-")[0]
         folder.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content)
@@ -84,7 +116,9 @@ def index(tmp_path, request):
         server.shutdown()
 
 
-def test_each_start_runs_in_a_fresh_writable_copy_and_needs_no_index_for_what_the_image_has(start, tmp_path):
+def test_each_start_runs_in_a_fresh_writable_copy_and_needs_no_index_for_what_the_image_has(
+    start, tmp_path
+):
     copy = str(tmp_path / "fedcore-project-strategy/project")
     for _ in range(2):
         code, seen, _ = start("numpy>=1.24")
@@ -113,12 +147,18 @@ def test_missing_packages_come_from_the_index_and_keep_fedcore_working(start, in
 @pytest.mark.parametrize(
     ("secret", "problem"),
     [
-        pytest.param({**CREDENTIALS, "password": f"{CREDENTIALS['password']}\n"}, "", id="valid, from a file"),
-        pytest.param({**CREDENTIALS, "password": CANARY}, "refuses the credentials (HTTP 401)", id="expired"),
+        pytest.param(
+            {**CREDENTIALS, "password": f"{CREDENTIALS['password']}\n"}, "", id="valid, from a file"
+        ),
+        pytest.param(
+            {**CREDENTIALS, "password": CANARY}, "refuses the credentials (HTTP 401)", id="expired"
+        ),
         pytest.param(None, "needs credentials (HTTP 401)", id="missing"),
     ],
 )
-def test_the_password_of_the_index_is_in_no_log_file_or_variable_of_the_project(start, index, tmp_path, capsys, secret, problem):
+def test_the_password_of_the_index_is_in_no_log_file_or_variable_of_the_project(
+    start, index, tmp_path, capsys, secret, problem
+):
     code, seen, end = start("ours", index, secret=secret)
     if problem:
         assert (code, end["reason"]) == (1, "InstallFailed")
@@ -138,4 +178,7 @@ def test_a_failed_installation_is_retried_and_says_why(start, index):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         code, _, end = start("ours", f"http://127.0.0.1:{closed.getsockname()[1]}/simple")
-    assert (code, end["message"]) == (1, "pip cannot install the requirements: the package index does not answer")
+    assert (code, end["message"]) == (
+        1,
+        "pip cannot install the requirements: the package index does not answer",
+    )

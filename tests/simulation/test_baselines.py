@@ -18,7 +18,13 @@ from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 
 pytestmark = pytest.mark.torch
-JOB = {"rounds": 3, "task.entrypoint": f"{__name__}:task", "workers.replicas": 3, "quorum.percent": 100, "evaluation.baselines": True}
+JOB = {
+    "rounds": 3,
+    "task.entrypoint": f"{__name__}:task",
+    "workers.replicas": 3,
+    "quorum.percent": 100,
+    "evaluation.baselines": True,
+}
 SIMULATED = {"simulation.clients": 3, "workers.replicas": 2}
 
 
@@ -28,7 +34,12 @@ def network():
 
 def data(indexes, part):
     generators = [torch.Generator().manual_seed(2 * index + part) for index in indexes]
-    x = torch.cat([torch.randn(48, 4, generator=generator) + index / 2 for index, generator in zip(indexes, generators, strict=True)])
+    x = torch.cat(
+        [
+            torch.randn(48, 4, generator=generator) + index / 2
+            for index, generator in zip(indexes, generators, strict=True)
+        ]
+    )
     return x, (x[:, 0] > x[:, 1] + x[:, 2].sin()).long()
 
 
@@ -59,14 +70,24 @@ def by_hand(trained_on, evaluated_on):
     to_state(module, weights)
     x, y = data(evaluated_on, 1)
     logits = module(x).detach()
-    expected = {"roc_auc": roc_auc_score(y, logits[:, 1] - logits[:, 0]), "loss": functional.cross_entropy(logits, y).item()}
-    return {"roc_auc": pytest.approx(expected["roc_auc"], abs=0.002), "loss": pytest.approx(expected["loss"], rel=1e-5)}
+    expected = {
+        "roc_auc": roc_auc_score(y, logits[:, 1] - logits[:, 0]),
+        "loss": functional.cross_entropy(logits, y).item(),
+    }
+    return {
+        "roc_auc": pytest.approx(expected["roc_auc"], abs=0.002),
+        "loss": pytest.approx(expected["loss"], rel=1e-5),
+    }
 
 
 def run(folder, options):
     events = run_job(Scenario(0, JOB | options, Faults()), folder).events
     assert events[-1]["reason"] == "Completed"
-    scores = {(one["model"], one.get("trained_on"), one["site"]): one["metrics"] for one in events if one["event"] == "site_evaluated"}
+    scores = {
+        (one["model"], one.get("trained_on"), one["site"]): one["metrics"]
+        for one in events
+        if one["event"] == "site_evaluated"
+    }
     return scores, [one for one in events if one["event"] == "baseline_missing"]
 
 
@@ -101,9 +122,16 @@ def test_with_secure_aggregation_only_the_site_sees_its_comparison(tmp_path):
     assert shown.exit_code == 0
     assert f"{own[1]['metrics']['roc_auc']:.3f}" in shown.stdout
     interval = own[1]["differences"]["roc_auc"]
-    assert interval["low"] < own[0]["metrics"]["roc_auc"] - own[1]["metrics"]["roc_auc"] < interval["high"]
+    assert (
+        interval["low"]
+        < own[0]["metrics"]["roc_auc"] - own[1]["metrics"]["roc_auc"]
+        < interval["high"]
+    )
     assert f"({interval['low']:.3f} to {interval['high']:.3f})" in shown.stdout
-    assert "gain in roc_auc (paired bootstrap)" in (tmp_path / "state-1/worker-1/comparison.html").read_text()
+    assert (
+        "gain in roc_auc (paired bootstrap)"
+        in (tmp_path / "state-1/worker-1/comparison.html").read_text()
+    )
 
 
 def test_a_failure_of_a_baseline_is_reported_and_does_not_fail_the_job(tmp_path):
@@ -124,10 +152,19 @@ def personal_task(context):
 
 
 def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, capsys):
-    options = {"task.entrypoint": f"{__name__}:personal_task", "workers.evaluators": 1, "rounds": 1, "evaluation.baselines": False}
+    options = {
+        "task.entrypoint": f"{__name__}:personal_task",
+        "workers.evaluators": 1,
+        "rounds": 1,
+        "evaluation.baselines": False,
+    }
     summary = run_job(Scenario(0, JOB | options, Faults()), tmp_path).summary
-    [record] = [line for line in capsys.readouterr().err.splitlines() if "personal_untrained" in line]
+    [record] = [
+        line for line in capsys.readouterr().err.splitlines() if "personal_untrained" in line
+    ]
     assert "3.weight" in record
     (tmp_path / "run/logs").mkdir(exist_ok=True)
     (tmp_path / "run/logs/worker-2.log").write_text(record)
-    assert "Warning worker-2 evaluated with untrained personal layers" in "".join(closing(summary, []))
+    assert "Warning worker-2 evaluated with untrained personal layers" in "".join(
+        closing(summary, [])
+    )

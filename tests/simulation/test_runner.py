@@ -1,4 +1,6 @@
-"""The clients of one process: when their tasks are created and freed, and what one of them can cost the others."""
+"""The clients of one process: when their tasks are created and freed, and what one of them can cost
+the others.
+"""
 
 import gc
 import weakref
@@ -34,7 +36,9 @@ class Simulated:
 
 
 def simulate(task, folder, clients="0-39", **sums):
-    return runner.SimulatedClients(task, welcome(), options(folder), Pipeline(), ClientSums(clients=clients, **sums))
+    return runner.SimulatedClients(
+        task, welcome(), options(folder), Pipeline(), ClientSums(clients=clients, **sums)
+    )
 
 
 @pytest.mark.slow
@@ -60,7 +64,9 @@ def test_without_memory_to_spare_only_one_task_is_alive(monkeypatch, tmp_path, c
         report = train(simulate(Watched, tmp_path, "0-3"), ZERO, clients="0-3").report
     finally:
         gc.enable()
-    assert steps == [step for index in range(4) for step in (("create", index, 0), ("train", index, 1))]
+    assert steps == [
+        step for index in range(4) for step in (("create", index, 0), ("train", index, 1))
+    ]
     assert (report.clients, report.samples) == (4, 4)
 
 
@@ -97,7 +103,12 @@ def test_empty_and_rejected_clients_cost_only_their_own_contribution(tmp_path):
 
     clients = simulate(Uneven, tmp_path, "0-3", max_samples=50)
     report = train(clients, ZERO, clients="0-3").report
-    assert (report.clients, report.clients_empty, report.clients_rejected, report.samples) == (1, 1, 2, 3)
+    assert (report.clients, report.clients_empty, report.clients_rejected, report.samples) == (
+        1,
+        1,
+        2,
+        3,
+    )
     assert train(clients, ZERO, 2, clients="0").report.clients == 0
 
 
@@ -127,13 +138,21 @@ def test_a_metric_is_weighted_by_the_clients_that_report_it(tmp_path):
             return 10 * self.index
 
         def evaluate(self, weights):
-            return Evaluated(self.eval_samples(), {"all": self.index, "some": None if self.index == 1 else 7})
+            return Evaluated(
+                self.eval_samples(), {"all": self.index, "some": None if self.index == 1 else 7}
+            )
 
     report = train(simulate(Evaluating, tmp_path), ZERO, clients="0-2", evaluate=True).report
-    assert (report.eval_samples, report.metrics, report.metric_samples) == (30, {"all": 50 / 30, "some": 7}, {"some": 20})
+    assert (report.eval_samples, report.metrics, report.metric_samples) == (
+        30,
+        {"all": 50 / 30, "some": 7},
+        {"some": 20},
+    )
 
 
-@pytest.mark.parametrize("restarts", [False, True], ids=["one process", "restarted before each order"])
+@pytest.mark.parametrize(
+    "restarts", [False, True], ids=["one process", "restarted before each order"]
+)
 def test_a_sum_that_has_not_counted_rolls_back_clients_that_are_sampled_later(tmp_path, restarts):
     class Counting(Simulated):
         def train(self, weights, work):
@@ -143,7 +162,13 @@ def test_a_sum_that_has_not_counted_rolls_back_clients_that_are_sampled_later(tm
     clients = simulate(Counting, tmp_path)
     orders = [(1, 0, "0"), (2, 1, "0"), (3, 1, "1"), (4, 3, "0")]
     losses = [
-        train(simulate(Counting, tmp_path) if restarts else clients, ZERO, number, counted=last, clients=sampled).report.train_loss
+        train(
+            simulate(Counting, tmp_path) if restarts else clients,
+            ZERO,
+            number,
+            counted=last,
+            clients=sampled,
+        ).report.train_loss
         for number, last, sampled in orders
     ]
     assert losses == [1, 2, 1, 2]
@@ -168,19 +193,31 @@ class Private(Simulated):
     def train(self, weights, work):
         for _ in work.private:
             work.private.noisy_mean(np.zeros(1))
-        return Trained({"w": weights["w"] + (np.nan if self.index == 3 else work.private.steps)}, self.samples())
+        return Trained(
+            {"w": weights["w"] + (np.nan if self.index == 3 else work.private.steps)},
+            self.samples(),
+        )
 
 
 def simulate_privately(folder, clients="0-3", index=0):
     plan = PrivacyPlan(epsilon=0.5, delta=1e-5, clip=1, rounds=2, epochs=1)
-    return runner.SimulatedClients(Private, welcome(privacy=plan), options(folder, index=index), Pipeline(), ClientSums(clients=clients))
+    return runner.SimulatedClients(
+        Private,
+        welcome(privacy=plan),
+        options(folder, index=index),
+        Pipeline(),
+        ClientSums(clients=clients),
+    )
 
 
 def test_each_client_spends_its_own_budget_whichever_process_trains_it(tmp_path):
     first = train(simulate_privately(tmp_path), ZERO, clients="0-1").report
     again = train(simulate_privately(tmp_path), ZERO, clients="0-1").report  # after a restart
     last = train(simulate_privately(tmp_path, index=1), ZERO, 2, clients="0-2").report
-    assert [(one.clients, one.clients_empty, one.clients_spent, one.clients_rejected) for one in (again, last)] == [
+    assert [
+        (one.clients, one.clients_empty, one.clients_spent, one.clients_rejected)
+        for one in (again, last)
+    ] == [
         (1, 1, 0, 0),
         (1, 1, 1, 0),
     ]
@@ -189,18 +226,29 @@ def test_each_client_spends_its_own_budget_whichever_process_trains_it(tmp_path)
         "client-1.ledger": [1, 1],
         "client-2.ledger": [2],
     }
-    assert last.epsilon == first.epsilon < again.epsilon == compute_epsilon(ledgers["client-1.ledger"], 1e-5) <= 0.5
+    assert (
+        last.epsilon
+        == first.epsilon
+        < again.epsilon
+        == compute_epsilon(ledgers["client-1.ledger"], 1e-5)
+        <= 0.5
+    )
 
 
 def test_a_client_that_adds_no_noise_ends_its_process(tmp_path, monkeypatch):
     monkeypatch.setattr(Private, "train", Simulated.train)
-    with pytest.raises(WorkerExitError, match="client 1: differential privacy: the task changed the model without"):
+    with pytest.raises(
+        WorkerExitError, match="client 1: differential privacy: the task changed the model without"
+    ):
         train(simulate_privately(tmp_path), ZERO, clients="1")
 
 
 def test_a_rejected_client_has_spent_its_budget(tmp_path):
     report = train(simulate_privately(tmp_path), ZERO, clients="3").report
-    assert (report.clients_rejected, report.epsilon) == (1, compute_epsilon(read_ledger(tmp_path / "client-3.ledger"), 1e-5))
+    assert (report.clients_rejected, report.epsilon) == (
+        1,
+        compute_epsilon(read_ledger(tmp_path / "client-3.ledger"), 1e-5),
+    )
 
 
 def test_a_process_whose_clients_are_all_empty_can_join_a_private_job(tmp_path):

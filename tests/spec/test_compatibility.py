@@ -11,7 +11,10 @@ from fedcore.spec import Spec
 from fedcore.spec.compatibility import reference_page
 
 SIMULATED = {"simulation": {"clients": 40}}
-ONE_SITE = {"workers": {"replicas": 2, "sites": [{"name": "a", "indexes": "0"}]}, "security": {"secureAggregation": {"mode": "off"}}}
+ONE_SITE = {
+    "workers": {"replicas": 2, "sites": [{"name": "a", "indexes": "0"}]},
+    "security": {"secureAggregation": {"mode": "off"}},
+}
 CLIENT_LEVEL = {"privacy": {"unit": "client", "epsilon": 1.0}}
 TRAINS = {"strategy": {"entrypoint": "a:b"}}
 COUNTS = {"strategy": {"entrypoint": "a:b", "methods": ["train", "counts"]}}
@@ -28,7 +31,9 @@ TRIMMED = {"algorithm": "trimmedmean", "serverOptimizer": "fedadam"}
 
 
 def spec(**parts):
-    return Spec.model_validate({"task": {"entrypoint": "a:b"}, "rounds": 1, "workers": {"replicas": 12}, **parts})
+    return Spec.model_validate(
+        {"task": {"entrypoint": "a:b"}, "rounds": 1, "workers": {"replicas": 12}, **parts}
+    )
 
 
 @pytest.mark.parametrize(
@@ -48,22 +53,49 @@ def test_options_that_work_together(parts):
     [
         ({**SIMULATED, "aggregation": TRIMMED}, "it needs a worker for each client"),
         ({**SIMULATED, **ONE_SITE}, "workers.sites cannot be used with simulation"),
-        ({**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}}, "it currently needs a worker for each client"),
-        *(({"transport": one}, "need secure aggregation") for one in ({"upload": "fixed40"}, {"exactBytes": 0})),
-        ({"aggregation": {"algorithm": "median"}}, "allowed: fedavg, trimmedmean"),
-        ({"aggregation": {**TRIMMED, "parameters": {"momentum": "0.5"}}}, "fedadam has trim, group, learningRate"),
-        ({"aggregation": TRIMMED, "quorum": {"percent": 50}}, "needs 9 updates"),
-        ({**CLIENT_LEVEL, "security": {"secureAggregation": {"mode": "required"}}}, "client cannot be used with secure aggregation"),
+        (
+            {**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}},
+            "it currently needs a worker for each client",
+        ),
         *(
-            ({"evaluation": {"everyRounds": 0, "metric": "loss", name: 1}}, f"{name} cannot be used with evaluation.everyRounds 0")
+            ({"transport": one}, "need secure aggregation")
+            for one in ({"upload": "fixed40"}, {"exactBytes": 0})
+        ),
+        ({"aggregation": {"algorithm": "median"}}, "allowed: fedavg, trimmedmean"),
+        (
+            {"aggregation": {**TRIMMED, "parameters": {"momentum": "0.5"}}},
+            "fedadam has trim, group, learningRate",
+        ),
+        ({"aggregation": TRIMMED, "quorum": {"percent": 50}}, "needs 9 updates"),
+        (
+            {**CLIENT_LEVEL, "security": {"secureAggregation": {"mode": "required"}}},
+            "client cannot be used with secure aggregation",
+        ),
+        *(
+            (
+                {"evaluation": {"everyRounds": 0, "metric": "loss", name: 1}},
+                f"{name} cannot be used with evaluation.everyRounds 0",
+            )
             for name in ("target", "patience")
         ),
         ({**TRAINS, **CLIENT_LEVEL}, "client cannot be used with strategy"),
-        ({**TRAINS, "aggregation": {"algorithm": "trimmedmean"}}, "other than fedavg cannot be used with strategy"),
-        ({**TRAINS, "aggregation": {"serverOptimizer": "fedadam"}}, "serverOptimizer cannot be used with strategy"),
-        ({**COUNTS, "privacy": {"epsilon": 1.0}}, "privacy cannot be used with strategy.methods other than train"),
+        (
+            {**TRAINS, "aggregation": {"algorithm": "trimmedmean"}},
+            "other than fedavg cannot be used with strategy",
+        ),
+        (
+            {**TRAINS, "aggregation": {"serverOptimizer": "fedadam"}},
+            "serverOptimizer cannot be used with strategy",
+        ),
+        (
+            {**COUNTS, "privacy": {"epsilon": 1.0}},
+            "privacy cannot be used with strategy.methods other than train",
+        ),
         ({**CLIENT_LEVEL, "aggregation": TRIMMED}, "it needs the sum of the updates"),
-        ({**CLIENT_LEVEL, "aggregation": {"compareUpdates": True}}, "publishes only the noisy mean"),
+        (
+            {**CLIENT_LEVEL, "aggregation": {"compareUpdates": True}},
+            "publishes only the noisy mean",
+        ),
         ({**CLIENT_LEVEL, "quorum": {"workersPerRound": 3}}, "needs a secret sample"),
     ],
 )
@@ -75,7 +107,9 @@ def test_an_option_that_would_have_no_effect_is_refused(parts, message):
 @pytest.mark.parametrize("parts", NEED_UPDATES, ids=str)
 def test_an_option_for_updates_needs_a_strategy_that_only_trains(parts):
     assert str(conflicts.OTHER_REPLIES) in spec(**TRAINS, **parts).step_order.refused_requests
-    with pytest.raises(ValidationError, match="cannot be used with a strategy that does more than train"):
+    with pytest.raises(
+        ValidationError, match="cannot be used with a strategy that does more than train"
+    ):
         spec(**COUNTS, **parts)
 
 
@@ -85,8 +119,14 @@ def test_without_such_options_a_strategy_may_request_anything():
 
 def test_each_declared_option_is_on_the_page():
     page = reference_page()
-    assert [str(option) for option in vars(conflicts).values() if isinstance(option, Option) and f"| {option} |" not in page] == []
+    assert [
+        str(option)
+        for option in vars(conflicts).values()
+        if isinstance(option, Option) and f"| {option} |" not in page
+    ] == []
 
 
 def test_the_page_is_up_to_date():
-    assert (Path(__file__).parents[2] / "docs/reference/compatibility.md").read_text() == reference_page(), "run make crd"
+    assert (
+        Path(__file__).parents[2] / "docs/reference/compatibility.md"
+    ).read_text() == reference_page(), "run make crd"

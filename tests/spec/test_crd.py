@@ -13,7 +13,10 @@ from fedcore.spec import FederatedJob, Status
 from fedcore.spec.crd import JOBS, SITES, definition, definition_yaml, reference, structural
 
 ROOT = Path(__file__).parents[2]
-SCHEMA, SITE_SCHEMA = (definition(plural)["spec"]["versions"][0]["schema"]["openAPIV3Schema"] for plural in (JOBS, SITES))
+SCHEMA, SITE_SCHEMA = (
+    definition(plural)["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
+    for plural in (JOBS, SITES)
+)
 OPEN = "x-kubernetes-preserve-unknown-fields"
 
 
@@ -27,7 +30,11 @@ def walk(schema, path="job"):
 
 
 FIELDS, SITE_FIELDS = (
-    [(path, schema) for path, schema in walk(root, name) if not re.fullmatch(r"\w+\.(apiVersion|kind|metadata)", path)]
+    [
+        (path, schema)
+        for path, schema in walk(root, name)
+        if not re.fullmatch(r"\w+\.(apiVersion|kind|metadata)", path)
+    ]
     for root, name in ((SCHEMA, "job"), (SITE_SCHEMA, "site"))
 )
 
@@ -43,13 +50,21 @@ def test_the_committed_reference_is_what_the_models_say():
 
 def test_exclusive_bounds_reach_the_api_server_and_the_reference():
     fields = dict(FIELDS)
-    assert fields["job.spec.privacy.epsilon"].items() >= {"minimum": 0, "exclusiveMinimum": True}.items()
-    assert fields["job.spec.workers.maxSamples"].items() >= {"maximum": 2**29, "exclusiveMaximum": True}.items()
+    assert (
+        fields["job.spec.privacy.epsilon"].items()
+        >= {"minimum": 0, "exclusiveMinimum": True}.items()
+    )
+    assert (
+        fields["job.spec.workers.maxSamples"].items()
+        >= {"maximum": 2**29, "exclusiveMaximum": True}.items()
+    )
     assert "| `privacy.epsilon` | a number above 0 and at most 50.0 |" in reference()
 
 
 def test_no_rule_compares_optional_values():
-    """Kubernetes 1.31 finds no bound for the cost of ``a.?x == b.?x``, and rejects the whole CRD. 1.35 accepts it."""
+    """Kubernetes 1.31 finds no bound for the cost of ``a.?x == b.?x``, and rejects the whole CRD.
+    1.35 accepts it.
+    """
     assert re.findall(r"\.\?[\w.?]+ [=!]= \S+", definition_yaml()) == []
 
 
@@ -65,13 +80,19 @@ def test_each_crd_fits_into_the_annotation_of_kubectl_apply():
     assert [*yaml.safe_load_all(definition_yaml())] == [definition(JOBS), definition(SITES)]
 
 
-@pytest.mark.parametrize(("path", "schema"), [*FIELDS, *SITE_FIELDS], ids=[path for path, _ in [*FIELDS, *SITE_FIELDS]])
+@pytest.mark.parametrize(
+    ("path", "schema"), [*FIELDS, *SITE_FIELDS], ids=[path for path, _ in [*FIELDS, *SITE_FIELDS]]
+)
 def test_a_field_is_structural_and_bounded(path, schema):
     assert schema["type"] in {"object", "array", "string", "integer", "number", "boolean"}
     assert not schema.keys() & {"$ref", "anyOf", "title", "const", "uniqueItems", "propertyNames"}
     match schema["type"]:
         case "string":
-            assert "maxLength" in schema or "enum" in schema or schema.get("format") in {"date", "date-time"}
+            assert (
+                "maxLength" in schema
+                or "enum" in schema
+                or schema.get("format") in {"date", "date-time"}
+            )
         case "array":
             assert "maxItems" in schema
             assert schema["x-kubernetes-list-type"] in {"atomic", "set", "map"}
@@ -84,7 +105,9 @@ def test_a_field_is_structural_and_bounded(path, schema):
 
 
 def _missing(schema, value, path):
-    """Give the places where a default lacks a key that has a default of its own: a CEL rule would not find it."""
+    """Give the places where a default lacks a key that has a default of its own: a CEL rule would
+    not find it.
+    """
     for name, below in schema.get("properties", {}).items():
         if name in value:
             if "properties" in below:
@@ -106,14 +129,25 @@ def test_an_object_whose_fields_all_have_defaults_has_one():
     without = [
         path
         for path, schema in FIELDS
-        if path.startswith("job.spec.") and "properties" in schema and not schema.get("required") and "default" not in schema
+        if path.startswith("job.spec.")
+        and "properties" in schema
+        and not schema.get("required")
+        and "default" not in schema
     ]
-    assert without == ["job.spec.task", "job.spec.strategy", "job.spec.study", "job.spec.workers.data[].volume"]  # none makes sense empty
+    # None makes sense empty.
+    assert without == [
+        "job.spec.task",
+        "job.spec.strategy",
+        "job.spec.study",
+        "job.spec.workers.data[].volume",
+    ]
 
 
 def test_the_status_has_only_a_default_generation_and_its_lists_are_atomic_but_conditions():
     status = [(path, schema) for path, schema in FIELDS if path.startswith("job.status")]
-    assert {path: schema["default"] for path, schema in status if "default" in schema} == {"job.status": {"observedGeneration": 0}}
+    assert {path: schema["default"] for path, schema in status if "default" in schema} == {
+        "job.status": {"observedGeneration": 0}
+    }
     assert {
         path: schema["x-kubernetes-list-type"]
         for path, schema in status
@@ -145,7 +179,11 @@ def test_every_rule_of_a_model_is_in_the_crd():
         "minWorkers must not be greater",
     ):
         assert words in text
-    guarded = [rule for rule in SCHEMA["x-kubernetes-validations"] if "oldSelf.?status.startTime" in rule["rule"]]
+    guarded = [
+        rule
+        for rule in SCHEMA["x-kubernetes-validations"]
+        if "oldSelf.?status.startTime" in rule["rule"]
+    ]
     assert len(guarded) == 33
     for rule in guarded:
         for path in re.findall(r"\bself\.([\w.]+)", rule["rule"].replace(".?", ".")):
@@ -183,11 +221,19 @@ def test_structural_translates_each_rule_of_the_generator():
             "description": "How big.",
             "type": "object",
             "default": {"size": 3},
-            "properties": {"size": {"type": "integer", "minimum": 1, "default": 3}, "note": {"type": "string", "maxLength": 5}},
+            "properties": {
+                "size": {"type": "integer", "minimum": 1, "default": 3},
+                "note": {"type": "string", "maxLength": 5},
+            },
         },
         "labels": {"type": "object", "default": {}, "additionalProperties": {"type": "string"}},
         "anything": {"type": "object", "default": {}, OPEN: True},
-        "codes": {"type": "array", "default": [], "items": {"type": "integer"}, "x-kubernetes-list-type": "set"},
+        "codes": {
+            "type": "array",
+            "default": [],
+            "items": {"type": "integer"},
+            "x-kubernetes-list-type": "set",
+        },
     }
     assert "default" not in str(structural(Outer, defaults=False))
 

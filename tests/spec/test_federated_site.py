@@ -27,7 +27,9 @@ NOW = datetime(2026, 11, 25, 12, tzinfo=UTC)
 )
 def test_admitted(named, known, expected):
     site = Site.model_validate({"name": "hospital", "indexes": "0", **named})
-    sites = {} if known is None else {"hospital": SiteSpec.model_validate({"publicKey": KEY, **known})}
+    sites = (
+        {} if known is None else {"hospital": SiteSpec.model_validate({"publicKey": KEY, **known})}
+    )
     found = admitted(site, sites, NOW)
     assert (found.public_key, found.suspended) == expected
 
@@ -40,7 +42,13 @@ def test_a_date_is_a_date():
 def spec(*sites, **more):
     workers = {"replicas": 4, "maxSamples": 50, "sites": sites}
     return Spec.model_validate(
-        {"rounds": 1, "task": {"entrypoint": "a:b"}, "workers": workers, "security": {"secureAggregation": {"mode": "off"}}, **more}
+        {
+            "rounds": 1,
+            "task": {"entrypoint": "a:b"},
+            "workers": workers,
+            "security": {"secureAggregation": {"mode": "off"}},
+            **more,
+        }
     )
 
 
@@ -59,4 +67,6 @@ def test_a_job_with_sites_waits_for_them_unless_it_says_otherwise():
 
     assert limits(spec()) == (1800, 900)
     assert limits(spec(*SITES)) == limits(spec(*SITES, quorum={"percent": 50})) == (0, 604_800)
-    assert limits(spec(*SITES, startupDeadlineSeconds=60, quorum={"lossGracePeriodSeconds": 5})) == (60, 5)
+    assert limits(
+        spec(*SITES, startupDeadlineSeconds=60, quorum={"lossGracePeriodSeconds": 5})
+    ) == (60, 5)

@@ -7,17 +7,32 @@ from pydantic import ValidationError
 
 from fedcore._util.files.strict_model import Model
 from fedcore.aggregation.algorithms import ALGORITHMS
-from fedcore.spec import API_VERSION, KIND, FederatedJob, format_indexes, local_tls, models, parse_indexes
+from fedcore.spec import (
+    API_VERSION,
+    KIND,
+    FederatedJob,
+    format_indexes,
+    local_tls,
+    models,
+    parse_indexes,
+)
 from fedcore.spec.quorum import required
 
 
 def job(changes=None, *, name="mnist", **spec):
-    """Return a job's data: the least there is, with the fields of ``changes``, by path, laid over."""
+    """Return a job's data: the least there is, with the fields of ``changes``, by path,
+    laid over.
+    """
     data = {
         "apiVersion": API_VERSION,
         "kind": KIND,
         "metadata": {"name": name},
-        "spec": {"rounds": 10, "task": {"entrypoint": "my.task:make"}, "workers": {"replicas": 8}, **spec},
+        "spec": {
+            "rounds": 10,
+            "task": {"entrypoint": "my.task:make"},
+            "workers": {"replicas": 8},
+            **spec,
+        },
     }
     for path, value in (changes or {}).items():
         *way, last = path.split(".")
@@ -59,7 +74,11 @@ def test_every_default_is_the_documented_one():
             "stallSeconds": None,
         },
         "workload": {"policy": "aimd", "epochs": 1.0, "minEpochs": 0.1, "maxEpochs": None},
-        "evaluation": {"everyRounds": 1, **dict.fromkeys(("metric", "mode", "target", "patience", "minDelta")), "baselines": False},
+        "evaluation": {
+            "everyRounds": 1,
+            **dict.fromkeys(("metric", "mode", "target", "patience", "minDelta")),
+            "baselines": False,
+        },
         "quorum": {
             "percent": 75,
             "minWorkers": 1,
@@ -96,7 +115,14 @@ def test_every_default_is_the_documented_one():
             "image": None,
             "template": None,
             "maxRestarts": 3,
-            "checkpoint": {"volumeClaimTemplate": None, "claimName": None, "url": None, "whenDeleted": None, "ephemeral": None, "keep": 3},
+            "checkpoint": {
+                "volumeClaimTemplate": None,
+                "claimName": None,
+                "url": None,
+                "whenDeleted": None,
+                "ephemeral": None,
+                "keep": 3,
+            },
         },
         "failurePolicy": {"restartBackoffSeconds": 10},
         "startupDeadlineSeconds": 1800,
@@ -106,7 +132,10 @@ def test_every_default_is_the_documented_one():
         "ttlSecondsAfterFinished": None,
         "cleanPodPolicy": "Running",
         "metrics": {"perWorker": "auto", "lingerSeconds": 45},
-        "security": {"tls": True, "secureAggregation": {"mode": None, "colluding": 1, "minimumCohort": 3}},
+        "security": {
+            "tls": True,
+            "secureAggregation": {"mode": None, "colluding": 1, "minimumCohort": 3},
+        },
         "privacy": None,
     }
 
@@ -144,7 +173,9 @@ def test_numbers_have_both_bounds(path, least, most):
     [
         pytest.param({"workload.minEpochs": 0.01}, "workload.epochs", 0.01, id="epochs, least"),
         pytest.param({}, "workload.epochs", 1000, id="epochs, most"),
-        pytest.param({"quorum.roundTimeoutSeconds": 604800}, "quorum.graceSeconds", 3600, id="grace, most"),
+        pytest.param(
+            {"quorum.roundTimeoutSeconds": 604800}, "quorum.graceSeconds", 3600, id="grace, most"
+        ),
         pytest.param({"workers.replicas": 1000}, "quorum.minWorkers", 1000, id="minWorkers, most"),
     ],
 )
@@ -160,15 +191,33 @@ def test_bounds_of_fields_that_depend_on_others(changes, least, most):
         pytest.param({"rounds": 2.5}, "spec.rounds", id="a fraction where a whole number belongs"),
         pytest.param({"suspend": "yes"}, "spec.suspend", id="text is not true"),
         pytest.param({"suspend": 1}, "spec.suspend", id="1 is not true"),
-        pytest.param({"task.parameters": {"learningRate": 0.1}}, "spec.task.parameters.learningRate", id="parameters are text"),
+        pytest.param(
+            {"task.parameters": {"learningRate": 0.1}},
+            "spec.task.parameters.learningRate",
+            id="parameters are text",
+        ),
         pytest.param({"workload.epochs": float("nan")}, "spec.workload.epochs", id="not a number"),
         pytest.param({"workload.policy": "amid"}, "spec.workload.policy", id="unknown policy"),
-        pytest.param({"metrics.perWorker": True}, "spec.metrics.perWorker", id="on and off are booleans in YAML"),
+        pytest.param(
+            {"metrics.perWorker": True},
+            "spec.metrics.perWorker",
+            id="on and off are booleans in YAML",
+        ),
         pytest.param({"cleanPodPolicy": None}, "spec.cleanPodPolicy", id="null is not None"),
         pytest.param({"workers.data": {}}, "spec.workers.data", id="a mapping for a list"),
-        pytest.param({"task.parameters": {"x" * 65: ""}}, f"spec.task.parameters.{'x' * 65}.[key]", id="a long name"),
-        pytest.param({"task.parameters": {"x": "y" * 4097}}, "spec.task.parameters.x", id="a long value"),
-        pytest.param({"task.parameters": {str(i): "" for i in range(65)}}, "spec.task.parameters", id="many parameters"),
+        pytest.param(
+            {"task.parameters": {"x" * 65: ""}},
+            f"spec.task.parameters.{'x' * 65}.[key]",
+            id="a long name",
+        ),
+        pytest.param(
+            {"task.parameters": {"x": "y" * 4097}}, "spec.task.parameters.x", id="a long value"
+        ),
+        pytest.param(
+            {"task.parameters": {str(i): "" for i in range(65)}},
+            "spec.task.parameters",
+            id="many parameters",
+        ),
         pytest.param({"polcy": 1}, "spec.polcy", id="unknown field"),
         pytest.param({"round_timeout": 1}, "spec.round_timeout", id="unknown field, other style"),
     ],
@@ -178,7 +227,9 @@ def test_values_of_another_kind_are_refused(changes, field):
 
 
 @pytest.mark.parametrize(
-    "name", ["a", "mnist", "a-b-1", "a" * 45], ids=["one letter", "plain", "with dashes and digits", "as long as can be"]
+    "name",
+    ["a", "mnist", "a-b-1", "a" * 45],
+    ids=["one letter", "plain", "with dashes and digits", "as long as can be"],
 )
 def test_names_that_can_name_a_job(name):
     assert parse(job(name=name)).name == name
@@ -194,7 +245,10 @@ def test_entrypoints(entrypoint):
     assert parse(job({"task.entrypoint": entrypoint})).spec.task.entrypoint == entrypoint
 
 
-@pytest.mark.parametrize("entrypoint", ["", "m", "m:", ":a", "m.py:a b", "my/task.py:make", "m:a:b", "m..n:a", "m:a()", "m:a\n"])
+@pytest.mark.parametrize(
+    "entrypoint",
+    ["", "m", "m:", ":a", "m.py:a b", "my/task.py:make", "m:a:b", "m..n:a", "m:a()", "m:a\n"],
+)
 def test_what_is_no_entrypoint(entrypoint):
     ((field, message),) = errors(job({"task.entrypoint": entrypoint}))
     assert field == "spec.task.entrypoint"
@@ -250,8 +304,11 @@ def test_what_is_no_entrypoint(entrypoint):
             {"simulation.clients": 20, "quorum.workersPerRound": 3},
             "spec",
             "quorum.workersPerRound",
-            "quorum.workersPerRound cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and"
-            " sends only their sum; use simulation.clientsPerRound",
+            (
+                "quorum.workersPerRound cannot be used with simulation: it needs a worker for "
+                "each client, but a worker trains many clients and sends only their sum; use "
+                "simulation.clientsPerRound"
+            ),
             id="two numbers for a round",
         ),
         pytest.param(
@@ -265,8 +322,11 @@ def test_what_is_no_entrypoint(entrypoint):
             {"simulation.clients": 20, "aggregation.algorithm": "trimmedmean"},
             "spec",
             "aggregation.algorithm",
-            "aggregation.algorithm trimmedmean cannot be used with simulation: it needs a worker for each client, but a worker trains"
-            " many clients and sends only their sum; remove one of the two",
+            (
+                "aggregation.algorithm trimmedmean cannot be used with simulation: it needs a "
+                "worker for each client, but a worker trains many clients and sends only their "
+                "sum; remove one of the two"
+            ),
             id="more than a sum",
         ),
         pytest.param(
@@ -332,7 +392,13 @@ def test_a_quorum_below_what_the_algorithm_needs_is_refused(monkeypatch):
     monkeypatch.setitem(ALGORITHMS, "picky", Picky())
     assert parse(job({"aggregation.algorithm": "picky"})).spec.aggregation.algorithm == "picky"
     assert errors(job({"aggregation.algorithm": "picky", "quorum.percent": 50})) == [
-        ("spec", "picky needs 5 updates, but the quorum requires only 4 of 8; raise quorum.percent or quorum.minWorkers")
+        (
+            "spec",
+            (
+                "picky needs 5 updates, but the quorum requires only 4 of 8; raise quorum.percent "
+                "or quorum.minWorkers"
+            ),
+        )
     ]
 
 
@@ -340,7 +406,10 @@ def test_each_wrong_parameter_of_an_algorithm_is_a_problem_of_its_own(monkeypatc
     monkeypatch.setitem(ALGORITHMS, "picky", Picky())
     with pytest.raises(ValidationError) as caught:
         parse(job({"aggregation": {"algorithm": "picky", "parameters": {"a": "1", "b": "2"}}}))
-    assert [text for _, text in caught.value.errors()[0]["ctx"]["problems"]] == ['parameter "a" is unknown', 'parameter "b" is unknown']
+    assert [text for _, text in caught.value.errors()[0]["ctx"]["problems"]] == [
+        'parameter "a" is unknown',
+        'parameter "b" is unknown',
+    ]
 
 
 def entry(indexes, **fields):
@@ -353,24 +422,64 @@ CLAIM = {"claimName": "site-{index}", "mountPath": "/data"}
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        pytest.param([entry("3-1", **CLAIM)], 'the range "3-1" is reversed; write "1-3"', id="a range that goes down"),
+        pytest.param(
+            [entry("3-1", **CLAIM)],
+            'the range "3-1" is reversed; write "1-3"',
+            id="a range that goes down",
+        ),
         pytest.param([entry("0,x", **CLAIM)], 'invalid index or range "x"', id="no number"),
         pytest.param([entry("0,,1", **CLAIM)], 'invalid index or range ""', id="a comma too many"),
-        pytest.param([entry("1000", **CLAIM)], 'invalid index or range "1000"; allowed: indexes from 0 to 999', id="beyond every job"),
-        pytest.param([entry("0", claimName="a")], "set mountPath if, and only if,", id="a claim without a path"),
-        pytest.param([entry("0", mountPath="/data")], "set mountPath if, and only if,", id="a path without a claim"),
-        pytest.param([entry("0", **CLAIM, volume={"nfs": {}})], "set claimName or volume, not both", id="claim and volume"),
-        pytest.param([entry("0", claimName="a", mountPath="data")], '"data" is not an absolute path', id="a relative path"),
-        pytest.param([entry("0", volume={"hostPath": {}}, mountPath="/d")], "has hostPath; allowed: exactly one of", id="hostPath"),
-        pytest.param([entry("0", volume={}, mountPath="/d")], "has nothing; allowed: exactly one of", id="an empty volume"),
-        pytest.param([entry("0", volume={"nfs": {}, "csi": {}}, mountPath="/d")], "has nfs, csi; allowed", id="two volumes in one"),
+        pytest.param(
+            [entry("1000", **CLAIM)],
+            'invalid index or range "1000"; allowed: indexes from 0 to 999',
+            id="beyond every job",
+        ),
+        pytest.param(
+            [entry("0", claimName="a")],
+            "set mountPath if, and only if,",
+            id="a claim without a path",
+        ),
+        pytest.param(
+            [entry("0", mountPath="/data")],
+            "set mountPath if, and only if,",
+            id="a path without a claim",
+        ),
+        pytest.param(
+            [entry("0", **CLAIM, volume={"nfs": {}})],
+            "set claimName or volume, not both",
+            id="claim and volume",
+        ),
+        pytest.param(
+            [entry("0", claimName="a", mountPath="data")],
+            '"data" is not an absolute path',
+            id="a relative path",
+        ),
+        pytest.param(
+            [entry("0", volume={"hostPath": {}}, mountPath="/d")],
+            "has hostPath; allowed: exactly one of",
+            id="hostPath",
+        ),
+        pytest.param(
+            [entry("0", volume={}, mountPath="/d")],
+            "has nothing; allowed: exactly one of",
+            id="an empty volume",
+        ),
+        pytest.param(
+            [entry("0", volume={"nfs": {}, "csi": {}}, mountPath="/d")],
+            "has nfs, csi; allowed",
+            id="two volumes in one",
+        ),
         pytest.param(
             [entry("0-3", **CLAIM), entry("3-4", claimName="b", mountPath="/data/")],
             "data[0] and data[1] both match index 3 and mount two volumes at /data",
             id="two volumes at one path",
         ),
         pytest.param(
-            [entry("0-3", nodeSelector={"zone": "a"}), entry("5", nodeSelector={"zone": "c"}), entry("2", nodeSelector={"zone": "b"})],
+            [
+                entry("0-3", nodeSelector={"zone": "a"}),
+                entry("5", nodeSelector={"zone": "c"}),
+                entry("2", nodeSelector={"zone": "b"}),
+            ],
             "data[0] and data[2] both match index 2 and require zone to be a and b",
             id="a worker in two zones",
         ),
@@ -385,9 +494,21 @@ def test_placements_that_cannot_be(data, message):
     "data",
     [
         pytest.param([entry("0-3,7", **CLAIM)], id="one entry"),
-        pytest.param([entry("0-3", **CLAIM), entry("4-7", claimName="b", mountPath="/data")], id="one path, different workers"),
-        pytest.param([entry("0", **CLAIM), entry("0", claimName="b", mountPath="/more")], id="two paths, one worker"),
-        pytest.param([entry("0", nodeSelector={"zone": "a"}), entry("0", nodeSelector={"zone": "a", "disk": "fast"})], id="agreeing"),
+        pytest.param(
+            [entry("0-3", **CLAIM), entry("4-7", claimName="b", mountPath="/data")],
+            id="one path, different workers",
+        ),
+        pytest.param(
+            [entry("0", **CLAIM), entry("0", claimName="b", mountPath="/more")],
+            id="two paths, one worker",
+        ),
+        pytest.param(
+            [
+                entry("0", nodeSelector={"zone": "a"}),
+                entry("0", nodeSelector={"zone": "a", "disk": "fast"}),
+            ],
+            id="agreeing",
+        ),
         pytest.param([entry("0", resources={"limits": {"memory": "8Gi"}})], id="resources alone"),
         pytest.param([entry("900-999", **CLAIM)], id="waits for a scale-up"),
     ],
@@ -421,7 +542,12 @@ def test_templates_are_kept_as_they_are():
     template = {"spec": {"containers": [{"name": "worker", "emptyDir": None, "n": 1}]}}
     parsed = parse(job({"workers.template": template}))
     assert parsed.spec.workers.template == template
-    assert parsed.model_dump(mode="json", by_alias=True, exclude_none=True)["spec"]["workers"]["template"] == template
+    assert (
+        parsed.model_dump(mode="json", by_alias=True, exclude_none=True)["spec"]["workers"][
+            "template"
+        ]
+        == template
+    )
 
 
 def test_what_kubernetes_adds_is_kept():
@@ -449,20 +575,33 @@ def test_a_job_cannot_be_changed():
 
 
 @pytest.mark.parametrize(
-    "model", [one for one in vars(models).values() if isinstance(one, type) and issubclass(one, (Model, models.Metadata))]
+    "model",
+    [
+        one
+        for one in vars(models).values()
+        if isinstance(one, type) and issubclass(one, (Model, models.Metadata))
+    ],
 )
 def test_every_field_is_documented_where_it_is_declared(model):
-    assert {name: field.description for name, field in model.model_fields.items() if not field.description} == {}
+    assert {
+        name: field.description
+        for name, field in model.model_fields.items()
+        if not field.description
+    } == {}
 
 
 def with_sites(*places, **changes):
-    sites = [{"name": f"site-{number}", "indexes": indexes} for number, indexes in enumerate(places)]
+    sites = [
+        {"name": f"site-{number}", "indexes": indexes} for number, indexes in enumerate(places)
+    ]
     return job({"workers.sites": sites, "quorum.percent": 100, **changes})
 
 
 def test_three_sites_have_masks_unless_the_job_says_off():
     spec = parse(with_sites("0", "1", "2")).spec
-    assert (spec.encoding.width, [group.threshold for group in spec.groups(1)]) == (40, [7]), "the five of the organizer may collude as one"
+    assert (spec.encoding.width, [group.threshold for group in spec.groups(1)]) == (40, [7]), (
+        "the five of the organizer may collude as one"
+    )
     for places in (["0"], ["0", "1", "2"]):
         spec = parse(with_sites(*places, security={"secureAggregation": {"mode": "off"}})).spec
         assert (spec.masking, spec.encoding) == (None, None)
@@ -472,7 +611,11 @@ def test_three_sites_have_masks_unless_the_job_says_off():
     ("places", "changes", "words"),
     [
         ("01", {}, "fewer than 3 sites"),
-        ("0", {"security.secureAggregation.mode": "required"}, "secure aggregation needs 3 organizations, and the job has 2"),
+        (
+            "0",
+            {"security.secureAggregation.mode": "required"},
+            "secure aggregation needs 3 organizations, and the job has 2",
+        ),
         ("012", {"workers.replicas": 40}, "the group of workers 1, 3, ... has 2"),
         ("012", {"quorum.percent": 75}, "needs 7 of 8 workers"),
         ("012", {"aggregation.algorithm": "trimmedmean"}, "cannot be used with secure aggregation"),
@@ -500,7 +643,9 @@ def test_sites_never_lose_their_masks_silently(places, changes, words):
         (8, {"workers.replicas": 8, "quorum.workersPerRound": 4}, 75, 3),
     ],
 )
-def test_the_default_quorum_is_one_that_secure_aggregation_allows(sites, changes, percent, smallest):
+def test_the_default_quorum_is_one_that_secure_aggregation_allows(
+    sites, changes, percent, smallest
+):
     document = with_sites(*map(str, range(sites)), **changes)
     del document["spec"]["quorum"]["percent"]
     spec = parse(document).spec
@@ -509,7 +654,11 @@ def test_the_default_quorum_is_one_that_secure_aggregation_allows(sites, changes
 
 @pytest.mark.parametrize(
     ("workload", "epochs"),
-    [({"epochs": 4}, (2, 4)), ({"epochs": 4, "minEpochs": 1, "maxEpochs": 5}, (1, 5)), ({"epochs": 4, "policy": "fixed"}, (4, 4))],
+    [
+        ({"epochs": 4}, (2, 4)),
+        ({"epochs": 4, "minEpochs": 1, "maxEpochs": 5}, (1, 5)),
+        ({"epochs": 4, "policy": "fixed"}, (4, 4)),
+    ],
 )
 def test_members_sign_a_range_of_epochs(workload, epochs):
     masking = parse(with_sites("0", "1", "2", workload=workload)).spec.masking

@@ -54,12 +54,21 @@ class Regression:
     def train(self, weights, work):
         self._begin(work)
         x = self.x - weights["center"]
-        weights["beta"] += work.config.get("rate", 0.01) * x.T @ (self.y - x @ weights["beta"]) / len(x) + work.extra.get("shift", 0)
+        weights["beta"] += work.config.get("rate", 0.01) * x.T @ (
+            self.y - x @ weights["beta"]
+        ) / len(x) + work.extra.get("shift", 0)
         return Trained(weights, len(x), loss=1.0 + self.context.index)
 
     def evaluate(self, weights):
         assert set(weights) == {"center", "beta"}
-        return Evaluated(len(self.y), {"loss": float(np.mean((self.y - (self.x - weights["center"]) @ weights["beta"]) ** 2))})
+        return Evaluated(
+            len(self.y),
+            {
+                "loss": float(
+                    np.mean((self.y - (self.x - weights["center"]) @ weights["beta"]) ** 2)
+                )
+            },
+        )
 
     def finish(self, weights):
         if (process := reference.process.get()) is not None:
@@ -69,7 +78,9 @@ class Regression:
         raise AssertionError("this method is not marked")
 
     def _is(self, habit, work):
-        return f"{self.context.index}@{work.round}" in self.context.parameters.get(habit, "").split()
+        return (
+            f"{self.context.index}@{work.round}" in self.context.parameters.get(habit, "").split()
+        )
 
     def _begin(self, work):
         if (process := reference.process.get()) is not None:
@@ -107,7 +118,12 @@ class Newton(Strategy):
 
 class Shifted(FedAvg):
     def request(self, state, round_number):
-        return Request("train", state, extra={"shift": np.random.normal(0, 1e-3, FEATURES)}, config={"rate": 0.02 / round_number})  # noqa: NPY002
+        return Request(
+            "train",
+            state,
+            extra={"shift": np.random.normal(0, 1e-3, FEATURES)},  # noqa: NPY002
+            config={"rate": 0.02 / round_number},
+        )
 
 
 class Noisy(Strategy):
@@ -144,15 +160,25 @@ class Descent(FedAvg):
 
     def update(self, state, replies):
         is_done = self.context.parameters["then"] == "done" and state["beta"].any()
-        return Done({"center": np.arange(FEATURES) / 7, "beta": replies["beta"]}) if is_done else dict(replies)
+        return (
+            Done({"center": np.arange(FEATURES) / 7, "beta": replies["beta"]})
+            if is_done
+            else dict(replies)
+        )
 
 
 class Collect(Strategy):
     needs_each_reply = True
 
     def request(self, state, round_number):
-        kinds, clients = self.context.parameters["reduce"].split(), self.context.parameters.get("clients")
-        config, reply = {"names": kinds, "all": kinds == ["concat"]}, dict.fromkeys(kinds, np.zeros(2))
+        kinds, clients = (
+            self.context.parameters["reduce"].split(),
+            self.context.parameters.get("clients"),
+        )
+        config, reply = (
+            {"names": kinds, "all": kinds == ["concat"]},
+            dict.fromkeys(kinds, np.zeros(2)),
+        )
         reduce, clients = {kind: kind for kind in kinds}, clients and [*map(int, clients)]
         return Request("rows", config=config, reply=reply, reduce=reduce, clients=clients)
 
@@ -194,4 +220,8 @@ class Empty(Strategy):
         return Done()
 
 
-least_squares, descent, mistaken = chain(Center, Newton), chain(Center, Shifted), chain(Center, Mistaken)
+least_squares, descent, mistaken = (
+    chain(Center, Newton),
+    chain(Center, Shifted),
+    chain(Center, Mistaken),
+)

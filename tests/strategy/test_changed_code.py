@@ -1,4 +1,6 @@
-"""A run that continues with other code must give the result of a plain loop that switches to that code in the recorded round."""
+"""A run that continues with other code must give the result of a plain loop that switches to that
+code in the recorded round.
+"""
 
 import json
 import sys
@@ -59,13 +61,19 @@ class Scaled(Strategy):
     def request(self, state, round_number):
         state["requests"] += 1
         state["unused"] += CODE.in_place
-        return Request("train", {"x": state["x"]}, config={"factor": CODE.factor * state["requests"]})
+        return Request(
+            "train", {"x": state["x"]}, config={"factor": CODE.factor * state["requests"]}
+        )
 
     def update(self, state, replies):
         if state["requests"] == CODE.fails_in:
             raise KeyError("typo")
         self.context.metrics["updates"] = state["requests"]
-        return Done(dict(replies)) if state["requests"] == CODE.done_in else state | {"x": replies["x"]}
+        return (
+            Done(dict(replies))
+            if state["requests"] == CODE.done_in
+            else state | {"x": replies["x"]}
+        )
 
 
 def plain_loop(codes):
@@ -82,9 +90,19 @@ def run(tmp_path, monkeypatch):
 
     def run(code, options=None, faults=None, *, rounds=5, strategy=True):
         monkeypatch.setattr(sys.modules[__name__], "CODE", code)
-        monkeypatch.setattr(main, "read_job_input", lambda path: replace(read_job_input(path), code=str(code)))
+        monkeypatch.setattr(
+            main, "read_job_input", lambda path: replace(read_job_input(path), code=str(code))
+        )
         own = {"strategy.entrypoint": f"{__name__}:Scaled"} if strategy else {}
-        spec = expand({**own, "task.entrypoint": f"{__name__}:Task", "task.parameters": {}, "rounds": rounds, **(options or {})})
+        spec = expand(
+            {
+                **own,
+                "task.entrypoint": f"{__name__}:Task",
+                "task.parameters": {},
+                "rounds": rounds,
+                **(options or {}),
+            }
+        )
         return harness.run_job(Scenario(0, spec, faults or Faults()), tmp_path)
 
     return run
@@ -96,16 +114,25 @@ def changed_in(record):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("failed", [1, 3])
-@pytest.mark.parametrize("options", [{}, SECURE, SIMULATED, BUCKET, BUCKET | SECURE], ids=["plain", "secure", "clients", "bucket", "both"])
+@pytest.mark.parametrize(
+    "options",
+    [{}, SECURE, SIMULATED, BUCKET, BUCKET | SECURE],
+    ids=["plain", "secure", "clients", "bucket", "both"],
+)
 def test_the_new_code_computes_all_of_the_round_that_failed(run, options, failed, tmp_path):
     assert ending(run(Code(fails_in=failed), options))[0] == "StrategyFailed"
     record = run(NEW, options)
     assert (ending(record)[0], changed_in(record)) == ("Completed", [failed])
     assert record.model["x"] == plain_loop([Code()] * (failed - 1) + [NEW] * (6 - failed))
-    assert [line.partition(",")[0] for line in (tmp_path / "run/rounds.csv").read_text().splitlines()[-(6 - failed) :]] == [
-        str(number) for number in range(failed, 6)
-    ]
-    evaluated = {event["version"]: event["metrics"] for event in record.events if event["event"] == "evaluated"}
+    assert [
+        line.partition(",")[0]
+        for line in (tmp_path / "run/rounds.csv").read_text().splitlines()[-(6 - failed) :]
+    ] == [str(number) for number in range(failed, 6)]
+    evaluated = {
+        event["version"]: event["metrics"]
+        for event in record.events
+        if event["event"] == "evaluated"
+    }
     assert [evaluated[version]["updates"] for version in range(1, 6)] == [1, 2, 3, 4, 5]
 
 
@@ -124,7 +151,9 @@ def test_sites_must_approve_a_second_sum_of_the_round(run):
     run(Code(fails_in=3), SECURE | SITES)
     record = run(NEW, SECURE | SITES, Faults(approved_rollback="1:3"))
     assert record.model["x"] == plain_loop([Code()] * 2 + [NEW] * 3)
-    assert record.summary["rollbacks"] == [{"round": 2, "problem": "the sum of round 3 was discarded because the code has changed"}]
+    assert record.summary["rollbacks"] == [
+        {"round": 2, "problem": "the sum of round 3 was discarded because the code has changed"}
+    ]
 
 
 def test_a_task_without_a_strategy_creates_the_initial_weights_again(run):
@@ -138,7 +167,10 @@ def test_a_task_without_a_strategy_creates_the_initial_weights_again(run):
 def test_a_restart_during_the_change_makes_no_difference(run, failed, crash):
     run(Code(fails_in=failed), SECURE)
     record = run(NEW, SECURE, Faults(coordinator_crashes={crash, 30 + crash}))
-    assert (changed_in(record), record.model["x"]) == ([failed], plain_loop([Code()] * (failed - 1) + [NEW] * (6 - failed)))
+    assert (changed_in(record), record.model["x"]) == (
+        [failed],
+        plain_loop([Code()] * (failed - 1) + [NEW] * (6 - failed)),
+    )
     assert len(record.summary["rollbacks"]) == 1
 
 
@@ -165,12 +197,18 @@ def test_a_checkpoint_survives_a_crash_while_it_is_replaced(run, failed, suffix,
 def test_a_request_that_cannot_be_made_again_is_refused(run):
     run(Code(in_place=True), rounds=2)
     reason, message = ending(run(NEW))
-    assert (reason, "in place" in message, "start a new run" in message) == ("StrategyFailed", True, True), message
+    assert (reason, "in place" in message, "start a new run" in message) == (
+        "StrategyFailed",
+        True,
+        True,
+    ), message
     assert run(Code(in_place=True)).model["x"] == plain_loop([Code()] * 5)
 
 
 def test_a_strategy_that_is_done_does_not_continue(run, tmp_path):
     run(Code(done_in=2))
-    with pytest.raises(RunCompleteError, match="its strategy has completed; choose another directory"):
+    with pytest.raises(
+        RunCompleteError, match="its strategy has completed; choose another directory"
+    ):
         run(NEW)
     assert json.loads((tmp_path / "run/summary.json").read_text())["rounds_completed"] == 2

@@ -29,8 +29,19 @@ WAYS = {
 
 def run(folder, strategy, options=None, faults=None, **habits):
     folder.mkdir(exist_ok=True)
-    own = {"strategy.entrypoint": f"{study.__name__}:{strategy}", "strategy.methods": study.METHODS, "rounds": 6}
-    spec = expand({**own, "task.entrypoint": f"{study.__name__}:Regression", "task.parameters": habits, **(options or {})})
+    own = {
+        "strategy.entrypoint": f"{study.__name__}:{strategy}",
+        "strategy.methods": study.METHODS,
+        "rounds": 6,
+    }
+    spec = expand(
+        {
+            **own,
+            "task.entrypoint": f"{study.__name__}:Regression",
+            "task.parameters": habits,
+            **(options or {}),
+        }
+    )
     return run_job(Scenario(0, spec, faults or Faults()), folder)
 
 
@@ -49,7 +60,9 @@ def plain(tmp_path_factory):
 
 def check_pooled(model, clients):
     x, y = study.pooled(clients)
-    np.testing.assert_allclose(model["beta"], np.linalg.lstsq(x - x.mean(axis=0), y, rcond=None)[0], rtol=1e-12)
+    np.testing.assert_allclose(
+        model["beta"], np.linalg.lstsq(x - x.mean(axis=0), y, rcond=None)[0], rtol=1e-12
+    )
 
 
 def test_a_chain_gives_the_result_of_the_pooled_rows(plain):
@@ -59,7 +72,11 @@ def test_a_chain_gives_the_result_of_the_pooled_rows(plain):
 
 
 def test_metrics_of_the_strategy_stand_beside_those_of_the_clients(plain):
-    evaluated = {event["version"]: set(event["metrics"]) for event in plain.events if event["event"] == "evaluated"}
+    evaluated = {
+        event["version"]: set(event["metrics"])
+        for event in plain.events
+        if event["event"] == "evaluated"
+    }
     assert evaluated == {2: {"step"}, 3: {"step", "loss"}}
     assert plain.summary["metrics_server"] == ["step"]
 
@@ -76,11 +93,20 @@ def test_the_strategy_of_a_job_with_sites_draws_secret_numbers(tmp_path):
     def model(name, options=None):
         return as_bytes(run(tmp_path / name, "Noisy", options).model)
 
-    assert model("local") == model("local again") != (first := model("sites", SITES)) != model("sites again", SITES)
+    assert (
+        model("local")
+        == model("local again")
+        != (first := model("sites", SITES))
+        != model("sites again", SITES)
+    )
     shutil.copytree(tmp_path / "sites/run/state", tmp_path / "same secret/run/state")
     assert model("same secret", SITES) == first
     secret = (tmp_path / "sites/run/state/.strategy-seed").read_bytes().strip()
-    assert [path.name for path in (tmp_path / "sites").rglob("*") if path.is_file() and secret in path.read_bytes()] == [".strategy-seed"]
+    assert [
+        path.name
+        for path in (tmp_path / "sites").rglob("*")
+        if path.is_file() and secret in path.read_bytes()
+    ] == [".strategy-seed"]
 
 
 @pytest.mark.slow
@@ -88,7 +114,12 @@ def test_the_strategy_of_a_job_with_sites_draws_secret_numbers(tmp_path):
 def test_restarts_change_no_byte(options, tmp_path):
     expected = run(tmp_path / "control", "descent", {"rounds": 4})
     faults = Faults(coordinator_crashes={9, 22, 35}, worker_crashes={14, 27})
-    record = run(tmp_path / "faults", "descent", {"rounds": 4, "evaluation.metric": "loss", **options}, faults)
+    record = run(
+        tmp_path / "faults",
+        "descent",
+        {"rounds": 4, "evaluation.metric": "loss", **options},
+        faults,
+    )
     assert record.events[-1]["resume"] > 0
     assert (record.summary["reason"], record.summary["rounds_completed"]) == ("Completed", 4)
     assert as_bytes(record.model) == as_bytes(expected.model)
@@ -100,19 +131,29 @@ def test_reductions_of_single_replies(tmp_path):
     parameters = {"reduce": "min max each mean sum", "clients": "31"}
     record = run(tmp_path, "Collect", {"strategy.parameters": parameters})
     each = np.stack([study.rows(index)[1][:2] for index in (1, 3)])
-    expected = {"min": each.min(0), "max": each.max(0), "each": each, "mean": np.average(each, 0, [17, 31]), "sum": each.sum(0)}
+    expected = {
+        "min": each.min(0),
+        "max": each.max(0),
+        "each": each,
+        "mean": np.average(each, 0, [17, 31]),
+        "sum": each.sum(0),
+    }
     for name, array in (expected | {"clients": [1, 3]}).items():
         np.testing.assert_allclose(record.model[name], array, rtol=1e-15)
     assert {client for client, _ in record.trainings} == {1, 3}
 
 
-@pytest.mark.parametrize("faults", [Faults(), Faults(coordinator_crashes={6})], ids=["calm", "coordinator killed"])
+@pytest.mark.parametrize(
+    "faults", [Faults(), Faults(coordinator_crashes={6})], ids=["calm", "coordinator killed"]
+)
 def test_concat_takes_any_length(faults, tmp_path):
     record = run(tmp_path, "Collect", {"strategy.parameters": {"reduce": "concat"}}, faults)
     np.testing.assert_array_equal(record.model["concat"], study.pooled(range(4))[1])
 
 
-@pytest.mark.parametrize(("options", "why"), [(SECURE, "with secure aggregation"), (SIMULATED, "with simulation")])
+@pytest.mark.parametrize(
+    ("options", "why"), [(SECURE, "with secure aggregation"), (SIMULATED, "with simulation")]
+)
 def test_single_replies_are_refused_before_any_is_sent(options, why, tmp_path):
     record = run(tmp_path, "Collect", {"strategy.parameters": {"reduce": "each"}, **options})
     assert ending(record)[0] == "StrategyFailed"
@@ -121,35 +162,67 @@ def test_single_replies_are_refused_before_any_is_sent(options, why, tmp_path):
 
 
 def descend(folder, then, options):
-    return run(folder, "Descent", {"strategy.methods": ["train"], "strategy.parameters": {"then": then}, "rounds": 3, **options})
+    return run(
+        folder,
+        "Descent",
+        {
+            "strategy.methods": ["train"],
+            "strategy.parameters": {"then": then},
+            "rounds": 3,
+            **options,
+        },
+    )
 
 
 @pytest.mark.parametrize(
     ("then", "options", "why"),
     [
-        ("sum", {"aggregation.clipNorm": 1.0}, "aggregation.clipNorm cannot be used with a strategy that does more than train"),
-        ("part", {"transport.upload": "int8"}, "transport.upload int8 cannot be used with a strategy that does more than train"),
-        ("grow", {"transport.upload": "int8"}, "the weights differ from the previous round's in the name, dtype or shape of center"),
-        ("extra", {"evaluation.baselines": True}, "evaluation.baselines cannot be used with a request with extra"),
+        (
+            "sum",
+            {"aggregation.clipNorm": 1.0},
+            "aggregation.clipNorm cannot be used with a strategy that does more than train",
+        ),
+        (
+            "part",
+            {"transport.upload": "int8"},
+            "transport.upload int8 cannot be used with a strategy that does more than train",
+        ),
+        (
+            "grow",
+            {"transport.upload": "int8"},
+            "the weights differ from the previous round's in the name, dtype or shape of center",
+        ),
+        (
+            "extra",
+            {"evaluation.baselines": True},
+            "evaluation.baselines cannot be used with a request with extra",
+        ),
     ],
 )
 def test_a_request_that_an_option_rules_out_fails_before_it_is_sent(then, options, why, tmp_path):
     record = descend(tmp_path, then, options)
     reason, message = ending(record)
-    assert (reason, why in message, "in request:" in message) == ("StrategyFailed", True, True), message
+    assert (reason, why in message, "in request:" in message) == ("StrategyFailed", True, True), (
+        message
+    )
     assert {number for _, number in record.trainings} == {1}
 
 
 def test_a_bad_request_names_its_round_and_the_round_that_is_lost(tmp_path):
     record = descend(tmp_path, "sum", {"aggregation.clipNorm": 1.0})
-    assert "the request for round 2 cannot be used, so the result of round 1 is not saved: " in ending(record)[1]
+    assert (
+        "the request for round 2 cannot be used, so the result of round 1 is not saved: "
+        in ending(record)[1]
+    )
     assert record.summary["rounds_completed"] == 0, "a resumed run repeats round 1"
 
 
 def test_workers_are_told_if_plain_training_needs_every_client():
     order = StepOrder(parameters={"then": "all"}, rounds=3)
     first = take_step(study.Descent, order, None)
-    second = take_step(study.Descent, replace(order, round=1), first.version, first.state, [first.version.copy()])
+    second = take_step(
+        study.Descent, replace(order, round=1), first.version, first.state, [first.version.copy()]
+    )
     assert RequestFile.read(first.version) is None
     assert RequestFile.read(second.version).call.needs_all
 
@@ -165,7 +238,9 @@ def test_baselines_are_missing_rather_than_trained_with_other_configs(tmp_path, 
     missing = [event["reason"] for event in record.events if event["event"] == "baseline_missing"]
     assert (ending(record)[0], len(missing)) == ("Completed", 4)
     assert all("the configs of the strategy's requests" in reason for reason in missing)
-    assert "alone" not in {event["model"] for event in record.events if event["event"] == "site_evaluated"}
+    assert "alone" not in {
+        event["model"] for event in record.events if event["event"] == "site_evaluated"
+    }
 
 
 def test_compressed_downloads_do_not_round_the_result_of_done(tmp_path):
@@ -186,18 +261,36 @@ def test_a_strategy_may_be_done_at_once(tmp_path):
     [
         ({}, "worker-0: declined: only 10 rows; worker-2: declined: only 24 rows"),
         (SECURE, "worker-0: declined: only 10 rows; worker-2: declined: only 24 rows"),
-        (SITES, "site-0: declined; the reason is in its own log; site-2: declined; the reason is in its own log"),
-        (SIMULATED, "worker-0: declined: client 0: only 10 rows; worker-1: declined: client 2: only 24 rows"),
+        (
+            SITES,
+            (
+                "site-0: declined; the reason is in its own log; site-2: declined; the reason is "
+                "in its own log"
+            ),
+        ),
+        (
+            SIMULATED,
+            (
+                "worker-0: declined: client 0: only 10 rows; worker-1: declined: client 2: only "
+                "24 rows"
+            ),
+        ),
     ],
 )
 def test_clients_that_decline_are_named(options, names, tmp_path):
     record = run(tmp_path, "least_squares", options, declines="0@2 2@2")
-    assert ending(record) == ("StrategyFailed", f"derivatives() in round 2 needs every client: {names}")
+    assert ending(record) == (
+        "StrategyFailed",
+        f"derivatives() in round 2 needs every client: {names}",
+    )
 
 
 def test_a_quorum_goes_on_without_a_client_that_declines(tmp_path):
     record = run(tmp_path, "descent", {"quorum.percent": 75, "rounds": 2}, declines="1@2")
-    assert [event["accepted"] for event in record.events if event["event"] == "round_closed"] == [4, 3]
+    assert [event["accepted"] for event in record.events if event["event"] == "round_closed"] == [
+        4,
+        3,
+    ]
 
 
 @pytest.mark.parametrize("options", [{}, SECURE, SIMULATED], ids=["plain", "secure", "simulated"])
@@ -208,29 +301,51 @@ def test_a_sum_never_leaves_out_an_invalid_reply(options, tmp_path):
 
 
 def test_a_sum_is_refused_rather_than_rounded(plain, tmp_path):
-    reason, message = ending(run(tmp_path / "a", "least_squares", SECURE | {"transport.exactBytes": 1000}))
+    reason, message = ending(
+        run(tmp_path / "a", "least_squares", SECURE | {"transport.exactBytes": 1000})
+    )
     assert reason == "StrategyFailed"
-    assert message.startswith("secure aggregation would round the sum of hessian from derivatives()")
-    enough = run(tmp_path / "b", "least_squares", SECURE | {"transport.exactBytes": int(message.split()[-1])})
+    assert message.startswith(
+        "secure aggregation would round the sum of hessian from derivatives()"
+    )
+    enough = run(
+        tmp_path / "b", "least_squares", SECURE | {"transport.exactBytes": int(message.split()[-1])}
+    )
     assert as_bytes(enough.model) == as_bytes(plain.model)
 
 
 def test_a_fit_does_not_mix_different_rows(tmp_path):
     reason, message = ending(run(tmp_path, "least_squares", shrinks="2@3"))
     assert reason == "StrategyFailed"
-    assert message.startswith("worker-2 answered derivatives() with 23 samples, but earlier with 24")
+    assert message.startswith(
+        "worker-2 answered derivatives() with 23 samples, but earlier with 24"
+    )
 
 
 def test_a_lost_site_is_named(tmp_path):
-    limits = {"quorum.roundTimeoutSeconds": 20, "quorum.lossGracePeriodSeconds": 20, "quorum.percent": 75}
-    reason, message = ending(run(tmp_path, "least_squares", SITES | limits, Faults(slow={(1, 3): 500.0})))
+    limits = {
+        "quorum.roundTimeoutSeconds": 20,
+        "quorum.lossGracePeriodSeconds": 20,
+        "quorum.percent": 75,
+    }
+    reason, message = ending(
+        run(tmp_path, "least_squares", SITES | limits, Faults(slow={(1, 3): 500.0}))
+    )
     assert reason == "QuorumLost"
     assert "derivatives() needs site-1" in message
 
 
 def test_only_the_methods_of_the_job_are_called(tmp_path):
-    assert "not in spec.strategy.methods" in ending(run(tmp_path / "a", "least_squares", {"strategy.methods": ["moments"]}))[1]
-    assert "strategy.methods names secret" in ending(run(tmp_path / "b", "least_squares", {"strategy.methods": ["moments", "secret"]}))[1]
+    assert (
+        "not in spec.strategy.methods"
+        in ending(run(tmp_path / "a", "least_squares", {"strategy.methods": ["moments"]}))[1]
+    )
+    assert (
+        "strategy.methods names secret"
+        in ending(
+            run(tmp_path / "b", "least_squares", {"strategy.methods": ["moments", "secret"]})
+        )[1]
+    )
 
 
 def line_of(text):
@@ -240,7 +355,10 @@ def line_of(text):
 
 MISTAKES = {
     "exception": f"ZeroDivisionError at study.py:{line_of('1 / 0')} in update: division by zero",
-    "state": f"study.py:{line_of('def update')} in update: state['state']['solver'] is a set, which cannot be stored",
+    "state": (
+        f"study.py:{line_of('def update')} in update: state['state']['solver'] is a set, which "
+        "cannot be stored"
+    ),
     "nan": f"study.py:{line_of('def update')} in update: weights['beta'] is not finite",
     "none": f"study.py:{line_of('def update')} in update: update() returned None",
     "error": "the columns are collinear",
@@ -248,8 +366,13 @@ MISTAKES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mistake", "options"), [*((name, {}) for name in MISTAKES), ("exception", SECURE), ("exception", SIMULATED)])
-def test_a_mistake_is_located_and_the_run_resumes_after_the_fix(mistake, options, plain, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("mistake", "options"),
+    [*((name, {}) for name in MISTAKES), ("exception", SECURE), ("exception", SIMULATED)],
+)
+def test_a_mistake_is_located_and_the_run_resumes_after_the_fix(
+    mistake, options, plain, tmp_path, monkeypatch
+):
     monkeypatch.setenv("MISTAKE", mistake)
     reason, message = ending(run(tmp_path, "mistaken", options))
     assert reason == "StrategyFailed"

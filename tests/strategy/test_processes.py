@@ -26,8 +26,19 @@ def order(name, **fields):
 
 def write_job(folder, name, **more):
     strategy = {"entrypoint": f"{study.__name__}:{name}", "methods": study.METHODS}
-    spec = {"task": {"entrypoint": f"{study.__name__}:Regression"}, "strategy": strategy, "rounds": 9, "workers": {"replicas": 3}, **more}
-    job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "fit"}, "spec": spec}
+    spec = {
+        "task": {"entrypoint": f"{study.__name__}:Regression"},
+        "strategy": strategy,
+        "rounds": 9,
+        "workers": {"replicas": 3},
+        **more,
+    }
+    job = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "fit"},
+        "spec": spec,
+    }
     (folder / "job.yaml").write_text(json.dumps(job))
 
 
@@ -37,7 +48,9 @@ def test_a_job_survives_a_kill_and_resumes_after_a_mistake(tmp_path, monkeypatch
     command = [*FEDCORE, "run", tmp_path, "--run-dir", tmp_path / "run", "--no-report"]
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv("MISTAKE", "exception")
-    failed = subprocess.run([*command, "--kill", "coordinator@2"], capture_output=True, text=True, check=False)
+    failed = subprocess.run(
+        [*command, "--kill", "coordinator@2"], capture_output=True, text=True, check=False
+    )
     assert failed.returncode == 1, failed.stdout + failed.stderr
     assert "ZeroDivisionError at study.py:" in " ".join(failed.stdout.split())
     monkeypatch.delenv("MISTAKE")
@@ -73,9 +86,15 @@ class Task:
 def test_a_local_run_notices_an_edit_and_makes_the_next_request_again(tmp_path):
     for rounds, step in ((2, 1), (5, 100)):
         (tmp_path / "edited.py").write_text(EDITED.format(step=step))
-        own = {"task": {"entrypoint": "edited:Task"}, "strategy": {"entrypoint": "edited:Add"}, "workers": {"replicas": 1}}
+        own = {
+            "task": {"entrypoint": "edited:Task"},
+            "strategy": {"entrypoint": "edited:Add"},
+            "workers": {"replicas": 1},
+        }
         write_job(tmp_path, "", rounds=rounds, **own)
-        subprocess.run([*FEDCORE, "run", tmp_path, "--run-dir", tmp_path / "run", "--no-report"], check=True)
+        subprocess.run(
+            [*FEDCORE, "run", tmp_path, "--run-dir", tmp_path / "run", "--no-report"], check=True
+        )
     assert load_file(tmp_path / "run/model.safetensors")["x"] == 2 * 1 + 3 * 100
 
 
@@ -84,7 +103,10 @@ def test_validate_refuses_single_replies_with_secure_aggregation(tmp_path, monke
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     write_job(tmp_path, "Collect", security={"secureAggregation": {"mode": "required"}})
     assert validate([tmp_path]) == 2
-    assert "a strategy that needs each reply cannot be used with secure aggregation" in capsys.readouterr().err
+    assert (
+        "a strategy that needs each reply cannot be used with secure aggregation"
+        in capsys.readouterr().err
+    )
 
 
 @pytest.mark.slow
@@ -97,7 +119,9 @@ def test_a_hang_is_located(monkeypatch):
     finally:
         process.close()
     line = inspect.getsourcelines(study.Hangs)[1] + 2
-    assert head == {"error": f"still running at study.py:{line} in start after 0.1 s (strategy.timeoutSeconds)"}
+    assert head == {
+        "error": f"still running at study.py:{line} in start after 0.1 s (strategy.timeoutSeconds)"
+    }
 
 
 @pytest.mark.slow
@@ -114,7 +138,9 @@ def test_a_process_that_dies_is_replaced_once(monkeypatch):
 @pytest.mark.smoke
 def test_a_separate_process_serves_one_coordinator_after_another(tmp_path):
     path = tmp_path / "s"
-    with subprocess.Popen([*FEDCORE, "strategy", order("Empty").entrypoint, "--socket", path, "--job-dir", ROOT]) as sidecar:
+    with subprocess.Popen(
+        [*FEDCORE, "strategy", order("Empty").entrypoint, "--socket", path, "--job-dir", ROOT]
+    ) as sidecar:
         try:
             for _ in range(2):
                 process = StrategyProcess("", path)

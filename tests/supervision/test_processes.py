@@ -46,7 +46,13 @@ def ended(process: Process) -> Exited:
 
 
 def test_child_environment_keeps_what_was_meant_for_the_runner_from_the_child():
-    inherited = {"PATH": "/bin", "FEDCORE_RUN_DIR": "/r", "FEDCORE_DATA": "/d", "FEDCORE_TORCH_THREADS": "3", "MKL_NUM_THREADS": "4"}
+    inherited = {
+        "PATH": "/bin",
+        "FEDCORE_RUN_DIR": "/r",
+        "FEDCORE_DATA": "/d",
+        "FEDCORE_TORCH_THREADS": "3",
+        "MKL_NUM_THREADS": "4",
+    }
     environment = child_environment(inherited, {"FEDCORE_ATTEMPT": "2"})
     assert "FEDCORE_RUN_DIR" not in environment
     assert environment["FEDCORE_DATA"] == "/d"
@@ -89,7 +95,9 @@ def test_an_end_wakes_the_loop_and_is_no_request_to_stop(started):
 @pytest.mark.slow
 def test_the_termination_message_wins(started, tmp_path):
     process = started("--version")
-    (tmp_path / "worker-0.end").write_text('{"schema": 1, "reason": "stopped", "message": "the job is over"}')
+    (tmp_path / "worker-0.end").write_text(
+        '{"schema": 1, "reason": "stopped", "message": "the job is over"}'
+    )
     assert ended(process) == Exited("worker-0", 0, "stopped", "the job is over")
 
 

@@ -35,7 +35,9 @@ EVERYONE = {"coordinator", "worker-0", "worker-1"}
 
 
 def supervisor(workers=1, coordinator=1, attempts=None):
-    made = Supervisor(2, RestartPolicy(workers, 10), RestartPolicy(coordinator, 10), NON_RETRYABLE, attempts)
+    made = Supervisor(
+        2, RestartPolicy(workers, 10), RestartPolicy(coordinator, 10), NON_RETRYABLE, attempts
+    )
     assert {action.name for action in made.start(0)} == EVERYONE
     return made
 
@@ -65,8 +67,18 @@ def test_worker_cause(code, reason, cause):
 
 
 def test_the_coordinator_starts_first():
-    made = Supervisor(2, RestartPolicy(0, 1), RestartPolicy(0, 1), NON_RETRYABLE, {"worker-1": 3, "coordinator": 1})
-    assert made.start(0) == [StartProcess("coordinator", 2), StartProcess("worker-0", 1), StartProcess("worker-1", 4)]
+    made = Supervisor(
+        2,
+        RestartPolicy(0, 1),
+        RestartPolicy(0, 1),
+        NON_RETRYABLE,
+        {"worker-1": 3, "coordinator": 1},
+    )
+    assert made.start(0) == [
+        StartProcess("coordinator", 2),
+        StartProcess("worker-0", 1),
+        StartProcess("worker-1", 4),
+    ]
 
 
 def test_a_killed_worker_starts_again_after_its_backoff():
@@ -84,7 +96,9 @@ def test_a_worker_over_budget_is_gone_and_the_coordinator_told():
     made = supervisor(workers=0)
     actions = made.handle(Exited("worker-1", 1, "crashed", "boom"), 5)
     message = "worker-1 ended with exit code 1: boom; 0 of 0 restarts are used up"
-    assert of(WriteJobInput, actions) == [WriteJobInput((1,), End(Phase.FAILED, EndReason.QUORUM_UNREACHABLE, message))]
+    assert of(WriteJobInput, actions) == [
+        WriteJobInput((1,), End(Phase.FAILED, EndReason.QUORUM_UNREACHABLE, message))
+    ]
     assert len(of(WorkerGaveUp, actions)) == 1
     assert not made.done
     assert made.worker_restarts == 0
@@ -110,8 +124,15 @@ def test_a_killed_coordinator_starts_again_and_its_workers_stay():
 def test_a_coordinator_over_budget_ends_the_job():
     made = supervisor(coordinator=0)
     actions = made.handle(Exited("coordinator", 1, "", "disk on fire"), 5)
-    assert of(SendSignal, actions) == [SendSignal("worker-0", SIGTERM), SendSignal("worker-1", SIGTERM)]
-    assert (made.end.phase, made.end.reason, made.end.exit_code) == (Phase.FAILED, EndReason.COORDINATOR_FAILED, 1)
+    assert of(SendSignal, actions) == [
+        SendSignal("worker-0", SIGTERM),
+        SendSignal("worker-1", SIGTERM),
+    ]
+    assert (made.end.phase, made.end.reason, made.end.exit_code) == (
+        Phase.FAILED,
+        EndReason.COORDINATOR_FAILED,
+        1,
+    )
     assert "disk on fire" in made.end.message
     made.handle(Exited("worker-0", 0), 6)
     assert not made.done
@@ -129,7 +150,9 @@ def test_a_coordinators_last_word_counts_without_its_log():
 
 
 @pytest.mark.parametrize(
-    ("reason", "expected"), [("", EndReason.NON_RETRYABLE_EXIT), ("RunDirectoryLocked", None)], ids=["invalid job", "predecessor's lock"]
+    ("reason", "expected"),
+    [("", EndReason.NON_RETRYABLE_EXIT), ("RunDirectoryLocked", None)],
+    ids=["invalid job", "predecessor's lock"],
 )
 def test_a_coordinators_exit_2(reason, expected):
     made = supervisor()
@@ -143,8 +166,12 @@ def test_a_finished_job_is_left_to_end_by_itself():
     assert made.handle(Exited("worker-0", 0, "stopped"), 100.1) == []
     assert made.handle(Exited("coordinator", 0), 101) == []
     assert made.next_deadline() == 101 + WORKERS_ALONE_SECONDS
-    assert made.handle(TimePassed(), 101 + WORKERS_ALONE_SECONDS) == [SendSignal("worker-1", SIGTERM)]
-    assert made.handle(TimePassed(), 100 + DISMISSAL_SECONDS + DRAIN_SECONDS) == [SendSignal("worker-1", SIGKILL)]
+    assert made.handle(TimePassed(), 101 + WORKERS_ALONE_SECONDS) == [
+        SendSignal("worker-1", SIGTERM)
+    ]
+    assert made.handle(TimePassed(), 100 + DISMISSAL_SECONDS + DRAIN_SECONDS) == [
+        SendSignal("worker-1", SIGKILL)
+    ]
     made.handle(Exited("worker-1", 137), 131)
     assert made.done
     assert made.end is None
@@ -156,7 +183,9 @@ def test_a_coordinator_whose_workers_are_all_gone_need_not_wait_for_them():
     made.handle(JobFinished(), 100)
     made.handle(Exited("worker-1", 0, "stopped"), 100.5)
     assert made.next_deadline() == 100.5 + COORDINATOR_ALONE_SECONDS
-    assert made.handle(TimePassed(), 100.5 + COORDINATOR_ALONE_SECONDS) == [SendSignal("coordinator", SIGTERM)]
+    assert made.handle(TimePassed(), 100.5 + COORDINATOR_ALONE_SECONDS) == [
+        SendSignal("coordinator", SIGTERM)
+    ]
 
 
 def test_a_coordinator_that_waits_for_its_last_scrape_is_given_the_time():
@@ -177,10 +206,15 @@ def test_nothing_starts_after_the_end():
 
 def test_the_first_signal_drains_and_the_second_kills():
     made = supervisor()
-    assert {(action.name, action.signal) for action in made.handle(StopRequested(), 5)} == {(name, SIGTERM) for name in EVERYONE}
+    assert {(action.name, action.signal) for action in made.handle(StopRequested(), 5)} == {
+        (name, SIGTERM) for name in EVERYONE
+    }
     assert made.next_deadline() == 5 + DRAIN_SECONDS
     made.handle(Exited("coordinator", 143), 6)
-    assert {(action.name, action.signal) for action in made.handle(StopRequested(), 7)} == {("worker-0", SIGKILL), ("worker-1", SIGKILL)}
+    assert {(action.name, action.signal) for action in made.handle(StopRequested(), 7)} == {
+        ("worker-0", SIGKILL),
+        ("worker-1", SIGKILL),
+    }
     assert made.end.reason is EndReason.INTERRUPTED
     assert made.end.exit_code == 130
 
@@ -194,7 +228,12 @@ def test_a_signal_after_the_end_hurries_and_keeps_the_end():
 
 NAMES = st.sampled_from(sorted(EVERYONE))
 EVENTS = st.one_of(
-    st.builds(Exited, NAMES, st.sampled_from([0, 1, 2, 3, 4, 137, 143]), st.sampled_from(["", "stopped", "left", "RunDirectoryLocked"])),
+    st.builds(
+        Exited,
+        NAMES,
+        st.sampled_from([0, 1, 2, 3, 4, 137, 143]),
+        st.sampled_from(["", "stopped", "left", "RunDirectoryLocked"]),
+    ),
     st.just(JobFinished()),
     st.just(StopRequested()),
     st.just(TimePassed()),
@@ -235,15 +274,27 @@ def test_any_history_comes_to_an_end(history, budget):
 
 def test_a_site_starts_only_the_workers_that_are_wanted():
     site = Supervisor(0, RestartPolicy(9, 10), None, frozenset(), drain_seconds=25)
-    assert site.handle(WorkersWanted((2, 5)), 0) == [StartProcess("worker-2", 1), StartProcess("worker-5", 1)]
+    assert site.handle(WorkersWanted((2, 5)), 0) == [
+        StartProcess("worker-2", 1),
+        StartProcess("worker-5", 1),
+    ]
     assert site.handle(StartsPaused(), 1) == []
     assert of(StartProcess, site.handle(Exited("worker-2", 1), 2)) == []
-    assert (site.handle(TimePassed(), 20), site.next_deadline(), site.running_workers) == ([], None, {5: 0})
+    assert (site.handle(TimePassed(), 20), site.next_deadline(), site.running_workers) == (
+        [],
+        None,
+        {5: 0},
+    )
     assert site.handle(WorkersWanted((2, 5)), 21) == [StartProcess("worker-2", 2)]
     site.handle(Exited("worker-5", 0, "retired"), 22)
     assert site.handle(WorkersWanted((2, 5)), 23) == site.handle(WorkersWanted((2,)), 24) == []
-    assert site.handle(WorkersWanted((2, 5)), 25) == [StartProcess("worker-5", 1)], "the job has grown again"
-    assert site.handle(StopRequested(), 30) == [SendSignal("worker-2", SIGTERM), SendSignal("worker-5", SIGTERM)]
+    assert site.handle(WorkersWanted((2, 5)), 25) == [StartProcess("worker-5", 1)], (
+        "the job has grown again"
+    )
+    assert site.handle(StopRequested(), 30) == [
+        SendSignal("worker-2", SIGTERM),
+        SendSignal("worker-5", SIGTERM),
+    ]
     site.handle(Exited("worker-2", 0), 31)
     assert site.handle(WorkersWanted((2, 5)), 54) == []
     assert site.handle(TimePassed(), 55) == [SendSignal("worker-5", SIGKILL)]

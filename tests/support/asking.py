@@ -30,7 +30,8 @@ def ask(prometheus: Prometheus, query: Query, start: float, end: float) -> Answe
         if query.instant:
             samples = [value for _, value in prometheus.query(query.expr, end)]
         else:
-            # A second more, since what was only seen in the last scrape would lie between the last two steps.
+            # A second more, since what was only seen in the last scrape would lie between the last
+            # two steps.
             series = prometheus.query_range(query.expr, start, end + 1, step=1)
             samples = [value for _, line in series for value in line]
     except QueryError as error:

@@ -1,4 +1,6 @@
-"""A web browser: for files without a network, to see that they need none, and for pages of servers on this machine."""
+"""A web browser: for files without a network, to see that they need none, and for pages of servers
+on this machine.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +21,30 @@ from PIL import Image
 from support.limits import HANG_SECONDS
 from support.programs import program
 
-FLAGS = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--hide-scrollbars", "--no-first-run"]
+FLAGS = [
+    "--headless",
+    "--no-sandbox",
+    "--disable-gpu",
+    "--disable-dev-shm-usage",
+    "--hide-scrollbars",
+    "--no-first-run",
+]
 
 
 def opened(page, folder):
-    """Return the page's document as headless Chromium has built it; there, only requests for files succeed."""
+    """Return the page's document as headless Chromium has built it; there, only requests for files
+    succeed.
+    """
     flags = ["--proxy-server=127.0.0.1:9", f"--user-data-dir={folder}"]
     done = subprocess.run(
-        [program("chromium"), *FLAGS, *flags, "--dump-dom", "--virtual-time-budget=5000", page.as_uri()],
+        [
+            program("chromium"),
+            *FLAGS,
+            *flags,
+            "--dump-dom",
+            "--virtual-time-budget=5000",
+            page.as_uri(),
+        ],
         capture_output=True,
         text=True,
         timeout=HANG_SECONDS,
@@ -41,7 +59,11 @@ class _References(HTMLParser):
         self.found = []
 
     def handle_starttag(self, tag, attributes):
-        self.found += [value for name, value in attributes if name in {"src", "href", "srcset", "data", "action", "poster", "xlink:href"}]
+        self.found += [
+            value
+            for name, value in attributes
+            if name in {"src", "href", "srcset", "data", "action", "poster", "xlink:href"}
+        ]
 
 
 def references(html):
@@ -52,7 +74,9 @@ def references(html):
 
 
 def _with_palette(image):
-    """Reduce an image to 256 colors, of which the most frequent stay exact, so that similar backgrounds remain distinct."""
+    """Reduce an image to 256 colors, of which the most frequent stay exact, so that similar
+    backgrounds remain distinct.
+    """
     exact = [color for _, color in sorted(image.getcolors(1 << 24), reverse=True)[:16]]
     first = 256 - len(exact)
     reduced = image.quantize(first, Image.Quantize.FASTOCTREE)
@@ -60,7 +84,12 @@ def _with_palette(image):
     for index, color in enumerate(exact, first):
         indexes[(pixels == color).all(axis=2)] = index
     result = Image.fromarray(indexes)
-    result.putpalette([*(reduced.getpalette() + [0] * 768)[: 3 * first], *(part for color in exact for part in color)])
+    result.putpalette(
+        [
+            *(reduced.getpalette() + [0] * 768)[: 3 * first],
+            *(part for color in exact for part in color),
+        ]
+    )
     return result
 
 
@@ -69,18 +98,31 @@ class Tab:
 
     def __init__(self, folder, url):
         self._browser = subprocess.Popen(
-            [program("chromium"), *FLAGS, f"--user-data-dir={folder}", "--remote-debugging-port=0", "about:blank"],
+            [
+                program("chromium"),
+                *FLAGS,
+                f"--user-data-dir={folder}",
+                "--remote-debugging-port=0",
+                "about:blank",
+            ],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             text=True,
         )
         try:
-            port = next(urlsplit(line.split()[-1]).port for line in self._browser.stderr if line.startswith("DevTools listening on "))
-            self._reader = threading.Thread(target=self._browser.stderr.read)  # a full pipe would stop it
+            port = next(
+                urlsplit(line.split()[-1]).port
+                for line in self._browser.stderr
+                if line.startswith("DevTools listening on ")
+            )
+            # A full pipe would stop it.
+            self._reader = threading.Thread(target=self._browser.stderr.read)
             self._reader.start()
             with urlopen(f"http://127.0.0.1:{port}/json/list", timeout=HANG_SECONDS) as answer:
                 target = next(one for one in json.load(answer) if one["type"] == "page")
-            self._socket = websocket.create_connection(target["webSocketDebuggerUrl"], suppress_origin=True, timeout=HANG_SECONDS)
+            self._socket = websocket.create_connection(
+                target["webSocketDebuggerUrl"], suppress_origin=True, timeout=HANG_SECONDS
+            )
             self._calls = 0
             self.requests = []
             """Addresses that the page has asked for."""
@@ -107,12 +149,19 @@ class Tab:
                     self.requests.append(url)
                 case {"method": "Runtime.exceptionThrown", "params": {"exceptionDetails": details}}:
                     self.errors.append(details)
-                case {"method": "Log.entryAdded", "params": {"entry": {"level": "error", "source": "security" | "javascript"} as entry}}:
+                case {
+                    "method": "Log.entryAdded",
+                    "params": {
+                        "entry": {"level": "error", "source": "security" | "javascript"} as entry
+                    },
+                }:
                     self.errors.append(entry["text"])
 
     def run(self, script):
         """Return the value of a JavaScript expression."""
-        answer = self.call("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
+        answer = self.call(
+            "Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True
+        )
         assert "exceptionDetails" not in answer, answer
         return answer["result"].get("value")
 
@@ -121,18 +170,38 @@ class Tab:
         return self.run("document.body ? document.body.innerText : ''")
 
     def wait_for(self, *patterns):
-        """Wait until a reader sees all of this at once, and return the whole text; the test's own timeout ends a wait in vain."""
+        """Wait until a reader sees all of this at once, and return the whole text; the test's own
+        timeout ends a wait in vain.
+        """
         while not all(re.search(pattern, shown := self.text()) for pattern in patterns):
             self.run("new Promise((resolve) => setTimeout(resolve, 50))")
         return shown
 
     def picture(self, path, width, theme):
-        """Draw the whole page as a device of this width in CSS pixels shows it, with ``theme`` light or dark."""
-        self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": theme}])
-        self.call("Emulation.setDeviceMetricsOverride", width=width, height=800, deviceScaleFactor=1, mobile=width < 600)
-        self.run("new Promise((resolve) => setTimeout(resolve, 1500))")  # the page draws its charts anew within a second
+        """Draw the whole page as a device of this width in CSS pixels shows it, with ``theme``
+        light or dark.
+        """
+        self.call(
+            "Emulation.setEmulatedMedia",
+            features=[{"name": "prefers-color-scheme", "value": theme}],
+        )
+        self.call(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=800,
+            deviceScaleFactor=1,
+            mobile=width < 600,
+        )
+        # The page draws its charts anew within a second.
+        self.run("new Promise((resolve) => setTimeout(resolve, 1500))")
         height = self.run("document.documentElement.scrollHeight")
-        self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=width < 600)
+        self.call(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=1,
+            mobile=width < 600,
+        )
         drawn = base64.b64decode(self.call("Page.captureScreenshot", format="png")["data"])
         _with_palette(Image.open(io.BytesIO(drawn)).convert("RGB")).save(path, optimize=True)
 

@@ -8,13 +8,28 @@ from fedcore.protocol.messages import TaskOrder, Welcome
 
 def welcome(**changes):
     return Welcome(
-        **{"session": "", "run_id": "run", "index": 0, "heartbeat_seconds": 5, "replicas": 40, "seed": 0, "parameters": {}} | changes
+        **{
+            "session": "",
+            "run_id": "run",
+            "index": 0,
+            "heartbeat_seconds": 5,
+            "replicas": 40,
+            "seed": 0,
+            "parameters": {},
+        }
+        | changes
     )
 
 
 def options(folder, **changes):
-    return WorkerOptions(coordinator="http://localhost", entrypoint="a:b", state_dir=folder, **changes)
+    return WorkerOptions(
+        coordinator="http://localhost", entrypoint="a:b", state_dir=folder, **changes
+    )
 
 
 def train(client, weights, number=1, **order):
-    return client.train(TaskOrder(kind="train", round=number, **order), WeightsFile.encode(weights), Activity(number))
+    return client.train(
+        TaskOrder(kind="train", round=number, **order),
+        WeightsFile.encode(weights),
+        Activity(number),
+    )

@@ -1,7 +1,8 @@
 """A model of a cluster with one job: the API server, the kubelets, and a clock that tests advance.
 
-It stores raw objects, as the API server does, so that the operator's parsers are tested too. It asserts what must never happen where it
-would happen. `Operator` reconciles the job as the real process does, and can be killed after any write.
+It stores raw objects, as the API server does, so that the operator's parsers are tested too. It
+asserts what must never happen where it would happen. `Operator` reconciles the job as the real
+process does, and can be killed after any write.
 """
 
 from __future__ import annotations
@@ -19,8 +20,20 @@ from fedcore_operator.api.conditions import is_finished, is_queued
 from fedcore_operator.api.job import Job, RejectedJob, parse_job, with_sites
 from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.controller import actions
-from fedcore_operator.controller.admission import ApiStatus, CreateResult, create_result, dry_run_result, needs_dry_run
-from fedcore_operator.controller.observation import CreateFailure, JobPods, Observation, ProgressPoll, parse_pod
+from fedcore_operator.controller.admission import (
+    ApiStatus,
+    CreateResult,
+    create_result,
+    dry_run_result,
+    needs_dry_run,
+)
+from fedcore_operator.controller.observation import (
+    CreateFailure,
+    JobPods,
+    Observation,
+    ProgressPoll,
+    parse_pod,
+)
 from fedcore_operator.controller.progress import belongs_to
 from fedcore_operator.controller.reconcile import reconcile
 from fedcore_operator.resources.pods import dry_run_manifests
@@ -97,13 +110,15 @@ class Cluster:
         self.job["metadata"]["generation"] += 1
         self.job["metadata"]["resourceVersion"] = self._next_version()
 
-    # -- the API server ---------------------------------------------------------------------------------------------------------------
+    # -- the API server ----------------------------------------------------------------------------
 
     def write_status(self, status, version):
         if version != self.job["metadata"]["resourceVersion"]:
             raise ConflictError
         written = status.to_api()
-        assert Status.model_validate(json.loads(json.dumps(written))) == status, "a status reads back as it was written"
+        assert Status.model_validate(json.loads(json.dumps(written))) == status, (
+            "a status reads back as it was written"
+        )
         self._check_transition(self.status, status)
         self.job["status"] = written
         self.job["metadata"]["resourceVersion"] = self._next_version()
@@ -115,11 +130,19 @@ class Cluster:
         if after.continuation != before.continuation:
             assert is_finished(before)
             assert after.coordinator.attempt > before.coordinator.attempt
-            assert after.attempt_base > max([before.attempt_base, *(entry.attempt for entry in before.worker_indexes)])
+            assert after.attempt_base > max(
+                [before.attempt_base, *(entry.attempt for entry in before.worker_indexes)]
+            )
             return
         if is_finished(before) and after.observed_generation == before.observed_generation:
-            delivery = {} if before.delivery is None else {"delivery": after.delivery, "coordinator": after.coordinator}
-            assert after == before.model_copy(update=delivery), "only a change of its spec and deliveries are noted after the end"
+            delivery = (
+                {}
+                if before.delivery is None
+                else {"delivery": after.delivery, "coordinator": after.coordinator}
+            )
+            assert after == before.model_copy(update=delivery), (
+                "only a change of its spec and deliveries are noted after the end"
+            )
 
     def create_pod(self, manifest):
         name = manifest["metadata"]["name"]
@@ -127,32 +150,47 @@ class Cluster:
         if is_finished(self.status):
             assert name.startswith("mnist-coordinator-"), "a delivery needs no workers"
         if group := manifest["metadata"]["labels"].get(names.POD_GROUP_LABEL):
-            assert ("PodGroup", group) in self.objects, "the scheduler refuses a pod whose group does not exist"
-        assert group or not is_queued(self.status), "a queued job has no pods that could get a node on their own"
+            assert ("PodGroup", group) in self.objects, (
+                "the scheduler refuses a pod whose group does not exist"
+            )
+        assert group or not is_queued(self.status), (
+            "a queued job has no pods that could get a node on their own"
+        )
         if name in self.pods:
             return ApiStatus(409)
         if self.quota_exceeded:
             return ApiStatus(403, "exceeded quota")
         assert name not in self.truth.observed, f"{name}: an attempt is used only once"
-        if manifest["metadata"]["labels"][names.ROLE_LABEL] == "coordinator" and _has_claim(manifest):
+        if manifest["metadata"]["labels"][names.ROLE_LABEL] == "coordinator" and _has_claim(
+            manifest
+        ):
             others = {pod["metadata"]["uid"] for pod in self.pods_of("coordinator")}
             assert not others & self.truth.running, "two coordinators write to one volume"
         process, _, attempt = name.rpartition("-")
-        assert int(attempt) >= self.truth.highest_attempt.get(process, 0), f"{name}: the coordinator knows a higher attempt"
+        assert int(attempt) >= self.truth.highest_attempt.get(process, 0), (
+            f"{name}: the coordinator knows a higher attempt"
+        )
         self.truth.highest_attempt[process] = int(attempt)
         pod = copy.deepcopy(manifest)
-        pod["metadata"] |= {"uid": f"uid-{self._next_version()}", "creationTimestamp": format_time(self.now)}
+        pod["metadata"] |= {
+            "uid": f"uid-{self._next_version()}",
+            "creationTimestamp": format_time(self.now),
+        }
         pod["status"] = {"phase": "Pending", "conditions": []}
         self.pods[name] = pod
         return ApiStatus(201)
 
     def assert_active(self):
         status = self.status
-        assert not is_finished(status) or (status.delivery and status.delivery.serving), "nothing else is created after the end"
+        assert not is_finished(status) or (status.delivery and status.delivery.serving), (
+            "nothing else is created after the end"
+        )
         assert not self.job["spec"].get("suspend"), "nothing is created while suspended"
 
     def delete_pod(self, name, uid):
-        """Mark a running pod for deletion, which a kubelet has to complete; remove any other pod at once."""
+        """Mark a running pod for deletion, which a kubelet has to complete; remove any other pod at
+        once.
+        """
         pod = self.pods.get(name)
         if pod is None or pod["metadata"]["uid"] != uid or "deletionTimestamp" in pod["metadata"]:
             return
@@ -175,7 +213,7 @@ class Cluster:
         grace = timedelta(seconds=pod["spec"]["terminationGracePeriodSeconds"])
         pod["metadata"]["deletionTimestamp"] = format_time(self.now + grace)
 
-    # -- kubelets ---------------------------------------------------------------------------------------------------------------------
+    # -- kubelets ----------------------------------------------------------------------------------
 
     def start_pod(self, pod):
         pod["status"] |= {"phase": "Running", "podIP": "10.0.0.1"}
@@ -196,9 +234,21 @@ class Cluster:
     def exit_pod(self, pod, code, message=""):
         """Terminate the container."""
         self.truth.running.discard(pod["metadata"]["uid"])
-        started = pod["status"].get("containerStatuses", [{"state": {}}])[0]["state"].get("running", {}).get("startedAt")
-        state = {"exitCode": code, "reason": "Error" if code else "Completed", "message": message, "finishedAt": format_time(self.now)}
-        self._set_container(pod, {"terminated": {**state, **({"startedAt": started} if started else {})}})
+        started = (
+            pod["status"]
+            .get("containerStatuses", [{"state": {}}])[0]["state"]
+            .get("running", {})
+            .get("startedAt")
+        )
+        state = {
+            "exitCode": code,
+            "reason": "Error" if code else "Completed",
+            "message": message,
+            "finishedAt": format_time(self.now),
+        }
+        self._set_container(
+            pod, {"terminated": {**state, **({"startedAt": started} if started else {})}}
+        )
         pod["status"]["phase"] = "Failed" if code else "Succeeded"
 
     def evict_pod(self, pod):
@@ -213,19 +263,30 @@ class Cluster:
         if "deletionTimestamp" not in pod["metadata"]:
             self._mark_deleted(pod)
             pod["status"]["conditions"] = [self._disruption("DeletionByTaintManager")]
-            pod["status"].setdefault("containerStatuses", [{"name": "", "state": {}}])[0]["ready"] = False
+            pod["status"].setdefault("containerStatuses", [{"name": "", "state": {}}])[0][
+                "ready"
+            ] = False
 
     def _disruption(self, reason):
-        return {"type": "DisruptionTarget", "status": "True", "reason": reason, "lastTransitionTime": format_time(self.now)}
+        return {
+            "type": "DisruptionTarget",
+            "status": "True",
+            "reason": reason,
+            "lastTransitionTime": format_time(self.now),
+        }
 
     @staticmethod
     def _set_container(pod, state):
-        pod["status"]["containerStatuses"] = [{"name": pod["metadata"]["labels"][names.ROLE_LABEL], "state": state, "ready": False}]
+        pod["status"]["containerStatuses"] = [
+            {"name": pod["metadata"]["labels"][names.ROLE_LABEL], "state": state, "ready": False}
+        ]
 
-    # -- queries ----------------------------------------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------
 
     def pods_of(self, role):
-        return [pod for pod in self.pods.values() if pod["metadata"]["labels"][names.ROLE_LABEL] == role]
+        return [
+            pod for pod in self.pods.values() if pod["metadata"]["labels"][names.ROLE_LABEL] == role
+        ]
 
     def is_current(self, pod):
         """Return whether a pod is of the current attempt, according to the status."""
@@ -234,20 +295,34 @@ class Cluster:
         if labels[names.ROLE_LABEL] == "coordinator":
             return attempt == status.coordinator.attempt
         index = int(labels[names.INDEX_LABEL])
-        return attempt == next((entry.attempt for entry in status.worker_indexes if entry.index == index), status.attempt_base)
+        return attempt == next(
+            (entry.attempt for entry in status.worker_indexes if entry.index == index),
+            status.attempt_base,
+        )
 
     def progress(self, **fields):
         """Return the progress that the current coordinator would report."""
-        defaults = {"uid": self.job["metadata"]["uid"], "attempt": self.status.coordinator.attempt, "rounds": 5, "required": 1}
+        defaults = {
+            "uid": self.job["metadata"]["uid"],
+            "attempt": self.status.coordinator.attempt,
+            "rounds": 5,
+            "required": 1,
+        }
         return make_progress(**{**defaults, "recent_rounds": [], "slowest_workers": [], **fields})
 
 
 def _has_claim(manifest):
-    return any(volume["name"] == "fedcore-run" and "persistentVolumeClaim" in volume for volume in manifest["spec"]["volumes"])
+    return any(
+        volume["name"] == "fedcore-run" and "persistentVolumeClaim" in volume
+        for volume in manifest["spec"]["volumes"]
+    )
 
 
 class Operator:
-    """Observes, decides, writes and acts like the real process, without its I/O. What it remembers is lost when it is killed."""
+    """Observes, decides, writes and acts like the real process, without its I/O.
+
+    What it remembers is lost when it is killed.
+    """
 
     def __init__(self, cluster):
         self.cluster = cluster
@@ -259,7 +334,10 @@ class Operator:
         """Pods as last seen, while watch events are delayed."""
 
     def delay_watch(self):
-        """Let no more watch events of pods arrive until `settle`. The operator still knows the pods that it changes itself."""
+        """Let no more watch events of pods arrive until `settle`.
+
+        The operator still knows the pods that it changes itself.
+        """
         self._stale_pods = copy.deepcopy(self.cluster.pods)
 
     def _store(self, name):
@@ -284,14 +362,28 @@ class Operator:
         cluster, settings = self.cluster, self.cluster.settings
         raw = copy.deepcopy(cluster.job)
         raw_pods = cluster.pods if self._stale_pods is None else self._stale_pods
-        pods = [pod for raw_pod in raw_pods.values() if (pod := parse_pod(raw_pod, raw["metadata"]["uid"]))]
+        pods = [
+            pod
+            for raw_pod in raw_pods.values()
+            if (pod := parse_pod(raw_pod, raw["metadata"]["uid"]))
+        ]
         job = parse_job(raw)
         if isinstance(job, Job):
             job = with_bucket(job, settings.profiles)
         if isinstance(job, Job) and job.spec.workers.sites:
             job = with_sites(job, {}, "ed25519:coordinator", cluster.now)
-        dry_run = dry_run_result(ApiStatus(201)) if needs_dry_run(job, settings) and dry_run_manifests(job, settings) else None
-        observed = Observation(JobPods.of(pods), self.poll, dry_run, tuple(self.create_failures.values()), cluster.absent_sites)
+        dry_run = (
+            dry_run_result(ApiStatus(201))
+            if needs_dry_run(job, settings) and dry_run_manifests(job, settings)
+            else None
+        )
+        observed = Observation(
+            JobPods.of(pods),
+            self.poll,
+            dry_run,
+            tuple(self.create_failures.values()),
+            cluster.absent_sites,
+        )
         decision = reconcile(job, observed, settings, cluster.now)
         again = reconcile(with_fields(job, status=decision.status), observed, settings, cluster.now)
         if decision.requeue_at != cluster.now:
@@ -313,8 +405,14 @@ class Operator:
             if self._execute(action, job):
                 writes = self._count_write(writes, kill_after)
         self.events += decision.events
-        only_changes_matter = is_finished(decision.status) or cluster.job["spec"].get("suspend") or isinstance(job, RejectedJob)
-        assert only_changes_matter or (decision.requeue_at is not None and decision.requeue_at > cluster.now)
+        only_changes_matter = (
+            is_finished(decision.status)
+            or cluster.job["spec"].get("suspend")
+            or isinstance(job, RejectedJob)
+        )
+        assert only_changes_matter or (
+            decision.requeue_at is not None and decision.requeue_at > cluster.now
+        )
         return writes
 
     def settle(self):
@@ -338,7 +436,9 @@ class Operator:
             case actions.CreateKeySecret():
                 return self._create_or_replace(key_secret(job, "key"), replace=False)
             case actions.CreateJoinSecret(block, attempt):
-                return self._create_or_replace(join_secret(job, "key", block, attempt), replace=False)
+                return self._create_or_replace(
+                    join_secret(job, "key", block, attempt), replace=False
+                )
             case actions.CreateTlsKey(attempt):
                 return self._create_or_replace(tls_secret(job, attempt, b"key"), replace=False)
             case actions.Apply(manifest):
@@ -357,11 +457,16 @@ class Operator:
             case actions.CreatePod(index, attempt, manifest):
                 status = cluster.create_pod(manifest)
                 self._store(manifest["metadata"]["name"])
-                result = create_result(status, owner_uid=job.uid, owner_is_job=True, job_uid=job.uid)
+                result = create_result(
+                    status, owner_uid=job.uid, owner_is_job=True, job_uid=job.uid
+                )
                 self.create_failures.pop(index, None)
                 if result is CreateResult.REFUSED:
-                    self.create_failures[index] = CreateFailure(index, attempt, status.message, cluster.now)
-                return result in {CreateResult.CREATED, CreateResult.REFUSED}  # a refusal changes the next status
+                    self.create_failures[index] = CreateFailure(
+                        index, attempt, status.message, cluster.now
+                    )
+                # A refusal changes the next status.
+                return result in {CreateResult.CREATED, CreateResult.REFUSED}
             case actions.DeleteJob(uid):
                 had_pods = bool(cluster.pods)
                 cluster.delete_job(uid)
@@ -375,6 +480,8 @@ class Operator:
             return False
         self.cluster.assert_active()
         if not key[1].endswith("-checkpoint"):
-            assert [owner["uid"] for owner in manifest["metadata"]["ownerReferences"]] == [self.cluster.job["metadata"]["uid"]]
+            assert [owner["uid"] for owner in manifest["metadata"]["ownerReferences"]] == [
+                self.cluster.job["metadata"]["uid"]
+            ]
         self.cluster.objects[key] = copy.deepcopy(manifest)
         return True

@@ -1,4 +1,7 @@
-"""Use a site's console over HTTP, as a browser would. ``url`` is the address that ``fedcore site run`` prints."""
+"""Use a site's console over HTTP, as a browser would.
+
+``url`` is the address that ``fedcore site run`` prints.
+"""
 
 from __future__ import annotations
 
@@ -21,37 +24,62 @@ class ConsoleAnswer(NamedTuple):
     @property
     def text(self):
         """The page without its markup, on one line."""
-        return " ".join(unescape(re.sub(r"<[^>]*>", " ", re.sub(r"</?(code|strong)>", "", self.html))).split())
+        return " ".join(
+            unescape(re.sub(r"<[^>]*>", " ", re.sub(r"</?(code|strong)>", "", self.html))).split()
+        )
 
 
 def fetch(url, path="", form=None, **headers):
-    """Get a page, or post a form to it. Redirects are not followed. A header that is None is left out."""
+    """Get a page, or post a form to it.
+
+    Redirects are not followed. A header that is None is left out.
+    """
     parts = urlsplit(urljoin(url, path))
     if form is not None:
-        headers = {"Origin": f"http://{parts.netloc}", "Content-Type": "application/x-www-form-urlencoded", **headers}
+        headers = {
+            "Origin": f"http://{parts.netloc}",
+            "Content-Type": "application/x-www-form-urlencoded",
+            **headers,
+        }
     with closing(http.client.HTTPConnection(parts.netloc, timeout=HANG_SECONDS)) as connection:
         method, body = ("GET", None) if form is None else ("POST", urlencode(form))
-        connection.request(method, parts.path, body, {name: value for name, value in headers.items() if value is not None})
+        connection.request(
+            method,
+            parts.path,
+            body,
+            {name: value for name, value in headers.items() if value is not None},
+        )
         answer = connection.getresponse()
         return ConsoleAnswer(answer.status, answer.headers, answer.read().decode(errors="replace"))
 
 
 def approve(url, job, by="Data Steward", *, comparison=False):
-    """Wait until a job, given by its name or ID, can be approved, and approve it in one submit. Return the text of the request.
+    """Wait until a job, given by its name or ID, can be approved, and approve it in one submit.
 
-    This also approves code from the hub, for which ``by`` must be a code reviewer. A failed trial or a refusal fails the test.
+    Return the text of the request.
+
+    This also approves code from the hub, for which ``by`` must be a code reviewer. A failed trial
+    or a refusal fails the test.
     """
     page = None
 
     def is_offered():
         nonlocal page
         page = fetch(url, f"requests/{job}")
-        assert not re.search("The trial on your data failed|Your site refuses this job", page.text), page.text
+        assert not re.search(
+            "The trial on your data failed|Your site refuses this job", page.text
+        ), page.text
         return 'value="approve"' in page.html
 
     until(is_offered)
-    ticked = {name: "on" for name in re.findall(r'type="checkbox" id="(\w+)"', page.html) if comparison or name != "comparison"}
+    ticked = {
+        name: "on"
+        for name in re.findall(r'type="checkbox" id="(\w+)"', page.html)
+        if comparison or name != "comparison"
+    }
     version = re.search(r'name="version" value="(\w+)"', page.html)[1]
-    answer = fetch(url, f"requests/{job}", {"action": "approve", "by": by, "version": version, **ticked})
+    answer = fetch(
+        url, f"requests/{job}", {"action": "approve", "by": by, "version": version, **ticked}
+    )
     assert answer.status == 303, answer.text
     return page.text

@@ -1,4 +1,6 @@
-"""A real coordinator process, and workers that are lines of a test: the wire's own messages over stock clients."""
+"""A real coordinator process, and workers that are lines of a test: the wire's own messages over
+stock clients.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +76,10 @@ class Coordinator:
         return self.log
 
     def peak_mb(self):
-        """Highest resident memory of the process so far (VmHWM). Other systems than Linux tell only the current one."""
+        """Highest resident memory of the process so far (VmHWM).
+
+        Other systems than Linux tell only the current one.
+        """
         if not ON_LINUX:
             return psutil.Process(self.process.pid).memory_info().rss / 1e6
         status = Path(f"/proc/{self.process.pid}/status").read_text()
@@ -89,21 +94,30 @@ class Coordinator:
 
     def connect(self):
         sock = socket.create_connection(("127.0.0.1", self.port), timeout=30)
-        return sock if self.asking is None else self.asking.wrap_socket(sock, server_hostname="localhost")
+        return (
+            sock
+            if self.asking is None
+            else self.asking.wrap_socket(sock, server_hostname="localhost")
+        )
 
     def http(self, timeout):
         if self.asking is None:
             return http.client.HTTPConnection("127.0.0.1", self.port, timeout=timeout)
-        return http.client.HTTPSConnection("localhost", self.port, timeout=timeout, context=self.asking)
+        return http.client.HTTPSConnection(
+            "localhost", self.port, timeout=timeout, context=self.asking
+        )
 
     def raw(self, request: bytes, body: bytes = b"", *, half_close=False):
-        """Send bytes as they are and return the status of what comes back, 0 for a closed connection."""
+        """Send bytes as they are and return the status of what comes back, 0 for a closed
+        connection.
+        """
         with self.connect() as sock:
             try:
                 sock.sendall(request)
                 sock.sendall(body)
                 if half_close:
-                    socket.socket.shutdown(sock, socket.SHUT_WR)  # `ssl.SSLSocket.shutdown` would read ciphertext from then on
+                    # `ssl.SSLSocket.shutdown` would read ciphertext from then on
+                    socket.socket.shutdown(sock, socket.SHUT_WR)
             except OSError:
                 pass  # refused half-way: the answer lies in the receive buffer
             try:
@@ -113,7 +127,11 @@ class Coordinator:
             return int(answer.split()[1]) if answer else 0
 
     def events(self, name):
-        return [event for event in read_json_lines(self.run_dir / "events.jsonl") if event["event"] == name]
+        return [
+            event
+            for event in read_json_lines(self.run_dir / "events.jsonl")
+            if event["event"] == name
+        ]
 
 
 @dataclass
@@ -123,21 +141,36 @@ class Worker:
     session: str = ""
 
     def __post_init__(self):
-        self.rpc = xmlrpc.client.ServerProxy(f"{self.coordinator.url}/RPC2", context=self.coordinator.asking)
+        self.rpc = xmlrpc.client.ServerProxy(
+            f"{self.coordinator.url}/RPC2", context=self.coordinator.asking
+        )
         self.coordinator.proxies.append(self.rpc)
 
     def register(self, **more):
         hello = {
-            "protocol": "1", "name": f"worker-{self.index}", "index": self.index, "attempt": 1, "instance": f"i{self.index}",
-            "samples": 100, "client": "test", "token": token_of(self.index, more.get("attempt", 1)), "tasks": ["init", "train"], **more,
-        }  # fmt: skip
+            "protocol": "1",
+            "name": f"worker-{self.index}",
+            "index": self.index,
+            "attempt": 1,
+            "instance": f"i{self.index}",
+            "samples": 100,
+            "client": "test",
+            "token": token_of(self.index, more.get("attempt", 1)),
+            "tasks": ["init", "train"],
+            **more,
+        }
         self.session = self.rpc.fedcore.register(hello)["session"]
         return self
 
     def task(self, wait=20.0):
-        """Return the next task, or ``wait`` after so many seconds. One poll ends after five at the latest."""
+        """Return the next task, or ``wait`` after so many seconds.
+
+        One poll ends after five at the latest.
+        """
         deadline = time.monotonic() + wait
-        while (task := self.rpc.fedcore.next_task(self.session, wait))["kind"] == "wait" and time.monotonic() < deadline:
+        while (task := self.rpc.fedcore.next_task(self.session, wait))[
+            "kind"
+        ] == "wait" and time.monotonic() < deadline:
             pass
         return task
 
@@ -151,7 +184,8 @@ class Worker:
         for name, value in headers:
             connection.putheader(name, value)
         connection.endheaders()
-        with contextlib.suppress(OSError):  # refused half-way: the answer lies in the receive buffer
+        # Refused half-way: the answer lies in the receive buffer.
+        with contextlib.suppress(OSError):
             connection.send(body)
         response = connection.getresponse()
         answer = json.loads(response.read() or b"{}")
@@ -160,7 +194,9 @@ class Worker:
 
     def submit(self, round_number, base, upload, samples=100):
         return self.rpc.fedcore.submit(
-            self.session, round_number, {"base": base, "samples": samples, "metrics": {}, "upload": upload, "seconds": 0.5}
+            self.session,
+            round_number,
+            {"base": base, "samples": samples, "metrics": {}, "upload": upload, "seconds": 0.5},
         )
 
     def deliver(self, round_number, base, body):
@@ -171,24 +207,64 @@ class Worker:
 
 def model(value=0.0, values=500_000, **more):
     """A model of 2 MB."""
-    return {"weight": np.full((values,), value, np.float32), "bias": np.zeros((10,), np.float32), **more}
+    return {
+        "weight": np.full((values,), value, np.float32),
+        "bias": np.zeros((10,), np.float32),
+        **more,
+    }
 
 
 def start_coordinator(tmp_path, job=JOB, *more, files=None, program=(FEDCORE,)):
-    """Start ``fedcore coordinator`` on free ports and wait until it listens; with ``files`` of certificates it speaks TLS."""
+    """Start ``fedcore coordinator`` on free ports and wait until it listens; with ``files`` of
+    certificates it speaks TLS.
+    """
     (tmp_path / "job.yaml").write_text(job)
     (tmp_path / "token.key").write_text(KEY)
     run_dir = tmp_path / "run"
-    command = [*program, "coordinator", "--job", tmp_path / "job.yaml", "--run-dir", run_dir, "--host", "127.0.0.1", "--port", "0"]
-    command += [*more, *(files.flags if files else ()), "--metrics-port", "0", "--token-key", tmp_path / "token.key"]
-    process = warm.start([str(part) for part in command], stderr=subprocess.PIPE, text=True, env={**os.environ, "OMP_NUM_THREADS": "1"})
+    command = [
+        *program,
+        "coordinator",
+        "--job",
+        tmp_path / "job.yaml",
+        "--run-dir",
+        run_dir,
+        "--host",
+        "127.0.0.1",
+        "--port",
+        "0",
+    ]
+    command += [
+        *more,
+        *(files.flags if files else ()),
+        "--metrics-port",
+        "0",
+        "--token-key",
+        tmp_path / "token.key",
+    ]
+    process = warm.start(
+        [str(part) for part in command],
+        stderr=subprocess.PIPE,
+        text=True,
+        env={**os.environ, "OMP_NUM_THREADS": "1"},
+    )
     listening = next(line for line in process.stderr if " listening " in line)
     log: list[str] = []
     reader = threading.Thread(target=log.extend, args=[process.stderr], daemon=True)
     reader.start()
     schemes = {"url": "https" if files else "http", "metrics": "http"}
-    port, metrics_port = (int(re.search(rf" {key}={scheme}://127.0.0.1:(\d+)", listening)[1]) for key, scheme in schemes.items())
-    return Coordinator(process, run_dir, port, metrics_port, log=log, asking=files.asking() if files else None, reader=reader)
+    port, metrics_port = (
+        int(re.search(rf" {key}={scheme}://127.0.0.1:(\d+)", listening)[1])
+        for key, scheme in schemes.items()
+    )
+    return Coordinator(
+        process,
+        run_dir,
+        port,
+        metrics_port,
+        log=log,
+        asking=files.asking() if files else None,
+        reader=reader,
+    )
 
 
 def stop_coordinator(coordinator):

@@ -1,4 +1,6 @@
-"""Evaluate the model that a run has delivered, in the test's process and with new tasks, to compare it with what the run has reported."""
+"""Evaluate the model that a run has delivered, in the test's process and with new tasks, to compare
+it with what the run has reported.
+"""
 
 import json
 import pkgutil
@@ -19,14 +21,22 @@ def reported_metrics(run_dir):
 
 
 def evaluate_delivered(spec, project, run_dir):
-    """Return the metrics of ``model.safetensors`` on the validation data of all workers; none if the task does not evaluate."""
+    """Return the metrics of ``model.safetensors`` on the validation data of all workers; none if
+    the task does not evaluate.
+    """
     module, _, name = spec.task.worker_entrypoint.partition(":")
     file = project / f"{module}.py"
-    create = runpy.run_path(str(file))[name] if file.exists() else pkgutil.resolve_name(spec.task.worker_entrypoint)
+    create = (
+        runpy.run_path(str(file))[name]
+        if file.exists()
+        else pkgutil.resolve_name(spec.task.worker_entrypoint)
+    )
     trainers, parts = spec.workers.replicas - (spec.workers.evaluators or 0), defaultdict(list)
     for index in range(spec.workers.replicas):
         state_dir = run_dir / f"state/worker-{index}"  # with the personal layers, if there are any
-        context = Context(index, trainers, spec.seed, spec.task.parameters, state_dir=state_dir, job_dir=project)
+        context = Context(
+            index, trainers, spec.seed, spec.task.parameters, state_dir=state_dir, job_dir=project
+        )
         with creating_task(context), seeded("create", spec.seed, index, is_setup=True):
             task = create(context)
             if not hasattr(task, "evaluate") or task.eval_samples() == 0:
@@ -48,4 +58,6 @@ def assert_reported(run_dir, expected):
 def _pool(samples, values):
     if isinstance(values[0], Statistic):
         return sum(values).value()
-    return sum(count * float(value) for count, value in zip(samples, values, strict=True)) / sum(samples)
+    return sum(count * float(value) for count, value in zip(samples, values, strict=True)) / sum(
+        samples
+    )

@@ -1,7 +1,8 @@
-"""Pods and endpoints with the labels that Prometheus's own discovery gives them: Debian builds Prometheus without it.
+"""Pods and endpoints with the labels that Prometheus's own discovery gives them: Debian builds
+Prometheus without it.
 
-Runs beside Prometheus in the cluster and answers its ``http_sd_configs`` from what the API server lists at that moment; what is kept, and
-under which names, is up to Prometheus and its relabelling.
+Runs beside Prometheus in the cluster and answers its ``http_sd_configs`` from what the API server
+lists at that moment; what is kept, and under which names, is up to Prometheus and its relabelling.
 """
 
 import http.server
@@ -21,8 +22,12 @@ def fetch(path):
     """List objects of all namespaces."""
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
     token = (_ACCOUNT / "token").read_text()
-    request = urllib.request.Request(f"https://{host}:{port}/{path}", headers={"Authorization": f"Bearer {token}"})
-    with urllib.request.urlopen(request, timeout=10, context=ssl.create_default_context(cafile=_ACCOUNT / "ca.crt")) as answer:
+    request = urllib.request.Request(
+        f"https://{host}:{port}/{path}", headers={"Authorization": f"Bearer {token}"}
+    )
+    with urllib.request.urlopen(
+        request, timeout=10, context=ssl.create_default_context(cafile=_ACCOUNT / "ca.crt")
+    ) as answer:
         return json.load(answer)["items"]
 
 
@@ -46,26 +51,47 @@ def pods():
         for container in pod["spec"]["containers"]:
             for port in container.get("ports", ()):
                 address = f"{pod['status']['podIP']}:{port['containerPort']}"
-                yield address, {**of_pod(pod, container), f"{_META}pod_container_port_name": port.get("name", "")}
+                yield (
+                    address,
+                    {
+                        **of_pod(pod, container),
+                        f"{_META}pod_container_port_name": port.get("name", ""),
+                    },
+                )
 
 
 def endpoints():
-    """Role ``endpointslice``: a target for each port of each endpoint, with the labels of its service and its pod."""
-    known = {(pod["metadata"]["namespace"], pod["metadata"]["name"]): pod for pod in fetch("api/v1/pods")}
-    services = {(one["metadata"]["namespace"], one["metadata"]["name"]): one for one in fetch("api/v1/services")}
+    """Role ``endpointslice``: a target for each port of each endpoint, with the labels of its
+    service and its pod.
+    """
+    known = {
+        (pod["metadata"]["namespace"], pod["metadata"]["name"]): pod for pod in fetch("api/v1/pods")
+    }
+    services = {
+        (one["metadata"]["namespace"], one["metadata"]["name"]): one
+        for one in fetch("api/v1/services")
+    }
     for piece in fetch("apis/discovery.k8s.io/v1/endpointslices"):
         namespace = piece["metadata"]["namespace"]
-        service = services.get((namespace, piece["metadata"]["labels"].get("kubernetes.io/service-name")))
+        service = services.get(
+            (namespace, piece["metadata"]["labels"].get("kubernetes.io/service-name"))
+        )
         for endpoint in piece["endpoints"] if service is not None else ():
             pod = known.get((namespace, endpoint.get("targetRef", {}).get("name")))
             for port in piece["ports"] if pod is not None else ():
                 (container,) = pod["spec"]["containers"][:1]
                 labels = {**of_pod(pod, container), **_of_labels("service", service["metadata"])}
-                yield f"{endpoint['addresses'][0]}:{port['port']}", {**labels, f"{_META}endpointslice_port_name": port.get("name", "")}
+                yield (
+                    f"{endpoint['addresses'][0]}:{port['port']}",
+                    {**labels, f"{_META}endpointslice_port_name": port.get("name", "")},
+                )
 
 
 def _of_labels(kind, metadata):
-    return {f"{_META}{kind}_label_{re.sub('[^a-zA-Z0-9_]', '_', name)}": value for name, value in metadata.get("labels", {}).items()}
+    return {
+        f"{_META}{kind}_label_{re.sub('[^a-zA-Z0-9_]', '_', name)}": value
+        for name, value in metadata.get("labels", {}).items()
+    }
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -73,7 +99,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self):
         targets = {"/pod": pods, "/endpointslice": endpoints}[self.path]()
-        body = json.dumps([{"targets": [address], "labels": labels} for address, labels in targets]).encode()
+        body = json.dumps(
+            [{"targets": [address], "labels": labels} for address, labels in targets]
+        ).encode()
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))

@@ -1,7 +1,8 @@
-"""The task of `drift_task`, with workers whose first attempt ends badly, by itself and in a given round.
+"""The task of `drift_task`, with workers whose first attempt ends badly, by itself and in a given
+round.
 
-Parameter ``fates``: ``INDEX:ROUND:HOW`` each, separated by commas. HOW is ``oom``, for taking more memory than the container may have, or
-an exit code.
+Parameter ``fates``: ``INDEX:ROUND:HOW`` each, separated by commas. HOW is ``oom``, for taking more
+memory than the container may have, or an exit code.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ class Doomed(Drift):
         if self.fate is not None and work.round >= int(self.fate[0]):
             if self.fate[1] == "oom":
                 _hoard()
-            os._exit(int(self.fate[1]))  # as a crash of native code would: nobody can say a last word
+            # As a crash of native code would: nobody can say a last word.
+            os._exit(int(self.fate[1]))
         return super().train(weights, work)
 
 

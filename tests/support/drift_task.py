@@ -1,4 +1,6 @@
-"""A task whose result depends on every update, exactly: weights drift by numbers drawn from (worker, round, base)."""
+"""A task whose result depends on every update, exactly: weights drift by numbers drawn from
+(worker, round, base).
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,8 @@ class Drift:
         self.index = context.index
         self.values = int(context.parameters.get("values", "50000"))
         slowest = float(context.parameters.get("seconds", "0.2"))
-        self.seconds = slowest * (context.index + 1) / context.replicas  # one after the other, so that faults find some counted
+        # One after the other, so that faults find some counted.
+        self.seconds = slowest * (context.index + 1) / context.replicas
 
     def samples(self):
         return 100 + self.index
@@ -25,9 +28,12 @@ class Drift:
         return {"w": np.random.default_rng(seed).standard_normal(self.values).astype(np.float32)}
 
     def train(self, weights, work):
-        threading.Event().wait(self.seconds)  # as real work would take, so that faults strike in its midst
+        # As real work would take, so that faults strike in its midst.
+        threading.Event().wait(self.seconds)
         drift = np.random.default_rng(work.seed).standard_normal(self.values).astype(np.float32)
-        return Trained({"w": weights["w"] * np.float32(0.9) + drift}, self.samples(), loss=1.0 / work.round)
+        return Trained(
+            {"w": weights["w"] * np.float32(0.9) + drift}, self.samples(), loss=1.0 / work.round
+        )
 
     def eval_samples(self):
         return 10
@@ -42,7 +48,9 @@ def task(context):
 
 def refusing(context):
     if context.index == 1:
-        raise InvalidParameterError("values", context.parameters["values"], "a number above 0", "it is a word")
+        raise InvalidParameterError(
+            "values", context.parameters["values"], "a number above 0", "it is a word"
+        )
     return Drift(context)
 
 
@@ -65,7 +73,10 @@ class Contrary(Drift):
         return {"w": np.zeros(2, np.float32)}
 
     def train(self, weights, work):
-        return Trained({"w": weights["w"] + np.float32([3, 4]) * (-10 if self.index == 1 else 1)}, self.samples())
+        return Trained(
+            {"w": weights["w"] + np.float32([3, 4]) * (-10 if self.index == 1 else 1)},
+            self.samples(),
+        )
 
 
 class Cancelling(Drift):
@@ -75,7 +86,9 @@ class Cancelling(Drift):
         return 100
 
     def train(self, weights, work):
-        return Trained({"w": weights["w"] + np.float32([2**40, -(2**40), 0.001][self.index])}, self.samples())
+        return Trained(
+            {"w": weights["w"] + np.float32([2**40, -(2**40), 0.001][self.index])}, self.samples()
+        )
 
 
 class WarmingUp(Drift):

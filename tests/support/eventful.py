@@ -1,5 +1,6 @@
-"""A run in which all that metrics, boards and alerts speak of happens: one worker is slow, one is killed and comes back, dies again and is
-given up, and a stranger and a client of a test do what they should not. The digits are real, and so is everything else.
+"""A run in which all that metrics, boards and alerts speak of happens: one worker is slow, one is
+killed and comes back, dies again and is given up, and a stranger and a client of a test do what
+they should not. The digits are real, and so is everything else.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ JOB = {
     "metadata": {"name": NAME},
     "spec": {
         "rounds": ROUNDS,
-        "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task", "parameters": {"images": "2000", "partition": "dirichlet(1.0)"}},
+        "task": {
+            "entrypoint": "fedcore.tasks.mnist:numpy_task",
+            "parameters": {"images": "2000", "partition": "dirichlet(1.0)"},
+        },
         "aggregation": {"compareUpdates": True},
         "workload": {"policy": "aimd", "epochs": 2},
         "quorum": {"percent": 60, "roundTimeoutSeconds": 30, "graceSeconds": 1},
@@ -40,18 +44,29 @@ JOB = {
         "failurePolicy": {"restartBackoffSeconds": 1},
     },
 }
-"""Three of five make a round. Who is slow makes each last until the grace is over, so that there is time for all the rest."""
-_PACE = ("--slow", "worker-0=200", *(part for index in (1, 2, 3, 4) for part in ("--slow", f"worker-{index}=20")))
+"""Three of five make a round. Who is slow makes each last until the grace is over, so that there is
+time for all the rest."""
+_PACE = (
+    "--slow",
+    "worker-0=200",
+    *(part for index in (1, 2, 3, 4) for part in ("--slow", f"worker-{index}=20")),
+)
 _KILL = ("--kill", f"worker-{DOOMED}@2")
 
 
 def run_eventfully(
-    folder: Path, metrics_port: int, changes: dict[str, object] | None = None, *arguments: str, limit: float = HANG_SECONDS
+    folder: Path,
+    metrics_port: int,
+    changes: dict[str, object] | None = None,
+    *arguments: str,
+    limit: float = HANG_SECONDS,
 ) -> Ended:
     """Run the job, with fields set as given, to its end, and let everything happen in it."""
     runs = Runs(folder, job=JOB)
     try:
-        process = runs.start(changes, "--metrics-port", str(metrics_port), *_PACE, *_KILL, *arguments)
+        process = runs.start(
+            changes, "--metrics-port", str(metrics_port), *_PACE, *_KILL, *arguments
+        )
         runs.wait_for(process, "worker_registered", f"worker=worker-{DOOMED}", "attempt=2")
         children(process)[str(DOOMED)].kill()
         runs.wait_for(process, "worker_gave_up", f"worker=worker-{DOOMED}")
@@ -72,9 +87,13 @@ def _visit(run_dir: Path, metrics_port: int) -> None:
         visitor.register(attempt=3, token=token)
         late, status, answer = _upload(visitor, 0.0)
         assert status == 201, answer
-        while not visitor.rpc.fedcore.heartbeat(visitor.session, late["round"], 0.5, 5.0)["superseded"]:
+        while not visitor.rpc.fedcore.heartbeat(visitor.session, late["round"], 0.5, 5.0)[
+            "superseded"
+        ]:
             pass
-        assert visitor.submit(late["round"], late["base"]["id"], answer["upload"])["result"] == "stale"
+        assert (
+            visitor.submit(late["round"], late["base"]["id"], answer["upload"])["result"] == "stale"
+        )
 
         _, status, answer = _upload(visitor, np.nan)
         assert (status, answer["result"]) == (422, "rejected"), answer
@@ -85,7 +104,10 @@ def _visit(run_dir: Path, metrics_port: int) -> None:
 
 
 def _upload(visitor: Worker, change: float) -> tuple[dict, int, dict]:
-    """Upload a base with one value changed. The round in which a worker joins does not wait for it, so it may take the next."""
+    """Upload a base with one value changed.
+
+    The round in which a worker joins does not wait for it, so it may take the next.
+    """
     while True:
         task = _train_task(visitor)
         weights = load(_get(visitor, task["base"]["href"]))
@@ -97,7 +119,9 @@ def _upload(visitor: Worker, change: float) -> tuple[dict, int, dict]:
 
 def _port(run_dir: Path) -> int:
     events = read_json_lines(run_dir / "events.jsonl")
-    return int(next(event["url"] for event in events if event["event"] == "listening").rpartition(":")[2])
+    return int(
+        next(event["url"] for event in events if event["event"] == "listening").rpartition(":")[2]
+    )
 
 
 def _train_task(worker: Worker) -> dict:

@@ -10,4 +10,10 @@ SUMMARY = {
     "metrics": {"accuracy": 0.975, "loss": 0.1},
     "duration_s": 12.5,
 }
-UNREACHABLE = {**SUMMARY, "phase": "Failed", "reason": "QuorumUnreachable", "rounds_completed": 1, "metrics": None}
+UNREACHABLE = {
+    **SUMMARY,
+    "phase": "Failed",
+    "reason": "QuorumUnreachable",
+    "rounds_completed": 1,
+    "metrics": None,
+}

@@ -1,4 +1,6 @@
-"""Objects of the API server as `kubectl fedjob` reads them: the least there is, and what a test is about laid over it."""
+"""Objects of the API server as `kubectl fedjob` reads them: the least there is, and what a test is
+about laid over it.
+"""
 
 from __future__ import annotations
 
@@ -25,20 +27,44 @@ def later(seconds):
 def job(*conditions, spec=None, metadata=None, **status):
     """Return a FederatedJob of 4 workers; conditions as (type, status, reason, message)."""
     shown = [
-        {"type": kind, "status": state, "reason": reason, "message": message, "lastTransitionTime": ago(50), "observedGeneration": 3}
+        {
+            "type": kind,
+            "status": state,
+            "reason": reason,
+            "message": message,
+            "lastTransitionTime": ago(50),
+            "observedGeneration": 3,
+        }
         for kind, state, reason, message in conditions
     ]
     whole = {"rounds": 20, "task": {"entrypoint": "my.task:make"}, **(spec or {})}
     whole["workers"] = {"replicas": 4, **whole.get("workers", {})}
-    named = {"name": "mnist", "namespace": "ns", "uid": UID, "generation": 3, "creationTimestamp": ago(100), **(metadata or {})}
-    return {"metadata": named, "spec": whole, "status": {"conditions": shown, **status} if conditions or status else {}}
+    named = {
+        "name": "mnist",
+        "namespace": "ns",
+        "uid": UID,
+        "generation": 3,
+        "creationTimestamp": ago(100),
+        **(metadata or {}),
+    }
+    return {
+        "metadata": named,
+        "spec": whole,
+        "status": {"conditions": shown, **status} if conditions or status else {},
+    }
 
 
 def running(*conditions, spec=None, **status):
     """Return a job that trains since a minute."""
     workers = {"ready": 4, "started": "0-3", **status.pop("workers", {})}
     coordinator = {"started": True, "ready": True, **status.pop("coordinator", {})}
-    known = {"phase": "Running", "startTime": ago(60), "quorumFirstMetTime": ago(50), "workers": workers, "coordinator": coordinator}
+    known = {
+        "phase": "Running",
+        "startTime": ago(60),
+        "quorumFirstMetTime": ago(50),
+        "workers": workers,
+        "coordinator": coordinator,
+    }
     given = {kind: one for kind, *one in (VALID, READY, ENOUGH, *conditions)}
     return job(*((kind, *one) for kind, one in given.items()), spec=spec, **{**known, **status})
 
@@ -47,16 +73,35 @@ def pod(index=None, attempt=1, *, uid=UID, **status):
     """Return a pod; without a status one that is about to start."""
     role = "coordinator" if index is None else "worker"
     place = role if index is None else f"worker-{index}"
-    labels = {"fedcore.dev/job": "mnist", "fedcore.dev/role": role, "fedcore.dev/attempt": str(attempt)}
+    labels = {
+        "fedcore.dev/job": "mnist",
+        "fedcore.dev/role": role,
+        "fedcore.dev/attempt": str(attempt),
+    }
     labels |= {} if index is None else {"fedcore.dev/index": str(index)}
-    metadata = {"name": f"mnist-{place}-{attempt}", "uid": f"{place}-{attempt}", "labels": labels, "ownerReferences": [{"uid": uid}]}
-    return {"metadata": metadata, "spec": {"nodeName": "node-1"}, "status": {"phase": "Pending", **status}}
+    metadata = {
+        "name": f"mnist-{place}-{attempt}",
+        "uid": f"{place}-{attempt}",
+        "labels": labels,
+        "ownerReferences": [{"uid": uid}],
+    }
+    return {
+        "metadata": metadata,
+        "spec": {"nodeName": "node-1"},
+        "status": {"phase": "Pending", **status},
+    }
 
 
 def state(index=None, attempt=1, *, uid=UID, ready=False, phase="Running", **state):
     """Return a pod whose container is in a state."""
     role = "coordinator" if index is None else "worker"
-    return pod(index, attempt, uid=uid, phase=phase, containerStatuses=[{"name": role, "ready": ready, "state": state}])
+    return pod(
+        index,
+        attempt,
+        uid=uid,
+        phase=phase,
+        containerStatuses=[{"name": role, "ready": ready, "state": state}],
+    )
 
 
 def up(index=None, attempt=1, **fields):
@@ -68,12 +113,19 @@ def waiting(index=None, attempt=1, *, reason, message=""):
 
 
 def unschedulable(index=None, *, message="0/3 nodes are available"):
-    conditions = [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message}]
+    conditions = [
+        {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message}
+    ]
     return {**pod(index, conditions=conditions), "spec": {}}
 
 
 def ended(index=None, attempt=1, *, code=1, reason="Error"):
-    return state(index, attempt, phase="Failed", terminated={"exitCode": code, "reason": reason, "finishedAt": ago(5)})
+    return state(
+        index,
+        attempt,
+        phase="Failed",
+        terminated={"exitCode": code, "reason": reason, "finishedAt": ago(5)},
+    )
 
 
 def event(reason, message="", *, about="FederatedJob/mnist", kind="Warning", at=5, uid=None):
@@ -89,7 +141,12 @@ def event(reason, message="", *, about="FederatedJob/mnist", kind="Warning", at=
 
 
 def last_exit(reason, code=None, message="", at=40):
-    return {"reason": reason, "message": message, "time": ago(at), **({} if code is None else {"exitCode": code})}
+    return {
+        "reason": reason,
+        "message": message,
+        "time": ago(at),
+        **({} if code is None else {"exitCode": code}),
+    }
 
 
 def snapshot(raw, pods=(), events=()):

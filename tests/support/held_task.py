@@ -1,4 +1,6 @@
-"""Holds back the updates of another task from a round on, so that a job cannot end before a test has done what it wants to."""
+"""Holds back the updates of another task from a round on, so that a job cannot end before a test
+has done what it wants to.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,10 @@ from pathlib import Path
 
 
 class Held:
-    """The task of the parameter ``held``. From round ``heldFrom`` on, it waits for a file ``released`` beside this one."""
+    """The task of the parameter ``held``.
+
+    From round ``heldFrom`` on, it waits for a file ``released`` beside this one.
+    """
 
     def __init__(self, context):
         others = dict(context.parameters)

@@ -1,4 +1,6 @@
-"""A small application behind the real server, which runs in a thread of its own, so that tests speak to it as clients do."""
+"""A small application behind the real server, which runs in a thread of its own, so that tests
+speak to it as clients do.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +95,11 @@ class App:
 
     def discard_upload(self, incoming):
         self.discarded += 1
-        return UploadRefusal(422, UploadReply(result="rejected", reason="layout: wrong")) if self.spoil else None
+        return (
+            UploadRefusal(422, UploadReply(result="rejected", reason="layout: wrong"))
+            if self.spoil
+            else None
+        )
 
     async def weights(self, session, version, *, step=False):
         if version != 7:
@@ -128,13 +134,18 @@ async def healthz(request):
 
 
 def clear_tls_errors():
-    """Empty this thread's OpenSSL error queue, as rejecting a cipher list does (findings/python-tls-stale-error.sh)."""
+    """Empty this thread's OpenSSL error queue, as rejecting a cipher list does
+    (findings/python-tls-stale-error.sh).
+    """
     with contextlib.suppress(ssl.SSLError):
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers("no such cipher")
 
 
 class Running:
-    """A server in a thread, and the ways to speak to it. With ``files`` of certificates it speaks TLS."""
+    """A server in a thread, and the ways to speak to it.
+
+    With ``files`` of certificates it speaks TLS.
+    """
 
     def __init__(self, limits, host="127.0.0.1", files=None):
         self.app = App()
@@ -144,7 +155,9 @@ class Running:
         self.rpc = RpcEndpoint(self.app, limits)
         self.transfers = TransferEndpoint(self.app, limits)
         routes = [*self.rpc.routes(), *self.transfers.routes(), web.get("/healthz", healthz)]
-        self.server = HttpServer(host, 0, routes, limits=limits, tls=tls, on_refusal=self.app.refused)
+        self.server = HttpServer(
+            host, 0, routes, limits=limits, tls=tls, on_refusal=self.app.refused
+        )
         self.thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self.thread.start()
         self.run(self.server.start())
@@ -166,11 +179,17 @@ class Running:
 
     def reach(self, source="127.0.0.1"):
         """Connect, and no more."""
-        return socket.create_connection(("127.0.0.1", self.port), timeout=20, source_address=(source, 0))
+        return socket.create_connection(
+            ("127.0.0.1", self.port), timeout=20, source_address=(source, 0)
+        )
 
     def connect(self):
         sock = self.reach()
-        return Client(sock if self.asking is None else self.asking.wrap_socket(sock, server_hostname="localhost"))
+        return Client(
+            sock
+            if self.asking is None
+            else self.asking.wrap_socket(sock, server_hostname="localhost")
+        )
 
     def until(self, condition):
         """Wait for something the server does in its own time."""
@@ -214,7 +233,9 @@ class Client:
         """Return status, headers, body."""
         try:
             line = self.file.readline()
-        except BrokenPipeError:  # OpenSSL answers the end of the connection with an alert, and Python 3.13 reports that it failed
+        except BrokenPipeError:
+            # OpenSSL answers the end of the connection with an alert, and Python 3.13 reports that
+            # it failed.
             line = b""
         if not line:
             clear_tls_errors()

@@ -6,5 +6,8 @@ from typing import Any
 
 
 def read_json_lines(path: Path) -> list[dict[str, Any]]:
-    """Return the complete lines. A reader can see the first part of a write that crosses a page boundary."""
+    """Return the complete lines.
+
+    A reader can see the first part of a write that crosses a page boundary.
+    """
     return [json.loads(line) for line in path.read_bytes().split(b"\n")[:-1]]

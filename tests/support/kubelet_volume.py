@@ -1,4 +1,6 @@
-"""Write a volume as the kubelet does for Secrets and annotations: each file is a link into a folder that is exchanged as a whole."""
+"""Write a volume as the kubelet does for Secrets and annotations: each file is a link into a folder
+that is exchanged as a whole.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """How long a test waits for a process or a condition."""
 
 HANG_SECONDS = 400
-"""Only a hang may reach this, even on a slow and busy machine. No test should need more than a fifth of it, and the summary lists those
-that did. It is below pytest's own timeout, which ends the whole run.
+"""Only a hang may reach this, even on a slow and busy machine. No test should need more than a
+fifth of it, and the summary lists those that did. It is below pytest's own timeout, which ends the
+whole run.
 """

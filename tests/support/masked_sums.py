@@ -20,8 +20,18 @@ def context(round_number=1, *, base="ab" * 32, terms="ef" * 32):
 
 def secure_welcome(encoding=(), **terms):
     """Return the members of a welcome that turn on secure aggregation."""
-    masking = {"format": SUM_FORMAT, "min_epochs": 0.5, "max_epochs": 1.0, "minimum_cohort": 3, "colluding": 1}
-    return {"replicas": 3, "encoding": {"width": 40, "exact_bytes": 0, **dict(encoding)}, "masking": masking | terms}
+    masking = {
+        "format": SUM_FORMAT,
+        "min_epochs": 0.5,
+        "max_epochs": 1.0,
+        "minimum_cohort": 3,
+        "colluding": 1,
+    }
+    return {
+        "replicas": 3,
+        "encoding": {"width": 40, "exact_bytes": 0, **dict(encoding)},
+        "masking": masking | terms,
+    }
 
 
 def exponents_of(index):
@@ -35,9 +45,22 @@ AGREED = 8, -8
 class Members:
     """Workers with keys from a seed. A restarted one knows only what it had made durable."""
 
-    def __init__(self, count, *, seed=0, colluding=1, minimum=3, organisations=None, per_round=None, all_members=False):
+    def __init__(
+        self,
+        count,
+        *,
+        seed=0,
+        colluding=1,
+        minimum=3,
+        organisations=None,
+        per_round=None,
+        all_members=False,
+    ):
         self.random = Random(seed)
-        self.keys = [Ed25519PrivateKey.from_private_bytes(self.random.randbytes(32)) for _ in range(organisations or count)]
+        self.keys = [
+            Ed25519PrivateKey.from_private_bytes(self.random.randbytes(32))
+            for _ in range(organisations or count)
+        ]
         self.trust = Trust(count, minimum, colluding, draw=(per_round, 0), all_members=all_members)
         self.histories = [SumHistory() for _ in range(count)]
         self.states = [MemberState()] * count
@@ -47,7 +70,14 @@ class Members:
         def save(state):
             self.states[index] = MemberState.model_validate_json(state.model_dump_json())
 
-        return Member(index, self.keys[index % len(self.keys)], self.trust, self.states[index], save, self.histories[index])
+        return Member(
+            index,
+            self.keys[index % len(self.keys)],
+            self.trust,
+            self.states[index],
+            save,
+            self.histories[index],
+        )
 
     def restart(self, index):
         self.all[index] = self.start(index)
@@ -56,7 +86,10 @@ class Members:
         return self.all[index].offer(what, self.random.randbytes(32), exponents_of(index))
 
     def offers(self, what, indexes=None):
-        return [self.offer(index, what) for index in (range(len(self.all)) if indexes is None else indexes)]
+        return [
+            self.offer(index, what)
+            for index in (range(len(self.all)) if indexes is None else indexes)
+        ]
 
     def cohort(self, what=None, indexes=None):
         what = what or context()
@@ -65,7 +98,14 @@ class Members:
     def exchange(self, cohort):
         """Return the encrypted shares for each member, by the index of the sender."""
         sent = {one.index: self.all[one.index].share(cohort)[0] for one in cohort.members}
-        return {to: {sender: encrypted_shares[to] for sender, encrypted_shares in sent.items() if sender != to} for to in sent}
+        return {
+            to: {
+                sender: encrypted_shares[to]
+                for sender, encrypted_shares in sent.items()
+                if sender != to
+            }
+            for to in sent
+        }
 
     def agree(self, counted, indexes):
         return {index: self.all[index].agree(counted) for index in indexes}
@@ -73,12 +113,19 @@ class Members:
 
 def make_cohort(what, offers, trust):
     return SumCohort(
-        context=what, threshold=unmasking_threshold(trust.workers, [one.signer for one in offers], trust.colluding), members=offers
+        context=what,
+        threshold=unmasking_threshold(
+            trust.workers, [one.signer for one in offers], trust.colluding
+        ),
+        members=offers,
     )
 
 
 def open_sum(members, counted, signatures, encrypted_shares, openers):
-    return {index: members.all[index].open(counted, signatures, encrypted_shares[index]) for index in openers}
+    return {
+        index: members.all[index].open(counted, signatures, encrypted_shares[index])
+        for index in openers
+    }
 
 
 def masked(member, encrypted_shares, words, width=40):
@@ -92,7 +139,10 @@ def add_up(members, cohort, encrypted_shares, uploads, openers, width=40):
     """Return the sum of masked updates, by index, after it was opened."""
     total = np.sum(list(uploads.values()), axis=0, dtype=np.uint64)
     signatures = members.agree(uploads.keys(), openers)
-    recover_masks(cohort, uploads.keys(), open_sum(members, uploads.keys(), signatures, encrypted_shares, openers), AGREED).apply(
-        total, width
-    )
+    recover_masks(
+        cohort,
+        uploads.keys(),
+        open_sum(members, uploads.keys(), signatures, encrypted_shares, openers),
+        AGREED,
+    ).apply(total, width)
     return total

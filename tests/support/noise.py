@@ -18,10 +18,17 @@ class RecordedNoise:
         return self.result
 
     def p_value(self, charged):
-        """Test the noise against the normal distribution of the noise multiplier that was charged."""
-        return stats.kstest(self.result - self.total, stats.norm(0, charged * sensitivity(self.clip, self.total.size)).cdf).pvalue
+        """Test the noise against the normal distribution of the noise multiplier that
+        was charged.
+        """
+        return stats.kstest(
+            self.result - self.total,
+            stats.norm(0, charged * sensitivity(self.clip, self.total.size)).cdf,
+        ).pvalue
 
     def check(self, charged):
-        """Assert that the result is on the lattice, uses all of it, and has the right distribution."""
+        """Assert that the result is on the lattice, uses all of it, and has the
+        right distribution.
+        """
         assert set(self.result / lattice_spacing(self.clip, self.total.size) % 2) == {0, 1}
         assert self.p_value(charged) > 0.01

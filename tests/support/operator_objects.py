@@ -1,4 +1,6 @@
-"""Jobs, pods and observations for the operator's tests: minimal valid objects, with what a test is about as arguments."""
+"""Jobs, pods and observations for the operator's tests: minimal valid objects, with what a test is
+about as arguments.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,13 @@ from fedcore.spec import Spec, Status
 from fedcore_operator.api.conditions import ConditionType, set_condition
 from fedcore_operator.api.job import Job, RejectedJob
 from fedcore_operator.api.settings import OperatorSettings
-from fedcore_operator.controller.observation import ContainerExit, JobPod, JobPods, Observation, ProgressPoll
+from fedcore_operator.controller.observation import (
+    ContainerExit,
+    JobPod,
+    JobPods,
+    Observation,
+    ProgressPoll,
+)
 from fedcore_operator.resources.template_merge import strategic_merge
 
 NOW = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)
@@ -24,9 +32,13 @@ DEFAULT_PROFILE = {
 
 
 def make_settings(default=None, **profiles):
-    """Return the operator's settings, with changes to the default profile and with further profiles."""
+    """Return the operator's settings, with changes to the default profile and with further
+    profiles.
+    """
     profiles["default"] = strategic_merge(DEFAULT_PROFILE, default or {})
-    return OperatorSettings.read({"FEDCORE_OPERATOR_NAMESPACE": "fedcore", "FEDCORE_PROFILES": json.dumps(profiles)})
+    return OperatorSettings.read(
+        {"FEDCORE_OPERATOR_NAMESPACE": "fedcore", "FEDCORE_PROFILES": json.dumps(profiles)}
+    )
 
 
 SETTINGS = make_settings()
@@ -66,12 +78,20 @@ def make_job(changes=None, status=None, **fields):
         "labels": {},
         "queue": None,
     }
-    return Job(**{**defaults, **fields}, status=make_status() if status is None else status, spec=make_spec(changes))
+    return Job(
+        **{**defaults, **fields},
+        status=make_status() if status is None else status,
+        spec=make_spec(changes),
+    )
 
 
 def make_rejected_job(status=None):
     job = make_job(status=status)
-    fields = {field.name: getattr(job, field.name) for field in dataclasses.fields(RejectedJob) if field.name != "problem"}
+    fields = {
+        field.name: getattr(job, field.name)
+        for field in dataclasses.fields(RejectedJob)
+        if field.name != "problem"
+    }
     return RejectedJob(**fields, problem="spec.quorum: no")
 
 
@@ -79,7 +99,9 @@ def make_status(*conditions, **fields):
     """Return a status; conditions as (type, state, reason)."""
     status = Status.model_validate(fields)
     for kind, state, reason in conditions:
-        status = set_condition(status, ConditionType(kind), state, reason, "", generation=3, now=ago(50))
+        status = set_condition(
+            status, ConditionType(kind), state, reason, "", generation=3, now=ago(50)
+        )
     return status
 
 
@@ -96,22 +118,45 @@ def running_status(*conditions, **fields):
 
 
 def make_pod(index=None, attempt=1, *, exit=None, **fields):  # noqa: A002
-    """Return a pod that runs and is ready, or one that has terminated with an exit code or a `ContainerExit`."""
+    """Return a pod that runs and is ready, or one that has terminated with an exit code or a
+    `ContainerExit`.
+    """
     process = "coordinator" if index is None else f"worker-{index}"
     defaults = {"created_at": ago(60), "running_since": ago(55), "ready": True, "ip": "10.0.0.1"}
     if exit is not None:
-        container = exit if isinstance(exit, ContainerExit) else make_exit(exit, kubernetes_reason="Error")
-        defaults |= {"running_since": None, "ready": False, "terminated": True, "terminated_at": ago(5), "exit": container}
-    return JobPod(name=f"mnist-{process}-{attempt}", uid=f"uid-{process}-{attempt}", index=index, attempt=attempt, **{**defaults, **fields})
+        container = (
+            exit if isinstance(exit, ContainerExit) else make_exit(exit, kubernetes_reason="Error")
+        )
+        defaults |= {
+            "running_since": None,
+            "ready": False,
+            "terminated": True,
+            "terminated_at": ago(5),
+            "exit": container,
+        }
+    return JobPod(
+        name=f"mnist-{process}-{attempt}",
+        uid=f"uid-{process}-{attempt}",
+        index=index,
+        attempt=attempt,
+        **{**defaults, **fields},
+    )
 
 
 def make_exit(code, reason="", message="", **fields):
-    defaults = {"at": ago(5), "started_at": ago(55), "kubernetes_reason": "Error" if code else "Completed"}
+    defaults = {
+        "at": ago(5),
+        "started_at": ago(55),
+        "kubernetes_reason": "Error" if code else "Completed",
+    }
     return ContainerExit(code=code, reason=reason, message=message, **{**defaults, **fields})
 
 
 def all_pods(replicas=4, **changes):
-    """Return the pods of a running job. ``c=`` replaces the coordinator's, ``w0=`` a worker's; None removes it."""
+    """Return the pods of a running job.
+
+    ``c=`` replaces the coordinator's, ``w0=`` a worker's; None removes it.
+    """
     pods = {"c": make_pod(), **{f"w{index}": make_pod(index) for index in range(replicas)}}
     return [pod for pod in (pods | changes).values() if pod is not None]
 
@@ -139,7 +184,16 @@ def make_progress(**fields):
         "metrics": {"accuracy": 0.96234, "loss": 1e-7},
         "metrics_version": 6,
         "checkpoint_version": 6,
-        "recent_rounds": [{"round": 6, "outcome": "full", "duration_s": 1.25, "accepted": 4, "required": 3, "stragglers": 0}],
+        "recent_rounds": [
+            {
+                "round": 6,
+                "outcome": "full",
+                "duration_s": 1.25,
+                "accepted": 4,
+                "required": 3,
+                "stragglers": 0,
+            }
+        ],
         "slowest_workers": [{"worker": "worker-2", "round_trip_s": 1.4, "round": 6}],
     }
     return Progress.model_validate({**defaults, **fields})

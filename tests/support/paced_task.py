@@ -1,4 +1,6 @@
-"""The drift task at a pace that a file sets while the job runs: slow as long as a test needs it, then to its end at once."""
+"""The drift task at a pace that a file sets while the job runs: slow as long as a test needs it,
+then to its end at once.
+"""
 
 from __future__ import annotations
 

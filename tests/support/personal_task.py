@@ -1,6 +1,8 @@
-"""A linear model in numpy whose bias is personal: each worker keeps its own in `state_dir`, and at the end the final model too.
+"""A linear model in numpy whose bias is personal: each worker keeps its own in `state_dir`, and at
+the end the final model too.
 
-Parameters: ``broken`` is the index of a worker that cannot finish, ``gate`` a file that `finish` waits for.
+Parameters: ``broken`` is the index of a worker that cannot finish, ``gate`` a file that `finish`
+waits for.
 """
 
 from __future__ import annotations
@@ -18,7 +20,11 @@ SLOPES = np.array([1.0, -2.0, 0.5])
 
 class Personal:
     def __init__(self, context):
-        self.index, self.folder, self.parameters = context.index, context.state_dir, context.parameters
+        self.index, self.folder, self.parameters = (
+            context.index,
+            context.state_dir,
+            context.parameters,
+        )
         random = np.random.default_rng(context.index)
         self.x = random.normal(size=(200, 3))
         self.y = self.x @ SLOPES + 10 * (context.index + 1)

@@ -1,4 +1,7 @@
-"""A private mean. With the parameter ``dies``, worker 0 is killed once, after its training for that round."""
+"""A private mean.
+
+With the parameter ``dies``, worker 0 is killed once, after its training for that round.
+"""
 
 import os
 import signal
@@ -29,7 +32,9 @@ class PrivateMean:
         mean, steps = weights["mean"], work.private
         for batch in steps:
             gradients = mean - self.values[batch]
-            mean = mean - 0.3 * steps.noisy_mean((gradients * steps.clip_factors(abs(gradients))).sum(keepdims=True))
+            mean = mean - 0.3 * steps.noisy_mean(
+                (gradients * steps.clip_factors(abs(gradients))).sum(keepdims=True)
+            )
         if work.round == self.dies and not (self.state / "died").exists():
             (self.state / "died").touch()
             os.kill(os.getpid(), signal.SIGKILL)

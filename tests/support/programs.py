@@ -18,7 +18,11 @@ ON_LINUX = hasattr(fcntl, "F_SETLEASE")
 def program(name: str) -> str:
     """Return the path of a program. Without it the test is skipped; with CI set it fails."""
     tiers.started.append(name)
-    return shutil.which(name) or shutil.which(name, path="/usr/sbin") or leave_out(f"{name} is not installed (tests/install_programs.sh)")
+    return (
+        shutil.which(name)
+        or shutil.which(name, path="/usr/sbin")
+        or leave_out(f"{name} is not installed (tests/install_programs.sh)")
+    )
 
 
 def leave_out(reason: str) -> NoReturn:

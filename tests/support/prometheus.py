@@ -1,4 +1,6 @@
-"""A real Prometheus for a test: Debian's, on a free port, with a folder of its own for what it collects."""
+"""A real Prometheus for a test: Debian's, on a free port, with a folder of its own for what it
+collects.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,9 @@ class Server:
     def logged(self, words: str, seconds: float) -> str:
         """Wait for a line of its log."""
         with self._changed:
-            self._changed.wait_for(lambda: self._find(words) or not self._reader.is_alive(), seconds)
+            self._changed.wait_for(
+                lambda: self._find(words) or not self._reader.is_alive(), seconds
+            )
             found = self._find(words)
         assert found, f"not logged within {seconds} s: {words}\n{''.join(self.log)}"
         return found
@@ -81,7 +85,9 @@ class Prometheus:
 
     def ask(self, path: str, **parameters: str | float) -> object:
         """Ask the API and return its data."""
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=30)) as connection:
+        with contextlib.closing(
+            http.client.HTTPConnection("127.0.0.1", self.port, timeout=30)
+        ) as connection:
             connection.request("GET", f"/api/v1/{path}?{urlencode(parameters, quote_via=quote)}")
             answer = json.loads(connection.getresponse().read())
         if answer["status"] != "success":
@@ -95,10 +101,14 @@ class Prometheus:
             return [({}, float(data["result"][1]))]
         return [(one["metric"], float(one["value"][1])) for one in data["result"]]
 
-    def query_range(self, expression: str, start: float, end: float, step: float) -> list[tuple[dict[str, str], list[float]]]:
+    def query_range(
+        self, expression: str, start: float, end: float, step: float
+    ) -> list[tuple[dict[str, str], list[float]]]:
         """Return a range query's series."""
         data = self.ask("query_range", query=expression, start=start, end=end, step=step)
-        return [(one["metric"], [float(value) for _, value in one["values"]]) for one in data["result"]]
+        return [
+            (one["metric"], [float(value) for _, value in one["values"]]) for one in data["result"]
+        ]
 
     def samples(self, selector: str, seconds: int, at: float) -> list[tuple[float, float]]:
         """Return time and value of each sample that one series has in the seconds before."""
@@ -116,7 +126,9 @@ class Prometheus:
         assert len(samples) <= 1, samples
         return samples[0][1] if samples else None
 
-    def wait_for(self, what: str, wanted: Callable[[Prometheus], object], seconds: float = 30) -> object:
+    def wait_for(
+        self, what: str, wanted: Callable[[Prometheus], object], seconds: float = 30
+    ) -> object:
         """Ask again and again until the answer is true, and return it."""
         deadline = time.monotonic() + seconds
         while not (answer := wanted(self)):
@@ -127,7 +139,9 @@ class Prometheus:
 
 
 @contextlib.contextmanager
-def serve(folder: Path, jobs: Sequence[Mapping[str, object]] = (), rules: Sequence[Path] = ()) -> Iterator[Prometheus]:
+def serve(
+    folder: Path, jobs: Sequence[Mapping[str, object]] = (), rules: Sequence[Path] = ()
+) -> Iterator[Prometheus]:
     """Run a Prometheus that scrapes once a second.
 
     Parameters
@@ -141,10 +155,22 @@ def serve(folder: Path, jobs: Sequence[Mapping[str, object]] = (), rules: Sequen
     """
     prometheus = program("prometheus")
     config = folder / "prometheus.yaml"
-    config.write_text(yaml.safe_dump({"global": _SCRAPE, "scrape_configs": [*jobs], "rule_files": [str(path) for path in rules]}))
+    config.write_text(
+        yaml.safe_dump(
+            {
+                "global": _SCRAPE,
+                "scrape_configs": [*jobs],
+                "rule_files": [str(path) for path in rules],
+            }
+        )
+    )
     # It ends with the test's process, also when that is killed or ends itself over a timeout.
     bound = ["setpriv", "--pdeathsig", "KILL"]
-    where = [f"--config.file={config}", f"--storage.tsdb.path={folder / 'data'}", "--web.listen-address=127.0.0.1:0"]
+    where = [
+        f"--config.file={config}",
+        f"--storage.tsdb.path={folder / 'data'}",
+        "--web.listen-address=127.0.0.1:0",
+    ]
     server = Server([*bound, prometheus, *where, "--log.format=json"])
     try:
         address = json.loads(server.logged("Listening on", START_SECONDS))["address"]

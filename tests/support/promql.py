@@ -1,7 +1,9 @@
-"""PromQL against the catalogues: every metric, label and known label value of an expression is one that something exports.
+"""PromQL against the catalogues: every metric, label and known label value of an expression is one
+that something exports.
 
-`check` follows the labels through an expression, as the server would, so that a label renamed in a catalogue is found in a matcher, a
-``by``, an ``on`` and in what a rule's text or a board's legend says of the result.
+`check` follows the labels through an expression, as the server would, so that a label renamed in a
+catalogue is found in a matcher, a ``by``, an ``on`` and in what a rule's text or a board's legend
+says of the result.
 """
 
 from __future__ import annotations
@@ -23,15 +25,21 @@ if TYPE_CHECKING:
 SCRAPE = frozenset({"job", "instance", "namespace", "pod", "container"})
 """Labels of the target, which the scrape adds."""
 PROCESS = (
-    "process_cpu_seconds_total", "process_max_fds", "process_open_fds", "process_resident_memory_bytes", "process_start_time_seconds",
+    "process_cpu_seconds_total",
+    "process_max_fds",
+    "process_open_fds",
+    "process_resident_memory_bytes",
+    "process_start_time_seconds",
     "process_virtual_memory_bytes",
-)  # fmt: skip
+)
 """What prometheus-client's process collector exports on Linux."""
 
 
 @dataclass(frozen=True)
 class Series:
-    """What is known of the series of one name: its labels, each with the values it can have, if they are known."""
+    """What is known of the series of one name: its labels, each with the values it can have, if
+    they are known.
+    """
 
     labels: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
@@ -39,14 +47,27 @@ class Series:
 def _exported() -> dict[str, Series]:
     job = dict.fromkeys((*SCRAPE, "federatedjob"), ())
     found = {name: Series(job) for name in PROCESS}
-    for catalogue, common in ((coordinator.CATALOGUE, job), (worker.CATALOGUE, job), (operator.CATALOGUE, dict.fromkeys(SCRAPE, ()))):
+    for catalogue, common in (
+        (coordinator.CATALOGUE, job),
+        (worker.CATALOGUE, job),
+        (operator.CATALOGUE, dict.fromkeys(SCRAPE, ())),
+    ):
         for metric in catalogue:
             labels = {**common, **{label.name: label.values for label in metric.labels}}
             for name in metric.series_names:
-                bucket = {"le": ()} if metric.kind is Kind.HISTOGRAM and name.endswith("_bucket") else {}
+                bucket = (
+                    {"le": ()} if metric.kind is Kind.HISTOGRAM and name.endswith("_bucket") else {}
+                )
                 found.setdefault(name, Series({**labels, **bucket}))
     found["up"] = Series(job)
-    found["ALERTS"] = Series({**job, "alertname": (), "alertstate": ("pending", "firing"), "severity": ("warning", "critical")})
+    found["ALERTS"] = Series(
+        {
+            **job,
+            "alertname": (),
+            "alertstate": ("pending", "firing"),
+            "severity": ("warning", "critical"),
+        }
+    )
     return found
 
 
@@ -66,7 +87,9 @@ class Checked:
 
 
 def check(expression: str, series: Mapping[str, Series] = EXPORTED) -> Checked:
-    """Say what is wrong with an expression; a variable of Grafana (``$namespace``, ``${window}``) may stand for a value or a duration."""
+    """Say what is wrong with an expression; a variable of Grafana (``$namespace``, ``${window}``)
+    may stand for a value or a duration.
+    """
     checked = Checked()
     try:
         tree = promql.parse(_without_variables(expression))
@@ -114,7 +137,10 @@ class _Walk:
         if series is None:
             self._say(f"{name or node} is in no catalogue")
             return frozenset()
-        for matcher in (*node.matchers.matchers, *(one for group in node.matchers.or_matchers for one in group)):
+        for matcher in (
+            *node.matchers.matchers,
+            *(one for group in node.matchers.or_matchers for one in group),
+        ):
             if matcher.name not in series.labels:
                 self._say(f"{name} has no label {matcher.name}")
                 continue
@@ -136,7 +162,9 @@ class _Walk:
         left, right = self.labels(node.lhs), self.labels(node.rhs)
         modifier = node.modifier
         if modifier is None or modifier.matching is None:
-            scalars = isinstance(node.lhs, promql.NumberLiteral) or (isinstance(node.lhs, promql.Call) and node.lhs.func.name == "time")
+            scalars = isinstance(node.lhs, promql.NumberLiteral) or (
+                isinstance(node.lhs, promql.Call) and node.lhs.func.name == "time"
+            )
             return right if scalars else left
         matched = frozenset(modifier.matching.labels)
         self._want(matched, left, f"left of {node.op}")
@@ -152,7 +180,11 @@ class _Walk:
             case promql.VectorMatchCardinality.ManyToMany:  # and, or, unless
                 return left
             case _:
-                return matched if modifier.matching.type == promql.LabelModifierType.Include else left - matched
+                return (
+                    matched
+                    if modifier.matching.type == promql.LabelModifierType.Include
+                    else left - matched
+                )
 
     def _call(self, node: promql.Call) -> frozenset[str]:
         inner = [self.labels(argument) for argument in node.args]
@@ -169,7 +201,10 @@ class _Walk:
 
     def _want(self, wanted: Iterable[str], there: frozenset[str], where: str) -> None:
         for label in sorted(frozenset(wanted) - there):
-            self._say(f"{where}: no label {label} in {', '.join(sorted(there)) or 'a result without labels'}")
+            self._say(
+                f"{where}: no label {label} in "
+                f"{', '.join(sorted(there)) or 'a result without labels'}"
+            )
 
     def _say(self, problem: str) -> None:
         self._checked.problems.append(problem)

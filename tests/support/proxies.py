@@ -43,11 +43,20 @@ proxy_temp_path {folder}/answers;
 {config}
 }}
 """,
-    "haproxy": "defaults\n  mode http\n  timeout connect 5s\n  timeout client 60s\n  timeout server 60s\n{config}\n",
+    "haproxy": (
+        "defaults\n  mode http\n  timeout connect 5s\n  timeout client 60s\n  timeout server 60s\n"
+        "{config}\n"
+    ),
     "apache2": "\n".join(
         [
-            *(f"LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so" for name in _MODULES.split()),
-            "PidFile {folder}/pid\nErrorLog {folder}/error.log\nServerName localhost\nUser nobody\nListen 127.0.0.1:{port}\n{config}\n",
+            *(
+                f"LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so"
+                for name in _MODULES.split()
+            ),
+            (
+                "PidFile {folder}/pid\nErrorLog {folder}/error.log\nServerName localhost\n"
+                "User nobody\nListen 127.0.0.1:{port}\n{config}\n"
+            ),
         ]
     ),
     "caddy": "{{\nadmin off\nskip_install_trust\ndefault_bind 127.0.0.1\n}}\n{config}\n",
@@ -68,7 +77,9 @@ FRONT = "fl.example.org"
 
 @dataclass(frozen=True)
 class Proxy:
-    """A running proxy: its port and its folder, in which nginx, Squid and tinyproxy write an ``access.log``."""
+    """A running proxy: its port and its folder, in which nginx, Squid and tinyproxy write an
+    ``access.log``.
+    """
 
     port: int
     folder: Path
@@ -76,18 +87,28 @@ class Proxy:
 
 
 @contextlib.contextmanager
-def running(name: str, config: str, address: str = "127.0.0.1", port: int = 0, **files: str) -> Iterator[Proxy]:
+def running(
+    name: str, config: str, address: str = "127.0.0.1", port: int = 0, **files: str
+) -> Iterator[Proxy]:
     """Run a proxy within the block. ``files`` lie in its folder.
 
-    In its configuration, ``{address}``, ``{port}`` and ``{folder}`` are filled in. ``address`` is one of this machine.
+    In its configuration, ``{address}``, ``{port}`` and ``{folder}`` are filled in. ``address`` is
+    one of this machine.
     """
     port = port or free_port()
     with tempfile.TemporaryDirectory(prefix="proxy-") as temporary:
         folder = Path(temporary)
         folder.chmod(0o777)  # some write their files as another user
-        own = config.replace("{address}", address).replace("{port}", str(port)).replace("{folder}", temporary)
+        own = (
+            config.replace("{address}", address)
+            .replace("{port}", str(port))
+            .replace("{folder}", temporary)
+        )
         root = "user root;" if os.geteuid() == 0 else ""
-        for file, text in {**files, "config": _AROUND[name].format(folder=folder, port=port, root=root, config=own)}.items():
+        for file, text in {
+            **files,
+            "config": _AROUND[name].format(folder=folder, port=port, root=root, config=own),
+        }.items():
             (folder / file).write_text(text)
         command = [part.format(folder=folder, config=folder / "config") for part in _COMMANDS[name]]
         server = Server([program(command[0]), *command[1:]])
@@ -109,15 +130,23 @@ def forwarding(name: str, url: str, more: str = "") -> str:
     """Return the configuration of a proxy that does nothing but pass on all requests."""
     address = url.removeprefix("http://")
     return {
-        "nginx": f"server {{\n listen 127.0.0.1:{{port}};\n {more}\n location / {{ proxy_pass {url}; }}\n}}",
+        "nginx": (
+            f"server {{\n listen 127.0.0.1:{{port}};\n {more}\n location / {{ proxy_pass {url}; "
+            "}\n}"
+        ),
         "apache2": f"{more}\nProxyPass / {url}/",
         "caddy": f"http://127.0.0.1:{{port}} {{\n {more}\n reverse_proxy {address}\n}}",
         "haproxy": f"listen all\n bind 127.0.0.1:{{port}}\n {more}\n server coordinator {address}",
-        "squid": f"http_port {{address}}:{{port}}\nhttp_access allow all\nhosts_file {{folder}}/hosts\n{more}",
+        "squid": (
+            "http_port {address}:{port}\nhttp_access allow all\nhosts_file {folder}/hosts\n"
+            f"{more}"
+        ),
     }[name]
 
 
-def signing_anew(ca: bytes, address: str = "127.0.0.1", front: str = "127.0.0.1") -> contextlib.AbstractContextManager[Proxy]:
+def signing_anew(
+    ca: bytes, address: str = "127.0.0.1", front: str = "127.0.0.1"
+) -> contextlib.AbstractContextManager[Proxy]:
     """Run a Squid that reads what is sent over TLS. Its folder has its authority in ``site.pem``.
 
     It trusts the authority ``ca``, and finds `FRONT` at the address ``front``.
@@ -133,5 +162,9 @@ hosts_file {{folder}}/hosts
 ssl_bump bump all
 http_access allow all
 """
-    written = {"hosts": f"{front} {FRONT}\n", "site.pem": (site.certificate + site.key).decode(), "ca.pem": ca.decode()}
+    written = {
+        "hosts": f"{front} {FRONT}\n",
+        "site.pem": (site.certificate + site.key).decode(),
+        "ca.pem": ca.decode(),
+    }
     return running("squid", config, address, **written)

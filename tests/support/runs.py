@@ -74,8 +74,14 @@ class Ended:
         return hashlib.sha256((self.run_dir / "model.safetensors").read_bytes()).hexdigest()
 
     def assert_nothing_counted_twice(self):
-        """In the collection that closed each round, every worker counts at most once, and the row says how many did."""
-        closing = {row["round"]: row["resume"] for row in self.rounds if row["outcome"] in {"full", "quorum"}}
+        """In the collection that closed each round, every worker counts at most once, and the row
+        says how many did.
+        """
+        closing = {
+            row["round"]: row["resume"]
+            for row in self.rounds
+            if row["outcome"] in {"full", "quorum"}
+        }
         counted = Counter(
             (row["round"], row["worker"])
             for row in self.updates
@@ -83,7 +89,9 @@ class Ended:
         )
         assert set(counted.values()) == {1}
         rows = Counter(number for number, _ in counted)
-        assert {row["round"]: int(row["accepted"]) for row in self.rounds if row["round"] in closing} == rows
+        assert {
+            row["round"]: int(row["accepted"]) for row in self.rounds if row["round"] in closing
+        } == rows
 
 
 def _table(path):
@@ -110,13 +118,30 @@ class Runs:
     def start(self, changes=None, *arguments, run_dir=None):
         """Start the job with fields set as given, by path."""
         self.write_job()
-        fields = [part for path, value in (changes or {}).items() for part in ("--set", f"{path}={value}")]
-        command = [sys.executable, "-P", "-m", "fedcore.cli.main", "run", "job.yaml", "--run-dir", str(run_dir or self.run_dir)]
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("FEDCORE_")} | self.environment
+        fields = [
+            part for path, value in (changes or {}).items() for part in ("--set", f"{path}={value}")
+        ]
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            "fedcore.cli.main",
+            "run",
+            "job.yaml",
+            "--run-dir",
+            str(run_dir or self.run_dir),
+        ]
+        environment = {
+            key: value for key, value in os.environ.items() if not key.startswith("FEDCORE_")
+        } | self.environment
         process = warm.start(
             [*command, "--json", "--verbose", "--no-report", *fields, *arguments],
-            cwd=self.folder, env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-        )  # fmt: skip
+            cwd=self.folder,
+            env=environment,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
         self.started.append(process)
         return process
 
@@ -135,7 +160,9 @@ class Runs:
             read.append(line)
             if all(word in line.split() for word in words):
                 return line
-        raise AssertionError(f"ended with {process.wait()} before it said {words}:\n{''.join(read)}")
+        raise AssertionError(
+            f"ended with {process.wait()} before it said {words}:\n{''.join(read)}"
+        )
 
     def kill(self):
         """End what is still there; a runner's children end with it."""
@@ -148,7 +175,11 @@ class Runs:
 def hold(folder, entrypoint, first_round):
     """Return the arguments with which a run's task waits from this round on, until `release`."""
     shutil.copy(TASK.with_name("held_task.py"), folder)
-    fields = {"entrypoint": "held_task:Held", "parameters.held": entrypoint, "parameters.heldFrom": first_round}
+    fields = {
+        "entrypoint": "held_task:Held",
+        "parameters.held": entrypoint,
+        "parameters.heldFrom": first_round,
+    }
     return [f"--set=spec.task.{path}={value}" for path, value in fields.items()]
 
 
@@ -157,24 +188,32 @@ def release(folder):
 
 
 def assert_no_request_failed(run_dir):
-    """See that no process met an error of its own in a call or a heartbeat: those are tried again, so a run may end well all the same."""
+    """See that no process met an error of its own in a call or a heartbeat: those are tried again,
+    so a run may end well all the same.
+    """
     for log in (run_dir / "logs").glob("*.log"):
         text = log.read_text()
         assert not re.search("(request|connection|heartbeat)_failed", text), text[-3000:]
 
 
 def children(process):
-    """Return a runner's processes by name; the coordinator is ``coordinator``, a worker its index."""
+    """Return a runner's processes by name; the coordinator is ``coordinator``, a worker
+    its index.
+    """
     found = {}
     for child in psutil.Process(process.pid).children(recursive=True):
         command = " ".join(child.cmdline()).split()  # the title of a fork is one text
         if "worker" in command or "coordinator" in command:  # not the fork server
-            found[command[command.index("--index") + 1] if "worker" in command else "coordinator"] = child
+            found[
+                command[command.index("--index") + 1] if "worker" in command else "coordinator"
+            ] = child
     return found
 
 
 def wait_for_file(path: Path):
-    """Look without a pause: a temporary file is there for a millisecond, and on a busy machine only what it became is seen."""
+    """Look without a pause: a temporary file is there for a millisecond, and on a busy machine only
+    what it became is seen.
+    """
     became = path.with_suffix("") if path.suffix == ".tmp" else path
     deadline = time.monotonic() + HANG_SECONDS
     while not (path.exists() or became.exists()):
@@ -187,7 +226,9 @@ def wait_for_end(pid, seconds):
 
 
 def _has_ended(pid):
-    """A zombie has ended once its other threads have: in a container, there may be nobody to reap it."""
+    """A zombie has ended once its other threads have: in a container, there may be nobody to reap
+    it.
+    """
     try:
         process = psutil.Process(pid)
         return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() <= 1

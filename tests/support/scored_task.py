@@ -7,11 +7,22 @@ from fedcore.tasks import Evaluated, Trained
 
 SITES = (1500, 37, 400, 120)
 """Records of each site. The second has only negatives."""
-OF_SCORES = ("accuracy", "precision", "recall", "f1", "confusion_matrix", "roc_auc", "average_precision", "calibration")
+OF_SCORES = (
+    "accuracy",
+    "precision",
+    "recall",
+    "f1",
+    "confusion_matrix",
+    "roc_auc",
+    "average_precision",
+    "calibration",
+)
 
 
 def predictions(index, seed=0, scale=8.0):
-    """Return a site's labels, 3 % of them positive, and float32 logits up to ±30 whose level differs between sites."""
+    """Return a site's labels, 3 % of them positive, and float32 logits up to ±30 whose level
+    differs between sites.
+    """
     generator = np.random.default_rng([seed, index])
     labels = (generator.random(SITES[index]) < 0.03) & (index != 1)
     logits = scale * (generator.normal(size=len(labels)) + 2 * labels - 1.5 + 0.3 * index)
@@ -30,7 +41,9 @@ def tokens(index):
     """Return labels of shape (n, 7), some of them ignored, and logits of shape (n, 7, 11)."""
     generator = np.random.default_rng(index)
     labels = generator.integers(0, 11, (3 + index, 7))
-    return np.where(generator.random(labels.shape) < 0.3, -100, labels), 3 * generator.normal(size=(*labels.shape, 11))
+    return np.where(generator.random(labels.shape) < 0.3, -100, labels), 3 * generator.normal(
+        size=(*labels.shape, 11)
+    )
 
 
 def statistics(index, batch_size, **options):
@@ -38,12 +51,23 @@ def statistics(index, batch_size, **options):
 
     def added(function, arrays, **more):
         starts = range(0, len(arrays[0]), batch_size)
-        return sum(function(*(array[start : start + batch_size] for array in arrays), **more) for start in starts)
+        return sum(
+            function(*(array[start : start + batch_size] for array in arrays), **more)
+            for start in starts
+        )
 
     labels, logits = predictions(index, **options)
     return {
-        **{name: added(getattr(metrics, name), (labels, logits), from_logits=True) for name in OF_SCORES},
-        **{name: added(getattr(metrics, name), (labels - 1e6 * (index > 1), logits - 1e6 * (index > 1))) for name in ("rmse", "r2")},
+        **{
+            name: added(getattr(metrics, name), (labels, logits), from_logits=True)
+            for name in OF_SCORES
+        },
+        **{
+            name: added(
+                getattr(metrics, name), (labels - 1e6 * (index > 1), logits - 1e6 * (index > 1))
+            )
+            for name in ("rmse", "r2")
+        },
         "dice": added(metrics.dice, masks(index)),
         "perplexity": added(metrics.perplexity, tokens(index)),
     }
@@ -65,11 +89,15 @@ class ScoredTask:
         return Trained({"w": weights["w"] + 1}, self.samples())
 
     def evaluate(self, weights):
-        return Evaluated(self.samples(), statistics(self.index, batch_size=(256, 1, 7, 1000)[self.index]))
+        return Evaluated(
+            self.samples(), statistics(self.index, batch_size=(256, 1, 7, 1000)[self.index])
+        )
 
 
 class OverfittingTask:
-    """Least squares on few noisy records, so that the validation error first falls and then rises."""
+    """Least squares on few noisy records, so that the validation error first falls and
+    then rises.
+    """
 
     def __init__(self, context):
         generator = np.random.default_rng(context.index)

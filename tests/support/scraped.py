@@ -1,4 +1,6 @@
-"""What a process exposes at /metrics, as a test reads it: parsed by prometheus-client, judged by promtool and by the catalogue."""
+"""What a process exposes at /metrics, as a test reads it: parsed by prometheus-client, judged by
+promtool and by the catalogue.
+"""
 
 from __future__ import annotations
 
@@ -41,28 +43,50 @@ class Scrape:
         object.__setattr__(self, "families", families)
 
     def value(self, name: str, **labels: str) -> float | None:
-        """Return the sum of all series of this name that have these labels; None if there is none."""
-        found = [value for (own, *pairs), value in self.samples.items() if own == name and labels.items() <= dict(pairs).items()]
+        """Return the sum of all series of this name that have these labels; None if there
+        is none.
+        """
+        found = [
+            value
+            for (own, *pairs), value in self.samples.items()
+            if own == name and labels.items() <= dict(pairs).items()
+        ]
         return sum(found) if found else None
 
     def by(self, name: str, label: str) -> dict[str, float]:
         """Return the values of one metric by one of its labels."""
-        return {dict(pairs)[label]: value for (own, *pairs), value in self.samples.items() if own == name}
+        return {
+            dict(pairs)[label]: value
+            for (own, *pairs), value in self.samples.items()
+            if own == name
+        }
 
     def one(self, name: str, label: str) -> str | None:
         """Return what this label says in the one series of a metric that is 1."""
-        ones = [dict(pairs)[label] for (own, *pairs), value in self.samples.items() if own == name and value == 1]
+        ones = [
+            dict(pairs)[label]
+            for (own, *pairs), value in self.samples.items()
+            if own == name and value == 1
+        ]
         assert len(ones) <= 1, ones
         return ones[0] if ones else None
 
-    def assert_as_catalogued(self, catalogue: Iterable[MetricDefinition], constant: tuple[str, ...] = ("federatedjob",)) -> None:
-        """Every metric is in the catalogue and the other way round, with its type, help, labels and known values."""
+    def assert_as_catalogued(
+        self, catalogue: Iterable[MetricDefinition], constant: tuple[str, ...] = ("federatedjob",)
+    ) -> None:
+        """Every metric is in the catalogue and the other way round, with its type, help, labels and
+        known values.
+        """
         declared = {metric.name: metric for metric in catalogue}
-        exposed = {name: family for name, family in self.families.items() if not name.startswith(PROCESS)}
+        exposed = {
+            name: family for name, family in self.families.items() if not name.startswith(PROCESS)
+        }
         assert set(exposed) == set(declared)
         for name, metric in declared.items():
             assert (exposed[name].type, exposed[name].documentation) == (metric.kind, metric.help)
-        series_names = {series: metric for metric in declared.values() for series in metric.series_names}
+        series_names = {
+            series: metric for metric in declared.values() for series in metric.series_names
+        }
         for name, *pairs in self.samples:
             labels = dict(pairs)
             assert all(key in labels for key in constant), (name, labels)
@@ -76,14 +100,22 @@ class Scrape:
     def assert_clean(self) -> None:
         """``promtool check metrics`` has nothing to say."""
         done = subprocess.run(
-            [program("promtool"), "check", "metrics"], input=self.text, text=True, capture_output=True, timeout=HANG_SECONDS
+            [program("promtool"), "check", "metrics"],
+            input=self.text,
+            text=True,
+            capture_output=True,
+            timeout=HANG_SECONDS,
         )
         assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
 def scrape(url: str, patience: float = 20) -> Scrape:
-    """Fetch ``/metrics`` below a base URL, and say as Prometheus does for how many seconds the answer is waited for."""
-    request = urllib.request.Request(f"{url}/metrics", headers={"X-Prometheus-Scrape-Timeout-Seconds": f"{patience:f}"})
+    """Fetch ``/metrics`` below a base URL, and say as Prometheus does for how many seconds the
+    answer is waited for.
+    """
+    request = urllib.request.Request(
+        f"{url}/metrics", headers={"X-Prometheus-Scrape-Timeout-Seconds": f"{patience:f}"}
+    )
     with urllib.request.urlopen(request, timeout=20) as answer:
         return Scrape(answer.read().decode())
 

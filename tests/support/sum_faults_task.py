@@ -1,6 +1,8 @@
-"""The task of `drift_task`, in workers that kill a process exactly when the order for a step of a masked sum arrives.
+"""The task of `drift_task`, in workers that kill a process exactly when the order for a step of a
+masked sum arrives.
 
-Each round has one of `FAULTS`. The first worker that gets the order strikes, and leaves a file beside this one.
+Each round has one of `FAULTS`. The first worker that gets the order strikes, and leaves a file
+beside this one.
 """
 
 from __future__ import annotations
@@ -12,7 +14,11 @@ import psutil
 
 from fedcore.worker.worker import WorkerLoop
 
-FAULTS = [(victim, step) for victim in ("worker", "coordinator") for step in ("share", "upload", "agree", "open")]
+FAULTS = [
+    (victim, step)
+    for victim in ("worker", "coordinator")
+    for step in ("share", "upload", "agree", "open")
+]
 
 
 def task(context):
@@ -22,8 +28,11 @@ def task(context):
 
     def strike_first(loop, order, client):
         victim, step = FAULTS[order.round - 1] if order.sum is not None else (None, None)
-        if step == "open" and order.sum.step == "agree":  # with these shares, a complete sum would skip the "open" step
-            order = order.model_copy(update={"sum": order.sum.model_copy(update={"encrypted_shares": {}})})
+        # With these shares, a complete sum would skip the "open" step.
+        if step == "open" and order.sum.step == "agree":
+            order = order.model_copy(
+                update={"sum": order.sum.model_copy(update={"encrypted_shares": {}})}
+            )
         if order.sum is not None and order.sum.step == step:
             with suppress(FileExistsError):
                 Path(__file__).with_name(f"{victim}-{step}.killed").touch(exist_ok=False)
@@ -31,7 +40,11 @@ def task(context):
                 (
                     own
                     if victim == "worker"
-                    else next(one for one in own.parent().parent().children() if victim in " ".join(one.cmdline()).split())
+                    else next(
+                        one
+                        for one in own.parent().parent().children()
+                        if victim in " ".join(one.cmdline()).split()
+                    )
                 ).kill()
         carry_out(loop, order, client)
 

@@ -1,4 +1,5 @@
-"""Test vectors for workers in other languages: four members of a masked sum, from their models and roots to the bytes that they send.
+"""Test vectors for workers in other languages: four members of a masked sum, from their models and
+roots to the bytes that they send.
 
 ``python -m tests.support.sum_vectors > docs/secure-aggregation-vectors.json`` writes them again.
 """
@@ -31,16 +32,26 @@ WELCOME = Welcome(
     heartbeat_seconds=5,
     parameters={"rate": "0.1"},
     encoding={"exact_bytes": 80},
-    masking={"format": SUM_FORMAT, "entrypoint": "task:task", "min_epochs": 0.5, "max_epochs": 1, "minimum_cohort": 3, "colluding": 1},
+    masking={
+        "format": SUM_FORMAT,
+        "entrypoint": "task:task",
+        "min_epochs": 0.5,
+        "max_epochs": 1,
+        "minimum_cohort": 3,
+        "colluding": 1,
+    },
 )
 
 
 def model(step):
-    """Return an exact integer tensor, an exact float tensor and a scaled one, in the order of their file."""
+    """Return an exact integer tensor, an exact float tensor and a scaled one, in the order of their
+    file.
+    """
     return {
         "count": np.array([-3 * step], np.int64),
         "bias": np.array([1e-40, -1e30], np.float32) * (1 + step),
-        "weight": np.array([0.5, -2, 0], np.float32) + np.array([0.1, -0.001, 0], np.float32) * 5**step,
+        "weight": np.array([0.5, -2, 0], np.float32)
+        + np.array([0.1, -0.001, 0], np.float32) * 5**step,
     }
 
 
@@ -49,18 +60,39 @@ def make_vectors():
     files = [WeightsFile.encode(model(step)) for step in range(MEMBERS + 1)]
     base, *trained = (ModelBytes(file.layout, file.body) for file in files)
     samples = [10 * index + 7 for index in range(MEMBERS)]
-    updates = [SecureCodec(WELCOME.encoding).encode(Update(one, base, count)) for one, count in zip(trained, samples, strict=True)]
-    context = SumContext(run=WELCOME.run_id, round=7, base=hashlib.sha256(base.body).hexdigest(), terms=WELCOME.signed_terms)
-    keys = [Ed25519PrivateKey.from_private_bytes(bytes([index + 1]) * 32) for index in range(MEMBERS)]
+    updates = [
+        SecureCodec(WELCOME.encoding).encode(Update(one, base, count))
+        for one, count in zip(trained, samples, strict=True)
+    ]
+    context = SumContext(
+        run=WELCOME.run_id,
+        round=7,
+        base=hashlib.sha256(base.body).hexdigest(),
+        terms=WELCOME.signed_terms,
+    )
+    keys = [
+        Ed25519PrivateKey.from_private_bytes(bytes([index + 1]) * 32) for index in range(MEMBERS)
+    ]
     roots = [bytes([index + 17]) * 32 for index in range(MEMBERS)]
-    members = [Member(index, key, Trust(MEMBERS), MemberState(), lambda _: None, SumHistory()) for index, key in enumerate(keys)]
-    offers = [member.offer(context, root, update.exponents) for member, root, update in zip(members, roots, updates, strict=True)]
+    members = [
+        Member(index, key, Trust(MEMBERS), MemberState(), lambda _: None, SumHistory())
+        for index, key in enumerate(keys)
+    ]
+    offers = [
+        member.offer(context, root, update.exponents)
+        for member, root, update in zip(members, roots, updates, strict=True)
+    ]
     threshold = unmasking_threshold(MEMBERS, [offer.signer for offer in offers], 1)
     cohort = SumCohort(context=context, threshold=threshold, members=tuple(offers))
     sent, shares_signatures = zip(*(member.share(cohort) for member in members), strict=True)
     counted, name = [0, 1, 2], "metrics.accuracy"
     received = [
-        {other: encrypted_shares[index] for other, encrypted_shares in enumerate(sent) if other != index} for index in range(MEMBERS)
+        {
+            other: encrypted_shares[index]
+            for other, encrypted_shares in enumerate(sent)
+            if other != index
+        }
+        for index in range(MEMBERS)
     ]
     agreed = members[0].masks(received[0])[0]
     signatures = {index: members[index].agree(counted) for index in counted}
@@ -83,14 +115,23 @@ def make_vectors():
             "values": [index / 4 for index in counted],
             "weight": 10,
             "holders": counted,
-            "words": [members[index].mask_metrics({name: (index / 4, 10)}, {name: counted})[name] for index in counted],
+            "words": [
+                members[index].mask_metrics({name: (index / 4, 10)}, {name: counted})[name]
+                for index in counted
+            ],
         },
         "agreed_exponents": agreed,
-        "uploads_without_masks": [updates[index].mask(agreed, Masks([])).hex() for index in counted],
-        "uploads": [updates[index].mask(*members[index].masks(received[index])).hex() for index in counted],
+        "uploads_without_masks": [
+            updates[index].mask(agreed, Masks([])).hex() for index in counted
+        ],
+        "uploads": [
+            updates[index].mask(*members[index].masks(received[index])).hex() for index in counted
+        ],
         "counted": counted,
         "signatures": signatures,
-        "shares": {index: members[index].open(counted, signatures, received[index]) for index in counted},
+        "shares": {
+            index: members[index].open(counted, signatures, received[index]) for index in counted
+        },
     }
 
 

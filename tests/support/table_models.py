@@ -1,4 +1,6 @@
-"""Three sites that store the same columns in different ways, and each kind of model trained on them in this process."""
+"""Three sites that store the same columns in different ways, and each kind of model trained on them
+in this process.
+"""
 
 from datetime import date, timedelta
 
@@ -21,30 +23,64 @@ FORMULAS = {
     "poisson": f"grade ~ {_TERMS} + offset(log(years))",
     "cox": f"Surv(years, ill) ~ {_TERMS}",
 }
-MODELS = [*(f"regression-{model}" for model in FORMULAS), *(f"{kind}-{goal}" for kind in ("boosting", "network") for goal in TARGETS)]
+MODELS = [
+    *(f"regression-{model}" for model in FORMULAS),
+    *(f"{kind}-{goal}" for kind in ("boosting", "network") for goal in TARGETS),
+]
 
 
 def draw_table(seed, rows=150):
     random = np.random.default_rng(seed)
-    age, smoker, dose = random.uniform(30, 90, rows).round(1), random.random(rows) < 0.4, random.choice([0.1, 1.0, 1.5], rows)
+    age, smoker, dose = (
+        random.uniform(30, 90, rows).round(1),
+        random.random(rows) < 0.4,
+        random.choice([0.1, 1.0, 1.5], rows),
+    )
     ward = random.choice(WARDS, rows)
     score = (age - 60) / 20 + smoker + dose - (ward == "Zug") + random.normal(size=rows)
     came = [date(2020, 1, 1) + timedelta(int(days)) for days in random.integers(0, 900, rows)]
     age[:5] = np.nan
-    columns = {"id": np.arange(rows), "age": age, "smoker": smoker, "dose": dose, "ward": ward, "came": came}
-    columns |= {"left": [day + timedelta(int(random.integers(1, 9))) for day in came], "years": random.uniform(1, 5, rows).round(2)}
-    return pl.DataFrame(columns | {"score": score, "ill": (score > 1).astype(int), "grade": np.digitize(score, [0, 2])}).fill_nan(None)
+    columns = {
+        "id": np.arange(rows),
+        "age": age,
+        "smoker": smoker,
+        "dose": dose,
+        "ward": ward,
+        "came": came,
+    }
+    columns |= {
+        "left": [day + timedelta(int(random.integers(1, 9))) for day in came],
+        "years": random.uniform(1, 5, rows).round(2),
+    }
+    return pl.DataFrame(
+        columns
+        | {"score": score, "ill": (score > 1).astype(int), "grade": np.digitize(score, [0, 2])}
+    ).fill_nan(None)
 
 
 def write_sites(folder):
-    """Return the files of `draw_table` 0, 1 and 2: as from R, as from a German spreadsheet, and as Parquet with float32."""
+    """Return the files of `draw_table` 0, 1 and 2: as from R, as from a German spreadsheet, and as
+    Parquet with float32.
+    """
     files = [folder / name for name in ("r.csv", "german.csv", "typed.parquet")]
-    draw_table(0).with_columns(pl.col("smoker").cast(str).str.to_uppercase()).write_csv(files[0], null_value="NA")
+    draw_table(0).with_columns(pl.col("smoker").cast(str).str.to_uppercase()).write_csv(
+        files[0], null_value="NA"
+    )
     table = draw_table(1)[:, ::-1]
-    text = table.write_csv(separator=";", decimal_comma=True, null_value="-9", date_format="%d.%m.%Y", include_header=False)
+    text = table.write_csv(
+        separator=";",
+        decimal_comma=True,
+        null_value="-9",
+        date_format="%d.%m.%Y",
+        include_header=False,
+    )
     files[1].write_text(text, "cp1252")
-    (folder / "german.format.yaml").write_text(f'columns: {table.columns}\nseparator: ";"\nmissing: [-9]\ndateFormat: "%d.%m.%Y"\n')
-    draw_table(2).with_columns(pl.col("dose").cast(pl.Float32), pl.col("ward") + " ").write_parquet(files[2])
+    (folder / "german.format.yaml").write_text(
+        f'columns: {table.columns}\nseparator: ";"\nmissing: [-9]\ndateFormat: "%d.%m.%Y"\n'
+    )
+    draw_table(2).with_columns(pl.col("dose").cast(pl.Float32), pl.col("ward") + " ").write_parquet(
+        files[2]
+    )
     return files
 
 
@@ -60,7 +96,8 @@ def network(context, **changes):
     arguments = {
         "target": context.parameters["target"],
         "classes": {"ill": [0, 1], "grade": [0, 1, 2]}.get(context.parameters["target"]),
-        "numbers": {"age": (60, 17)} | ({"score": (1, 2)} if context.parameters["target"] == "score" else {}),
+        "numbers": {"age": (60, 17)}
+        | ({"score": (1, 2)} if context.parameters["target"] == "score" else {}),
         "categories": {"smoker": ["FALSE", "TRUE"], "dose": [0.1, 1, 1.5], "ward": WARDS},
         "hidden": [8, 4],
     }
@@ -68,7 +105,9 @@ def network(context, **changes):
 
 
 def create_task(name, file, index=0, replicas=3):
-    create = {"regression": regression.task, "boosting": BoostingTask, "network": network}[name.split("-")[0]]
+    create = {"regression": regression.task, "boosting": BoostingTask, "network": network}[
+        name.split("-")[0]
+    ]
     return create(Context(index, replicas, 0, task_parameters(name), file))
 
 
@@ -81,5 +120,10 @@ def train(name, files):
             "network": (FedAvg, {"rounds": 10}),
         }[name.split("-")[0]]
         tasks = [create_task(name, file, index) for index, file in enumerate(files)]
-        save_file(run_in_process(strategy, tasks, task_parameters=task_parameters(name), **options).weights, path)
+        save_file(
+            run_in_process(
+                strategy, tasks, task_parameters=task_parameters(name), **options
+            ).weights,
+            path,
+        )
     return path

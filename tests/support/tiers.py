@@ -1,4 +1,5 @@
-"""Keep `make test` fast: a test that starts FedCore, Python or an optional program must have a marker that says so.
+"""Keep `make test` fast: a test that starts FedCore, Python or an optional program must have a
+marker that says so.
 
 PYTEST_DONT_REWRITE: other helpers import this plugin before pytest loads it.
 """
@@ -17,14 +18,20 @@ started = []
 
 
 def slow_except(values, quick):
-    """Return parameters for a test, of which `make test` runs only those in ``quick``, and `make test-all` the others."""
-    return [pytest.param(value, marks=[] if value in quick else [pytest.mark.slow]) for value in values]
+    """Return parameters for a test, of which `make test` runs only those in ``quick``, and
+    `make test-all` the others.
+    """
+    return [
+        pytest.param(value, marks=[] if value in quick else [pytest.mark.slow]) for value in values
+    ]
 
 
 def pytest_configure():
     sys.addaudithook(_note_subprocess)
     start = Launcher.start
-    Launcher.start = lambda launcher, command: started.append(command.module) or start(launcher, command)
+    Launcher.start = lambda launcher, command: (
+        started.append(command.module) or start(launcher, command)
+    )
 
 
 def _note_subprocess(event, arguments):
@@ -37,4 +44,10 @@ def _check_tier(request):
     yield
     found, started[:] = [*started], []
     if found and not any(map(request.node.get_closest_marker, TIERS)):
-        pytest.fail(f"this test starts a process ({found[0]}); mark it slow, or check the same in one process", pytrace=False)
+        pytest.fail(
+            (
+                f"this test starts a process ({found[0]}); mark it slow, or check the same in one "
+                "process"
+            ),
+            pytrace=False,
+        )

@@ -39,10 +39,20 @@ class Files:
     def flags(self):
         return ["--tls-cert", self.cert, "--tls-key", self.key]
 
-    def issue(self, name="coordinator", *, dns_names=("localhost",), ip_addresses=("127.0.0.1",), made=None, valid=DAY):
+    def issue(
+        self,
+        name="coordinator",
+        *,
+        dns_names=("localhost",),
+        ip_addresses=("127.0.0.1",),
+        made=None,
+        valid=DAY,
+    ):
         """Write another certificate of the same authority."""
         now = datetime.now(UTC) if made is None else made
-        pair = issue(self.signer, name, dns_names=dns_names, ip_addresses=ip_addresses, now=now, valid=valid)
+        pair = issue(
+            self.signer, name, dns_names=dns_names, ip_addresses=ip_addresses, now=now, valid=valid
+        )
         self.cert.write_bytes(pair.certificate)
         self.key.write_bytes(pair.key)
         return self
@@ -55,10 +65,13 @@ class Files:
         return context
 
     def asking(self, *, newest=None):
-        """A client's context that trusts this authority; ``newest`` is the highest version it speaks."""
+        """A client's context that trusts this authority; ``newest`` is the highest version it
+        speaks.
+        """
         context = ssl.create_default_context(cafile=self.ca)
         if newest is not None:
-            context.set_ciphers("DEFAULT:@SECLEVEL=0")  # else the client itself would refuse what is older than 1.2
+            # Else the client itself would refuse what is older than 1.2.
+            context.set_ciphers("DEFAULT:@SECLEVEL=0")
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", DeprecationWarning)
                 context.minimum_version = context.maximum_version = newest

@@ -1,4 +1,6 @@
-"""The digits, uneven: one worker is too slow for the rounds, whatever the machine; another sends one that is no number."""
+"""The digits, uneven: one worker is too slow for the rounds, whatever the machine; another sends
+one that is no number.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,9 @@ from fedcore.tasks.mnist import numpy_task
 
 
 class Uneven:
-    """The task of the digits, which waits before it trains, and spoils its first update in some rounds."""
+    """The task of the digits, which waits before it trains, and spoils its first update in some
+    rounds.
+    """
 
     def __init__(self, inner, seconds, spoilt_rounds):
         self._inner = inner
@@ -31,7 +35,8 @@ class Uneven:
 
 
 def task(context):
-    """The last worker waits ``slow`` seconds, the others ``seconds``; the first one spoils an update in four rounds from ``spoilt``.
+    """The last worker waits ``slow`` seconds, the others ``seconds``; the first one spoils an
+    update in four rounds from ``spoilt``.
 
     All other parameters are the digits' own.
     """
@@ -41,4 +46,6 @@ def task(context):
     is_slow = context.index == context.replicas - 1
     inner = numpy_task(replace(context, parameters=others))
     rounds = range(spoilt, spoilt + 4)  # on a busy machine it may miss a round
-    return Uneven(inner, seconds["slow" if is_slow else "seconds"], rounds if context.index == 0 else ())
+    return Uneven(
+        inner, seconds["slow" if is_slow else "seconds"], rounds if context.index == 0 else ()
+    )

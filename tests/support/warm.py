@@ -1,7 +1,8 @@
 """Start ``fedcore`` commands as forks of a process that has imported FedCore already.
 
-The tests start several hundred such processes, and the imports take longer than most of them run. They are real processes with the real
-``main``. Tests of the start itself, and of what a process imports, use `subprocess` directly.
+The tests start several hundred such processes, and the imports take longer than most of them run.
+They are real processes with the real ``main``. Tests of the start itself, and of what a process
+imports, use `subprocess` directly.
 """
 
 from __future__ import annotations
@@ -46,14 +47,21 @@ def _launcher():
         "fedcore.worker.worker",
         "fedcore.federation.site.runner",
     ]
-    return Launcher([*cli._PRELOAD, *commands, "psutil", *(["fedcore.reporting.plots"] if can_draw() else [])])
+    return Launcher(
+        [*cli._PRELOAD, *commands, "psutil", *(["fedcore.reporting.plots"] if can_draw() else [])]
+    )
 
 
 def start(command, **options):
-    """Do what `subprocess.Popen` does. It falls back to that for other programs and options, and for settings of the interpreter."""
+    """Do what `subprocess.Popen` does.
+
+    It falls back to that for other programs and options, and for settings of the interpreter.
+    """
     words = [str(word) for word in command]
     environment = os.environ if options.get("env") is None else options["env"]
-    ordinary = FORKS and options.keys() <= _OPTIONS and _interpreter_settings(environment) == _AT_IMPORT
+    ordinary = (
+        FORKS and options.keys() <= _OPTIONS and _interpreter_settings(environment) == _AT_IMPORT
+    )
     for program in _PROGRAMS:
         if ordinary and words[: len(program)] == program:
             return _Fork(words[len(program) :], **options)
@@ -76,12 +84,24 @@ def run(command, *, timeout=None, check=False, capture_output=False, **options):
 
 @contextmanager
 def serving():
-    """Yield a command line that shell scripts can use in place of ``fedcore``. Its commands are forks too, but get no signals from it."""
+    """Yield a command line that shell scripts can use in place of ``fedcore``.
+
+    Its commands are forks too, but get no signals from it.
+    """
     _launcher()  # before there are threads, because it changes the environment for a moment
-    with tempfile.TemporaryDirectory() as folder, socketserver.ThreadingUnixStreamServer(f"{folder}/socket", _ShellCommand) as server:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        socketserver.ThreadingUnixStreamServer(f"{folder}/socket", _ShellCommand) as server,
+    ):
         threading.Thread(target=server.serve_forever).start()
         try:
-            yield [sys.executable, "-I", "-S", str(Path(__file__).with_name("warm_client.py")), server.server_address]
+            yield [
+                sys.executable,
+                "-I",
+                "-S",
+                str(Path(__file__).with_name("warm_client.py")),
+                server.server_address,
+            ]
         finally:
             server.shutdown()
 
@@ -97,7 +117,14 @@ class _ShellCommand(socketserver.StreamRequestHandler):
         try:
             arguments, directory, environment = json.loads(self.rfile.readline())
             with self._polling:
-                process = _Fork(arguments, stdin=streams[0], stdout=streams[1], stderr=streams[2], cwd=directory, env=environment)
+                process = _Fork(
+                    arguments,
+                    stdin=streams[0],
+                    stdout=streams[1],
+                    stderr=streams[2],
+                    cwd=directory,
+                    env=environment,
+                )
         finally:
             for stream in streams:
                 os.close(stream)
@@ -112,27 +139,52 @@ class _ShellCommand(socketserver.StreamRequestHandler):
 
 def _interpreter_settings(environment):
     """Return what an interpreter reads at its start, and a fork cannot catch up on."""
-    settings = {name: value for name, value in environment.items() if name.startswith(("PYTHON", "LC_", "LANG", "LD_", "TMPDIR"))}
-    return settings | {"PYTHONPATH": [folder for folder in _python_path(environment) if Path(folder, "sitecustomize.py").exists()]}
+    settings = {
+        name: value
+        for name, value in environment.items()
+        if name.startswith(("PYTHON", "LC_", "LANG", "LD_", "TMPDIR"))
+    }
+    return settings | {
+        "PYTHONPATH": [
+            folder
+            for folder in _python_path(environment)
+            if Path(folder, "sitecustomize.py").exists()
+        ]
+    }
 
 
 def _python_path(environment):
-    return [folder for folder in os.fspath(environment.get("PYTHONPATH", "")).split(os.pathsep) if folder]
+    return [
+        folder
+        for folder in os.fspath(environment.get("PYTHONPATH", "")).split(os.pathsep)
+        if folder
+    ]
 
 
 _AT_IMPORT = _interpreter_settings(os.environ)
 
 
 class _Fork(subprocess.Popen):
-    """Keeps the pipes and the interface of `subprocess.Popen`, and replaces how the process is created and awaited."""
+    """Keeps the pipes and the interface of `subprocess.Popen`, and replaces how the process is
+    created and awaited.
+    """
 
-    def _execute_child(self, args, _executable, _preexec, _close, _pass, cwd, env, _info, _flags, _shell, *rest):
+    def _execute_child(
+        self, args, _executable, _preexec, _close, _pass, cwd, env, _info, _flags, _shell, *rest
+    ):
         pipes = rest[:6]
         given = (pipes[0], pipes[3], pipes[5])
-        streams = {name: fd if fd != -1 else number for number, (name, fd) in enumerate(zip(_STREAMS, given, strict=True))}
-        environment = {name: os.fspath(value) for name, value in (os.environ if env is None else env).items()}
+        streams = {
+            name: fd if fd != -1 else number
+            for number, (name, fd) in enumerate(zip(_STREAMS, given, strict=True))
+        }
+        environment = {
+            name: os.fspath(value) for name, value in (os.environ if env is None else env).items()
+        }
         environment["WARM_DIRECTORY"] = str(Path(cwd or ".").absolute())
-        self._child = _launcher().start(Command("tests.support.warm", args, environment, Path(os.devnull), streams))
+        self._child = _launcher().start(
+            Command("tests.support.warm", args, environment, Path(os.devnull), streams)
+        )
         self.pid = self._child.pid
         self._close_pipe_fds(*pipes)
 
@@ -154,19 +206,26 @@ def main():
         os.dup2(descriptor, number)
         os.close(descriptor)
     sys.stdin = sys.__stdin__ = open(0, closefd=False)  # noqa: SIM115
-    sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__ = [  # the inherited objects may believe that they can seek
-        io.TextIOWrapper(io.FileIO(number, "w", closefd=False), write_through=True) for number in (1, 2)
+    # The inherited objects may believe that they can seek.
+    sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__ = [
+        io.TextIOWrapper(io.FileIO(number, "w", closefd=False), write_through=True)
+        for number in (1, 2)
     ]
     os.chdir(os.environ.pop("WARM_DIRECTORY"))
-    sys.path = [entry for entry in sys.path if Path(entry) != Path(__file__).parents[1]]  # a task must not find the tests' helpers
+    # A task must not find the tests' helpers.
+    sys.path = [entry for entry in sys.path if Path(entry) != Path(__file__).parents[1]]
     sys.path[:0] = _python_path(os.environ)
     spawn = util.spawnv_passfds
-    util.spawnv_passfds = lambda path, args, kept: _fork_server(args, kept) if "forkserver" in args[-1] else spawn(path, args, kept)
+    util.spawnv_passfds = lambda path, args, kept: (
+        _fork_server(args, kept) if "forkserver" in args[-1] else spawn(path, args, kept)
+    )
     cli.main()
 
 
 def _fork_server(arguments, kept):
-    """Fork the fork server of ``fedcore run`` from this process, instead of starting an interpreter that repeats the imports."""
+    """Fork the fork server of ``fedcore run`` from this process, instead of starting an interpreter
+    that repeats the imports.
+    """
     if pid := os.fork():
         return pid
     try:

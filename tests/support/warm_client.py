@@ -1,4 +1,6 @@
-"""Stand in for ``fedcore`` in a shell script: `support.warm.serving` runs the command with the streams of this process."""
+"""Stand in for ``fedcore`` in a shell script: `support.warm.serving` runs the command with the
+streams of this process.
+"""
 
 import json
 import os

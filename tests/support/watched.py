@@ -29,7 +29,10 @@ class Watched:
     def last(self, metric: str, *labels: str) -> dict[tuple[str, ...], float]:
         """Return the last values of a metric, by those of some labels."""
         selector = f'{metric}{{namespace="{NAMESPACE}", federatedjob="{self.job}"}}'
-        samples = self.prometheus.query(f"max by ({', '.join(labels)}) (last_over_time({selector}[{self.span_seconds}s]))", self.end)
+        samples = self.prometheus.query(
+            f"max by ({', '.join(labels)}) (last_over_time({selector}[{self.span_seconds}s]))",
+            self.end,
+        )
         return {tuple(found.get(label, "") for label in labels): value for found, value in samples}
 
 

@@ -12,7 +12,9 @@ from fedcore.tasks import Batches
         pytest.param(100, 25, 0.51, [25, 25, 25], id="rounded up to whole batches"),
         pytest.param(100, 10, 0.1, [10], id="rounding error adds no batch"),
         pytest.param(100, 10, 0.7, [10] * 7, id="seven tenths of an epoch"),
-        pytest.param(100, 30, 1.25, [30, 30, 30, 10, 30], id="smaller last batch, then the next epoch"),
+        pytest.param(
+            100, 30, 1.25, [30, 30, 30, 10, 30], id="smaller last batch, then the next epoch"
+        ),
         pytest.param(100, 25, 0.01, [25], id="at least one batch"),
         pytest.param(61, 30, 1, [30, 31], id="single sample joins the batch before"),
         pytest.param(3, 1, 1, [1, 1, 1], id="batches of one"),

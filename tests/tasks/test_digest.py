@@ -1,4 +1,6 @@
-"""Which files identify a project's code. tests/federation/site/test_same_code.py compares the ways to install it."""
+"""Which files identify a project's code. tests/federation/site/test_same_code.py compares the ways
+to install it.
+"""
 
 import site
 
@@ -15,11 +17,19 @@ FILES = {
     "src/train.py": "import near, own_helper",
     "src/near.py": "",
     "fedcore/train.py": "import own_helper",
-    "pyproject.toml": '[tool.flwr.app.components]\nclientapp = "own_task:app"\nserverapp = "own_server.main:app"',
+    "pyproject.toml": (
+        '[tool.flwr.app.components]\nclientapp = "own_task:app"\nserverapp = "own_server.main:app"'
+    ),
     "own_server/main.py": "",
     "own_server/strategy.py": "",
 }
-APP = {"pyproject.toml", "own_task.py", "own_helper.py", "own_server/main.py", "own_server/strategy.py"}
+APP = {
+    "pyproject.toml",
+    "own_task.py",
+    "own_helper.py",
+    "own_server/main.py",
+    "own_server/strategy.py",
+}
 
 
 def write(folder, files):
@@ -34,15 +44,23 @@ def write(folder, files):
     [
         pytest.param("own_task:task", {"own_task.py", "own_helper.py"}, id="module"),
         pytest.param("src/train.py", {"src/train.py", "src/near.py", "own_helper.py"}, id="script"),
-        pytest.param("fedcore/train.py", {"fedcore/train.py", "own_helper.py"}, id="script in a folder named fedcore"),
+        pytest.param(
+            "fedcore/train.py",
+            {"fedcore/train.py", "own_helper.py"},
+            id="script in a folder named fedcore",
+        ),
         pytest.param("fedcore.integrations.flower.task:client_app", APP, id="Flower's ClientApp"),
-        pytest.param("fedcore.integrations.flower.strategy:StockFedAvg", APP, id="Flower's ServerApp"),
+        pytest.param(
+            "fedcore.integrations.flower.strategy:StockFedAvg", APP, id="Flower's ServerApp"
+        ),
         pytest.param("missing:task", set(), id="not found"),
     ],
 )
 def test_an_edit_shows_exactly_if_the_file_is_imported(tmp_path, entrypoint, names):
     before = hash_code(entrypoint, write(tmp_path, FILES))
-    after = hash_code(entrypoint, write(tmp_path, {name: f"{text}\n# edited" for name, text in FILES.items()}))
+    after = hash_code(
+        entrypoint, write(tmp_path, {name: f"{text}\n# edited" for name, text in FILES.items()})
+    )
     assert before.keys() == {name for name in after if after[name] != before[name]} == names
 
 
@@ -53,11 +71,16 @@ def test_folders_that_are_not_imported_are_not_listed(tmp_path, monkeypatch):
 
 def test_a_generated_module_depends_on_the_project_and_not_on_libraries(tmp_path):
     source = b"import json, numpy\nfrom fedcore.tasks import Trained\nfrom own_task import task"
-    assert hash_imported_code(source, write(tmp_path, FILES)).keys() == {"own_task.py", "own_helper.py"}
+    assert hash_imported_code(source, write(tmp_path, FILES)).keys() == {
+        "own_task.py",
+        "own_helper.py",
+    }
 
 
 def test_an_editable_distribution_counts_in_all_its_folders(tmp_path, monkeypatch):
-    packages = write(tmp_path / "site-packages", {"own-1.dist-info/top_level.txt": "own_a\nown_b\n"})
+    packages = write(
+        tmp_path / "site-packages", {"own-1.dist-info/top_level.txt": "own_a\nown_b\n"}
+    )
     monkeypatch.setattr(site, "getsitepackages", lambda: [str(packages)])
     monkeypatch.syspath_prepend(write(tmp_path / "a", {"own_a.py": "import own_b"}))
     monkeypatch.syspath_prepend(write(tmp_path / "b", {"own_b/__init__.py": ""}))

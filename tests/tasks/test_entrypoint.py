@@ -13,13 +13,18 @@ from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.errors import EntrypointError
 
 MODULES = {
-    "good_task.py": "def task(context):\n    return context\nNUMBER = 3\nclass Holder:\n    make = task\n",
+    "good_task.py": (
+        "def task(context):\n    return context\nNUMBER = 3\nclass Holder:\n    make = task\n"
+    ),
     "needs_task.py": "import os\nimport no_such_library\n",
     "needs_torch_task.py": "raise ModuleNotFoundError(\"No module named 'torch'\", name='torch')\n",
     "raises_task.py": "raise KeyError('weights')\n",
     "exits_task.py": "raise SystemExit(7)\n",
     "typo_task.py": "def task(:\n",
-    "lazy_task.py": "def __getattr__(name):\n    if name == 'task':\n        import no_such_library\n    raise AttributeError(name)\n",
+    "lazy_task.py": (
+        "def __getattr__(name):\n    if name == 'task':\n        import no_such_library\n"
+        "    raise AttributeError(name)\n"
+    ),
     "broken_lazy_task.py": "import os\ndef __getattr__(name):\n    return os.no_such_function\n",
 }
 
@@ -42,22 +47,54 @@ def folder(tmp_path, monkeypatch):
         pytest.param("good_task:", ["invalid entrypoint"], id="no attribute"),
         pytest.param("my task:task", ["invalid entrypoint"], id="not an identifier"),
         pytest.param(
-            "absent.task:task", ["cannot import", "No module named 'absent'", "searched {folder} and the Python path"], id="module missing"
+            "absent.task:task",
+            ["cannot import", "No module named 'absent'", "searched {folder} and the Python path"],
+            id="module missing",
         ),
-        pytest.param("good_task.inner:task", ["No module named 'good_task.inner'", "not a package"], id="not a package"),
-        pytest.param("needs_task:task", ["needs_task.py:2", 'needs "no_such_library"', "not installed"], id="imported module missing"),
-        pytest.param("needs_torch_task:task", ["needs_torch_task.py:1", "pip install torch"], id="torch missing"),
-        pytest.param("raises_task:task", ["raises_task.py:1", "KeyError", "weights"], id="module raises"),
+        pytest.param(
+            "good_task.inner:task",
+            ["No module named 'good_task.inner'", "not a package"],
+            id="not a package",
+        ),
+        pytest.param(
+            "needs_task:task",
+            ["needs_task.py:2", 'needs "no_such_library"', "not installed"],
+            id="imported module missing",
+        ),
+        pytest.param(
+            "needs_torch_task:task",
+            ["needs_torch_task.py:1", "pip install torch"],
+            id="torch missing",
+        ),
+        pytest.param(
+            "raises_task:task", ["raises_task.py:1", "KeyError", "weights"], id="module raises"
+        ),
         pytest.param("exits_task:task", ["exits_task.py:1", "SystemExit", "7"], id="module exits"),
         pytest.param("typo_task:task", ["typo_task.py:1", "SyntaxError"], id="syntax error"),
-        pytest.param("good_task:tsk", ["good_task.py", 'no attribute "tsk"', 'did you mean "task"'], id="similar attribute"),
-        pytest.param("good_task:zzzz", ['no attribute "zzzz"'], id="attribute missing"),
-        pytest.param("good_task:Holder.mak", ['no attribute "mak"', 'did you mean "make"'], id="attribute of a class missing"),
-        pytest.param("good_task:NUMBER", ["of type int", "must be a callable"], id="not callable"),
-        pytest.param("lazy_task:task", ["lazy_task.py:3", 'needs "no_such_library"'], id="lazily imported module missing"),
-        pytest.param("lazy_task:other", ['no attribute "other"'], id="unknown to the module's __getattr__"),
         pytest.param(
-            "broken_lazy_task:task", ["broken_lazy_task.py:3", "AttributeError", "no_such_function"], id="bug in the module's __getattr__"
+            "good_task:tsk",
+            ["good_task.py", 'no attribute "tsk"', 'did you mean "task"'],
+            id="similar attribute",
+        ),
+        pytest.param("good_task:zzzz", ['no attribute "zzzz"'], id="attribute missing"),
+        pytest.param(
+            "good_task:Holder.mak",
+            ['no attribute "mak"', 'did you mean "make"'],
+            id="attribute of a class missing",
+        ),
+        pytest.param("good_task:NUMBER", ["of type int", "must be a callable"], id="not callable"),
+        pytest.param(
+            "lazy_task:task",
+            ["lazy_task.py:3", 'needs "no_such_library"'],
+            id="lazily imported module missing",
+        ),
+        pytest.param(
+            "lazy_task:other", ['no attribute "other"'], id="unknown to the module's __getattr__"
+        ),
+        pytest.param(
+            "broken_lazy_task:task",
+            ["broken_lazy_task.py:3", "AttributeError", "no_such_function"],
+            id="bug in the module's __getattr__",
         ),
     ],
 )
@@ -82,11 +119,16 @@ def test_load_entrypoint_explains_mistakes(folder, entrypoint, words):
     ],
 )
 def test_the_text_of_an_error_is_only_in_the_detail(folder, statement):
-    text = f"import importlib\nfrom fedcore.tasks.errors import EntrypointError\nrow = '-'.join(['patient', '7'])\n{statement}\n"
+    text = (
+        "import importlib\nfrom fedcore.tasks.errors import EntrypointError\n"
+        f"row = '-'.join(['patient', '7'])\n{statement}\n"
+    )
     (folder / "raises_task.py").write_text(text)
     with pytest.raises(EntrypointError) as caught:
         load_entrypoint("raises_task:task", folder)
-    assert re.fullmatch(r'cannot import "raises_task": .*/raises_task.py:4 raised \w+', caught.value.message)
+    assert re.fullmatch(
+        r'cannot import "raises_task": .*/raises_task.py:4 raised \w+', caught.value.message
+    )
     assert "patient-7" in caught.value.detail or "1x" in statement
 
 
@@ -117,7 +159,9 @@ def test_check_entrypoint_returns_the_message(folder):
 
 @pytest.mark.slow
 def test_check_entrypoint_survives_a_crash_long_output_and_a_module_that_hangs(folder, capsys):
-    (folder / "crash_task.py").write_text("import os, sys\nprint('almost there', file=sys.stderr, flush=True)\nos._exit(9)\n")
+    (folder / "crash_task.py").write_text(
+        "import os, sys\nprint('almost there', file=sys.stderr, flush=True)\nos._exit(9)\n"
+    )
     (folder / "chatter_task.py").write_text("print('ok' * 100_000)\ndef task(context): ...\n")
     (folder / "sleep_task.py").write_text("import threading\nthreading.Event().wait()\n")
     assert "exit code 9: almost there" in check_entrypoint("crash_task:task", folder)
@@ -135,7 +179,7 @@ def check(context):
 
 @checked_by(check)
 def task(context): ...
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.slow
@@ -145,7 +189,9 @@ def test_check_entrypoint_with_a_context_makes_the_tasks_own_check(folder):
     assert check_entrypoint("checked_task:task", folder) is None
     assert check_entrypoint("checked_task:task", folder, context=context) is None
     assert check_entrypoint("good_task:task", folder, context=context) is None
-    wrong = check_entrypoint("checked_task:task", folder, context=replace(context, data_dir=Path("/data")))
+    wrong = check_entrypoint(
+        "checked_task:task", folder, context=replace(context, data_dir=Path("/data"))
+    )
     assert wrong == "spec.task.parameters.size: too big for /data; allowed: small"
 
 

@@ -24,7 +24,11 @@ def test_two_epochs_on_a_thousand_images_improve_the_accuracy():
     weights = one.initial_weights(0)
     trained = one.train(weights, Work(epochs=2, seed=1, round=1))
     assert trained.samples == 1000
-    assert one.evaluate(trained.weights).metrics["accuracy"] > 0.6 > one.evaluate(weights).metrics["accuracy"]
+    assert (
+        one.evaluate(trained.weights).metrics["accuracy"]
+        > 0.6
+        > one.evaluate(weights).metrics["accuracy"]
+    )
 
 
 def test_training_is_deterministic():

@@ -13,11 +13,20 @@ from fedcore.tasks.mnist.dataset import SHIPPED_FILE, count_training_images, loa
 from fedcore.tasks.mnist.make_subset import choose_stratified, main
 from support.limits import HANG_SECONDS
 
-NAMES = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
+NAMES = (
+    "train-images-idx3-ubyte",
+    "train-labels-idx1-ubyte",
+    "t10k-images-idx3-ubyte",
+    "t10k-labels-idx1-ubyte",
+)
 
 
 def idx(array):
-    return bytes([0, 0, 8, array.ndim]) + b"".join(size.to_bytes(4, "big") for size in array.shape) + array.tobytes()
+    return (
+        bytes([0, 0, 8, array.ndim])
+        + b"".join(size.to_bytes(4, "big") for size in array.shape)
+        + array.tobytes()
+    )
 
 
 @pytest.fixture
@@ -59,21 +68,29 @@ def test_training_images_are_counted_from_the_labels(folder):
 
 def test_license_is_beside_the_data():
     text = (SHIPPED_FILE.parent / "README.md").read_text()
-    assert all(word in text for word in ("LeCun", "Cortes", "Burges", "CC BY-SA 3.0", "make_subset"))
+    assert all(
+        word in text for word in ("LeCun", "Cortes", "Burges", "CC BY-SA 3.0", "make_subset")
+    )
 
 
 def test_training_and_test_set_have_no_image_in_common():
     mnist = load_mnist()
-    assert not {image.tobytes() for image in mnist.train.images} & {image.tobytes() for image in mnist.test.images}
+    assert not {image.tobytes() for image in mnist.train.images} & {
+        image.tobytes() for image in mnist.test.images
+    }
 
 
 @pytest.mark.parametrize("packed", [False, True], ids=["plain", "gzip"])
-@pytest.mark.parametrize("below", ["", "MNIST/raw"], ids=["in the folder", "in torchvision's layout"])
+@pytest.mark.parametrize(
+    "below", ["", "MNIST/raw"], ids=["in the folder", "in torchvision's layout"]
+)
 def test_full_data_set_is_read_from_a_folder(tmp_path, arrays, packed, below):
     place = tmp_path / below
     place.mkdir(parents=True, exist_ok=True)
     for name, array in arrays.items():
-        (place / f"{name}{'.gz' if packed else ''}").write_bytes(gzip.compress(idx(array), 1) if packed else idx(array))
+        (place / f"{name}{'.gz' if packed else ''}").write_bytes(
+            gzip.compress(idx(array), 1) if packed else idx(array)
+        )
     mnist = load_mnist("full", tmp_path)
     read = (mnist.train.images, mnist.train.labels, mnist.test.images, mnist.test.labels)
     for name, array in zip(NAMES, read, strict=True):
@@ -96,10 +113,27 @@ def test_error_names_the_missing_files(folder):
     [
         pytest.param(NAMES[0], lambda raw: raw[:-1], "bytes of data, expected", id="truncated"),
         pytest.param(NAMES[0], lambda raw: raw[:3], "not an IDX file", id="no header"),
-        pytest.param(NAMES[1], lambda _raw: b"<html>not found</html>", "not an IDX file", id="a web page"),
-        pytest.param(NAMES[2], lambda _raw: idx(np.zeros((20, 4, 4), np.uint8)), "do not match", id="other images"),
-        pytest.param(NAMES[3], lambda _raw: idx(np.zeros(19, np.uint8)), "do not match", id="other number of labels"),
-        pytest.param(NAMES[3], lambda _raw: idx(np.full(20, 11, np.uint8)), "do not match", id="label out of range"),
+        pytest.param(
+            NAMES[1], lambda _raw: b"<html>not found</html>", "not an IDX file", id="a web page"
+        ),
+        pytest.param(
+            NAMES[2],
+            lambda _raw: idx(np.zeros((20, 4, 4), np.uint8)),
+            "do not match",
+            id="other images",
+        ),
+        pytest.param(
+            NAMES[3],
+            lambda _raw: idx(np.zeros(19, np.uint8)),
+            "do not match",
+            id="other number of labels",
+        ),
+        pytest.param(
+            NAMES[3],
+            lambda _raw: idx(np.full(20, 11, np.uint8)),
+            "do not match",
+            id="label out of range",
+        ),
     ],
 )
 def test_error_names_the_damaged_file(folder, name, spoil, words):
@@ -130,7 +164,9 @@ def test_failed_download_has_its_own_error(monkeypatch, tmp_path):
 
     monkeypatch.setitem(sys.modules, "torchvision.datasets", SimpleNamespace(MNIST=refuse))
     monkeypatch.setattr(dataset, "gettempdir", lambda: str(tmp_path))
-    with pytest.raises(MnistDownloadError, match=r"could not download MNIST: Error downloading; set FEDCORE_DATA"):
+    with pytest.raises(
+        MnistDownloadError, match=r"could not download MNIST: Error downloading; set FEDCORE_DATA"
+    ):
         load_mnist("full")
     assert [path.name for path in tmp_path.iterdir()] == ["fedcore-mnist.lock"]
 
@@ -164,7 +200,9 @@ print(len(load_mnist("full").train), flush=True)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("incomplete", [False, True], ids=["nothing there", "a incomplete download there"])
+@pytest.mark.parametrize(
+    "incomplete", [False, True], ids=["nothing there", "a incomplete download there"]
+)
 def test_workers_that_start_together_share_one_download(tmp_path, folder, incomplete):
     source, shared, log = tmp_path / "source", tmp_path / "tmp", tmp_path / "log"
     source.mkdir()
@@ -176,7 +214,10 @@ def test_workers_that_start_together_share_one_download(tmp_path, folder, incomp
         (shared / "fedcore-mnist" / "MNIST" / "raw" / NAMES[0]).write_bytes(b"half")
     command = [sys.executable, "-c", SLOW_DOWNLOADER, str(source), str(log)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    workers = [subprocess.Popen(command, env={**os.environ, "TMPDIR": str(shared)}, **pipes) for _ in range(4)]
+    workers = [
+        subprocess.Popen(command, env={**os.environ, "TMPDIR": str(shared)}, **pipes)
+        for _ in range(4)
+    ]
     for worker in workers:
         assert worker.stdout.readline() == "ready\n"
     for worker in workers:

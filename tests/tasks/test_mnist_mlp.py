@@ -16,7 +16,9 @@ def work(epochs=1.0, seed=1, **rest):
 
 def test_gradients_match_finite_differences():
     state = np.random.RandomState(0)
-    weights = {name: value.astype(np.float64) for name, value in worker().initial_weights(3).items()}
+    weights = {
+        name: value.astype(np.float64) for name, value in worker().initial_weights(3).items()
+    }
     images, labels = state.rand(6, 784), np.array([0, 1, 2, 3, 4, 4], np.uint8)
     _loss, gradients = _gradients(weights, images, labels)
     for name, gradient in gradients.items():
@@ -30,7 +32,11 @@ def test_gradients_match_finite_differences():
 
 
 def test_initial_weights_depend_only_on_the_seed():
-    one, same, other = worker(0).initial_weights(5), worker(3).initial_weights(5), worker(0).initial_weights(6)
+    one, same, other = (
+        worker(0).initial_weights(5),
+        worker(3).initial_weights(5),
+        worker(0).initial_weights(6),
+    )
     assert all((one[name] == same[name]).all() for name in one)
     assert (one["hidden.weight"] != other["hidden.weight"]).any()
     assert all(value.dtype == np.float32 for value in one.values())
@@ -42,7 +48,9 @@ def test_training_is_deterministic():
         task = worker()
         task.train(task.initial_weights(0), work(seed=9))  # earlier trainings have no influence
         trained = task.train(task.initial_weights(0), work(seed=4))
-        results.append((trained.loss, {name: value.tobytes() for name, value in trained.weights.items()}))
+        results.append(
+            (trained.loss, {name: value.tobytes() for name, value in trained.weights.items()})
+        )
     assert results[0] == results[1]
 
 
@@ -62,7 +70,9 @@ def test_training_improves_the_model_and_reports_progress():
 
 def test_superseded_training_stops_after_the_batch():
     task, shares = worker(), []
-    task.train(task.initial_weights(0), work(report=shares.append, superseded=lambda: len(shares) == 2))
+    task.train(
+        task.initial_weights(0), work(report=shares.append, superseded=lambda: len(shares) == 2)
+    )
     assert len(shares) == 2
 
 
@@ -96,9 +106,15 @@ def test_rounds_of_five_workers_reach_ninety_percent():
     tasks = [numpy_task(Context(index, 5, 0)) for index in range(5)]
     weights = tasks[0].initial_weights(0)
     for number in range(1, 5):
-        updates = [task.train({k: v.copy() for k, v in weights.items()}, work(seed=10 * number + i)) for i, task in enumerate(tasks)]
+        updates = [
+            task.train({k: v.copy() for k, v in weights.items()}, work(seed=10 * number + i))
+            for i, task in enumerate(tasks)
+        ]
         total = sum(update.samples for update in updates)
-        weights = {name: sum(u.weights[name] * np.float32(u.samples / total) for u in updates) for name in weights}
+        weights = {
+            name: sum(u.weights[name] * np.float32(u.samples / total) for u in updates)
+            for name in weights
+        }
     parts = [task.evaluate(weights) for task in tasks]
     assert sum(part.samples * part.metrics["accuracy"] for part in parts) / 2000 >= 0.9
 
@@ -106,7 +122,12 @@ def test_rounds_of_five_workers_reach_ninety_percent():
 @pytest.mark.parametrize(
     ("name", "value", "words"),
     [
-        pytest.param("images", "4", "a whole number from 5 .one for each worker. to 12000", id="fewer images than workers"),
+        pytest.param(
+            "images",
+            "4",
+            "a whole number from 5 .one for each worker. to 12000",
+            id="fewer images than workers",
+        ),
         pytest.param("images", "12001", "to 12000", id="more images than there are"),
         pytest.param("images", "many", "a whole number", id="not a number"),
         pytest.param("learningRate", "-1", "a number above 0", id="rate"),
@@ -126,5 +147,8 @@ def test_invalid_parameters_are_refused(name, value, words):
 
 
 def test_full_data_set_without_its_files_is_refused(tmp_path):
-    with pytest.raises(InvalidParameterError, match=r"parameters\.dataset: the full MNIST dataset is not in .* missing train-images"):
+    with pytest.raises(
+        InvalidParameterError,
+        match=r"parameters\.dataset: the full MNIST dataset is not in .* missing train-images",
+    ):
         numpy_task(Context(0, 5, 0, {"dataset": "full"}, data_dir=tmp_path))

@@ -22,7 +22,14 @@ def test_missing_parameters_have_their_defaults():
 
 
 def test_values_are_converted():
-    given = {"learningRate": "1e-3", "momentum": "0.9", "batchSize": "8", "layers": "9", "dataset": "full", "note": ""}
+    given = {
+        "learningRate": "1e-3",
+        "momentum": "0.9",
+        "batchSize": "8",
+        "layers": "9",
+        "dataset": "full",
+        "note": "",
+    }
     assert read(given) == (0.001, 0.9, 8, 9, "full", "")
 
 
@@ -33,8 +40,12 @@ def test_values_are_converted():
         pytest.param("learningRate", "0", "a number above 0", id="at the excluded lower bound"),
         pytest.param("learningRate", "nan", "a number above 0", id="not finite"),
         pytest.param("learningRate", "inf", "a number above 0", id="infinite"),
-        pytest.param("momentum", "1", "a number of at least 0 and below 1", id="at the excluded upper bound"),
-        pytest.param("momentum", "-0.1", "a number of at least 0 and below 1", id="below the lower bound"),
+        pytest.param(
+            "momentum", "1", "a number of at least 0 and below 1", id="at the excluded upper bound"
+        ),
+        pytest.param(
+            "momentum", "-0.1", "a number of at least 0 and below 1", id="below the lower bound"
+        ),
         pytest.param("batchSize", "8.5", "a whole number of at least 1", id="fraction"),
         pytest.param("batchSize", "0", "a whole number of at least 1", id="too small"),
         pytest.param("layers", "10", "a whole number from 1 to 9", id="too large"),
@@ -45,12 +56,19 @@ def test_error_names_parameter_value_and_what_is_allowed(name, value, allowed):
     with pytest.raises(InvalidParameterError) as caught:
         read({name: value})
     assert (caught.value.name, caught.value.value, caught.value.allowed) == (name, value, allowed)
-    assert str(caught.value) == f"spec.task.parameters.{name}: {value!r} is not allowed; allowed: {allowed}"
+    assert (
+        str(caught.value)
+        == f"spec.task.parameters.{name}: {value!r} is not allowed; allowed: {allowed}"
+    )
 
 
 def test_unknown_parameter_is_refused_with_a_suggestion():
     with pytest.raises(
-        InvalidParameterError, match=r'learningrate: unknown parameter \(did you mean "learningRate"\?\); allowed: learningRate, mom'
+        InvalidParameterError,
+        match=(
+            r'learningrate: unknown parameter \(did you mean "learningRate"\?\); allowed: '
+            r"learningRate, mom"
+        ),
     ):
         read({"learningrate": "1"})
     with pytest.raises(InvalidParameterError, match="zebra: unknown parameter; allowed"):

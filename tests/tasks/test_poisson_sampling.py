@@ -9,14 +9,20 @@ from fedcore.tasks.poisson_sampling import poisson_sample
 def starting_with(leading, rest):
     """Return a source whose first gaps all have these leading bits."""
     first = [True]
-    return lambda count: np.full(count // 8, leading << 11, "<u8").tobytes() if first and first.pop() else rest(count)
+    return lambda count: (
+        np.full(count // 8, leading << 11, "<u8").tobytes()
+        if first and first.pop()
+        else rest(count)
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.2, 0.7])
 def test_each_subset_has_the_probability_of_independent_draws(rate):
     source = np.random.default_rng(0).bytes
-    counts = np.bincount([(1 << poisson_sample(4, rate, source)).sum() for _ in range(4000)], minlength=16)
+    counts = np.bincount(
+        [(1 << poisson_sample(4, rate, source)).sum() for _ in range(4000)], minlength=16
+    )
     sizes = np.array([subset.bit_count() for subset in range(16)])
     assert stats.chisquare(counts, 4000 * rate**sizes * (1 - rate) ** (4 - sizes)).pvalue > 0.001
 
@@ -30,13 +36,19 @@ def test_the_work_does_not_grow_with_the_dataset():
 def test_floating_point_and_exact_arithmetic_agree():
     source = np.random.default_rng(0).bytes
     block = source(8 * 100)
-    exact = [poisson_sampling._resolve(int(word) >> 11, 0.001, 2000, source) for word in np.frombuffer(block, "<u8")]
+    exact = [
+        poisson_sampling._resolve(int(word) >> 11, 0.001, 2000, source)
+        for word in np.frombuffer(block, "<u8")
+    ]
     assert poisson_sampling._gaps(100, 0.001, 2000, lambda _count: block).tolist() == exact
 
 
 def test_further_bits_decide_a_gap_between_two_integers():
-    # The gap is 0 if U > 1 - rate, which holds in the upper quarter of the last interval of 53 bits.
-    gaps = poisson_sampling._gaps(200, 2.0**-55, 1, starting_with(2**53 - 1, np.random.default_rng(0).bytes))
+    # The gap is 0 if U > 1 - rate, which holds in the upper quarter of the last interval of 53
+    # bits.
+    gaps = poisson_sampling._gaps(
+        200, 2.0**-55, 1, starting_with(2**53 - 1, np.random.default_rng(0).bytes)
+    )
     assert stats.binomtest(int((gaps == 0).sum()), 200, 1 / 4).pvalue > 0.001
 
 

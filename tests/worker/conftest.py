@@ -30,8 +30,8 @@ from support.tls import certificate_files
 
 HERE = Path(__file__).parent
 PROGRAM = (
-    "import os, sys; from fedcore.worker import WorkerOptions; from fedcore.worker.main import run; "
-    "sys.exit(run(WorkerOptions.read(os.environ)))"
+    "import os, sys; from fedcore.worker import WorkerOptions; from fedcore.worker.main import "
+    "run; sys.exit(run(WorkerOptions.read(os.environ)))"
 )
 
 
@@ -54,14 +54,18 @@ class Handler(BaseHTTPRequestHandler):
             self.flood(200, b"<?xml version='1.0'?><methodResponse><params><param><value><string>")
             return
         try:
-            answer = dumps((self.server.script.rpc(method, params),), methodresponse=True, allow_none=False)
+            answer = dumps(
+                (self.server.script.rpc(method, params),), methodresponse=True, allow_none=False
+            )
         except Fault as fault:
             answer = dumps(fault, methodresponse=True)
         self.answer(200, answer.encode(), "text/xml")
 
     def do_GET(self):
         script = self.server.script
-        script.note("GET", (self.path, self.headers.get("Range"), self.headers.get("Authorization")))
+        script.note(
+            "GET", (self.path, self.headers.get("Range"), self.headers.get("Authorization"))
+        )
         if "GET" in script.floods:
             self.flood(206 if "Range" in self.headers else 200, script.weights)
             return
@@ -76,7 +80,11 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(script.weights[:cut])
             self.close_connection = True
             return
-        start = int(self.headers["Range"].removeprefix("bytes=").removesuffix("-")) if "Range" in self.headers else 0
+        start = (
+            int(self.headers["Range"].removeprefix("bytes=").removesuffix("-"))
+            if "Range" in self.headers
+            else 0
+        )
         self.answer(206 if start else 200, script.weights[start:], "application/octet-stream")
 
     def do_PUT(self):
@@ -94,7 +102,9 @@ class Handler(BaseHTTPRequestHandler):
         self.answer(status, json.dumps(reply).encode(), "application/json", headers=headers)
 
     def flood(self, status, start):
-        """Answer with as many bytes as the test says, and send them for as long as they are read."""
+        """Answer with as many bytes as the test says, and send them for as long as they
+        are read.
+        """
         announced, sent = self.server.script.flood_bytes
         self.send_response(status)
         self.send_header("Content-Length", str(announced))
@@ -134,7 +144,9 @@ class Listener(ThreadingHTTPServer):
         if self.script.files is None:
             return sock, address
         self.handshakes += 1
-        return self.script.files.serving.wrap_socket(sock, server_side=True, do_handshake_on_connect=False), address
+        return self.script.files.serving.wrap_socket(
+            sock, server_side=True, do_handshake_on_connect=False
+        ), address
 
     def handle_error(self, request, client_address):
         if not isinstance(sys.exception(), ConnectionError | ssl.SSLError):
@@ -183,7 +195,9 @@ class ScriptedCoordinator:
 
     def start(self, port=0):
         self.server = Listener(port, self)
-        threading.Thread(target=self.server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
+        threading.Thread(
+            target=self.server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True
+        ).start()
 
     def stop(self):
         if self.server is not None:
@@ -200,13 +214,20 @@ class ScriptedCoordinator:
 
     def wait_for(self, condition, timeout=20.0):
         with self.changed:
-            assert self.changed.wait_for(condition, timeout), [(name, str(params)[:100]) for name, params in self.calls[-12:]]
+            assert self.changed.wait_for(condition, timeout), [
+                (name, str(params)[:100]) for name, params in self.calls[-12:]
+            ]
 
     def train(self, number=1, **more):
         return {
             "kind": "train",
             "round": number,
-            "base": {"id": self.base_id, "version": number - 1, "href": f"/v1/weights/{number - 1}", "bytes": len(self.weights)},
+            "base": {
+                "id": self.base_id,
+                "version": number - 1,
+                "href": f"/v1/weights/{number - 1}",
+                "bytes": len(self.weights),
+            },
             "work": {"epochs": 1.0, "deadline_seconds": 60.0},
             "seed": 7,
             "evaluate": False,
@@ -326,8 +347,15 @@ def start(tmp_path):
         toy.GO_ON.clear()
 
     def start(url, task="Toy", **given):
-        values = {"index": 0, "unreachable_seconds": 20.0, "ready_file": tmp_path / "ready", **given}
-        options = WorkerOptions(coordinator=url, entrypoint=f"toy_task:{task}", job_dir=HERE, **values)
+        values = {
+            "index": 0,
+            "unreachable_seconds": 20.0,
+            "ready_file": tmp_path / "ready",
+            **given,
+        }
+        options = WorkerOptions(
+            coordinator=url, entrypoint=f"toy_task:{task}", job_dir=HERE, **values
+        )
         signals = SignalHandler(options.drain_seconds)
         worker = WorkerLoop(options, signals, ReadinessFile(options.ready_file))
         statuses = []
@@ -356,7 +384,11 @@ def spawn(server, tmp_path):
     def spawn(task, *, program=PROGRAM, **more):
         pass_fds = [int(more["FEDCORE_LIFELINE_FD"])] if "FEDCORE_LIFELINE_FD" in more else []
         environment = {
-            **{name: value for name, value in os.environ.items() if not name.startswith("FEDCORE_") and not name.endswith("_NUM_THREADS")},
+            **{
+                name: value
+                for name, value in os.environ.items()
+                if not name.startswith("FEDCORE_") and not name.endswith("_NUM_THREADS")
+            },
             "FEDCORE_COORDINATOR": server.url,
             "FEDCORE_ENTRYPOINT": f"toy_task:{task}",
             "FEDCORE_INDEX": "1",
@@ -365,7 +397,13 @@ def spawn(server, tmp_path):
             "FEDCORE_TERMINATION_FILE": str(tmp_path / "end.json"),
             **more,
         }
-        process = subprocess.Popen([sys.executable, "-c", program], env=environment, stderr=subprocess.PIPE, text=True, pass_fds=pass_fds)
+        process = subprocess.Popen(
+            [sys.executable, "-c", program],
+            env=environment,
+            stderr=subprocess.PIPE,
+            text=True,
+            pass_fds=pass_fds,
+        )
         started.append(process)
         return process
 

@@ -22,7 +22,11 @@ LINGER_BYTES = Limits().linger_bytes
 REFUSAL = b'HTTP/1.1 409 x\r\nContent-Length: 18\r\nConnection: close\r\n\r\n{"result":"stale"}'
 TABLE = {
     "nginx 1.22": ("nothing", "502 at the end", "502 or the refusal at the end"),
-    "nginx 1.22 with `proxy_request_buffering off`": ("the end", "502 at once", "the refusal at once"),
+    "nginx 1.22 with `proxy_request_buffering off`": (
+        "the end",
+        "502 at once",
+        "the refusal at once",
+    ),
     "HAProxy 2.6": ("the end", "a closed connection", "the refusal at once"),
     "Caddy 2.6": ("the end", "502 at once", "the refusal at once"),
     "Apache 2.4": ("the end", "502 at the end", "502 at the end"),
@@ -49,31 +53,53 @@ class Coordinator:
                 threading.Thread(target=self.serve, args=[sock], daemon=True).start()
 
     def serve(self, accepted):
-        with contextlib.suppress(OSError), self.context.wrap_socket(accepted, server_side=True) if self.context else accepted as sock:
+        with (
+            contextlib.suppress(OSError),
+            self.context.wrap_socket(accepted, server_side=True)
+            if self.context
+            else accepted as sock,
+        ):
             received = len(sock.recv(65536))
             if received:
                 self.connected.set()
             if self.refuses:
                 sock.sendall(REFUSAL)
                 socket.socket.shutdown(sock, socket.SHUT_WR)
-            while received < (LINGER_BYTES if self.refuses else 2**21) and (data := sock.recv(65536)):
+            while received < (LINGER_BYTES if self.refuses else 2**21) and (
+                data := sock.recv(65536)
+            ):
                 received += len(data)
-            socket.socket.setsockopt(sock, socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # closed with a reset
+            # Closed with a reset.
+            socket.socket.setsockopt(sock, socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
         self.ended.set()
 
 
 @pytest.fixture
 def proxied(files, monkeypatch):
-    """Run a proxy of the table in front of such a coordinator; yield both, and a function that uploads and says what came of it."""
+    """Run a proxy of the table in front of such a coordinator; yield both, and a function that
+    uploads and says what came of it.
+    """
 
     @contextlib.contextmanager
     def proxied(name):
         anew = "interception" in name
         coordinator = Coordinator(files.issue(dns_names=[FRONT]).serving if anew else None)
-        program = {"nginx": "nginx", "HAProxy": "haproxy", "Caddy": "caddy", "Apache": "apache2", "Squid": "squid"}[name.split()[0]]
-        more = "client_max_body_size 0;" * (program == "nginx") + "proxy_request_buffering off; proxy_http_version 1.1;" * ("off" in name)
+        program = {
+            "nginx": "nginx",
+            "HAProxy": "haproxy",
+            "Caddy": "caddy",
+            "Apache": "apache2",
+            "Squid": "squid",
+        }[name.split()[0]]
+        more = "client_max_body_size 0;" * (
+            program == "nginx"
+        ) + "proxy_request_buffering off; proxy_http_version 1.1;" * ("off" in name)
         config = forwarding(program, f"http://127.0.0.1:{coordinator.port}", more)
-        with signing_anew(files.ca.read_bytes()) if anew else running(program, config, hosts=f"127.0.0.1 {FRONT}\n") as proxy:
+        with (
+            signing_anew(files.ca.read_bytes())
+            if anew
+            else running(program, config, hosts=f"127.0.0.1 {FRONT}\n") as proxy
+        ):
             url = f"http://127.0.0.1:{proxy.port}"
             if program == "squid":
                 monkeypatch.setenv("HTTPS_PROXY" if anew else "HTTP_PROXY", url)

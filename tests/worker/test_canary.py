@@ -1,4 +1,6 @@
-"""What a task's errors say stays in the log of its worker: real processes, with every byte between them recorded."""
+"""What a task's errors say stays in the log of its worker: real processes, with every byte between
+them recorded.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,10 @@ class Tap:
     def _accept(self):
         with contextlib.suppress(OSError):  # closed
             while True:
-                near, far = self._listener.accept()[0], socket.create_connection(("127.0.0.1", self._port))
+                near, far = (
+                    self._listener.accept()[0],
+                    socket.create_connection(("127.0.0.1", self._port)),
+                )
                 self._sockets += [near, far]
                 self._run(self._pass_on, near, far)
                 self._run(self._pass_on, far, near)
@@ -91,7 +96,11 @@ def test_the_text_of_an_error_is_in_the_log_of_its_worker_only(tmp_path):
                 "FEDCORE_TOKEN_FILE": str(folder / "token"),
             }
             with (folder / "log").open("wb") as log:
-                workers.append(warm.start([FEDCORE, "worker"], env={**os.environ, **own}, stdout=log, stderr=log))
+                workers.append(
+                    warm.start(
+                        [FEDCORE, "worker"], env={**os.environ, **own}, stdout=log, stderr=log
+                    )
+                )
         codes = [worker.wait(timeout=HANG_SECONDS) for worker in workers]
         assert "run_finished" in (coordinator.run_dir / "events.jsonl").read_text()
         (tmp_path / "coordinator.log").write_text("\n".join(coordinator.rest_of_log()))
@@ -104,11 +113,21 @@ def test_the_text_of_an_error_is_in_the_log_of_its_worker_only(tmp_path):
     logs = {tmp_path / f"worker-{index}" / "log" for index in range(len(FAILURES))}
     assert json.loads((coordinator.run_dir / "summary.json").read_text())["phase"] == "Succeeded"
     warm.run([FEDCORE, "report", coordinator.run_dir], check=True, stdout=subprocess.DEVNULL)
-    leaks = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file() and CANARY.encode() in path.read_bytes()}
+    leaks = {
+        str(path.relative_to(tmp_path))
+        for path in tmp_path.rglob("*")
+        if path.is_file() and CANARY.encode() in path.read_bytes()
+    }
     assert leaks == {str(path.relative_to(tmp_path)) for path in logs}, codes
     at = tap.seen.find(CANARY.encode())
     assert at < 0, bytes(tap.seen[max(at - 300, 0) : at + 100])
     for index, (hook, error) in enumerate(FAILURES):
         ending = json.loads((tmp_path / f"worker-{index}" / "end.json").read_text())
-        expected = {"": "stopped", "finish": "stopped", "a metric that is no number": "stopped"}.get(hook)
-        assert ending["reason"] == expected if expected else ending["reason"] in {"crashed", "invalid"}, (hook, error, ending)
+        expected = {
+            "": "stopped",
+            "finish": "stopped",
+            "a metric that is no number": "stopped",
+        }.get(hook)
+        assert (
+            ending["reason"] == expected if expected else ending["reason"] in {"crashed", "invalid"}
+        ), (hook, error, ending)

@@ -7,24 +7,50 @@ import pytest
 from fedcore._util.process.options import InvalidOptionsError
 from fedcore.client.options import WorkerOptions
 
-LEAST = {"FEDCORE_COORDINATOR": "http://localhost:8470/", "FEDCORE_ENTRYPOINT": "package.module:task"}
+LEAST = {
+    "FEDCORE_COORDINATOR": "http://localhost:8470/",
+    "FEDCORE_ENTRYPOINT": "package.module:task",
+}
 
 
 def test_flags_override_the_environment_and_that_the_defaults():
-    environment = {**LEAST, "FEDCORE_INDEX": "3", "FEDCORE_ATTEMPT": "2", "FEDCORE_DATA": "/data", "FEDCORE_SLOW": ""}
+    environment = {
+        **LEAST,
+        "FEDCORE_INDEX": "3",
+        "FEDCORE_ATTEMPT": "2",
+        "FEDCORE_DATA": "/data",
+        "FEDCORE_SLOW": "",
+    }
     options = WorkerOptions.read(environment, {"index": 4, "attempt": None})
-    assert (options.index, options.attempt, options.slow, options.data_dir) == (4, 2, 1.0, Path("/data"))
+    assert (options.index, options.attempt, options.slow, options.data_dir) == (
+        4,
+        2,
+        1.0,
+        Path("/data"),
+    )
     assert (options.coordinator, options.display_name) == ("http://localhost:8470", "worker-4")
 
 
 @pytest.mark.parametrize(
     ("variables", "message"),
     [
-        pytest.param({"FEDCORE_COORDINATOR": ""}, "--coordinator (or FEDCORE_COORDINATOR) is required", id="missing"),
-        pytest.param({"FEDCORE_COORDINATOR": "host:8470"}, 'invalid address "host:8470"; use http://HOST:PORT', id="not a URL"),
+        pytest.param(
+            {"FEDCORE_COORDINATOR": ""},
+            "--coordinator (or FEDCORE_COORDINATOR) is required",
+            id="missing",
+        ),
+        pytest.param(
+            {"FEDCORE_COORDINATOR": "host:8470"},
+            'invalid address "host:8470"; use http://HOST:PORT',
+            id="not a URL",
+        ),
         pytest.param({"FEDCORE_INDEX": "x"}, "--index (or FEDCORE_INDEX)", id="not a number"),
         pytest.param({"FEDCORE_SLOW": "0.5"}, "greater than or equal to 1", id="out of range"),
-        pytest.param({"FEDCORE_ENTRYPOINT": "task"}, "--entrypoint (or FEDCORE_ENTRYPOINT)", id="no attribute"),
+        pytest.param(
+            {"FEDCORE_ENTRYPOINT": "task"},
+            "--entrypoint (or FEDCORE_ENTRYPOINT)",
+            id="no attribute",
+        ),
     ],
 )
 def test_error_names_the_option(variables, message):
@@ -34,12 +60,23 @@ def test_error_names_the_option(variables, message):
 
 
 @pytest.mark.parametrize(
-    "address", ["http://10.0.0.7:8470", "http://mnist.ns.svc:8470", "http://[fd00::1]:8470", "http://127.0.0.1.example.org:8470"]
+    "address",
+    [
+        "http://10.0.0.7:8470",
+        "http://mnist.ns.svc:8470",
+        "http://[fd00::1]:8470",
+        "http://127.0.0.1.example.org:8470",
+    ],
 )
 def test_without_tls_another_machine_is_reached_only_on_request(address):
     with pytest.raises(InvalidOptionsError, match=r"use https://.*or --insecure"):
         WorkerOptions.read({**LEAST, "FEDCORE_COORDINATOR": address})
-    assert WorkerOptions.read({**LEAST, "FEDCORE_COORDINATOR": address, "FEDCORE_INSECURE": "1"}).coordinator == address
+    assert (
+        WorkerOptions.read(
+            {**LEAST, "FEDCORE_COORDINATOR": address, "FEDCORE_INSECURE": "1"}
+        ).coordinator
+        == address
+    )
     assert WorkerOptions.read({**LEAST, "FEDCORE_COORDINATOR": address.replace("http:", "https:")})
 
 

@@ -1,4 +1,6 @@
-"""Coordinators that ask for too much: the worker ends or slows down, says why, and its memory stays as it is."""
+"""Coordinators that ask for too much: the worker ends or slows down, says why, and its memory stays
+as it is.
+"""
 
 from __future__ import annotations
 
@@ -43,14 +45,23 @@ def base_mb(server, spawn):
 @pytest.mark.parametrize(
     ("flood", "fields", "said"),
     [
-        pytest.param("fedcore.register", {}, "the response is longer than", id="a long answer to the registration"),
-        pytest.param("fedcore.next_task", {}, "the response is longer than", id="a long answer to a poll"),
+        pytest.param(
+            "fedcore.register",
+            {},
+            "the response is longer than",
+            id="a long answer to the registration",
+        ),
+        pytest.param(
+            "fedcore.next_task", {}, "the response is longer than", id="a long answer to a poll"
+        ),
         pytest.param("", {"bytes": str(100 * 10**12)}, "base.bytes", id="a model of 100 TB"),
         pytest.param("", {"bytes": -1}, "base.bytes", id="a model of less than nothing"),
     ],
 )
 @pytest.mark.linux
-def test_what_is_out_of_bounds_ends_the_worker_by_name(server, spawn, base_mb, tmp_path, flood, fields, said):
+def test_what_is_out_of_bounds_ends_the_worker_by_name(
+    server, spawn, base_mb, tmp_path, flood, fields, said
+):
     server.floods = {flood}
     task = server.train(1)
     server.add_tasks({**task, "base": {**task["base"], **fields}})
@@ -81,12 +92,16 @@ def test_an_interval_out_of_bounds_ends_the_worker_by_name(server, start, second
 def test_memory_grows_with_what_arrives(server, spawn, base_mb, flood_bytes, size):
     server.floods, server.flood_bytes = {"GET"}, flood_bytes
     task = server.train(1)
-    server.add_tasks({**task, "base": {**task["base"], "bytes": str(size or task["base"]["bytes"])}})
+    server.add_tasks(
+        {**task, "base": {**task["base"], "bytes": str(size or task["base"]["bytes"])}}
+    )
     process = spawn("Toy")
     server.wait_for(lambda: len(server.params_of("GET")) == 3)
     (worker,) = psutil.Process(process.pid).children()
     assert peak_mb(Path(f"/proc/{worker.pid}/status").read_text()) < base_mb + ENOUGH_MB
-    assert "coordinator_unreachable" in "".join(line for line, _ in zip(process.stderr, range(4), strict=False))
+    assert "coordinator_unreachable" in "".join(
+        line for line, _ in zip(process.stderr, range(4), strict=False)
+    )
 
 
 @pytest.mark.slow
@@ -102,4 +117,6 @@ def test_polls_that_are_answered_at_once_slow_the_worker_down(server, start):
 
     server.next_task = next_task
     start(server.url).end()
-    assert polls[-1] - polls[0] >= 1.1, "eleven were sent after the first had arrived, and before the last"
+    assert polls[-1] - polls[0] >= 1.1, (
+        "eleven were sent after the first had arrived, and before the last"
+    )

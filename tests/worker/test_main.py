@@ -28,7 +28,11 @@ def test_stopped_worker_writes_the_termination_message(server, spawn, tmp_path):
     server.stop_worker("QuorumLost")
     code, log = wait_for_exit(process)
     assert code == 3, log
-    assert json.loads((tmp_path / "end.json").read_text()) == {"schema": 1, "reason": "stopped", "message": "the job has ended: QuorumLost"}
+    assert json.loads((tmp_path / "end.json").read_text()) == {
+        "schema": 1,
+        "reason": "stopped",
+        "message": "the job has ended: QuorumLost",
+    }
     assert not (tmp_path / "ready").exists()
     assert "worker_ended reason=stopped exit_code=3" in log
 
@@ -38,7 +42,9 @@ def test_stopped_worker_writes_the_termination_message(server, spawn, tmp_path):
 def test_signal_ends_the_training(server, spawn, tmp_path, task, number):
     server.add_tasks(server.train(1))
     process = spawn(task)
-    server.wait_for(lambda: any(done == 0.5 for _, _, done, *_ in server.params_of("fedcore.heartbeat")))
+    server.wait_for(
+        lambda: any(done == 0.5 for _, _, done, *_ in server.params_of("fedcore.heartbeat"))
+    )
     process.send_signal(number)
     code, log = wait_for_exit(process)
     assert code == 0, log
@@ -60,7 +66,9 @@ def test_task_that_ignores_superseded_is_killed_after_the_drain_time(server, spa
 def test_second_signal_ends_the_process_at_once(server, spawn):
     server.add_tasks(server.train(1))
     process = spawn("Unresponsive")
-    server.wait_for(lambda: any(params[2] == 0.5 for params in server.params_of("fedcore.heartbeat")))
+    server.wait_for(
+        lambda: any(params[2] == 0.5 for params in server.params_of("fedcore.heartbeat"))
+    )
     process.send_signal(signal.SIGTERM)
     assert "drain signal=SIGTERM" in "".join(iter_until(process.stderr, "drain signal=SIGTERM"))
     process.send_signal(signal.SIGTERM)
@@ -92,10 +100,18 @@ def test_json_log_has_one_object_per_line(server, spawn):
     code, log = wait_for_exit(process)
     assert code == 1
     events = [json.loads(line) for line in log.splitlines()]
-    assert [event["event"] for event in events] == ["state_not_kept", "registered", "task_failed", "worker_ended"]
+    assert [event["event"] for event in events] == [
+        "state_not_kept",
+        "registered",
+        "task_failed",
+        "worker_ended",
+    ]
     assert "ZeroDivisionError" in events[2]["traceback"]
 
 
 def test_numpy_is_imported_after_its_threads_are_limited():
-    program = "import sys, fedcore.worker.main; sys.exit('numpy' in sys.modules or 'torch' in sys.modules)"
+    program = (
+        "import sys, fedcore.worker.main; sys.exit('numpy' in sys.modules or 'torch' in "
+        "sys.modules)"
+    )
     assert subprocess.run([sys.executable, "-c", program]).returncode == 0

@@ -64,26 +64,48 @@ def test_a_later_welcome_cannot_change_the_job(secure, start, change):
 
 @pytest.mark.slow
 def test_two_updates_never_get_the_same_masks(secure, start):
-    """The session ends while the worker retrains, so it offers no new keys. The coordinator then repeats the order to upload."""
+    """The session ends while the worker retrains, so it offers no new keys.
+
+    The coordinator then repeats the order to upload.
+    """
     worker, order = start(secure.url, "Drifting"), secure.train(1)
     secure.add_tasks(order)
     offer = KeyOffer.model_validate(reports(secure, 1)[0]["sum"]["offer"])
     context = SumContext(
-        run="run", round=1, base=hashlib.sha256(secure.weights).hexdigest(), terms=Welcome.model_validate(secure.welcome).signed_terms
+        run="run",
+        round=1,
+        base=hashlib.sha256(secure.weights).hexdigest(),
+        terms=Welcome.model_validate(secure.welcome).signed_terms,
     )
     others = Members(3)
-    cohort = make_cohort(context, [offer, *(others.all[index].offer(context, bytes([index]) * 32, [4]) for index in (1, 2))], others.trust)
+    cohort = make_cohort(
+        context,
+        [offer, *(others.all[index].offer(context, bytes([index]) * 32, [4]) for index in (1, 2))],
+        others.trust,
+    )
     encrypted_shares = {str(index): others.all[index].share(cohort)[0][0] for index in (1, 2)}
 
     def step(name):
-        return {**order, "kind": "sum", "sum": {"step": name, "cohort": to_struct(cohort), "encrypted_shares": encrypted_shares}}
+        return {
+            **order,
+            "kind": "sum",
+            "sum": {
+                "step": name,
+                "cohort": to_struct(cohort),
+                "encrypted_shares": encrypted_shares,
+            },
+        }
 
     secure.uploads.append((422, {"result": "rejected"}, {}))
     secure.add_tasks(step("share"), step("upload"), order)
-    secure.wait_for(lambda: secure.params_of("fedcore.heartbeat") and len(secure.params_of("GET")) == 2)
+    secure.wait_for(
+        lambda: secure.params_of("fedcore.heartbeat") and len(secure.params_of("GET")) == 2
+    )
     secure.forget_sessions()
     secure.wait_for(lambda: len(secure.params_of("fedcore.register")) == 3)
-    secure.wait_for(lambda: secure.calls[-1][0] == "fedcore.heartbeat" and secure.calls[-1][1][0] == "s3")
+    secure.wait_for(
+        lambda: secure.calls[-1][0] == "fedcore.heartbeat" and secure.calls[-1][1][0] == "s3"
+    )
     import toy_task
 
     toy_task.GO_ON.set()
@@ -130,7 +152,9 @@ def test_a_member_trains_only_as_long_as_all_have_signed(secure, start, work):
         ({"run_id": "another", "parameters": {"rate": "0"}}, False, 0),
     ],
 )
-def test_the_first_welcome_binds_a_restarted_worker(secure, start, tmp_path, change, demands, exit_code):
+def test_the_first_welcome_binds_a_restarted_worker(
+    secure, start, tmp_path, change, demands, exit_code
+):
     first = Welcome.model_validate(secure.register({}))
     (tmp_path / "worker-0").mkdir()
     keep_contract(tmp_path / "worker-0", first, has_demands=demands)
@@ -138,13 +162,23 @@ def test_the_first_welcome_binds_a_restarted_worker(secure, start, tmp_path, cha
     secure.stop_worker()
     ended = start(secure.url, state_dir=tmp_path, secure_aggregation=demands).end()
     assert ended.exit_code == exit_code
-    assert not exit_code or "changed the job after this worker had joined it: parameters" in ended.message
+    assert (
+        not exit_code
+        or "changed the job after this worker had joined it: parameters" in ended.message
+    )
 
 
-@pytest.mark.parametrize(("demands", "told"), [(False, "training failed: "), (True, "it failed; see its own log")])
-def test_a_worker_with_demands_tells_only_a_fixed_sentence_about_its_failure(secure, start, demands, told):
+@pytest.mark.parametrize(
+    ("demands", "told"), [(False, "training failed: "), (True, "it failed; see its own log")]
+)
+def test_a_worker_with_demands_tells_only_a_fixed_sentence_about_its_failure(
+    secure, start, demands, told
+):
     secure.add_tasks(secure.train(1))
-    assert "training failed: " in start(secure.url, "Crashing", secure_aggregation=demands).end().message
+    assert (
+        "training failed: "
+        in start(secure.url, "Crashing", secure_aggregation=demands).end().message
+    )
     ((_, reason),) = secure.params_of("fedcore.leave")
     assert reason.startswith(f"crashed: {told}")
     assert (".py" in reason) is not demands

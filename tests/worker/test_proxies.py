@@ -1,4 +1,6 @@
-"""Workers whose requests pass real proxies: those of docs/guides/proxies.md, and some that are in the way."""
+"""Workers whose requests pass real proxies: those of docs/guides/proxies.md, and some that are in
+the way.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,12 @@ from support.proxies import FRONT, forwarding, running, signing_anew
 from tests.docs.pages import pages
 
 COORDINATOR = "coordinator.example.org"
-SNIPPETS = {block.title: block.text for page in pages() if page.path == "docs/guides/proxies.md" for block in page.blocks}
+SNIPPETS = {
+    block.title: block.text
+    for page in pages()
+    if page.path == "docs/guides/proxies.md"
+    for block in page.blocks
+}
 FRONTS = {
     "nginx": ("nginx.conf", "listen 443", "listen 127.0.0.1:{port}"),
     "haproxy": ("haproxy.cfg", "bind :443", "bind 127.0.0.1:{port}"),
@@ -35,14 +42,18 @@ FRONTS = {
 """The title of each proxy's file on the page, its address there, and its address in a test."""
 
 
-# -- whole jobs ----------------------------------------------------------------------------------------------------------------------------
+# -- whole jobs ------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def coordinator(tmp_path, files):
     files.issue(dns_names=["localhost", FRONT, "127.1"])
     (files.folder / "fl.pem").write_bytes(files.cert.read_bytes() + files.key.read_bytes())
-    started = start_coordinator(tmp_path, JOB.replace("replicas: 2", "replicas: 1").replace("rounds: 2", "rounds: 1"), files=files)
+    started = start_coordinator(
+        tmp_path,
+        JOB.replace("replicas: 2", "replicas: 1").replace("rounds: 2", "rounds: 1"),
+        files=files,
+    )
     yield started
     stop_coordinator(started)
 
@@ -53,7 +64,9 @@ def train(coordinator, start, files, tmp_path):
     (tmp_path / "token").write_text(token_of(0))
 
     def train(url, task="Large", **more):
-        status = start(url, task, **{"ca_file": files.ca, "token_file": tmp_path / "token", **more}).end(100)
+        status = start(
+            url, task, **{"ca_file": files.ca, "token_file": tmp_path / "token", **more}
+        ).end(100)
         assert (status.exit_code, status.message) == (0, "the job has ended: Completed")
 
     return train
@@ -72,14 +85,21 @@ def snippet(title, files, **names):
 def documented(name, coordinator, files, **changes):
     """Run a proxy of the page in front of the coordinator."""
     title, old, new = FRONTS[name]
-    config = snippet(title, files, **{old: new, f"{COORDINATOR}:8470": f"localhost:{coordinator.port}"}, **changes)
+    config = snippet(
+        title,
+        files,
+        **{old: new, f"{COORDINATOR}:8470": f"localhost:{coordinator.port}"},
+        **changes,
+    )
     with running(name, config.replace(COORDINATOR, "localhost")) as proxy:
         yield proxy
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FRONTS)
-def test_a_job_completes_through_a_proxy_in_front_of_the_coordinator(coordinator, train, files, name):
+def test_a_job_completes_through_a_proxy_in_front_of_the_coordinator(
+    coordinator, train, files, name
+):
     with documented(name, coordinator, files) as proxy:
         train(f"https://localhost:{proxy.port}/study")
 
@@ -87,14 +107,22 @@ def test_a_job_completes_through_a_proxy_in_front_of_the_coordinator(coordinator
 @pytest.mark.slow
 def test_a_job_completes_through_the_squid_of_a_site(coordinator, train, files, monkeypatch):
     ports = {"http_port 3128": "http_port 127.0.0.1:{port}", "port 443": f"port {coordinator.port}"}
-    with running("squid", snippet("squid.conf", files, **ports) + "hosts_file {folder}/hosts\n", hosts=f"127.0.0.1 {FRONT}\n") as proxy:
+    with running(
+        "squid",
+        snippet("squid.conf", files, **ports) + "hosts_file {folder}/hosts\n",
+        hosts=f"127.0.0.1 {FRONT}\n",
+    ) as proxy:
         monkeypatch.setenv("HTTPS_PROXY", f"http://127.0.0.1:{proxy.port}")
         train(f"https://{FRONT}:{coordinator.port}")
 
 
 @pytest.mark.slow
-def test_a_job_completes_through_a_squid_that_signs_the_certificates_anew(coordinator, train, files, monkeypatch):
-    """Python demands from 3.13 on what Squid's certificates do not have: an authority key identifier."""
+def test_a_job_completes_through_a_squid_that_signs_the_certificates_anew(
+    coordinator, train, files, monkeypatch
+):
+    """Python demands from 3.13 on what Squid's certificates do not have: an authority key
+    identifier.
+    """
     monkeypatch.setattr(ssl, "create_default_context", strict(ssl.create_default_context))
     with signing_anew(files.ca.read_bytes()) as proxy:
         monkeypatch.setenv("HTTPS_PROXY", f"http://127.0.0.1:{proxy.port}")
@@ -113,15 +141,22 @@ def strict(create):
 
 
 @pytest.mark.slow
-def test_a_job_completes_through_a_tinyproxy_that_asks_for_a_password(coordinator, train, monkeypatch):
+def test_a_job_completes_through_a_tinyproxy_that_asks_for_a_password(
+    coordinator, train, monkeypatch
+):
     with running("tinyproxy", "BasicAuth ward pass") as proxy:
         monkeypatch.setenv("https_proxy", f"http://ward:p%61ss@127.0.0.1:{proxy.port}")
-        train(f"https://127.1:{coordinator.port}")  # an address of this machine that does not look like one
+        # An address of this machine that does not look like one.
+        train(f"https://127.1:{coordinator.port}")
 
 
 @pytest.mark.slow
-def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(coordinator, train, files, monkeypatch, tmp_path):
-    """Apache passes on no answer that comes before the end of the body: the worker would send the old session for ever."""
+def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(
+    coordinator, train, files, monkeypatch, tmp_path
+):
+    """Apache passes on no answer that comes before the end of the body: the worker would send the
+    old session for ever.
+    """
     send_body, again = client_module._send_body, []
 
     def restart(connection, body):
@@ -129,12 +164,22 @@ def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(coor
             content, body.content = body.content, body.content[: 2**20]
             send_body(connection, body)
             stop_coordinator(coordinator)
-            again.append(start_coordinator(tmp_path, (tmp_path / "job.yaml").read_text(), "--port", coordinator.port, files=files))
+            again.append(
+                start_coordinator(
+                    tmp_path,
+                    (tmp_path / "job.yaml").read_text(),
+                    "--port",
+                    coordinator.port,
+                    files=files,
+                )
+            )
             body.content = content
         send_body(connection, body)
 
     monkeypatch.setattr(client_module, "_send_body", restart)
-    config = f"SSLProxyEngine on\nSSLProxyCACertificateFile {files.ca}\nProxyPass / {coordinator.url}/"
+    config = (
+        f"SSLProxyEngine on\nSSLProxyCACertificateFile {files.ca}\nProxyPass / {coordinator.url}/"
+    )
     try:
         with running("apache2", config) as proxy:
             train(f"http://127.0.0.1:{proxy.port}", "Huge")
@@ -145,11 +190,14 @@ def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(coor
 
 def logged(proxy):
     """Return the method and status of each request for an upload in nginx's log."""
-    # nginx logs a request after its response. It has one thread, so it has done that when it answers the next one.
+    # nginx logs a request after its response. It has one thread, so it has done that when it
+    # answers the next one.
     with socket.create_connection(("127.0.0.1", proxy.port)) as connection:
         connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
         assert connection.recv(1)
-    return re.findall(r'"(\w+) /v1/uploads/\S+ \S+" (\d+)', (proxy.folder / "access.log").read_text())
+    return re.findall(
+        r'"(\w+) /v1/uploads/\S+ \S+" (\d+)', (proxy.folder / "access.log").read_text()
+    )
 
 
 @pytest.mark.slow
@@ -160,7 +208,9 @@ def test_a_job_completes_in_parts_through_nginx_with_its_default_limit(coordinat
     update = requests[requests.index(("PATCH", "201")) + 1 :]
     assert requests[0] == ("PUT", "413")
     size = coordinator.events("update")[-1]["bytes"]
-    assert update == [("PATCH", "204")] * (size // 2**20) + [("PATCH", "201")], "it remembers the largest size that works"
+    assert update == [("PATCH", "204")] * (size // 2**20) + [("PATCH", "201")], (
+        "it remembers the largest size that works"
+    )
 
 
 @pytest.mark.slow
@@ -173,12 +223,17 @@ def test_an_upload_that_nothing_hinders_is_one_request(coordinator, train):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "remedy"),
-    [("client_max_body_size 8k;", "by default 1 MB)"), ("if ($request_method = PATCH) { return 405; }", "the methods HEAD and PATCH")],
+    [
+        ("client_max_body_size 8k;", "by default 1 MB)"),
+        ("if ($request_method = PATCH) { return 405; }", "the methods HEAD and PATCH"),
+    ],
 )
 def test_a_proxy_that_lets_no_part_pass_ends_the_worker(coordinator, start, tmp_path, rule, remedy):
     (tmp_path / "token").write_text(token_of(0))
     with running("nginx", forwarding("nginx", coordinator.url, rule)) as proxy:
-        status = start(f"http://127.0.0.1:{proxy.port}", "Large", token_file=tmp_path / "token").end()
+        status = start(
+            f"http://127.0.0.1:{proxy.port}", "Large", token_file=tmp_path / "token"
+        ).end()
     assert status.exit_code == 2
     assert status.message.startswith("a proxy refuses uploads of ")
     assert status.message.endswith(remedy)
@@ -203,16 +258,24 @@ def test_a_broken_upload_is_sent_whole_if_a_proxy_allows_only_put(coordinator, t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["nginx", *(pytest.param(name, marks=pytest.mark.long) for name in FRONTS if name != "nginx")])
-def test_uploads_complete_over_a_link_that_always_breaks_before_their_end(coordinator, train, files, name):
+@pytest.mark.parametrize(
+    "name",
+    ["nginx", *(pytest.param(name, marks=pytest.mark.long) for name in FRONTS if name != "nginx")],
+)
+def test_uploads_complete_over_a_link_that_always_breaks_before_their_end(
+    coordinator, train, files, name
+):
     """With buffering, nginx forwards only complete requests."""
     changes = {"buffering off": "buffering on"} if name == "nginx" else {}
-    with documented(name, coordinator, files, **changes) as proxy, closing(BreakingLink(proxy.port, 1_500_000)) as link:
+    with (
+        documented(name, coordinator, files, **changes) as proxy,
+        closing(BreakingLink(proxy.port, 1_500_000)) as link,
+    ):
         train(f"https://localhost:{link.port}/study")
     assert link.breaks >= 2
 
 
-# -- proxies as they are -------------------------------------------------------------------------------------------------------------------
+# -- proxies as they are ---------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -228,7 +291,10 @@ def test_an_update_that_a_proxy_refuses_for_its_size_ends_the_worker_by_name(ser
     with behind("nginx") as proxy:
         status = start(f"http://127.0.0.1:{proxy.port}").end()
     assert (status.exit_code, status.reason) == (2, ExitReason.INVALID)
-    assert "refuses uploads of 4.0 MB (HTTP 413: Request Entity Too Large, from nginx/" in status.message
+    assert (
+        "refuses uploads of 4.0 MB (HTTP 413: Request Entity Too Large, from nginx/"
+        in status.message
+    )
     assert "client_max_body_size" in status.message
     assert server.params_of("fedcore.leave") == [("s2", f"invalid: {status.message}")]
 
@@ -246,7 +312,15 @@ def test_a_proxy_whose_coordinator_is_gone_is_not_taken_for_it(server, start, be
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "answer", ["403", "404", "500", "302 https://login.example.org/", "200 '<html>Please sign in</html>'", '200 \'{"message": "?"}\'']
+    "answer",
+    [
+        "403",
+        "404",
+        "500",
+        "302 https://login.example.org/",
+        "200 '<html>Please sign in</html>'",
+        '200 \'{"message": "?"}\'',
+    ],
 )
 def test_what_a_proxy_answers_after_the_registration_is_an_outage(server, start, behind, answer):
     server.add_tasks(server.train(1))
@@ -266,7 +340,9 @@ def test_what_a_proxy_answers_after_the_registration_is_an_outage(server, start,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("answer", "reason"), [("403", ExitReason.UNAUTHORIZED), ("404", ExitReason.INVALID)])
+@pytest.mark.parametrize(
+    ("answer", "reason"), [("403", ExitReason.UNAUTHORIZED), ("404", ExitReason.INVALID)]
+)
 def test_a_wrong_address_ends_the_worker_at_its_start(start, behind, answer, reason):
     with behind("nginx", f"return {answer};") as proxy:
         status = start(f"http://127.0.0.1:{proxy.port}").end()
@@ -274,7 +350,9 @@ def test_a_wrong_address_ends_the_worker_at_its_start(start, behind, answer, rea
 
 
 @pytest.mark.slow
-def test_a_proxy_may_take_longer_than_the_worker_to_send_an_update(server, start, behind, monkeypatch):
+def test_a_proxy_may_take_longer_than_the_worker_to_send_an_update(
+    server, start, behind, monkeypatch
+):
     """It takes the whole update at the speed of the local network, and then sends it on."""
     monkeypatch.setattr(client_module, "_TRANSFER_SECONDS", 0.3)
     note = server.note
@@ -336,7 +414,13 @@ def test_an_upload_that_no_one_answers_ends_when_the_coordinator_is_given_up(ser
 
     server.note = swallow
     server.add_tasks(server.train(1))
-    with behind("nginx", f"location /RPC2 {{ if (-f {{folder}}/closed) {{ return 502; }} proxy_pass {server.url}; }}") as proxy:
+    with behind(
+        "nginx",
+        (
+            "location /RPC2 { if (-f {folder}/closed) { return 502; } proxy_pass "
+            f"{server.url}; }}"
+        ),
+    ) as proxy:
         run = start(f"http://127.0.0.1:{proxy.port}", unreachable_seconds=0.5)
         server.wait_for(lambda: server.params_of("PUT"))
         (proxy.folder / "closed").touch()
@@ -346,7 +430,7 @@ def test_an_upload_that_no_one_answers_ends_when_the_coordinator_is_given_up(ser
     assert "HTTP 502" in status.message
 
 
-# -- which proxy ---------------------------------------------------------------------------------------------------------------------------
+# -- which proxy -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -354,16 +438,40 @@ def test_an_upload_that_no_one_answers_ends_when_the_coordinator_is_given_up(ser
     [
         ("https://fl.example.org", {}, None),
         ("https://fl.example.org", {"HTTPS_PROXY": "http://proxy:3128"}, "proxy:3128"),
-        ("https://fl.example.org", {"https_proxy": "proxy:3128", "HTTPS_PROXY": "http://other:1"}, "proxy:3128"),
+        (
+            "https://fl.example.org",
+            {"https_proxy": "proxy:3128", "HTTPS_PROXY": "http://other:1"},
+            "proxy:3128",
+        ),
         ("https://fl.example.org", {"HTTPS_PROXY": "http://proxy", "https_proxy": ""}, None),
         ("https://fl.example.org", {"HTTP_PROXY": "http://proxy:3128"}, None),
         ("http://fl.example.org:8470", {"HTTP_PROXY": "http://proxy:3128"}, "proxy:3128"),
-        ("https://fl.example.org", {"HTTPS_PROXY": "http://proxy:3128", "NO_PROXY": "other.org, example.org"}, None),
-        ("https://fl.example.org", {"HTTPS_PROXY": "http://proxy:3128", "no_proxy": ".example.org"}, None),
-        ("https://fl.example.org", {"HTTPS_PROXY": "http://proxy:3128", "NO_PROXY": "ample.org"}, "proxy:3128"),
+        (
+            "https://fl.example.org",
+            {"HTTPS_PROXY": "http://proxy:3128", "NO_PROXY": "other.org, example.org"},
+            None,
+        ),
+        (
+            "https://fl.example.org",
+            {"HTTPS_PROXY": "http://proxy:3128", "no_proxy": ".example.org"},
+            None,
+        ),
+        (
+            "https://fl.example.org",
+            {"HTTPS_PROXY": "http://proxy:3128", "NO_PROXY": "ample.org"},
+            "proxy:3128",
+        ),
         ("https://fl.example.org", {"HTTPS_PROXY": "http://proxy:3128", "NO_PROXY": "*"}, None),
-        ("https://10.1.2.3:8470", {"HTTPS_PROXY": "http://proxy:3128", "NO_PROXY": "example.org,10.0.0.0/8"}, None),
-        ("https://10.1.2.3:8470", {"HTTPS_PROXY": "http://proxy:3128", "NO_PROXY": "10.2.0.0/16,::1"}, "proxy:3128"),
+        (
+            "https://10.1.2.3:8470",
+            {"HTTPS_PROXY": "http://proxy:3128", "NO_PROXY": "example.org,10.0.0.0/8"},
+            None,
+        ),
+        (
+            "https://10.1.2.3:8470",
+            {"HTTPS_PROXY": "http://proxy:3128", "NO_PROXY": "10.2.0.0/16,::1"},
+            "proxy:3128",
+        ),
         ("https://localhost:8470", {"HTTPS_PROXY": "http://proxy:3128"}, None),
         ("https://127.0.0.1:8470", {"HTTPS_PROXY": "http://proxy:3128"}, None),
         ("https://job.study.svc:8470", {"HTTPS_PROXY": "http://proxy:3128"}, None),

@@ -1,4 +1,7 @@
-"""When a training counts as stalled. The clock is a number; tests/faults/test_stalls.py has real processes."""
+"""When a training counts as stalled.
+
+The clock is a number; tests/faults/test_stalls.py has real processes.
+"""
 
 from threading import Event
 
@@ -42,9 +45,15 @@ def test_limit(record, stall_seconds, limit):
 
 def test_the_longest_training_and_the_doubling_survive_a_restart(tmp_path):
     timer = StallTimer(tmp_path / "stalls")
-    assert [train(timer, seconds) for seconds in (20, 5, 1000)] == ["", "", "its training made no progress for 200 s"]
+    assert [train(timer, seconds) for seconds in (20, 5, 1000)] == [
+        "",
+        "",
+        "its training made no progress for 200 s",
+    ]
     assert train(timer, 1000).endswith(" 400 s")
-    assert train(StallTimer(tmp_path / "stalls"), 1000).endswith(" 400 s"), "the process has ended before it could save the last kill"
+    assert train(StallTimer(tmp_path / "stalls"), 1000).endswith(" 400 s"), (
+        "the process has ended before it could save the last kill"
+    )
 
 
 def test_records_survive_a_kill_without_a_disk(tmp_path):
@@ -79,4 +88,8 @@ def test_progress_restarts_the_limit_and_a_suspension_does_not_count():
 def test_neither_other_work_nor_a_training_that_was_cut_short_sets_the_limit():
     timer, superseded = StallTimer(), Event()
     superseded.set()
-    assert [train(timer, 1, action="evaluation"), train(timer, 1, superseded=superseded), train(timer, 100)] == ["", "", ""]
+    assert [
+        train(timer, 1, action="evaluation"),
+        train(timer, 1, superseded=superseded),
+        train(timer, 100),
+    ] == ["", "", ""]

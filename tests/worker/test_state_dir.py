@@ -1,4 +1,6 @@
-"""The folder in which a task keeps its state: whose it is, who may read it, and that one process at a time uses it."""
+"""The folder in which a task keeps its state: whose it is, who may read it, and that one process at
+a time uses it.
+"""
 
 from __future__ import annotations
 
@@ -42,14 +44,20 @@ def test_a_folder_that_cannot_be_used_ends_the_worker(server, start, tmp_path):
     (tmp_path / "file").touch()
     status = start(server.url, state_dir=tmp_path / "file").end()
     assert (status.reason, status.exit_code) == (ExitReason.INVALID, 2)
-    assert status.message == f"--state-dir: cannot use {tmp_path / 'file' / 'worker-0'}: Not a directory"
+    assert (
+        status.message
+        == f"--state-dir: cannot use {tmp_path / 'file' / 'worker-0'}: Not a directory"
+    )
 
 
 @pytest.mark.slow
 def test_without_the_option_the_folder_is_removed_with_the_process():
     program = (
-        "from fedcore.tasks import Context; d = Context(0, 1, 0).state_dir; (d / 'a').touch(); print(d, oct(d.stat().st_mode & 0o777))"
+        "from fedcore.tasks import Context; d = Context(0, 1, 0).state_dir; (d / 'a').touch(); "
+        "print(d, oct(d.stat().st_mode & 0o777))"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True
+    )
     folder, mode = done.stdout.split()
     assert (mode, Path(folder).exists()) == ("0o700", False)

@@ -26,7 +26,10 @@ def stale(reason="round 2 is open"):
 
 
 def answer(status, body):
-    return b"HTTP/1.1 %d x\r\nContent-Length: %d\r\nConnection: close\r\n\r\n" % (status, len(body)) + body
+    return (
+        b"HTTP/1.1 %d x\r\nContent-Length: %d\r\nConnection: close\r\n\r\n" % (status, len(body))
+        + body
+    )
 
 
 @pytest.fixture
@@ -58,7 +61,7 @@ def peer(files):
     listener.close()
 
 
-# -- a round ----------------------------------------------------------------------------------------------------------------------------
+# -- a round ---------------------------------------------------------------------------------------
 
 
 def test_round_over_tls_takes_two_handshakes(tls_server, files, start):
@@ -68,7 +71,8 @@ def test_round_over_tls_takes_two_handshakes(tls_server, files, start):
     tls_server.stop_worker()
     assert run.end().exit_code == 0
     assert safetensors.numpy.load(tls_server.params_of("PUT")[0][2])["w"].tolist() == [1.0] * 4
-    assert tls_server.server.handshakes <= 2  # one for the worker's main thread and one for its heartbeats, not one for each request
+    # One for the worker's main thread and one for its heartbeats, not one for each request.
+    assert tls_server.server.handshakes <= 2
 
 
 def test_signal_breaks_off_a_long_poll_over_tls(tls_server, files, start):
@@ -79,7 +83,7 @@ def test_signal_breaks_off_a_long_poll_over_tls(tls_server, files, start):
     assert (run.end().exit_code, run.end().reason) == (0, ExitReason.LEFT)
 
 
-# -- trust ------------------------------------------------------------------------------------------------------------------------------
+# -- trust -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -95,7 +99,11 @@ def test_unusable_ca_file_ends_the_worker_at_once(tls_server, start, tmp_path, c
     if content is not None:
         path.write_text(content)
     status = start(tls_server.url, ca_file=path).end()
-    assert (status.exit_code, status.reason, status.message) == (2, ExitReason.INVALID, f"--ca-file: {message.format(path=path)}")
+    assert (status.exit_code, status.reason, status.message) == (
+        2,
+        ExitReason.INVALID,
+        f"--ca-file: {message.format(path=path)}",
+    )
     assert tls_server.server.handshakes == 0
 
 
@@ -121,7 +129,9 @@ def break_trust(kind, files):
         pytest.param("not yet", "is not valid yet", id="not valid yet"),
     ],
 )
-def test_untrusted_coordinator_is_unreachable_with_the_reason(tls_server, files, start, capsys, kind, message):
+def test_untrusted_coordinator_is_unreachable_with_the_reason(
+    tls_server, files, start, capsys, kind, message
+):
     break_trust(kind, files)
     status = start(tls_server.url, ca_file=files.ca, unreachable_seconds=0.3).end()
     assert (status.exit_code, status.reason) == (4, ExitReason.UNREACHABLE)
@@ -165,7 +175,7 @@ def test_port_without_tls_is_reported(server, start):
     assert "the port does not speak TLS" in status.message
 
 
-# -- answers before the end of a body -----------------------------------------------------------------------------------------------------
+# -- answers before the end of a body --------------------------------------------------------------
 
 
 def drain(sock, size):
@@ -176,7 +186,9 @@ def drain(sock, size):
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_session_tickets_do_not_end_an_upload(peer, files, version):
-    """The upload is the first request of its connection, so the session tickets are still unread."""
+    """The upload is the first request of its connection, so the session tickets are
+    still unread.
+    """
     context = files.serving
     context.maximum_version = version
     left = []
@@ -212,7 +224,8 @@ def test_early_answer_is_read_although_the_connection_is_reset(peer):
     def function(sock):
         sock.recv(1)
         sock.sendall(answer(409, stale()))
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")  # closed with a reset
+        # Closed with a reset.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
 
     try:
         reply = peer(function).upload(1, "base", memoryview(bytes(64 * 2**20)), "session")

@@ -5,7 +5,11 @@ import pytest
 import safetensors.numpy
 
 from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor, header_size
-from fedcore.aggregation.tensors.weights_file import WeightsFile, WeightsFormatError, WeightsMismatchError
+from fedcore.aggregation.tensors.weights_file import (
+    WeightsFile,
+    WeightsFormatError,
+    WeightsMismatchError,
+)
 
 
 def file_of(**tensors):
@@ -20,7 +24,9 @@ def test_training_in_place_changes_the_file():
     assert safetensors.numpy.load(bytes(file.body))["w"][1, 2] == 7
 
 
-@pytest.mark.parametrize("dtype", [np.bool_, np.int8, np.uint8, np.int64, np.float16, np.float32, np.float64])
+@pytest.mark.parametrize(
+    "dtype", [np.bool_, np.int8, np.uint8, np.int64, np.float16, np.float32, np.float64]
+)
 def test_overwrite_stores_every_dtype(dtype):
     values = np.array([[0, 1], [1, 0]], dtype)
     file = file_of(w=np.zeros((2, 2), dtype))
@@ -37,7 +43,11 @@ def test_scalars_and_empty_tensors_are_stored():
 
 
 def test_update_has_the_header_of_its_base():
-    buffer = bytearray(safetensors.numpy.save({"a": np.zeros(3, np.float32), "b": np.zeros(5, np.float64)}, {"made": "by hand"}))
+    buffer = bytearray(
+        safetensors.numpy.save(
+            {"a": np.zeros(3, np.float32), "b": np.zeros(5, np.float64)}, {"made": "by hand"}
+        )
+    )
     header = bytes(buffer[: -3 * 4 - 5 * 8])
     file = WeightsFile(buffer)
     file.overwrite({"b": np.ones(5), "a": np.ones(3, np.float32)})
@@ -60,13 +70,21 @@ def test_values_are_rounded_to_the_dtype_of_the_base():
 
 
 def test_the_length_may_differ_if_the_algorithm_joins():
-    file = WeightsFile.encode({"codes": np.zeros((0, 2), np.int16), "x": np.ones(3)}, {"codes": "statistic"})
+    file = WeightsFile.encode(
+        {"codes": np.zeros((0, 2), np.int16), "x": np.ones(3)}, {"codes": "statistic"}
+    )
     weights = file.tensors()
     file.overwrite({"codes": np.array([[1, 2], [3, 4]]), "x": weights["x"][:1]}, any_length=True)
     again = WeightsFile(bytearray(file.body))
-    assert (again.tensors()["codes"].dtype, again.tensors()["codes"].tolist()) == (np.int16, [[1, 2], [3, 4]])
+    assert (again.tensors()["codes"].dtype, again.tensors()["codes"].tolist()) == (
+        np.int16,
+        [[1, 2], [3, 4]],
+    )
     assert again.tensors()["x"].tolist() == [1]
-    assert Layout.from_header(bytes(file.body[: header_size(file.body[:8])])).role("codes") == "statistic"
+    assert (
+        Layout.from_header(bytes(file.body[: header_size(file.body[:8])])).role("codes")
+        == "statistic"
+    )
     for other in (np.zeros((2, 3), np.int16), np.zeros(2, np.int16)):
         with pytest.raises(WeightsMismatchError, match=r"was given int16 \[2, 2\]"):
             file.overwrite({"codes": other, "x": weights["x"]}, any_length=True)
@@ -84,7 +102,9 @@ def test_bfloat16_is_given_as_float32_and_rounded_half_to_even():
     assert file.tensors()["w"].dtype == np.float32
     halfway = np.array([1 + 2**-8, 1 + 3 * 2**-8, -2.5, np.inf, np.nan], np.float32)
     file.overwrite({"w": halfway})
-    np.testing.assert_array_equal(file.tensors()["w"], np.array([1, 1 + 2**-6, -2.5, np.inf, np.nan], np.float32))
+    np.testing.assert_array_equal(
+        file.tensors()["w"], np.array([1, 1 + 2**-6, -2.5, np.inf, np.nan], np.float32)
+    )
 
 
 @pytest.mark.parametrize(
@@ -93,9 +113,15 @@ def test_bfloat16_is_given_as_float32_and_rounded_half_to_even():
         pytest.param({"v": np.zeros(3, np.float32)}, "missing: w; 1 unknown", id="another name"),
         pytest.param({"w": np.zeros(3, complex)}, "complex128", id="another kind of dtype"),
         pytest.param(
-            {"w": np.ones(3), "n": np.array([2**31])}, 'tensor "n" with integers that do not fit in int32', id="too large an integer"
+            {"w": np.ones(3), "n": np.array([2**31])},
+            'tensor "n" with integers that do not fit in int32',
+            id="too large an integer",
         ),
-        pytest.param({"w": np.zeros(4, np.float32)}, r"float32 \[4\], but was given float32 \[3\]", id="another shape"),
+        pytest.param(
+            {"w": np.zeros(4, np.float32)},
+            r"float32 \[4\], but was given float32 \[3\]",
+            id="another shape",
+        ),
     ],
 )
 def test_overwrite_refuses_other_tensors_and_writes_nothing(returned, message):
@@ -105,7 +131,10 @@ def test_overwrite_refuses_other_tensors_and_writes_nothing(returned, message):
     assert file.tensors()["w"].tolist() == [1, 1, 1]
 
 
-@pytest.mark.parametrize("content", [b"", b"12345", b"\xff" * 40, safetensors.numpy.save({"w": np.zeros(3, np.float32)})[:-1]])
+@pytest.mark.parametrize(
+    "content",
+    [b"", b"12345", b"\xff" * 40, safetensors.numpy.save({"w": np.zeros(3, np.float32)})[:-1]],
+)
 def test_incomplete_file_is_refused(content):
     with pytest.raises(WeightsFormatError):
         WeightsFile(bytearray(content))
@@ -113,5 +142,10 @@ def test_incomplete_file_is_refused(content):
 
 def test_encoding_does_not_reuse_a_buffer_that_holds_the_tensors():
     file = WeightsFile.encode({"a": np.zeros(2), "b": np.ones(2)})
-    swapped = WeightsFile.encode({"a": file.tensor("b"), "b": file.tensor("a")}, buffer=file.body.obj)
-    assert {name: array.tolist() for name, array in swapped.tensors().items()} == {"a": [1, 1], "b": [0, 0]}
+    swapped = WeightsFile.encode(
+        {"a": file.tensor("b"), "b": file.tensor("a")}, buffer=file.body.obj
+    )
+    assert {name: array.tolist() for name, array in swapped.tensors().items()} == {
+        "a": [1, 1],
+        "b": [0, 0],
+    }

@@ -36,7 +36,13 @@ def test_one_round_from_registration_to_stop(server, start, tmp_path):
     assert uploaded(server) == [1.0] * 4
     assert server.params_of("PUT")[0][:2] == ("/v1/uploads/1", server.base_id)
     session, number, report = server.params_of("fedcore.submit")[0]
-    assert (session, number, report["base"], report["samples"], report["train_loss"]) == ("s2", 1, server.base_id, 10, 0.5)
+    assert (session, number, report["base"], report["samples"], report["train_loss"]) == (
+        "s2",
+        1,
+        server.base_id,
+        10,
+        0.5,
+    )
     assert report["seconds"] >= 0
     assert not server.params_of("fedcore.leave")
 
@@ -46,7 +52,12 @@ def test_second_registration_has_the_sample_counts_of_the_task(server, start):
     server.wait_for(lambda: len(server.params_of("fedcore.register")) == 2)
     (first,), (second,) = server.params_of("fedcore.register")
     assert first["instance"] == second["instance"]
-    assert (second["samples"], second["eval_samples"], second["name"], second["attempt"]) == (10, 5, "site-a", 3)
+    assert (second["samples"], second["eval_samples"], second["name"], second["attempt"]) == (
+        10,
+        5,
+        "site-a",
+        3,
+    )
     assert sorted(second["tasks"]) == ["evaluate", "init", "train"]
     server.stop_worker()
     run.end()
@@ -62,7 +73,14 @@ def test_task_without_evaluate_registers_without_it(server, start):
 
 def test_initial_weights_are_uploaded_for_round_0(server, start):
     server.add_tasks(
-        {"kind": "init", "round": 0, "seed": 42, "evaluate": False, "reason": "", "work": {"epochs": 0.0, "deadline_seconds": 9.0}}
+        {
+            "kind": "init",
+            "round": 0,
+            "seed": 42,
+            "evaluate": False,
+            "reason": "",
+            "work": {"epochs": 0.0, "deadline_seconds": 9.0},
+        }
     )
     run = start(server.url)
     server.wait_for(lambda: server.params_of("fedcore.submit"))
@@ -99,13 +117,21 @@ def test_finish_gets_the_model_once_though_the_coordinator_asks_again(server, st
     server.add_tasks(server.train(1, kind="finish", round=3))
     run = start(server.url, "Finishing")
     server.wait_for(lambda: server.params_of("fedcore.submit"))
-    assert sorted(server.params_of("fedcore.register")[1][0]["tasks"]) == ["finish", "init", "train"]
+    assert sorted(server.params_of("fedcore.register")[1][0]["tasks"]) == [
+        "finish",
+        "init",
+        "train",
+    ]
     server.forget_sessions()
     server.add_tasks(server.train(1, kind="finish", round=3))
     server.wait_for(lambda: len(server.params_of("fedcore.submit")) == 2)
     assert toy().FINISHED == [[0.0] * 4]
     for _, number, report in server.params_of("fedcore.submit"):
-        assert (number, report["base"], report.keys() & {"upload", "declined"}) == (3, server.base_id, set())
+        assert (number, report["base"], report.keys() & {"upload", "declined"}) == (
+            3,
+            server.base_id,
+            set(),
+        )
     server.stop_worker()
     run.end()
 
@@ -187,9 +213,13 @@ def test_same_round_with_another_base_is_trained_again(server, start):
 def test_superseded_training_stops_and_is_acknowledged(server, start):
     server.add_tasks(server.train(1))
     run = start(server.url, "Endless")
-    server.wait_for(lambda: any(params[2] == 0.5 for params in server.params_of("fedcore.heartbeat")))
+    server.wait_for(
+        lambda: any(params[2] == 0.5 for params in server.params_of("fedcore.heartbeat"))
+    )
     server.supersede(1)
-    server.wait_for(lambda: any(params[3] == 0.0 for params in server.params_of("fedcore.heartbeat")))
+    server.wait_for(
+        lambda: any(params[3] == 0.0 for params in server.params_of("fedcore.heartbeat"))
+    )
     polls = len(server.params_of("fedcore.next_task"))
     server.wait_for(lambda: len(server.params_of("fedcore.next_task")) > polls)
     assert not server.params_of("PUT")
@@ -242,7 +272,9 @@ def test_busy_answer_is_retried_with_the_same_update(server, start):
 
 
 def test_retries_do_not_draw_from_the_generator_of_the_task(server, start):
-    """Heartbeats are retried while the task trains, so an outage would change its random numbers."""
+    """Heartbeats are retried while the task trains, so an outage would change its
+    random numbers.
+    """
     run = start(server.url)
     server.wait_for(lambda: len(server.params_of("fedcore.register")) == 2)
     before = random.getstate()
@@ -280,7 +312,11 @@ def test_update_accepted_with_its_upload_is_not_submitted(server, start):
 
 
 def test_report_too_long_for_a_header_is_left_out():
-    report = UpdateReport(base="x", samples=1, metrics={f"m\N{LATIN SMALL LETTER O WITH DIAERESIS}{n}": 0.5 for n in range(32)})
+    report = UpdateReport(
+        base="x",
+        samples=1,
+        metrics={f"m\N{LATIN SMALL LETTER O WITH DIAERESIS}{n}": 0.5 for n in range(32)},
+    )
     assert UpdateReport.model_validate_json(report.to_header()) == report
     assert report.to_header().isascii()
     assert UpdateReport(base="x", metrics={"m" * 9000: 1.0}).to_header() == ""
@@ -291,7 +327,10 @@ def test_interrupted_download_is_resumed(server, start):
     server.add_tasks(server.train(1))
     run = start(server.url)
     server.wait_for(lambda: server.params_of("fedcore.submit"))
-    assert [params[:2] for params in server.params_of("GET")] == [("/v1/weights/0", None), ("/v1/weights/0", "bytes=40-")]
+    assert [params[:2] for params in server.params_of("GET")] == [
+        ("/v1/weights/0", None),
+        ("/v1/weights/0", "bytes=40-"),
+    ]
     assert uploaded(server) == [1.0] * 4
     server.stop_worker()
     run.end()
@@ -310,12 +349,23 @@ def test_missing_version_leads_to_the_next_task(server, start):
 @pytest.mark.parametrize(
     ("fault", "exit_code", "reason"),
     [
-        pytest.param(Fault(2, "replaced: attempt 2 has registered"), 0, ExitReason.REPLACED, id="replaced"),
-        pytest.param(Fault(3, "name_in_use: a live process holds it"), 2, ExitReason.NAME_IN_USE, id="name in use"),
-        pytest.param(Fault(4, "unauthorized: wrong token"), 2, ExitReason.UNAUTHORIZED, id="wrong token"),
+        pytest.param(
+            Fault(2, "replaced: attempt 2 has registered"), 0, ExitReason.REPLACED, id="replaced"
+        ),
+        pytest.param(
+            Fault(3, "name_in_use: a live process holds it"),
+            2,
+            ExitReason.NAME_IN_USE,
+            id="name in use",
+        ),
+        pytest.param(
+            Fault(4, "unauthorized: wrong token"), 2, ExitReason.UNAUTHORIZED, id="wrong token"
+        ),
         pytest.param(Fault(5, "bad_request: protocol 2"), 2, ExitReason.INVALID, id="bad request"),
         pytest.param(Fault(8, "finished: Completed"), 0, ExitReason.STOPPED, id="job completed"),
-        pytest.param(Fault(8, "finished: QuorumLost"), 3, ExitReason.STOPPED, id="job without quorum"),
+        pytest.param(
+            Fault(8, "finished: QuorumLost"), 3, ExitReason.STOPPED, id="job without quorum"
+        ),
     ],
 )
 @pytest.mark.parametrize("method", ["fedcore.register", "fedcore.next_task"])
@@ -326,7 +376,9 @@ def test_permanent_fault_ends_the_worker(server, start, fault, exit_code, reason
 
 
 def test_busy_fault_is_retried(server, start):
-    server.faults["fedcore.register"] = deque([Fault(7, "busy: all are here"), Fault(7, "busy: all are here")])
+    server.faults["fedcore.register"] = deque(
+        [Fault(7, "busy: all are here"), Fault(7, "busy: all are here")]
+    )
     server.stop_worker()
     assert start(server.url).end().exit_code == 0
 
@@ -378,8 +430,18 @@ def test_signal_ends_an_idle_worker_at_once(server, start):
 @pytest.mark.parametrize(
     ("task", "message", "logged"),
     [
-        pytest.param("Crashing", "training failed: ZeroDivisionError at toy_task.py:", "Traceback", id="exception"),
-        pytest.param("ReturnsAnotherShape", 'train() returned tensor "w" as float32 [1]', "", id="another shape"),
+        pytest.param(
+            "Crashing",
+            "training failed: ZeroDivisionError at toy_task.py:",
+            "Traceback",
+            id="exception",
+        ),
+        pytest.param(
+            "ReturnsAnotherShape",
+            'train() returned tensor "w" as float32 [1]',
+            "",
+            id="another shape",
+        ),
     ],
 )
 def test_error_in_the_task_ends_the_worker_with_1(server, start, task, message, logged, capsys):
@@ -413,7 +475,10 @@ def test_unknown_parameter_ends_the_worker_as_invalid(server, start):
     status = start(server.url, "WithoutParameters").end()
     assert (status.exit_code, status.reason) == (2, ExitReason.INVALID)
     assert re.fullmatch(
-        r"spec.task.parameters.learningRat: '0.1' is not allowed \(InvalidParameterError at toy_task.py:\d+ in WithoutParameters\)",
+        (
+            r"spec.task.parameters.learningRat: '0.1' is not allowed \(InvalidParameterError at "
+            r"toy_task.py:\d+ in WithoutParameters\)"
+        ),
         status.message,
     )
     assert "did you mean" not in status.message

@@ -10,7 +10,8 @@ def task(context):
         context,
         target=(pl.col("num") > 0).alias("disease"),
         classes=[False, True],
-        numbers={"age": (53, 9), "thalach": (140, 25), "oldpeak": (1, 1)},  # a typical value and a scale
+        # A typical value and a scale.
+        numbers={"age": (53, 9), "thalach": (140, 25), "oldpeak": (1, 1)},
         categories={"sex": [0, 1], "cp": [1, 2, 3, 4], "exang": [0, 1]},
         hidden=[16],
     )

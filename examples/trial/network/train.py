@@ -1,4 +1,7 @@
-"""Predict whose gums still bleed at the last visit. It also runs alone: ``python train.py patients.csv``."""
+"""Predict whose gums still bleed at the last visit.
+
+It also runs alone: ``python train.py patients.csv``.
+"""
 
 import argparse
 
@@ -15,11 +18,17 @@ SCALES = {"age": (26, 5), "bleeding": (70, 17), "pocket_depth": (2.9, 0.6), "pla
 
 parser = argparse.ArgumentParser()
 parser.add_argument("table")
-parser.add_argument("--evaluate-all", action="store_true", help="evaluate on all patients, for an external validation")
+parser.add_argument(
+    "--evaluate-all",
+    action="store_true",
+    help="evaluate on all patients, for an external validation",
+)
 args = parser.parse_args()
 
 table = pl.read_csv(args.table).drop_nulls()
-features = table.select(pl.col("arm") == "treated", *((pl.col(name) - mean) / sd for name, (mean, sd) in SCALES.items()))
+features = table.select(
+    pl.col("arm") == "treated", *((pl.col(name) - mean) / sd for name, (mean, sd) in SCALES.items())
+)
 x = torch.tensor(features.rows(), dtype=torch.float32)
 y = torch.tensor((table["final_bleeding"] >= 50).to_list(), dtype=torch.float32)
 held_out = torch.arange(len(y)) % 3 == 0
@@ -35,7 +44,11 @@ criterion = nn.BCEWithLogitsLoss()
 @torch.no_grad()
 def evaluate():
     logits = model(x_test)
-    return {"samples": len(y_test), "loss": criterion(logits, y_test).item(), "roc_auc": metrics.roc_auc(y_test, logits, from_logits=True)}
+    return {
+        "samples": len(y_test),
+        "loss": criterion(logits, y_test).item(),
+        "roc_auc": metrics.roc_auc(y_test, logits, from_logits=True),
+    }
 
 
 for _epoch in fedcore.epochs(20, model, optimizer, loader, evaluate=evaluate):

@@ -1,4 +1,7 @@
-"""Checksums of files, and inside JSON objects. They reveal accidental damage, but not a deliberate change."""
+"""Checksums of files, and inside JSON objects.
+
+They reveal accidental damage, but not a deliberate change.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,8 @@ def checksum_buffer(buffer: memoryview) -> str:
 
 def dump_checked(fields: Mapping[str, Any]) -> bytes:
     """Return a JSON object on one line, with the XXH3 of its other members as the last one."""
-    plain = json.loads(json.dumps(fields, allow_nan=False))  # as it will be read: with strings as keys, for example
+    # As it will be read: with strings as keys, for example.
+    plain = json.loads(json.dumps(fields, allow_nan=False))
     return json.dumps({**plain, CHECKSUM: _digest(plain)}, separators=(",", ":")).encode()
 
 

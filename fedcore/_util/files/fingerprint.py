@@ -16,7 +16,10 @@ Fingerprint: TypeAlias = tuple[int, int, int] | None
 
 
 def fingerprint(path: Path) -> Fingerprint:
-    """Return the fingerprint of a file. Take it before reading the file, so that no change is missed."""
+    """Return the fingerprint of a file.
+
+    Take it before reading the file, so that no change is missed.
+    """
     try:
         status = path.stat()
     except OSError:
@@ -25,7 +28,10 @@ def fingerprint(path: Path) -> Fingerprint:
 
 
 def strict_fingerprint(path: Path) -> tuple[int, ...] | None:
-    """Return the fingerprint with the time of the last status change, which cannot be set back. A new hard link changes it too."""
+    """Return the fingerprint with the time of the last status change, which cannot be set back.
+
+    A new hard link changes it too.
+    """
     try:
         status = path.stat()
     except OSError:

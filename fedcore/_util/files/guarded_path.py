@@ -1,8 +1,9 @@
 """Files in a folder that untrusted code can write to.
 
-Such code can replace any file or subfolder with a link at any moment, to make a more privileged process read, write or delete elsewhere.
-Checking a path before using it is therefore not enough. Each operation here opens one name after the other, relative to the descriptor of
-its folder and with ``O_NOFOLLOW`` (see openat(2)).
+Such code can replace any file or subfolder with a link at any moment, to make a more privileged
+process read, write or delete elsewhere. Checking a path before using it is therefore not enough.
+Each operation here opens one name after the other, relative to the descriptor of its folder and
+with ``O_NOFOLLOW`` (see openat(2)).
 """
 
 from __future__ import annotations
@@ -28,10 +29,12 @@ _NOT_PLAIN = "a link or a special file is in the way; remove it"
 
 @dataclass(frozen=True, slots=True)
 class GuardedPath:
-    """A path below a trusted folder, in which no link is followed. Its methods raise OSError if they meet one.
+    """A path below a trusted folder, in which no link is followed.
 
-    It is deliberately not `os.PathLike`, so that it cannot be passed to a function that would follow links. Files and folders are created
-    for their owner only.
+    Its methods raise OSError if they meet one.
+
+    It is deliberately not `os.PathLike`, so that it cannot be passed to a function that would
+    follow links. Files and folders are created for their owner only.
     """
 
     root: Path
@@ -40,7 +43,10 @@ class GuardedPath:
 
     @classmethod
     def locate(cls, path: Path, root: Path) -> GuardedPath:
-        """Return a path that is guarded below ``root``. If it lies elsewhere, only its last name is guarded."""
+        """Return a path that is guarded below ``root``.
+
+        If it lies elsewhere, only its last name is guarded.
+        """
         path = path.absolute()
         root = root.absolute()
         if path.is_relative_to(root) and ".." not in path.relative_to(root).parts:
@@ -65,7 +71,7 @@ class GuardedPath:
         """The folder that contains it."""
         return GuardedPath(self.root, self.names[:-1])
 
-    # -- reading ---------------------------------------------------------------------------------------------------------------------------
+    # -- reading -----------------------------------------------------------------------------------
 
     def exists(self) -> bool:
         """Return whether it is a regular file or a folder that can be reached without a link."""
@@ -78,14 +84,19 @@ class GuardedPath:
 
     def list_files(self) -> dict[str, int]:
         """Return the size in bytes of each regular file in this folder, sorted by name."""
-        return {name: status.st_size for name, status in self._list() if stat.S_ISREG(status.st_mode)}
+        return {
+            name: status.st_size for name, status in self._list() if stat.S_ISREG(status.st_mode)
+        }
 
     def list_folders(self) -> list[GuardedPath]:
         """Return the subfolders of this folder, sorted by name."""
         return [self / name for name, status in self._list() if stat.S_ISDIR(status.st_mode)]
 
     def read_bytes(self, max_bytes: int = _MAX_READ_BYTES) -> bytes:
-        """Return the content of a regular file. Raise OSError if it is longer than ``max_bytes``."""
+        """Return the content of a regular file.
+
+        Raise OSError if it is longer than ``max_bytes``.
+        """
         with self.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
             if size > max_bytes:
@@ -108,14 +119,16 @@ class GuardedPath:
         """Open a regular file with the flags of `os.open`."""
         with _naming_errors(self), _open_folder(self.parent) as folder:
             # Without O_NONBLOCK, opening a named pipe would wait for its other end.
-            descriptor = os.open(self.name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600, dir_fd=folder)
+            descriptor = os.open(
+                self.name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600, dir_fd=folder
+            )
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.close(descriptor)
             raise OSError(errno.EINVAL, _NOT_PLAIN, str(self))
         os.set_blocking(descriptor, True)
         return descriptor
 
-    # -- changing --------------------------------------------------------------------------------------------------------------------------
+    # -- changing ----------------------------------------------------------------------------------
 
     def mkdir(self) -> None:
         """Create this folder and those between it and the root, unless they exist."""
@@ -127,7 +140,10 @@ class GuardedPath:
         part = self.parent / f".{self.name}.part"
         part.unlink(missing_ok=True)
         try:
-            with _naming_errors(self), os.fdopen(part.open_descriptor(os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
+            with (
+                _naming_errors(self),
+                os.fdopen(part.open_descriptor(os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file,
+            ):
                 file.writelines([content] if isinstance(content, bytes) else content)
                 file.flush()
                 sync_file(file.fileno())
@@ -137,7 +153,11 @@ class GuardedPath:
 
     def rename(self, target: GuardedPath) -> None:
         """Move a file or folder durably, replacing a file at ``target``."""
-        with _naming_errors(self), _open_folder(self.parent) as source_folder, _open_folder(target.parent) as target_folder:
+        with (
+            _naming_errors(self),
+            _open_folder(self.parent) as source_folder,
+            _open_folder(target.parent) as target_folder,
+        ):
             os.replace(self.name, target.name, src_dir_fd=source_folder, dst_dir_fd=target_folder)
             sync_file(target_folder)
 
@@ -151,15 +171,21 @@ class GuardedPath:
                 raise
 
     def discard(self) -> None:
-        """Delete a file, a link, or a folder with its content, as far as possible. Errors are ignored."""
+        """Delete a file, a link, or a folder with its content, as far as possible.
+
+        Errors are ignored.
+        """
         with suppress(OSError), _open_folder(self.parent) as folder:
             if stat.S_ISDIR(os.stat(self.name, dir_fd=folder, follow_symlinks=False).st_mode):
-                shutil.rmtree(self.name, ignore_errors=True, dir_fd=folder)  # it follows no link either
+                # It follows no link either.
+                shutil.rmtree(self.name, ignore_errors=True, dir_fd=folder)
             else:
                 os.unlink(self.name, dir_fd=folder)
 
     def sync(self) -> None:
-        """Flush this folder to disk, so that a power failure cannot undo the creation or deletion of its entries."""
+        """Flush this folder to disk, so that a power failure cannot undo the creation or deletion
+        of its entries.
+        """
         with _naming_errors(self), _open_folder(self) as folder:
             sync_file(folder)
 

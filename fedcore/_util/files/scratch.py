@@ -1,7 +1,8 @@
 """Large buffers that are backed by files instead of the process's memory.
 
-They are read-only memory maps. The pages that have been read count as resident until they are released, so code that passes over a whole
-buffer reports its progress with `note_read`, or uses `in_pieces`. Both also accept ordinary buffers.
+They are read-only memory maps. The pages that have been read count as resident until they are
+released, so code that passes over a whole buffer reports its progress with `note_read`, or uses
+`in_pieces`. Both also accept ordinary buffers.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ class _Mapping(mmap.mmap):
 class ScratchBuffer:
     """A buffer of ``size_bytes`` that is written once, from start to end.
 
-    A large one is an unnamed file in the temporary folder (``TMPDIR``). If there is no room for it there, it stays in memory.
+    A large one is an unnamed file in the temporary folder (``TMPDIR``). If there is no room for it
+    there, it stays in memory.
     """
 
     def __init__(self, size_bytes: int) -> None:
@@ -72,13 +74,23 @@ def scratch_copy(buffer: memoryview) -> memoryview:
 
 
 def view_file(path: Path) -> memoryview:
-    """Return the content of a file, which is mapped if it is large. The file may be renamed or deleted meanwhile, but not changed."""
+    """Return the content of a file, which is mapped if it is large.
+
+    The file may be renamed or deleted meanwhile, but not changed.
+    """
     with path.open("rb") as file:
-        return _map(file) if os.fstat(file.fileno()).st_size > MAX_IN_MEMORY_BYTES else memoryview(file.read())
+        return (
+            _map(file)
+            if os.fstat(file.fileno()).st_size > MAX_IN_MEMORY_BYTES
+            else memoryview(file.read())
+        )
 
 
 def note_read(buffer: object, size_bytes: int) -> None:
-    """Note that some bytes of a memory view or an array are being read. After every few megabytes, the pages of its file are released."""
+    """Note that some bytes of a memory view or an array are being read.
+
+    After every few megabytes, the pages of its file are released.
+    """
     while buffer is not None and not isinstance(buffer, _Mapping):
         buffer = buffer.obj if isinstance(buffer, memoryview) else getattr(buffer, "base", None)
     if buffer is not None:

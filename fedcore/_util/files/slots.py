@@ -15,9 +15,11 @@ if TYPE_CHECKING:
 
 
 class TwoSlotFile:
-    """Two files that are overwritten alternately, so that a crash leaves either the new line or the one before.
+    """Two files that are overwritten alternately, so that a crash leaves either the new line or the
+    one before.
 
-    Unlike replacing a file, overwriting it takes one sync, which does not wait for the filesystem's journal.
+    Unlike replacing a file, overwriting it takes one sync, which does not wait for the filesystem's
+    journal.
 
     Parameters
     ----------

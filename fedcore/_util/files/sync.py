@@ -22,7 +22,8 @@ def sync_file(descriptor: int) -> None:
         try:
             fcntl.fcntl(descriptor, full_sync)
         except OSError as error:
-            if error.errno not in {errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL}:  # such as on a network drive
+            # Such as on a network drive.
+            if error.errno not in {errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL}:
                 raise
         else:
             return
@@ -30,12 +31,16 @@ def sync_file(descriptor: int) -> None:
 
 
 def sync_data(descriptor: int) -> None:
-    """Write out the data of a file that is still growing, so that `sync_file` has little left to do."""
+    """Write out the data of a file that is still growing, so that `sync_file` has little left to
+    do.
+    """
     getattr(os, "fdatasync", os.fsync)(descriptor)
 
 
 def sync_directory(path: Path) -> None:
-    """Flush a directory to disk, so that a power failure cannot undo the creation or renaming of its files."""
+    """Flush a directory to disk, so that a power failure cannot undo the creation or renaming of
+    its files.
+    """
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         sync_file(descriptor)
@@ -43,14 +48,21 @@ def sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
-def write_atomically(path: Path, content: str | bytes | memoryview | Iterable[bytes | memoryview], mode: int = 0o644) -> None:
-    """Replace a file atomically, so that readers see either the old or the new content. Parts are written one by one."""
+def write_atomically(
+    path: Path, content: str | bytes | memoryview | Iterable[bytes | memoryview], mode: int = 0o644
+) -> None:
+    """Replace a file atomically, so that readers see either the old or the new content.
+
+    Parts are written one by one.
+    """
     part = path.with_name(f".{path.name}.part")
     descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
             content = content.encode() if isinstance(content, str) else content
-            file.writelines([content] if isinstance(content, bytes | bytearray | memoryview) else content)
+            file.writelines(
+                [content] if isinstance(content, bytes | bytearray | memoryview) else content
+            )
             file.flush()
             sync_file(file.fileno())
     except OSError:
@@ -60,7 +72,10 @@ def write_atomically(path: Path, content: str | bytes | memoryview | Iterable[by
 
 
 def append_durably(path: Path, text: str) -> None:
-    """Append text to a file in one write, and wait until it is on disk. The file and its folder are created if necessary."""
+    """Append text to a file in one write, and wait until it is on disk.
+
+    The file and its folder are created if necessary.
+    """
     is_new = not path.exists()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with path.open("ab") as file:
@@ -72,7 +87,9 @@ def append_durably(path: Path, text: str) -> None:
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Replace ``target`` atomically by a hard link to ``source``, or by a synced copy on filesystems without hard links."""
+    """Replace ``target`` atomically by a hard link to ``source``, or by a synced copy on
+    filesystems without hard links.
+    """
     if target.exists() and source.samefile(target):
         return  # renaming a link to the same file would do nothing
     part = _new_part(target)
@@ -99,5 +116,6 @@ def copy_atomically(source: Path, target: Path) -> None:
 
 def _new_part(target: Path) -> Path:
     part = target.with_name(f".{target.name}.part")
-    part.unlink(missing_ok=True)  # a crash may have left a link, and writing to that would change its source
+    # A crash may have left a link, and writing to that would change its source.
+    part.unlink(missing_ok=True)
     return part

@@ -14,7 +14,10 @@ def host_port(host: str, port: int | str) -> str:
 
 
 def listen_host(host: str) -> str:
-    """Return the address to bind for a host. On a machine without IPv6, `ALL_INTERFACES` falls back to IPv4."""
+    """Return the address to bind for a host.
+
+    On a machine without IPv6, `ALL_INTERFACES` falls back to IPv4.
+    """
     if host != ALL_INTERFACES:
         return host
     try:

@@ -1,6 +1,7 @@
 """Prepare the fork server of `multiprocessing`, and run a command in one of its forks.
 
-Only the fork server imports this module: the import changes the process. It is the server's only preloaded module, and imports the others.
+Only the fork server imports this module: the import changes the process. It is the server's only
+preloaded module, and imports the others.
 """
 
 from __future__ import annotations
@@ -32,19 +33,34 @@ SIGNALS = {
     "fedcore.analyses.regression": signal.SIGURG,
     "fedcore.analyses.boosting": signal.SIGIO,
 }
-"""Libraries that the server imports on a signal. Whether a task needs them is known only after the server has started."""
-_TABLES = ("polars", "fedcore.analyses.tables.columns", "fedcore.analyses.tables.delimited", "fedcore.strategy.check")
-_COMPANIONS = {"torch": ("torch._dynamo",), "fedcore.analyses.regression": _TABLES, "fedcore.analyses.boosting": _TABLES}
+"""Libraries that the server imports on a signal. Whether a task needs them is known only after the
+server has started."""
+_TABLES = (
+    "polars",
+    "fedcore.analyses.tables.columns",
+    "fedcore.analyses.tables.delimited",
+    "fedcore.strategy.check",
+)
+_COMPANIONS = {
+    "torch": ("torch._dynamo",),
+    "fedcore.analyses.regression": _TABLES,
+    "fedcore.analyses.boosting": _TABLES,
+}
 """What the processes would import later. PyTorch does so for the first optimizer."""
 GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
-"""Devices of NVIDIA, AMD and WSL. A fork cannot use a GPU that its parent has queried, and an import may query it."""
+"""Devices of NVIDIA, AMD and WSL. A fork cannot use a GPU that its parent has queried, and an
+import may query it."""
 _failed: list[str] = []
 
 
 def shareable() -> list[str]:
     """Return the libraries that the server could still import."""
     has_gpu = any(Path(device).exists() for device in GPU_DEVICES)
-    return [name for name in SIGNALS if name not in sys.modules and not (has_gpu and name.startswith("torch"))]
+    return [
+        name
+        for name in SIGNALS
+        if name not in sys.modules and not (has_gpu and name.startswith("torch"))
+    ]
 
 
 def run(command: Command, path: list[str], own: set[str]) -> None:
@@ -56,7 +72,8 @@ def run(command: Command, path: list[str], own: set[str]) -> None:
     path : list of str
         Value for ``sys.path``.
     own : set of str
-        Names of the user's modules. If the server has imported one of these names, this fork turns into a new interpreter.
+        Names of the user's modules. If the server has imported one of these names, this fork turns
+        into a new interpreter.
     """
     os.setpgid(0, 0)
     with Path(os.devnull).open("rb") as nothing, command.output.open("ab") as output:
@@ -65,17 +82,22 @@ def run(command: Command, path: list[str], own: set[str]) -> None:
     for number in SIGNALS.values():
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    environment = {**command.environment, **{name: str(number) for name, number in command.descriptors.items()}}
+    environment = {
+        **command.environment,
+        **{name: str(number) for name, number in command.descriptors.items()},
+    }
     if _failed or not own.isdisjoint(sys.modules):
         for descriptor in command.descriptors.values():
             os.set_inheritable(descriptor, True)
         os.execve(sys.executable, command.argv, environment)  # noqa: S606 - no shell is needed
 
     sys.argv, sys.path = ["fedcore", *command.arguments], path
-    setproctitle(" ".join(sys.argv))  # first, because it locates its memory by the first environment variable
+    # First, because it locates its memory by the first environment variable.
+    setproctitle(" ".join(sys.argv))
     os.environ.clear()
     os.environ.update(environment)
-    multiprocessing.set_start_method(None, force=True)  # the platform's default, for a task's data loaders
+    # The platform's default, for a task's data loaders.
+    multiprocessing.set_start_method(None, force=True)
     atexit.unregister(os._exit)
     try:
         importlib.import_module(command.module).main()
@@ -84,7 +106,10 @@ def run(command: Command, path: list[str], own: set[str]) -> None:
 
 
 def _shut_down() -> None:
-    """Do what a task may expect at exit. `multiprocessing` skips it, or does it in another order, depending on the Python version."""
+    """Do what a task may expect at exit.
+
+    `multiprocessing` skips it, or does it in another order, depending on the Python version.
+    """
     threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001
     atexit._run_exitfuncs()  # noqa: SLF001
     for file in gc.get_objects():
@@ -94,7 +119,10 @@ def _shut_down() -> None:
 
 
 def _preload(*modules: str) -> None:
-    """Import modules. After a failure, forks turn into new interpreters, which report it themselves."""
+    """Import modules.
+
+    After a failure, forks turn into new interpreters, which report it themselves.
+    """
     for module in modules:
         try:
             with importing():
@@ -103,14 +131,21 @@ def _preload(*modules: str) -> None:
             _failed.append(module)
 
 
-# The server reports the exit codes of its forks, so it must outlive them. It exits when they and the launcher are gone.
+# The server reports the exit codes of its forks, so it must outlive them. It exits when they and
+# the launcher are gone.
 os.setpgid(0, 0)
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-# It has nothing to save. Finalizing PyTorch is slow, and Triton would report frozen objects as leaks (findings/triton-frozen-leaks.sh).
+# It has nothing to save. Finalizing PyTorch is slow, and Triton would report frozen objects as
+# leaks (findings/triton-frozen-leaks.sh).
 atexit.register(os._exit, 0)
-# multiprocessing runs the launcher's main module again in each fork, and runpy warns if that module is among the preloaded ones.
-warnings.filterwarnings("ignore", r".* found in sys\.modules after import of package", RuntimeWarning, "runpy")
-_LIBRARIES: dict[int, tuple[str, ...]] = {number: (name, *_COMPANIONS.get(name, ())) for name, number in SIGNALS.items()}
+# multiprocessing runs the launcher's main module again in each fork, and runpy warns if that module
+# is among the preloaded ones.
+warnings.filterwarnings(
+    "ignore", r".* found in sys\.modules after import of package", RuntimeWarning, "runpy"
+)
+_LIBRARIES: dict[int, tuple[str, ...]] = {
+    number: (name, *_COMPANIONS.get(name, ())) for name, number in SIGNALS.items()
+}
 for _number in _LIBRARIES:
     signal.signal(_number, lambda number, _: _preload(*_LIBRARIES[number]))
 _preload(*os.environ.pop(PRELOAD, "").split())

@@ -1,4 +1,6 @@
-"""Messages on a stream socket between two processes: a JSON object, followed by any number of files."""
+"""Messages on a stream socket between two processes: a JSON object, followed by any number of
+files.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ _MAX_HEAD_BYTES = 2**24
 _MAX_FILE_BYTES = 2**36
 
 
-def send_frame(connection: socket.socket, head: Mapping[str, Any], files: Sequence[Path | memoryview] = ()) -> None:
+def send_frame(
+    connection: socket.socket, head: Mapping[str, Any], files: Sequence[Path | memoryview] = ()
+) -> None:
     """Send a message, whose files are on disk or in memory.
 
     Raises
@@ -23,7 +27,9 @@ def send_frame(connection: socket.socket, head: Mapping[str, Any], files: Sequen
     OSError
         A file cannot be read, or the connection is closed.
     """
-    text = json.dumps([head, [file.stat().st_size if isinstance(file, Path) else file.nbytes for file in files]]).encode()
+    text = json.dumps(
+        [head, [file.stat().st_size if isinstance(file, Path) else file.nbytes for file in files]]
+    ).encode()
     connection.sendall(len(text).to_bytes(_PREFIX_BYTES) + text)
     for file in files:
         if isinstance(file, Path):
@@ -33,8 +39,12 @@ def send_frame(connection: socket.socket, head: Mapping[str, Any], files: Sequen
             connection.sendall(file)
 
 
-def receive_frame(connection: socket.socket, spare: Sequence[bytearray] = ()) -> tuple[dict[str, Any], list[bytearray]]:
-    """Receive a message, where possible in the ``spare`` files of the previous one. Fresh memory takes longer than the transfer.
+def receive_frame(
+    connection: socket.socket, spare: Sequence[bytearray] = ()
+) -> tuple[dict[str, Any], list[bytearray]]:
+    """Receive a message, where possible in the ``spare`` files of the previous one.
+
+    Fresh memory takes longer than the transfer.
 
     Raises
     ------
@@ -44,15 +54,22 @@ def receive_frame(connection: socket.socket, spare: Sequence[bytearray] = ()) ->
     length = int.from_bytes(_receive(connection, _PREFIX_BYTES))
     try:
         head, sizes = json.loads(_receive(connection, length if length <= _MAX_HEAD_BYTES else 0))
-        if not isinstance(head, dict) or not all(isinstance(size, int) and 0 <= size <= _MAX_FILE_BYTES for size in sizes):
+        if not isinstance(head, dict) or not all(
+            isinstance(size, int) and 0 <= size <= _MAX_FILE_BYTES for size in sizes
+        ):
             raise TypeError  # noqa: TRY301 - one message for all cases
     except (ValueError, TypeError):
         raise ConnectionError("the peer sent a malformed message") from None
-    return head, [_receive(connection, size, *spare[position : position + 1]) for position, size in enumerate(sizes)]
+    return head, [
+        _receive(connection, size, *spare[position : position + 1])
+        for position, size in enumerate(sizes)
+    ]
 
 
 def _receive(connection: socket.socket, size: int, spare: bytearray | None = None) -> bytearray:
-    buffer = spare if spare is not None and len(spare) == size and _is_unused(spare) else bytearray(size)
+    buffer = (
+        spare if spare is not None and len(spare) == size and _is_unused(spare) else bytearray(size)
+    )
     with memoryview(buffer) as view:
         received = 0
         while received < size:

@@ -1,7 +1,7 @@
 """Keep a process from writing outside some folders, with Linux's Landlock.
 
-It needs no privileges, and unlike a hook in Python it also covers compiled code, such as that of ``torch.save``. The constants are those of
-``linux/landlock.h``.
+It needs no privileges, and unlike a hook in Python it also covers compiled code, such as that of
+``torch.save``. The constants are those of ``linux/landlock.h``.
 """
 
 from __future__ import annotations
@@ -29,26 +29,40 @@ _RIGHTS_BY_VERSION = {
 def landlock_version() -> int:
     """Return the version of Landlock, or 0 if this system does not have it or does not allow it."""
     try:
-        return _call("syscall", _CREATE_RULESET, 0, 0, _ASK_VERSION) if sys.platform == "linux" else 0
+        return (
+            _call("syscall", _CREATE_RULESET, 0, 0, _ASK_VERSION) if sys.platform == "linux" else 0
+        )
     except OSError:
         return 0
 
 
 def restrict_writes(folders: Iterable[Path]) -> None:
-    """Let this thread, and the threads and processes that it starts, write only below these folders. This cannot be undone.
+    """Let this thread, and the threads and processes that it starts, write only below these
+    folders.
+
+    This cannot be undone.
 
     Raises
     ------
     OSError
         The system has no Landlock, or a folder does not exist.
     """
-    rights = sum(bits for version, bits in _RIGHTS_BY_VERSION.items() if version <= landlock_version())
+    rights = sum(
+        bits for version, bits in _RIGHTS_BY_VERSION.items() if version <= landlock_version()
+    )
     ruleset = _call("syscall", _CREATE_RULESET, struct.pack("=Q", rights), 8, 0)
     try:
         for folder in folders:
             descriptor = os.open(folder, os.O_PATH)
             try:
-                _call("syscall", _ADD_RULE, ruleset, _RULE_PATH_BENEATH, struct.pack("=Qi", rights, descriptor), 0)
+                _call(
+                    "syscall",
+                    _ADD_RULE,
+                    ruleset,
+                    _RULE_PATH_BENEATH,
+                    struct.pack("=Qi", rights, descriptor),
+                    0,
+                )
             finally:
                 os.close(descriptor)
         _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)

@@ -1,8 +1,9 @@
 """Start Python processes, from the fork server of `multiprocessing` or as new interpreters.
 
-Importing FedCore takes a process about a second, and PyTorch five more and 700 MB. The fork server imports both once, and its forks share
-them (`fedcore._util.process.fork_server`). They never share a task: its module may open files or seed random number generators, so each
-process imports it for itself.
+Importing FedCore takes a process about a second, and PyTorch five more and 700 MB. The fork server
+imports both once, and its forks share them (`fedcore._util.process.fork_server`). They never share
+a task: its module may open files or seed random number generators, so each process imports it for
+itself.
 """
 
 from __future__ import annotations
@@ -27,11 +28,17 @@ if TYPE_CHECKING:
 FORK_SERVER = "fedcore._util.process.fork_server"
 PRELOAD = "FEDCORE_PRELOAD"
 """Environment variable with the modules that the fork server imports, separated by spaces."""
-_THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS")
+_THREAD_VARIABLES = (
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+)
 
 
 def limit_threads(environment: MutableMapping[str, str]) -> None:
-    """Limit numerical libraries to one thread, unless configured otherwise, because workers share the cores.
+    """Limit numerical libraries to one thread, unless configured otherwise, because workers share
+    the cores.
 
     Libraries read this at import.
     """
@@ -41,7 +48,10 @@ def limit_threads(environment: MutableMapping[str, str]) -> None:
 
 @contextmanager
 def importing() -> Iterator[None]:
-    """Exclude the imports in the block from garbage collection. They are never freed, and scanning them takes a tenth of the time."""
+    """Exclude the imports in the block from garbage collection.
+
+    They are never freed, and scanning them takes a tenth of the time.
+    """
     gc.disable()
     try:
         yield
@@ -60,11 +70,15 @@ class Command(NamedTuple):
     output: Path | GuardedPath
     """File to which stdout and stderr are appended."""
     descriptors: Mapping[str, int]
-    """File descriptors to pass on, by the environment variable that receives their number in the new process."""
+    """File descriptors to pass on, by the environment variable that receives their number in the
+    new process."""
 
     @property
     def argv(self) -> list[str]:
-        """Command line for a new interpreter. With ``-P``, a file in the current directory cannot shadow a library."""
+        """Command line for a new interpreter.
+
+        With ``-P``, a file in the current directory cannot shadow a library.
+        """
         return [sys.executable, "-P", "-m", self.module, *self.arguments]
 
 
@@ -75,7 +89,8 @@ class Child:
     ----------
     pid : int
     sentinel : int or None
-        File descriptor that becomes readable when a fork exits. None for a new interpreter, whose exit raises SIGCHLD.
+        File descriptor that becomes readable when a fork exits. None for a new interpreter, whose
+        exit raises SIGCHLD.
     """
 
     def __init__(self, process: subprocess.Popen[bytes] | BaseProcess) -> None:
@@ -85,7 +100,9 @@ class Child:
         self.sentinel = None if isinstance(process, subprocess.Popen) else process.sentinel
 
     def wait(self, timeout: float | None = None) -> int | None:
-        """Return the exit code, or -n after signal n; None if the process is still running after ``timeout`` seconds."""
+        """Return the exit code, or -n after signal n; None if the process is still running after
+        ``timeout`` seconds.
+        """
         if isinstance(self._process, subprocess.Popen):
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(timeout)
@@ -94,7 +111,10 @@ class Child:
         return self._process.exitcode
 
     def send(self, number: signal.Signals) -> None:
-        """Send a signal, unless the process has exited. SIGKILL also reaches the processes that it has started, even after its exit."""
+        """Send a signal, unless the process has exited.
+
+        SIGKILL also reaches the processes that it has started, even after its exit.
+        """
         with suppress(ProcessLookupError):
             if self.wait(0) is None:
                 os.kill(self.pid, number)
@@ -109,8 +129,9 @@ class Launcher:
     Parameters
     ----------
     preload : sequence of str
-        Modules for the fork server, which starts importing them in the background. If empty, every process is a new interpreter. Forks
-        import the main module again, so use this in FedCore's commands only, and not in a user's script.
+        Modules for the fork server, which starts importing them in the background. If empty, every
+        process is a new interpreter. Forks import the main module again, so use this in FedCore's
+        commands only, and not in a user's script.
     """
 
     def __init__(self, preload: Sequence[str] = ()) -> None:
@@ -118,19 +139,27 @@ class Launcher:
         self._own: set[str] = set()
 
     def keep_visible(self, folder: Path) -> None:
-        """Use new interpreters if the fork server has imported a module that would shadow one in this folder."""
+        """Use new interpreters if the fork server has imported a module that would shadow one in
+        this folder.
+        """
         self._own |= {module.name for module in pkgutil.iter_modules([folder])} - {"fedcore"}
 
     def start(self, command: Command) -> Child:
-        """Start a process without input and with unbuffered output, in its own process group, so that Ctrl-C does not reach it."""
+        """Start a process without input and with unbuffered output, in its own process group, so
+        that Ctrl-C does not reach it.
+        """
         environment = {**command.environment, "PYTHONUNBUFFERED": "1"}
         if self._forks:
             import multiprocessing
 
-            descriptors = {name: _SentDescriptor(number) for name, number in command.descriptors.items()}
+            descriptors = {
+                name: _SentDescriptor(number) for name, number in command.descriptors.items()
+            }
             command = command._replace(environment=environment, descriptors=descriptors)
             path = sys.path if sys.flags.safe_path else sys.path[1:]
-            fork = multiprocessing.get_context("forkserver").Process(target=_run_in_fork, args=(command, path, self._own))
+            fork = multiprocessing.get_context("forkserver").Process(
+                target=_run_in_fork, args=(command, path, self._own)
+            )
             fork.start()
             return Child(fork)
         environment |= {name: str(number) for name, number in command.descriptors.items()}
@@ -150,11 +179,13 @@ class Launcher:
 
 def _start_fork_server(preload: Sequence[str]) -> bool:
     """Start the fork server without waiting for it, and return whether that was possible."""
-    if sys.platform == "darwin":  # system libraries, which numpy and setproctitle use there, crash in a fork
+    # System libraries, which numpy and setproctitle use there, crash in a fork.
+    if sys.platform == "darwin":
         return False
     from multiprocessing import forkserver
 
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:  # or the server's socket would take the number of a closed stream
+    # Or the server's socket would take the number of a closed stream.
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
     added = {PRELOAD: " ".join(preload), "PYTHONSAFEPATH": "1", "PYTHONUNBUFFERED": "1"}
@@ -174,7 +205,10 @@ def _start_fork_server(preload: Sequence[str]) -> bool:
 
 
 def _stop_fork_server() -> None:
-    """Kill the fork server, which may still be importing. Waiting for it adds the resource usage of all forks to this process's."""
+    """Kill the fork server, which may still be importing.
+
+    Waiting for it adds the resource usage of all forks to this process's.
+    """
     import psutil
 
     for child in psutil.Process().children():
@@ -185,7 +219,9 @@ def _stop_fork_server() -> None:
 
 
 class _SentDescriptor(int):
-    """A file descriptor that `multiprocessing` duplicates into the fork, where it has another number."""
+    """A file descriptor that `multiprocessing` duplicates into the fork, where it has another
+    number.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
         from multiprocessing.reduction import DupFd
@@ -198,14 +234,19 @@ def _received(duplicate: Any) -> int:
 
 
 def _run_in_fork(command: Command, path: list[str], own: set[str]) -> None:
-    sys.modules[FORK_SERVER].run(command, path, own)  # importing it here would make this process a server
+    # Importing it here would make this process a server.
+    sys.modules[FORK_SERVER].run(command, path, own)
 
 
 def share_with_later_processes(library: str) -> None:
-    """Make the fork server import one of the `shareable_libraries` before it starts its next process."""
+    """Make the fork server import one of the `shareable_libraries` before it starts its next
+    process.
+    """
     os.kill(os.getppid(), sys.modules[FORK_SERVER].SIGNALS[library])
 
 
 def shareable_libraries() -> list[str]:
-    """Return the libraries that this process's fork server could still import; none if this is a new interpreter."""
+    """Return the libraries that this process's fork server could still import; none if this is a
+    new interpreter.
+    """
     return sys.modules[FORK_SERVER].shareable() if FORK_SERVER in sys.modules else []

@@ -1,7 +1,8 @@
 """Write log events to stderr, one line each.
 
-A line is ``HH:MM:SS event key=value ...``, or a JSON object with ``FEDCORE_LOG_FORMAT=json``. ``FEDCORE_LOG_LEVEL`` is the lowest level
-that is written: debug, info, warning or error. The standard library's logging is left to the libraries that tasks use.
+A line is ``HH:MM:SS event key=value ...``, or a JSON object with ``FEDCORE_LOG_FORMAT=json``.
+``FEDCORE_LOG_LEVEL`` is the lowest level that is written: debug, info, warning or error. The
+standard library's logging is left to the libraries that tasks use.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ _ALL_OF = 64
 
 
 def log_repeated(event: str, worker: str, **fields: Any) -> None:
-    """Log an event that a worker can trigger at will: the first 64 of each kind, then increasingly rarely, with a count."""
+    """Log an event that a worker can trigger at will: the first 64 of each kind, then increasingly
+    rarely, with a count.
+    """
     _repeats[event, worker] += 1
     times = _repeats[event, worker]
     if times <= _ALL_OF or times.bit_count() == 1:
@@ -62,8 +65,20 @@ def _json_wanted() -> bool:
 def _line(event: str, fields: dict[str, Any]) -> str:
     if _json_wanted():
         stamp = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        return json.dumps({"time": stamp, "event": event, **fields}, default=str, ensure_ascii=False) + "\n"
-    return " ".join([time.strftime("%H:%M:%S"), event, *(f"{key}={_text(value)}" for key, value in fields.items())]) + "\n"
+        return (
+            json.dumps({"time": stamp, "event": event, **fields}, default=str, ensure_ascii=False)
+            + "\n"
+        )
+    return (
+        " ".join(
+            [
+                time.strftime("%H:%M:%S"),
+                event,
+                *(f"{key}={_text(value)}" for key, value in fields.items()),
+            ]
+        )
+        + "\n"
+    )
 
 
 def _text(value: Any) -> str:
@@ -76,7 +91,8 @@ def _text(value: Any) -> str:
 
 
 def _write(text: str) -> None:
-    # One call per line, so that lines of several threads do not mix. A closed stderr must not stop a worker.
+    # One call per line, so that lines of several threads do not mix. A closed stderr must not stop
+    # a worker.
     try:
         sys.stderr.write(text)
         sys.stderr.flush()

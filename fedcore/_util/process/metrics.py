@@ -1,4 +1,6 @@
-"""Define Prometheus metrics as data, so that processes, documentation, dashboards and tests use the same names, labels and buckets."""
+"""Define Prometheus metrics as data, so that processes, documentation, dashboards and tests use the
+same names, labels and buckets.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,31 @@ if TYPE_CHECKING:
 
     from prometheus_client import CollectorRegistry
 
-ROUNDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 20, 30, 45, 60, 90, 120, 180, 300, 600, 1800, 3600)
-"""Buckets for rounds and round trips, in seconds. They are the same for all jobs, so that histograms can be added."""
+ROUNDS = (
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1,
+    2.5,
+    5,
+    10,
+    20,
+    30,
+    45,
+    60,
+    90,
+    120,
+    180,
+    300,
+    600,
+    1800,
+    3600,
+)
+"""Buckets for rounds and round trips, in seconds. They are the same for all jobs, so that
+histograms can be added."""
 OPERATIONS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 """Buckets for short operations, in seconds."""
 EPOCHS = (0.05, 0.1, 0.25, 0.5, 1, 2, 4, 8, 16, 32, 64)
@@ -35,13 +60,16 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """A label and its possible values. The values are empty if they are not known in advance, as with worker names."""
+    """A label and its possible values.
+
+    The values are empty if they are not known in advance, as with worker names.
+    """
 
     name: str
     values: tuple[str, ...] = ()
     initial: tuple[str, ...] | None = None
-    """Values whose series are initialized at startup (default: all), because ``rate()`` misses the first event of a series that does not
-    start at 0.
+    """Values whose series are initialized at startup (default: all), because ``rate()`` misses the
+    first event of a series that does not start at 0.
     """
 
     @property
@@ -84,9 +112,13 @@ def gauge(name: str, help_text: str, *labels: Label) -> MetricDefinition:
     return MetricDefinition(name, Kind.GAUGE, help_text, labels)
 
 
-def histogram(name: str, help_text: str, buckets: Sequence[float], *labels: Label) -> MetricDefinition:
+def histogram(
+    name: str, help_text: str, buckets: Sequence[float], *labels: Label
+) -> MetricDefinition:
     """Define a histogram."""
-    return MetricDefinition(name, Kind.HISTOGRAM, help_text, labels, tuple(float(bound) for bound in buckets))
+    return MetricDefinition(
+        name, Kind.HISTOGRAM, help_text, labels, tuple(float(bound) for bound in buckets)
+    )
 
 
 BUILD_INFO = gauge(
@@ -136,7 +168,9 @@ def build(catalogue: Iterable[MetricDefinition], registry: CollectorRegistry) ->
     return Collectors({metric: _collector(metric, registry) for metric in catalogue})
 
 
-def _collector(metric: MetricDefinition, registry: CollectorRegistry) -> Counter | Gauge | Histogram:
+def _collector(
+    metric: MetricDefinition, registry: CollectorRegistry
+) -> Counter | Gauge | Histogram:
     made: Counter | Gauge | Histogram
     match metric.kind:
         case Kind.COUNTER:
@@ -144,7 +178,13 @@ def _collector(metric: MetricDefinition, registry: CollectorRegistry) -> Counter
         case Kind.GAUGE:
             made = Gauge(metric.name, metric.help, metric.label_names, registry=registry)
         case Kind.HISTOGRAM:
-            made = Histogram(metric.name, metric.help, metric.label_names, registry=registry, buckets=metric.buckets)
+            made = Histogram(
+                metric.name,
+                metric.help,
+                metric.label_names,
+                registry=registry,
+                buckets=metric.buckets,
+            )
     if metric.labels:
         for values in product(*(label.from_start for label in metric.labels)):
             made.labels(*values)
@@ -161,16 +201,26 @@ def families(
     Parameters
     ----------
     catalogue : iterable of MetricDefinition
-        All metrics, in the order of the output. A metric without series has only its help text there.
+        All metrics, in the order of the output. A metric without series has only its help text
+        there.
     series : iterable of (MetricDefinition, values of its labels, value)
         Current values.
     labels : mapping, optional
         Labels to add to all series.
     """
-    found = {metric: Family(metric.name.removesuffix("_total"), metric.help, metric.kind) for metric in catalogue}
+    found = {
+        metric: Family(metric.name.removesuffix("_total"), metric.help, metric.kind)
+        for metric in catalogue
+    }
     names = {metric: metric.label_names for metric in found}
     for metric, values, value in series:
-        found[metric].samples.append(Sample(metric.name, {**(labels or {}), **dict(zip(names[metric], values, strict=True))}, value))
+        found[metric].samples.append(
+            Sample(
+                metric.name,
+                {**(labels or {}), **dict(zip(names[metric], values, strict=True))},
+                value,
+            )
+        )
     yield from found.values()
 
 
@@ -184,5 +234,8 @@ class Labelled(Collector):
     def collect(self) -> Iterator[Family]:
         """Yield the metrics with the labels added."""
         for family in self._inner.collect():
-            family.samples = [sample._replace(labels={**self._labels, **sample.labels}) for sample in family.samples]
+            family.samples = [
+                sample._replace(labels={**self._labels, **sample.labels})
+                for sample in family.samples
+            ]
             yield family

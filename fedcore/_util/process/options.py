@@ -1,7 +1,7 @@
 """Options of a process, from flags, from ``FEDCORE_*`` variables, or defaults.
 
-A field ``x`` of a subclass is the flag ``--x`` and the variable ``FEDCORE_X``. Its docstring is the text in ``--help``
-(`fedcore.cli.process_command`).
+A field ``x`` of a subclass is the flag ``--x`` and the variable ``FEDCORE_X``. Its docstring is the
+text in ``--help`` (`fedcore.cli.process_command`).
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ class ProcessOptions(BaseModel):
 
     @classmethod
     def read(cls, environment: Mapping[str, str], given: Mapping[str, Any] | None = None) -> Self:
-        """Build the options from given values and, where they are missing or None, from the environment.
+        """Build the options from given values and, where they are missing or None, from the
+        environment.
 
         Raises
         ------
@@ -80,4 +81,8 @@ class ProcessOptions(BaseModel):
         name = f"{cls.flag(field)} (or {cls.variable(field)})"
         if item["type"] == "missing":
             return f"{name} is required"
-        return f"{name}: {message}" if item["type"] == "value_error" else f"{name}: {message}, got {item['input']!r}"
+        return (
+            f"{name}: {message}"
+            if item["type"] == "value_error"
+            else f"{name}: {message}, got {item['input']!r}"
+        )

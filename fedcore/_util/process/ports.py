@@ -16,7 +16,10 @@ class PortInUseError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Reserved:
-    """A port that no other run on this machine can take while ``claim`` is open. The coordinator binds it at each start."""
+    """A port that no other run on this machine can take while ``claim`` is open.
+
+    The coordinator binds it at each start.
+    """
 
     port: int
     claim: socket.socket
@@ -37,7 +40,10 @@ def reserve(requested: int | None, usual: int) -> Reserved:
     if requested:
         reserved = _try(requested)
         if reserved is None:
-            raise PortInUseError(f"port {requested} on {LOOPBACK} is in use; choose another, or leave out the option to use a free one")
+            raise PortInUseError(
+                f"port {requested} on {LOOPBACK} is in use; choose another, or leave out the "
+                "option to use a free one"
+            )
         return reserved
     reserved = _try(usual) if requested is None else None
     while reserved is None:
@@ -49,8 +55,8 @@ def reserve(requested: int | None, usual: int) -> Reserved:
 
 
 def _try(port: int) -> Reserved | None:
-    # While the coordinator is not running, for example between two attempts, the UDP port of the same number tells other runs that the
-    # port is taken. It is released when this process ends.
+    # While the coordinator is not running, for example between two attempts, the UDP port of the
+    # same number tells other runs that the port is taken. It is released when this process ends.
     claim = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
         claim.bind((LOOPBACK, port))

@@ -1,4 +1,7 @@
-"""The interface of a codec. The base class sends an update as the safetensors file of its weights."""
+"""The interface of a codec.
+
+The base class sends an update as the safetensors file of its weights.
+"""
 
 from __future__ import annotations
 
@@ -35,28 +38,36 @@ class Validator(Protocol):
 
 
 class SealedUpdate:
-    """An encoded update that has no bytes to upload. Only the `fedcore.client.protection.Protection` of its codec can produce them."""
+    """An encoded update that has no bytes to upload.
+
+    Only the `fedcore.client.protection.Protection` of its codec can produce them.
+    """
 
 
 class Codec:
     """Encodes an update on the client, and decodes it on the coordinator.
 
     A codec that compresses overrides `name`, `encode`, `size` and `decoder`, and is listed in
-    `fedcore.aggregation.codecs.registry.COMPRESSING`. Workers and simulations then use it. An additive codec overrides `validator`
-    instead of `decoder`.
+    `fedcore.aggregation.codecs.registry.COMPRESSING`. Workers and simulations then use it. An
+    additive codec overrides `validator` instead of `decoder`.
     """
 
     name = "weights"
     """Its value of ``transport.upload``."""
     additive = False
-    """Whether encoded updates are summed without being decoded, so that the coordinator never has their weights."""
+    """Whether encoded updates are summed without being decoded, so that the coordinator never has
+    their weights."""
     stored_as: type[UpdateFile] = UpdateFile
     """How the aggregation is to read an upload."""
 
     @property
     def option(self) -> Option:
         """What the codec needs from a job, and what it rules out."""
-        return Option("transport.upload", (self.name,), {Capability.EACH_UPDATE, *([Capability.DELTA] if self.compresses else [])})
+        return Option(
+            "transport.upload",
+            (self.name,),
+            {Capability.EACH_UPDATE, *([Capability.DELTA] if self.compresses else [])},
+        )
 
     @property
     def compresses(self) -> bool:
@@ -64,7 +75,10 @@ class Codec:
         return self.name != Codec.name and not self.additive
 
     def encode(self, update: Update) -> memoryview | SealedUpdate | Rejected:
-        """Return the body of the upload, or the check that the update fails. A rejection must quote no value of the update."""
+        """Return the body of the upload, or the check that the update fails.
+
+        A rejection must quote no value of the update.
+        """
         return update.weights.body
 
     def size(self, layout: Layout) -> int:
@@ -72,12 +86,20 @@ class Codec:
         return layout.file_bytes
 
     def decoder(self, base: BaseVersion) -> Decoder | None:  # noqa: ARG002 - for subclasses
-        """Return a decoder for one update of this global model; None if uploads are stored as they arrive."""
+        """Return a decoder for one update of this global model; None if uploads are stored as they
+        arrive.
+        """
         return None
 
-    def validator(self, base: BaseVersion | None, size_bytes: int, max_norm: float | None, *, any_length: bool) -> Validator:
-        """Return a validator for one stored upload of ``size_bytes``; see `UpdateValidator` for the parameters."""
-        return UpdateValidator(base, size_bytes=size_bytes, max_norm=max_norm, any_length=any_length)
+    def validator(
+        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None, *, any_length: bool
+    ) -> Validator:
+        """Return a validator for one stored upload of ``size_bytes``; see `UpdateValidator` for the
+        parameters.
+        """
+        return UpdateValidator(
+            base, size_bytes=size_bytes, max_norm=max_norm, any_length=any_length
+        )
 
 
 PLAIN = Codec()

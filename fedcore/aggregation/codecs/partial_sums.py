@@ -1,4 +1,6 @@
-"""The uploads of a simulation: each is the exact sum of many clients' updates (`fedcore.aggregation.partial_sum`)."""
+"""The uploads of a simulation: each is the exact sum of many clients' updates
+(`fedcore.aggregation.partial_sum`).
+"""
 
 from __future__ import annotations
 
@@ -13,11 +15,15 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.safetensors_header import Layout
 
 _MAX_GROWTH = 1024
-"""Size of an exact sum relative to its model. It is far above that of the widest sums, and only stops endless uploads."""
+"""Size of an exact sum relative to its model. It is far above that of the widest sums, and only
+stops endless uploads."""
 
 
 class PartialSums(Codec):
-    """The coordinator's side. The worker has already validated and transformed each client's update."""
+    """The coordinator's side.
+
+    The worker has already validated and transformed each client's update.
+    """
 
     additive = True
     stored_as = PartialSum
@@ -26,7 +32,12 @@ class PartialSums(Codec):
         """Return an upper bound, because the size depends on the values."""
         return _MAX_GROWTH * layout.file_bytes + 2**24
 
-    def validator(self, base: BaseVersion | None, size_bytes: int, max_norm: float | None, *, any_length: bool) -> UpdateValidator:
-        """Check only the file's format. Its tensors differ from those of the model, and are checked when they are merged."""
+    def validator(
+        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None, *, any_length: bool
+    ) -> UpdateValidator:
+        """Check only the file's format.
+
+        Its tensors differ from those of the model, and are checked when they are merged.
+        """
         del base, max_norm, any_length
         return UpdateValidator(size_bytes=size_bytes)

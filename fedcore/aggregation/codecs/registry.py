@@ -10,8 +10,11 @@ from fedcore.aggregation.codecs.quantization import Quantization
 if TYPE_CHECKING:
     from fedcore.aggregation.codecs.codec import Codec
 
-COMPRESSING: dict[str, Codec] = {codec.name: codec for codec in (Quantization("bfloat16"), Quantization("int8"))}
-"""The codecs that the coordinator decodes, by name. A worker that does not implement one may send plain weights instead."""
+COMPRESSING: dict[str, Codec] = {
+    codec.name: codec for codec in (Quantization("bfloat16"), Quantization("int8"))
+}
+"""The codecs that the coordinator decodes, by name. A worker that does not implement one may send
+plain weights instead."""
 
 CODEC_OPTIONS = [codec.option for codec in (PLAIN, *COMPRESSING.values())]
 """What these values of ``transport.upload`` need. The others belong to secure aggregation."""

@@ -1,7 +1,9 @@
-"""The dtypes that can be averaged, and the exponent range of each block of values, which exact sums need.
+"""The dtypes that can be averaged, and the exponent range of each block of values, which exact sums
+need.
 
-Values are handled as integers, because NaN would disturb comparisons. Without their sign bit, IEEE 754 numbers are ordered like the
-integers with the same bits, and infinity and NaN come after all finite numbers.
+Values are handled as integers, because NaN would disturb comparisons. Without their sign bit, IEEE
+754 numbers are ordered like the integers with the same bits, and infinity and NaN come after all
+finite numbers.
 """
 
 from __future__ import annotations
@@ -26,15 +28,18 @@ if TYPE_CHECKING:
 
 
 Raw: TypeAlias = "NDArray[Any]"
-"""One-dimensional array with the bits of values, as unsigned integers: of dtype `Dtype.unsigned`."""
+"""One-dimensional array with the bits of values, as unsigned integers: of dtype
+`Dtype.unsigned`."""
 Exponents: TypeAlias = "NDArray[np.int16]"
-"""The exponent range of each block of a tensor, as rows (low, high) of an array of shape (2, blocks). A block's values are multiples of
-2**low, and smaller than 2**high in magnitude.
+"""The exponent range of each block of a tensor, as rows (low, high) of an array of shape (2,
+blocks). A block's values are multiples of 2**low, and smaller than 2**high in magnitude.
 
-A block of zeros has low = `NO_EXPONENT` and high = -`NO_EXPONENT`; one with infinity or NaN has high = `NO_EXPONENT`.
+A block of zeros has low = `NO_EXPONENT` and high = -`NO_EXPONENT`; one with infinity or NaN has
+high = `NO_EXPONENT`.
 """
 BLOCK_VALUES = 64
-"""Number of consecutive values whose sums share a unit. With 256, a block's range of magnitudes would exceed 64 bits more often."""
+"""Number of consecutive values whose sums share a unit. With 256, a block's range of magnitudes
+would exceed 64 bits more often."""
 NO_EXPONENT = 2047
 _OF_ZEROS = np.array([[NO_EXPONENT], [-NO_EXPONENT]], np.int16)
 
@@ -98,19 +103,25 @@ class Dtype:
         return (self.infinity >> self.mantissa_bits) // 2
 
     def magnitudes(self, raw: Raw) -> Any:
-        """Return the magnitudes of ``raw``, with the same shape and unsigned dtype: as bits for floats, and as values for integers."""
+        """Return the magnitudes of ``raw``, with the same shape and unsigned dtype: as bits for
+        floats, and as values for integers.
+        """
         if self.kind is DtypeKind.FLOAT:
             return raw & raw.dtype.type(self.sign - 1)
         return np.abs(raw.view(self.native)).view(raw.dtype)
 
     def exponents(self, values: int) -> Exponents:
-        """Return the exponents of an all-zero tensor with this many values, as int16 of shape (2, blocks)."""
+        """Return the exponents of an all-zero tensor with this many values, as int16 of shape (2,
+        blocks).
+        """
         return _OF_ZEROS.repeat(-(-values // BLOCK_VALUES), axis=1)
 
     def include(self, raw: Raw, start: int, exponents: Exponents) -> Exponents:
-        """Update a tensor's exponents with the values from index ``start``, and return a view of the affected blocks.
+        """Update a tensor's exponents with the values from index ``start``, and return a view of
+        the affected blocks.
 
-        ``raw`` holds the values' bits, of shape (n,). ``exponents`` is int16, of shape (2, blocks), and is updated in place.
+        ``raw`` holds the values' bits, of shape (n,). ``exponents`` is int16, of shape (2, blocks),
+        and is updated in place.
         """
         block, offset = divmod(start, BLOCK_VALUES)
         first = BLOCK_VALUES - offset
@@ -122,29 +133,48 @@ class Dtype:
         magnitudes, one = self.magnitudes(raw), raw.dtype.type(1)
         maximum = np.maximum.reduceat(magnitudes, starts)
         if self.kind is DtypeKind.FLOAT:
-            minimum = np.minimum.reduceat(magnitudes - one, starts) + one  # 0 - 1 is the largest number, so zeros do not count
-            low, high = (np.maximum(extreme >> self.mantissa_bits, one).astype(np.int16) - self.bias for extreme in (minimum, maximum))
+            # 0 - 1 is the largest number, so zeros do not count
+            minimum = np.minimum.reduceat(magnitudes - one, starts) + one
+            low, high = (
+                np.maximum(extreme >> self.mantissa_bits, one).astype(np.int16) - self.bias
+                for extreme in (minimum, maximum)
+            )
             low -= self.mantissa_bits
             high = np.where(maximum >= self.infinity, NO_EXPONENT, high + 1)
         else:
             low, high = np.zeros(maximum.size, np.int16), np.frexp(maximum.astype(np.float64))[1]
-        np.minimum(own[0], np.where(maximum == 0, NO_EXPONENT, low), out=own[0], casting="same_kind")
-        np.maximum(own[1], np.where(maximum == 0, -NO_EXPONENT, high), out=own[1], casting="same_kind")
+        np.minimum(
+            own[0], np.where(maximum == 0, NO_EXPONENT, low), out=own[0], casting="same_kind"
+        )
+        np.maximum(
+            own[1], np.where(maximum == 0, -NO_EXPONENT, high), out=own[1], casting="same_kind"
+        )
         return own
 
     def not_finite(self, raw: Raw) -> Any:
-        """Return a bool array with the shape of ``raw`` that marks infinity and NaN. Only floats can be either."""
+        """Return a bool array with the shape of ``raw`` that marks infinity and NaN.
+
+        Only floats can be either.
+        """
         return self.magnitudes(raw) >= raw.dtype.type(self.infinity)
 
     def doubles(self, raw: Raw) -> list[NDArray[np.float64]]:
-        """Return float64 arrays with the shape of ``raw`` whose sum is exactly the values: two for 64-bit integers, otherwise one."""
+        """Return float64 arrays with the shape of ``raw`` whose sum is exactly the values: two for
+        64-bit integers, otherwise one.
+        """
         values = raw.view(self.native)
         if self.kind is DtypeKind.INTEGER and self.size == 8:
-            return [(values >> 32).astype(np.float64) * 2.0**32, (raw & raw.dtype.type(2**32 - 1)).astype(np.float64)]
+            return [
+                (values >> 32).astype(np.float64) * 2.0**32,
+                (raw & raw.dtype.type(2**32 - 1)).astype(np.float64),
+            ]
         return [values.astype(np.float64)]
 
     def subtract(self, new: Raw, old: Raw) -> NDArray[np.float64]:
-        """Return ``new - old`` as a new float64 array of their common shape. Equal bits give 0, even for infinity and NaN."""
+        """Return ``new - old`` as a new float64 array of their common shape.
+
+        Equal bits give 0, even for infinity and NaN.
+        """
         before, change = (reduce(np.add, self.doubles(values)) for values in (old, new))
         with np.errstate(invalid="ignore", over="ignore"):
             change -= before
@@ -152,9 +182,14 @@ class Dtype:
         return change
 
     def store(self, values: NDArray[Any], out: Raw) -> None:
-        """Round float64 values half to even and write their bits to ``out``, which has the same shape. Integers are only converted."""
+        """Round float64 values half to even and write their bits to ``out``, which has the same
+        shape.
+
+        Integers are only converted.
+        """
         if self.code == "BF16":
-            values = values.astype(np.float32)  # as PyTorch does; explicit, so that results do not depend on the version of ml_dtypes
+            # As PyTorch does; explicit, so that results do not depend on the version of ml_dtypes.
+            values = values.astype(np.float32)
         np.copyto(out.view(self.native), values, casting="unsafe")
 
 
@@ -165,7 +200,24 @@ def _describe(code: str) -> Dtype:
     return Dtype(code, DtypeKind.FLOAT, dtype, int(ml_dtypes.finfo(dtype).nmant))  # type: ignore[no-untyped-call]
 
 
-DTYPES = {code: _describe(code) for code in ("F32", "F16", "BF16", "F64", "I8", "I16", "I32", "I64", "U8", "U16", "U32", "U64", "BOOL")}
+DTYPES = {
+    code: _describe(code)
+    for code in (
+        "F32",
+        "F16",
+        "BF16",
+        "F64",
+        "I8",
+        "I16",
+        "I32",
+        "I64",
+        "U8",
+        "U16",
+        "U32",
+        "U64",
+        "BOOL",
+    )
+}
 """The supported dtypes, by their name in safetensors."""
 
 
@@ -181,16 +233,21 @@ def dtype_of(tensor: Tensor) -> Dtype:
         return DTYPES[tensor.dtype]
     except KeyError:
         raise UnsupportedTensorError(
-            f"tensor {tensor.name!r} has dtype {tensor.dtype}, which cannot be averaged; use one of {', '.join(DTYPES)}"
+            f"tensor {tensor.name!r} has dtype {tensor.dtype}, which cannot be averaged; use one "
+            f"of {', '.join(DTYPES)}"
         ) from None
 
 
 def view_values(layout: Layout, file: memoryview, tensor: Tensor, start: int, count: int) -> Raw:
-    """Return a view of ``count`` values from index ``start`` of the same-named tensor in a complete file with this layout.
+    """Return a view of ``count`` values from index ``start`` of the same-named tensor in a complete
+    file with this layout.
 
     The result holds the values' bits as unsigned integers of shape (count,).
     """
-    dtype, offset = dtype_of(tensor), layout.header_bytes + layout.tensors[layout.indices[tensor.name]].offset
+    dtype, offset = (
+        dtype_of(tensor),
+        layout.header_bytes + layout.tensors[layout.indices[tensor.name]].offset,
+    )
     note_read(file, count * dtype.size)
     return np.frombuffer(file, dtype.unsigned, count, offset + start * dtype.size)
 

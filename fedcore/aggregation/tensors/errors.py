@@ -2,7 +2,7 @@
 
 Exception
 ├── WeightsFormatError          a downloaded model cannot be read
-├── WeightsMismatchError        a task returned tensors whose names, dtypes or shapes differ from its input
+├── WeightsMismatchError        a task returned other names, dtypes or shapes than it was given
 └── ValueError
     ├── InvalidHeaderError      the bytes do not start with a valid safetensors header
     ├── UnsupportedTensorError  no mean is defined for a tensor's dtype
@@ -15,7 +15,10 @@ from __future__ import annotations
 
 
 class InvalidHeaderError(ValueError):
-    """The bytes do not start with a valid safetensors header. The message names the tensor at fault, if there is one."""
+    """The bytes do not start with a valid safetensors header.
+
+    The message names the tensor at fault, if there is one.
+    """
 
 
 class UnsupportedTensorError(ValueError):
@@ -23,7 +26,10 @@ class UnsupportedTensorError(ValueError):
 
 
 class UpdateRefusedError(ValueError):
-    """The update does not match the global model, has a value out of range, or is one too many. None of it was added."""
+    """The update does not match the global model, has a value out of range, or is one too many.
+
+    None of it was added.
+    """
 
 
 class NoUpdatesError(ValueError):
@@ -31,7 +37,9 @@ class NoUpdatesError(ValueError):
 
 
 class InvalidResultError(ValueError):
-    """Every update is valid, but their aggregate is not: a sum overflows its dtype, or the header is too long."""
+    """Every update is valid, but their aggregate is not: a sum overflows its dtype, or the header
+    is too long.
+    """
 
 
 class WeightsFormatError(Exception):

@@ -8,7 +8,11 @@ from typing import TYPE_CHECKING, TypeAlias
 import numpy as np
 
 from fedcore.aggregation.tensors.dtypes import dtype_of
-from fedcore.aggregation.tensors.errors import InvalidHeaderError, InvalidResultError, UpdateRefusedError
+from fedcore.aggregation.tensors.errors import (
+    InvalidHeaderError,
+    InvalidResultError,
+    UpdateRefusedError,
+)
 from fedcore.aggregation.tensors.safetensors_header import Layout
 from fedcore.aggregation.tensors.validation import Checked, ReadAt, read_exactly
 
@@ -55,7 +59,8 @@ class StoredFile:
     memory: memoryview | None = field(default=None, kw_only=True)
 
     def read(self, index: int, start: int, buffer: memoryview) -> None:
-        """Fill ``buffer`` with the bytes of the tensor at ``index``, beginning at its byte ``start``.
+        """Fill ``buffer`` with the bytes of the tensor at ``index``, beginning at its byte
+        ``start``.
 
         Raises
         ------
@@ -65,10 +70,11 @@ class StoredFile:
         read_exactly(self.readinto_at, self._offset(index) + start, buffer)
 
     def values(self, index: int, start: int, buffer: Raw) -> Raw:
-        """Return as many values as ``buffer`` holds, beginning at byte ``start`` of the tensor at ``index``.
+        """Return as many values as ``buffer`` holds, beginning at byte ``start`` of the tensor at
+        ``index``.
 
-        They are read into ``buffer``, or returned as a view of `memory`. Either way, the result has the shape (n,) and unsigned dtype of
-        ``buffer``.
+        They are read into ``buffer``, or returned as a view of `memory`. Either way, the result has
+        the shape (n,) and unsigned dtype of ``buffer``.
 
         Raises
         ------
@@ -114,20 +120,26 @@ class UpdateFile(StoredFile):
     index: int
 
     def check_layout(self, base: Layout) -> None:
-        """Raise `UpdateRefusedError` if the tensors do not match the global model; see `Layout.differs_from`."""
+        """Raise `UpdateRefusedError` if the tensors do not match the global model; see
+        `Layout.differs_from`.
+        """
         if problem := self.checked.layout.differs_from(base):
             raise UpdateRefusedError(f"update of {self.worker}: {problem}")
 
 
 @dataclass(frozen=True)
 class PartialSum(UpdateFile):
-    """The exact sum of several updates, see `fedcore.aggregation.partial_sum`. Its own ``samples`` and ``index`` are not used."""
+    """The exact sum of several updates, see `fedcore.aggregation.partial_sum`.
+
+    Its own ``samples`` and ``index`` are not used.
+    """
 
 
 class VersionWriter:
     """Writes a global model: the header, then the values piece by piece.
 
-    It also computes the `Checked` result that validating the file would give, so the file need not be read again.
+    It also computes the `Checked` result that validating the file would give, so the file need not
+    be read again.
 
     Parameters
     ----------
@@ -150,12 +162,16 @@ class VersionWriter:
         except InvalidHeaderError as error:
             raise InvalidResultError(f"the new global model cannot be stored: {error}") from error
         self._dtypes = [dtype_of(tensor) for tensor in self.layout.tensors]
-        self._exponents = tuple(dtype.exponents(tensor.values) for dtype, tensor in zip(self._dtypes, self.layout.tensors, strict=True))
+        self._exponents = tuple(
+            dtype.exponents(tensor.values)
+            for dtype, tensor in zip(self._dtypes, self.layout.tensors, strict=True)
+        )
         self._index, self._start = 0, 0
         write(memoryview(header))
 
     def append(self, index: int, raw: Raw) -> None:
-        """Write the next values of the tensor at ``index``, given as unsigned integer bits of shape (n,).
+        """Write the next values of the tensor at ``index``, given as unsigned integer bits of shape
+        (n,).
 
         Tensors and their values must be written in order.
         """
@@ -178,9 +194,14 @@ def has_half_precision(layout: Layout) -> bool:
 
 
 def write_widened(source: StoredFile, write: Write) -> Checked:
-    """Copy a model with its half-precision tensors as float32, and return the result that validating the copy would give."""
+    """Copy a model with its half-precision tensors as float32, and return the result that
+    validating the copy would give.
+    """
     layout = source.checked.layout
-    tensors = [replace(tensor, dtype="F32") if tensor.dtype in _HALF_PRECISION else tensor for tensor in layout.tensors]
+    tensors = [
+        replace(tensor, dtype="F32") if tensor.dtype in _HALF_PRECISION else tensor
+        for tensor in layout.tensors
+    ]
     writer = VersionWriter(layout.replaced(tensors), write)
     for index, (old, new) in enumerate(zip(layout.tensors, tensors, strict=True)):
         dtype, wide = dtype_of(old), dtype_of(new)

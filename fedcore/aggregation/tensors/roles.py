@@ -1,7 +1,9 @@
-"""Tensor roles. The initial weights declare them in their safetensors metadata, and every global model repeats them.
+"""Tensor roles.
 
-The tensors of a model are all averaged in the same way, but norms and server optimizers apply only to trained tensors. Counters and
-BatchNorm statistics must be neither clipped nor accelerated.
+The initial weights declare them in their safetensors metadata, and every global model repeats them.
+
+The tensors of a model are all averaged in the same way, but norms and server optimizers apply only
+to trained tensors. Counters and BatchNorm statistics must be neither clipped nor accelerated.
 """
 
 from __future__ import annotations
@@ -15,7 +17,8 @@ if TYPE_CHECKING:
 
 
 ROLES_KEY = "fedcore.roles"
-"""Key in ``__metadata__``. The value is a JSON object with the role of each tensor that is not trained."""
+"""Key in ``__metadata__``. The value is a JSON object with the role of each tensor that is not
+trained."""
 
 
 class TensorRole(StrEnum):
@@ -54,5 +57,7 @@ def parse_roles(text: str, tensors: Collection[str]) -> Roles:
 def dump_roles(roles: Roles) -> str:
     """Return the value of `ROLES_KEY`."""
     return json.dumps(
-        {name: role for name, role in roles.items() if role is not TensorRole.TRAINED}, ensure_ascii=False, separators=(",", ":")
+        {name: role for name, role in roles.items() if role is not TensorRole.TRAINED},
+        ensure_ascii=False,
+        separators=(",", ":"),
     )

@@ -1,8 +1,10 @@
-"""Parse and write the header of a safetensors file: names, dtypes, shapes and positions of its tensors.
+"""Parse and write the header of a safetensors file: names, dtypes, shapes and positions of its
+tensors.
 
-A file starts with the length of the header (8 bytes, little-endian) and the header as JSON; the bytes of the tensors follow without gaps.
-The header comes from an untrusted sender, so it is parsed strictly, and errors name the tensor. The ``safetensors`` library is not used,
-because it needs the complete file in memory.
+A file starts with the length of the header (8 bytes, little-endian) and the header as JSON; the
+bytes of the tensors follow without gaps. The header comes from an untrusted sender, so it is parsed
+strictly, and errors name the tensor. The ``safetensors`` library is not used, because it needs the
+complete file in memory.
 
 References
 ----------
@@ -30,10 +32,12 @@ if TYPE_CHECKING:
 
 PREFIX_BYTES = 8
 MAX_HEADER_BYTES = 16 * 2**20
-"""Maximum header size, including the 8-byte length prefix. The format allows 100 MB; this is enough for about 150,000 tensors."""
+"""Maximum header size, including the 8-byte length prefix. The format allows 100 MB; this is enough
+for about 150,000 tensors."""
 MAX_RANK = 64
 MAX_EXTENT = 2**48
-"""Largest dimension and offset: larger than any model, and small enough to keep the arithmetic on a malicious header cheap."""
+"""Largest dimension and offset: larger than any model, and small enough to keep the arithmetic on a
+malicious header cheap."""
 NUMPY_DTYPES: dict[str, np.dtype[Any]] = {
     "BOOL": np.dtype("?"),
     **{f"U{8 * size}": np.dtype(f"<u{size}") for size in (1, 2, 4, 8)},
@@ -50,9 +54,13 @@ NUMPY_DTYPES: dict[str, np.dtype[Any]] = {
     "F6_E3M2": np.dtype(ml_dtypes.float6_e3m2fn),
     "F4": np.dtype(ml_dtypes.float4_e2m1fn),
 }
-"""All dtypes of the format. Those that cannot be averaged are refused later, with a better message (`dtypes`)."""
-DTYPE_BITS = {code: 8 if code == "BOOL" else int(re.findall("[0-9]+", code)[0]) for code in NUMPY_DTYPES}
-"""Bits per value in a file. The format packs values of fewer than 8 bits, whereas numpy pads them to a byte."""
+"""All dtypes of the format. Those that cannot be averaged are refused later, with a better message
+(`dtypes`)."""
+DTYPE_BITS = {
+    code: 8 if code == "BOOL" else int(re.findall("[0-9]+", code)[0]) for code in NUMPY_DTYPES
+}
+"""Bits per value in a file. The format packs values of fewer than 8 bits, whereas numpy pads them
+to a byte."""
 _MEMBERS = {"dtype", "shape", "data_offsets"}
 _METADATA = "__metadata__"
 
@@ -78,19 +86,22 @@ class Tensor:
 
 @dataclass(frozen=True)
 class Layout:
-    """The tensors of a file, in the order of their bytes, which may differ from the order in the JSON.
+    """The tensors of a file, in the order of their bytes, which may differ from the order in the
+    JSON.
 
     Attributes
     ----------
     tensors : tuple of Tensor
     header_bytes : int
-        Length of the file's header, including the 8 bytes of its length; a tensor starts at byte ``header_bytes + offset``.
+        Length of the file's header, including the 8 bytes of its length; a tensor starts at byte
+        ``header_bytes + offset``.
     data_bytes : int
         Length of all tensors together.
     roles : mapping or None
         See `fedcore.aggregation.tensors.roles`; None if the file does not say.
     names : tuple of str
-        Tensor names in the order of the JSON header, which is the order in which the task created them.
+        Tensor names in the order of the JSON header, which is the order in which the task created
+        them.
     """
 
     tensors: tuple[Tensor, ...]
@@ -111,33 +122,54 @@ class Layout:
         return cls._parse(bytes(header))
 
     @classmethod
-    @lru_cache(maxsize=4)  # all workers send the same header; a strategy also has those of its request and state
+    # All workers send the same header; a strategy also has those of its request and state.
+    @lru_cache(maxsize=4)
     def _parse(cls, raw: bytes) -> Layout:
         expected = header_size(raw) if len(raw) >= PREFIX_BYTES else PREFIX_BYTES
         if len(raw) != expected:
-            raise InvalidHeaderError(f"header length mismatch: got {len(raw)} bytes, expected {expected}")
+            raise InvalidHeaderError(
+                f"header length mismatch: got {len(raw)} bytes, expected {expected}"
+            )
         entries = _load(raw[PREFIX_BYTES:])
         roles = _roles(entries.pop(_METADATA, None), entries)
-        # Empty tensors have the same offset as the next one: they come before it, in the order of the header.
-        tensors = sorted((_tensor(name, entry) for name, entry in entries.items()), key=lambda tensor: (tensor.offset, tensor.nbytes))
+        # Empty tensors have the same offset as the next one: they come before it, in the order of
+        # the header.
+        tensors = sorted(
+            (_tensor(name, entry) for name, entry in entries.items()),
+            key=lambda tensor: (tensor.offset, tensor.nbytes),
+        )
         end = 0
         for tensor in tensors:
             if tensor.offset != end:
-                raise InvalidHeaderError(f"tensor {_quote(tensor.name)} starts at byte {tensor.offset}, expected {end}")
+                raise InvalidHeaderError(
+                    f"tensor {_quote(tensor.name)} starts at byte {tensor.offset}, expected {end}"
+                )
             end += tensor.nbytes
         return cls(tuple(tensors), len(raw), end, roles, tuple(entries))
 
     def replaced(self, tensors: Iterable[Tensor], names: Iterable[str] | None = None) -> Layout:
-        """Return the layout of a new file with the same roles and these tensors, in this byte order; offsets and lengths are set.
+        """Return the layout of a new file with the same roles and these tensors, in this byte
+        order; offsets and lengths are set.
 
-        ``names`` is the order of the header, by default the current one. Unknown names are ignored, and unlisted tensors come last.
+        ``names`` is the order of the header, by default the current one. Unknown names are ignored,
+        and unlisted tensors come last.
         """
         placed, end = [], 0
         for tensor in tensors:
-            placed.append(Tensor(tensor.name, tensor.dtype, tensor.shape, end, tensor.values * DTYPE_BITS[tensor.dtype] // 8))
+            placed.append(
+                Tensor(
+                    tensor.name,
+                    tensor.dtype,
+                    tensor.shape,
+                    end,
+                    tensor.values * DTYPE_BITS[tensor.dtype] // 8,
+                )
+            )
             end += placed[-1].nbytes
         present = dict.fromkeys(tensor.name for tensor in placed)
-        listed = dict.fromkeys(name for name in (self.names if names is None else names) if name in present)
+        listed = dict.fromkeys(
+            name for name in (self.names if names is None else names) if name in present
+        )
         layout = Layout(tuple(placed), 0, end, self.roles, tuple(listed | present))
         return replace(layout, header_bytes=len(layout.encode()))
 
@@ -164,11 +196,15 @@ class Layout:
         return self.header_bytes + self.data_bytes
 
     def encode(self, metadata: Mapping[str, str] | None = None) -> bytes:
-        """Return the header of a file with these tensors, their order and their roles, padded to a multiple of 8 bytes.
+        """Return the header of a file with these tensors, their order and their roles, padded to a
+        multiple of 8 bytes.
 
         ``metadata`` has more entries for ``__metadata__``.
         """
-        metadata = {**({} if self.roles is None else {ROLES_KEY: dump_roles(self.roles)}), **(metadata or {})}
+        metadata = {
+            **({} if self.roles is None else {ROLES_KEY: dump_roles(self.roles)}),
+            **(metadata or {}),
+        }
         entries: dict[str, Any] = {_METADATA: metadata} if metadata else {}
         entries |= {
             tensor.name: {
@@ -183,7 +219,9 @@ class Layout:
         return len(text).to_bytes(PREFIX_BYTES, "little") + text
 
     def differs_from(self, base: Layout, *, any_length: bool = False) -> str | None:
-        """Return the first difference in names, dtypes or shapes, or None. The order of the tensors does not matter.
+        """Return the first difference in names, dtypes or shapes, or None.
+
+        The order of the tensors does not matter.
 
         With ``any_length``, the length of the first axis is ignored too.
         """
@@ -193,10 +231,17 @@ class Layout:
             if tensor.name not in self.indices:
                 return f"tensor {_quote(tensor.name)} is missing"
             own = self.tensor(tensor.name)
-            wanted = replace(tensor, shape=own.shape[:1] + tensor.shape[1:]) if any_length and own.shape and tensor.shape else tensor
+            wanted = (
+                replace(tensor, shape=own.shape[:1] + tensor.shape[1:])
+                if any_length and own.shape and tensor.shape
+                else tensor
+            )
             if (own.dtype, own.shape) != (wanted.dtype, wanted.shape):
                 but = ", with any length of the first axis" if any_length else ""
-                return f"tensor {_quote(tensor.name)} is {_shorten(str(own))}, expected {_shorten(str(tensor))} as in the global model{but}"
+                return (
+                    f"tensor {_quote(tensor.name)} is {_shorten(str(own))}, expected "
+                    f"{_shorten(str(tensor))} as in the global model{but}"
+                )
         for tensor in self.tensors:
             if tensor.name not in base.indices:
                 return f"tensor {_quote(tensor.name)} is not in the global model"
@@ -204,7 +249,8 @@ class Layout:
 
 
 def header_size(prefix: bytes | bytearray | memoryview, limit_bytes: int = MAX_HEADER_BYTES) -> int:
-    """Return the length of a file's header from its first 8 bytes, which are included in the length.
+    """Return the length of a file's header from its first 8 bytes, which are included in the
+    length.
 
     Raises
     ------
@@ -213,7 +259,10 @@ def header_size(prefix: bytes | bytearray | memoryview, limit_bytes: int = MAX_H
     """
     size = PREFIX_BYTES + int.from_bytes(prefix[:PREFIX_BYTES], "little")
     if size > limit_bytes:
-        raise InvalidHeaderError(f"the header would have {size} bytes, more than {limit_bytes}; is this a safetensors file?")
+        raise InvalidHeaderError(
+            f"the header would have {size} bytes, more than {limit_bytes}; is this a safetensors "
+            "file?"
+        )
     return size
 
 
@@ -221,13 +270,21 @@ def _load(text: bytes) -> dict[str, Any]:
     if not text.startswith(b"{"):
         raise InvalidHeaderError("the header is not a JSON object")
     try:
-        entries = json.loads(text.decode("utf-8"), object_pairs_hook=_unique, parse_constant=_refuse_constant)
+        entries = json.loads(
+            text.decode("utf-8"), object_pairs_hook=_unique, parse_constant=_refuse_constant
+        )
     except UnicodeDecodeError as error:
-        raise InvalidHeaderError(f"the header is not UTF-8: {error.reason} at byte {error.start}") from error
+        raise InvalidHeaderError(
+            f"the header is not UTF-8: {error.reason} at byte {error.start}"
+        ) from error
     except RecursionError:
         raise InvalidHeaderError("the header is nested too deeply") from None
     except ValueError as error:  # includes JSONDecodeError, and integers with too many digits
-        raise error if isinstance(error, InvalidHeaderError) else InvalidHeaderError(f"the header is not JSON: {error}") from None
+        raise (
+            error
+            if isinstance(error, InvalidHeaderError)
+            else InvalidHeaderError(f"the header is not JSON: {error}")
+        ) from None
     return dict(entries)
 
 
@@ -249,14 +306,18 @@ def _refuse_constant(text: str) -> NoReturn:
 def _roles(metadata: Any, tensors: Collection[str]) -> Roles | None:
     if metadata is None:  # MLX writes null for files without metadata
         return None
-    if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
+    if not isinstance(metadata, dict) or not all(
+        isinstance(value, str) for value in metadata.values()
+    ):
         raise InvalidHeaderError("__metadata__ must map strings to strings")
     if ROLES_KEY not in metadata:
         return None
     try:
         return parse_roles(metadata[ROLES_KEY], tensors)
     except (ValueError, RecursionError) as error:
-        raise InvalidHeaderError(f"{ROLES_KEY} in __metadata__ cannot be used: {_shorten(str(error))}") from None
+        raise InvalidHeaderError(
+            f"{ROLES_KEY} in __metadata__ cannot be used: {_shorten(str(error))}"
+        ) from None
 
 
 def _tensor(name: str, entry: Any) -> Tensor:
@@ -266,24 +327,36 @@ def _tensor(name: str, entry: Any) -> Tensor:
     except UnicodeEncodeError:
         raise InvalidHeaderError(f"{label}: the name is not UTF-8") from None
     if not isinstance(entry, dict) or entry.keys() != _MEMBERS:
-        raise InvalidHeaderError(f"{label} must have the members dtype, shape and data_offsets, and no others")
+        raise InvalidHeaderError(
+            f"{label} must have the members dtype, shape and data_offsets, and no others"
+        )
     dtype, shape, offsets = entry["dtype"], entry["shape"], entry["data_offsets"]
     if not isinstance(dtype, str) or dtype not in DTYPE_BITS:
         raise InvalidHeaderError(f"{label} has an unknown dtype {_shorten(repr(dtype))}")
     if not _integers(shape) or len(shape) > MAX_RANK:
-        raise InvalidHeaderError(f"{label} has an invalid shape {_shorten(repr(shape))}; expected a list of up to {MAX_RANK} sizes")
+        raise InvalidHeaderError(
+            f"{label} has an invalid shape {_shorten(repr(shape))}; expected a list of up to "
+            f"{MAX_RANK} sizes"
+        )
     if not _integers(offsets) or len(offsets) != 2 or offsets[0] > offsets[1]:
-        raise InvalidHeaderError(f"{label} has invalid data_offsets {_shorten(repr(offsets))}; expected [start, end]")
+        raise InvalidHeaderError(
+            f"{label} has invalid data_offsets {_shorten(repr(offsets))}; expected [start, end]"
+        )
     bits = math.prod(shape) * DTYPE_BITS[dtype]
     nbytes = offsets[1] - offsets[0]
     if bits != nbytes * 8:
         needed = _shorten(str(-(-bits // 8)))
-        raise InvalidHeaderError(f"{label} has {nbytes} bytes, expected {needed} for dtype {dtype} and shape {_shorten(repr(shape))}")
+        raise InvalidHeaderError(
+            f"{label} has {nbytes} bytes, expected {needed} for dtype {dtype} and shape "
+            f"{_shorten(repr(shape))}"
+        )
     return Tensor(name, dtype, tuple(shape), offsets[0], nbytes)
 
 
 def _integers(values: Any) -> bool:
-    return isinstance(values, list) and all(type(value) is int and 0 <= value < MAX_EXTENT for value in values)
+    return isinstance(values, list) and all(
+        type(value) is int and 0 <= value < MAX_EXTENT for value in values
+    )
 
 
 def _quote(name: str) -> str:

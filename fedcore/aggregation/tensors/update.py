@@ -21,13 +21,18 @@ CHUNK_VALUES = 2**16
 
 
 class ModelBytes(NamedTuple):
-    """A complete safetensors file, with its parsed header. It may be mapped from disk, so use one `view` after the other."""
+    """A complete safetensors file, with its parsed header.
+
+    It may be mapped from disk, so use one `view` after the other.
+    """
 
     layout: Layout
     body: memoryview
 
     def view(self, tensor: Tensor, start: int, count: int) -> Raw:
-        """Return a view of a tensor's values from flat index ``start``, as unsigned integer bits of shape (count,)."""
+        """Return a view of a tensor's values from flat index ``start``, as unsigned integer bits of
+        shape (count,).
+        """
         return view_values(self.layout, self.body, tensor, start, count)
 
 
@@ -44,8 +49,8 @@ class Update:
     samples : int
         Weight of the update in the mean.
     state : dict of ndarray
-        On the client: arrays that the codec carries from round to round. They are read-only, so replace them. That is
-        kept only if the update counts.
+        On the client: arrays that the codec carries from round to round. They are read-only, so
+        replace them. That is kept only if the update counts.
     """
 
     weights: ModelBytes
@@ -55,12 +60,18 @@ class Update:
 
 
 def is_trained(layout: Layout, tensor: Tensor) -> bool:
-    """Return whether a tensor is part of an update's delta: it holds floats, and is neither a statistic nor a constant."""
-    return dtype_of(tensor).kind is DtypeKind.FLOAT and layout.role(tensor.name) is TensorRole.TRAINED
+    """Return whether a tensor is part of an update's delta: it holds floats, and is neither a
+    statistic nor a constant.
+    """
+    return (
+        dtype_of(tensor).kind is DtypeKind.FLOAT and layout.role(tensor.name) is TensorRole.TRAINED
+    )
 
 
 def trained_chunks(layout: Layout, size: int = CHUNK_VALUES) -> Iterator[tuple[Tensor, int, int]]:
-    """Yield tensor, first flat index and number of values for chunks of up to ``size`` values that cover all trained tensors."""
+    """Yield tensor, first flat index and number of values for chunks of up to ``size`` values that
+    cover all trained tensors.
+    """
     for tensor in layout.tensors:
         if is_trained(layout, tensor):
             for start in range(0, tensor.values, size):

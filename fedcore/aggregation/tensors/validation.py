@@ -1,4 +1,5 @@
-"""Validate an update while its bytes arrive, so that an invalid one is refused early and a valid one is read only once.
+"""Validate an update while its bytes arrive, so that an invalid one is refused early and a valid
+one is read only once.
 
 The same pass finds the exponents of each block of values, which the exact sums need.
 """
@@ -15,7 +16,12 @@ from fedcore._util.text import count
 from fedcore.aggregation.tensors.dtypes import NO_EXPONENT, DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, UnsupportedTensorError
 from fedcore.aggregation.tensors.roles import TensorRole
-from fedcore.aggregation.tensors.safetensors_header import MAX_HEADER_BYTES, PREFIX_BYTES, Layout, header_size
+from fedcore.aggregation.tensors.safetensors_header import (
+    MAX_HEADER_BYTES,
+    PREFIX_BYTES,
+    Layout,
+    header_size,
+)
 from fedcore.protocol.reasons import Rejection
 
 if TYPE_CHECKING:
@@ -26,12 +32,15 @@ if TYPE_CHECKING:
 
 
 PIECE_BYTES = 256 * 1024
-"""Chunk size for transfers through a buffer: small enough for the CPU cache, and large enough to amortize the calls."""
+"""Chunk size for transfers through a buffer: small enough for the CPU cache, and large enough to
+amortize the calls."""
 LONG_PIECE_BYTES = 4 * PIECE_BYTES
-"""Chunk size when the whole body is in memory. It does not fit in the CPU cache anyway, so fewer calls are better."""
+"""Chunk size when the whole body is in memory. It does not fit in the CPU cache anyway, so fewer
+calls are better."""
 
 ReadAt: TypeAlias = "Callable[[int, memoryview], int]"
-"""``read_at(offset, buffer)`` reads a file's bytes from ``offset`` into ``buffer`` and returns how many it read, like `os.preadv`."""
+"""``read_at(offset, buffer)`` reads a file's bytes from ``offset`` into ``buffer`` and returns how
+many it read, like `os.preadv`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +53,8 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """The result of validating a file: it has the right length, and all its values are finite, except for constants.
+    """The result of validating a file: it has the right length, and all its values are finite,
+    except for constants.
 
     Attributes
     ----------
@@ -59,10 +69,11 @@ class Checked:
 
 
 MAX_GROWTH_BITS = 100
-"""A trained value counts as diverged if it exceeds both 1 and its tensor's largest value in the global model by more than this many powers
-of two.
+"""A trained value counts as diverged if it exceeds both 1 and its tensor's largest value in the
+global model by more than this many powers of two.
 
-Legitimate first values reach 2**80, for example fourth powers of counts. Diverging training does not stop at 2**100.
+Legitimate first values reach 2**80, for example fourth powers of counts. Diverging training does
+not stop at 2**100.
 """
 
 
@@ -72,13 +83,14 @@ class UpdateValidator:
     Parameters
     ----------
     base : BaseVersion or None
-        The global model that the file is an update of. None for the initial weights of a job, which may have any tensors that can be
-        averaged.
+        The global model that the file is an update of. None for the initial weights of a job, which
+        may have any tensors that can be averaged.
     size_bytes : int or None
         Length of the file, if known. A wrong length is then detected with the header.
     max_norm : float or None
-        Maximum L2 norm of the delta from the global model, over all trained tensors. By default, a value is rejected only if it is
-        2**100 times larger than both 1 and every value of its tensor in the global model.
+        Maximum L2 norm of the delta from the global model, over all trained tensors. By default, a
+        value is rejected only if it is 2**100 times larger than both 1 and every value of its
+        tensor in the global model.
     any_length : bool
         Accept any length of the first axis, and any values.
     any_values : bool
@@ -96,12 +108,18 @@ class UpdateValidator:
     ) -> None:
         self._base = base
         self._any_length = any_length
-        self._any_values = any_values or any_length  # concatenated values stay separate, so one worker's NaN harms no other
+        # Concatenated values stay separate, so one worker's NaN harms no other.
+        self._any_values = any_values or any_length
         self._size_bytes = size_bytes
         self._max_norm = None if base is None else max_norm
         self._squares = 0.0
-        # Parsed JSON takes about fifty times the memory of its text, so the header may not be much longer than the global model's.
-        self._max_header_bytes = MAX_HEADER_BYTES if base is None else min(MAX_HEADER_BYTES, 2 * base.layout.header_bytes + 65_536)
+        # Parsed JSON takes about fifty times the memory of its text, so the header may not be much
+        # longer than the global model's.
+        self._max_header_bytes = (
+            MAX_HEADER_BYTES
+            if base is None
+            else min(MAX_HEADER_BYTES, 2 * base.layout.header_bytes + 65_536)
+        )
         self._header = bytearray()
         self._header_bytes = PREFIX_BYTES
         self._received = 0
@@ -135,12 +153,24 @@ class UpdateValidator:
         if self._rejected is not None:
             return self._rejected
         if self._layout is None:
-            return Rejected(Rejection.LENGTH, f"the file ends within its header, after {self._received} of {self._header_bytes} bytes")
+            return Rejected(
+                Rejection.LENGTH,
+                (
+                    f"the file ends within its header, after {self._received} of "
+                    f"{self._header_bytes} bytes"
+                ),
+            )
         if self._received != self._layout.file_bytes:
             return self._wrong_length(self._received, self._layout)
         norm = math.sqrt(self._squares)
         if self._max_norm is not None and norm > self._max_norm:
-            return Rejected(Rejection.NORM, f"the L2 norm of its delta from the global model is {norm:.4g}; maxNorm is {self._max_norm:g}")
+            return Rejected(
+                Rejection.NORM,
+                (
+                    f"the L2 norm of its delta from the global model is {norm:.4g}; maxNorm is "
+                    f"{self._max_norm:g}"
+                ),
+            )
         return Checked(self._layout, self._exponents)
 
     def _feed_header(self, view: memoryview) -> memoryview:
@@ -152,7 +182,10 @@ class UpdateValidator:
             if len(self._header) < self._header_bytes:
                 break
             try:
-                if self._header_bytes == PREFIX_BYTES and (size := header_size(self._header, self._max_header_bytes)) > PREFIX_BYTES:
+                if (
+                    self._header_bytes == PREFIX_BYTES
+                    and (size := header_size(self._header, self._max_header_bytes)) > PREFIX_BYTES
+                ):
                     self._header_bytes = size
                     continue
                 layout = Layout.from_header(self._header)
@@ -167,7 +200,11 @@ class UpdateValidator:
         if self._size_bytes not in {None, layout.file_bytes}:
             self._rejected = self._wrong_length(self._size_bytes or 0, layout)
             return
-        difference = None if self._base is None else layout.differs_from(self._base.layout, any_length=self._any_length)
+        difference = (
+            None
+            if self._base is None
+            else layout.differs_from(self._base.layout, any_length=self._any_length)
+        )
         if difference is None:
             try:
                 self._dtypes = [dtype_of(tensor) for tensor in layout.tensors]
@@ -177,7 +214,10 @@ class UpdateValidator:
             self._rejected = Rejected(Rejection.LAYOUT, difference)
             return
         self._layout = layout
-        self._exponents = tuple(dtype.exponents(tensor.values) for dtype, tensor in zip(self._dtypes, layout.tensors, strict=True))
+        self._exponents = tuple(
+            dtype.exponents(tensor.values)
+            for dtype, tensor in zip(self._dtypes, layout.tensors, strict=True)
+        )
 
     def _feed_data(self, view: memoryview) -> None:
         assert self._layout is not None
@@ -185,7 +225,9 @@ class UpdateValidator:
             if not self._left:
                 self._index += 1
                 if self._index == len(self._layout.tensors):
-                    self._rejected = self._wrong_length(max(self._received, self._size_bytes or 0), self._layout)
+                    self._rejected = self._wrong_length(
+                        max(self._received, self._size_bytes or 0), self._layout
+                    )
                     return
                 self._left = self._layout.tensors[self._index].nbytes
                 continue
@@ -209,7 +251,9 @@ class UpdateValidator:
             first += 1
         whole = len(part) - len(part) % size
         for start in range(0, whole, LONG_PIECE_BYTES):
-            self._check_values(part[start : min(whole, start + LONG_PIECE_BYTES)], first + start // size)
+            self._check_values(
+                part[start : min(whole, start + LONG_PIECE_BYTES)], first + start // size
+            )
         self._split += part[whole:]
 
     def _check_values(self, values: memoryview, first: int) -> None:
@@ -219,14 +263,19 @@ class UpdateValidator:
         raw = np.frombuffer(values, dtype.unsigned)
         high = int(dtype.include(raw, first, self._exponents[self._index])[1].max())
         if dtype.kind is DtypeKind.BOOL and high > 1:
-            self._reject(Rejection.OUT_OF_RANGE, f"has dtype bool and a byte {raw.max()}; allowed: 0 and 1")
+            self._reject(
+                Rejection.OUT_OF_RANGE, f"has dtype bool and a byte {raw.max()}; allowed: 0 and 1"
+            )
         elif dtype.kind is DtypeKind.FLOAT:
             if high == NO_EXPONENT and not self._any_values:
                 self._check_constants(raw, first)
             elif high > MAX_GROWTH_BITS and high > self._find_max_exponent():
                 self._reject(
                     Rejection.OUT_OF_RANGE,
-                    f"has a value above 1e{int((high - 1) * math.log10(2))}, far from the global model; has training diverged?",
+                    (
+                        f"has a value above 1e{int((high - 1) * math.log10(2))}, far from the "
+                        "global model; has training diverged?"
+                    ),
                 )
             if self._max_norm is not None and self._rejected is None:
                 self._add_squares(raw, first)
@@ -240,14 +289,16 @@ class UpdateValidator:
             or self._base.layout.role(self._name) is not TensorRole.TRAINED
         ):
             return NO_EXPONENT
-        largest = self._base.checked.exponents[self._base.layout.indices[self._name]][1].max(initial=0)
+        largest = self._base.checked.exponents[self._base.layout.indices[self._name]][1].max(
+            initial=0
+        )
         return int(largest) + MAX_GROWTH_BITS
 
     def _check_constants(self, raw: Raw, first: int) -> None:
         """Reject infinity and NaN, unless the global model has the same value at that position.
 
-        Initial weights may have them in tensors that are not trained. If they declare no roles, they may have infinity anywhere, but not
-        NaN.
+        Initial weights may have them in tensors that are not trained. If they declare no roles,
+        they may have infinity anywhere, but not NaN.
         """
         dtype, name = self._dtypes[self._index], self._name
         assert self._layout is not None
@@ -259,13 +310,19 @@ class UpdateValidator:
         elif self._layout.role(name) is not TensorRole.TRAINED:
             return
         if wrong.any():
-            self._reject(Rejection.NON_FINITE, f"has NaN or infinity at flat index {first + int(wrong.argmax())}")
+            self._reject(
+                Rejection.NON_FINITE,
+                f"has NaN or infinity at flat index {first + int(wrong.argmax())}",
+            )
 
     def _add_squares(self, raw: Raw, first: int) -> None:
         """Accumulate the squared norm of the delta."""
         assert self._base is not None
         if self._base.layout.role(self._name) is TensorRole.TRAINED:
-            (new,), (old,) = (self._dtypes[self._index].doubles(values) for values in (raw, self._base_values(raw, first)))
+            (new,), (old,) = (
+                self._dtypes[self._index].doubles(values)
+                for values in (raw, self._base_values(raw, first))
+            )
             with np.errstate(over="ignore", invalid="ignore"):  # equal infinities differ by NaN
                 difference = np.where(new == old, 0.0, new - old)
                 self._squares += float(difference @ difference)
@@ -274,7 +331,9 @@ class UpdateValidator:
         """Return the global model's values at the same position."""
         assert self._base is not None
         values = np.empty_like(raw)
-        self._base.read(self._base.layout.indices[self._name], first * raw.itemsize, values.view(np.uint8).data)
+        self._base.read(
+            self._base.layout.indices[self._name], first * raw.itemsize, values.view(np.uint8).data
+        )
         return values
 
     @property
@@ -287,7 +346,10 @@ class UpdateValidator:
 
     @staticmethod
     def _wrong_length(size_bytes: int, layout: Layout) -> Rejected:
-        return Rejected(Rejection.LENGTH, f"the file has {size_bytes} bytes, expected {layout.file_bytes} by its header")
+        return Rejected(
+            Rejection.LENGTH,
+            f"the file has {size_bytes} bytes, expected {layout.file_bytes} by its header",
+        )
 
 
 def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
@@ -301,18 +363,29 @@ def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
     while len(buffer):
         size = read_at(offset, buffer)
         if size <= 0:
-            raise EOFError(f"the file ends at byte {offset}, {count(len(buffer), 'byte')} too early")
+            raise EOFError(
+                f"the file ends at byte {offset}, {count(len(buffer), 'byte')} too early"
+            )
         offset += size
         buffer = buffer[size:]
 
 
 def assume_zeros(layout: Layout) -> Checked:
-    """Return what `check_file` finds in a file of zeros. That also serves for a file whose values are never summed."""
-    return Checked(layout, tuple(dtype_of(tensor).exponents(tensor.values) for tensor in layout.tensors))
+    """Return what `check_file` finds in a file of zeros.
+
+    That also serves for a file whose values are never summed.
+    """
+    return Checked(
+        layout, tuple(dtype_of(tensor).exponents(tensor.values) for tensor in layout.tensors)
+    )
 
 
-def check_file(read_at: ReadAt, size_bytes: int, base: BaseVersion | None = None, *, any_values: bool = False) -> Checked | Rejected:
-    """Check a complete file, such as a version after a restart or the initial weights; see `UpdateValidator`."""
+def check_file(
+    read_at: ReadAt, size_bytes: int, base: BaseVersion | None = None, *, any_values: bool = False
+) -> Checked | Rejected:
+    """Check a complete file, such as a version after a restart or the initial weights; see
+    `UpdateValidator`.
+    """
     check = UpdateValidator(base, size_bytes=size_bytes, any_values=any_values)
     buffer = memoryview(bytearray(min(PIECE_BYTES, size_bytes)))
     for offset in range(0, size_bytes, PIECE_BYTES):

@@ -1,4 +1,6 @@
-"""Gradient-boosted trees from summed histograms. They equal the trees of the pooled rows. See docs/guides/boosting.md.
+"""Gradient-boosted trees from summed histograms.
+
+They equal the trees of the pooled rows. See docs/guides/boosting.md.
 
 - `Boosting`: the strategy, for ``spec.strategy.entrypoint``
 - `BoostingTask`: a site's table, for ``spec.task.entrypoint``

@@ -1,8 +1,9 @@
 """Find bin edges from summed counts on a public grid.
 
-The grid is the set of float32 numbers. In ascending order, each has a 32-bit *key*, and a *cell* is a range of keys with the same leading
-bits. The sites first count their values in 4,096 cells, and then in the 32 parts of each cell that is still too full. So the edges need no
-bounds from the user, suit any scale, and do not depend on which site has which row.
+The grid is the set of float32 numbers. In ascending order, each has a 32-bit *key*, and a *cell* is
+a range of keys with the same leading bits. The sites first count their values in 4,096 cells, and
+then in the 32 parts of each cell that is still too full. So the edges need no bounds from the user,
+suit any scale, and do not depend on which site has which row.
 """
 
 from __future__ import annotations
@@ -15,33 +16,58 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 STEPS = ((20, 4096), (15, 32), (10, 32), (5, 32), (0, 32))
-"""For each round: the binary logarithm of the width of a part, and the number of parts of a cell."""
+"""For each round: the binary logarithm of the width of a part, and the number of parts of a
+cell."""
 _SIGN, _INFINITY = 2**31, 0x7F800000
 
 
 def to_numbers(keys: NDArray[np.int64]) -> NDArray[np.float32]:
-    """Return the float32 numbers with these int64 keys, in the same shape. Keys beyond the finite numbers give infinity."""
+    """Return the float32 numbers with these int64 keys, in the same shape.
+
+    Keys beyond the finite numbers give infinity.
+    """
     keys = keys.clip(_SIGN - 1 - _INFINITY, _SIGN + _INFINITY)
-    return np.where(keys >= _SIGN, keys - _SIGN, 2 * _SIGN - 1 - keys).astype(np.uint32).view(np.float32)
+    return (
+        np.where(keys >= _SIGN, keys - _SIGN, 2 * _SIGN - 1 - keys)
+        .astype(np.uint32)
+        .view(np.float32)
+    )
 
 
-def count_parts(values: NDArray[np.float32], cells: NDArray[np.int64], step: int) -> NDArray[np.int64]:
-    """Count the finite values, of shape (n,), in the parts of cells with these first keys. Return int64 of shape (cells, parts)."""
+def count_parts(
+    values: NDArray[np.float32], cells: NDArray[np.int64], step: int
+) -> NDArray[np.int64]:
+    """Count the finite values, of shape (n,), in the parts of cells with these first keys.
+
+    Return int64 of shape (cells, parts).
+    """
     shift, parts = STEPS[step]
     bounds = to_numbers(cells[:, None] + (np.arange(parts + 1) << shift))
-    return np.diff(np.searchsorted(np.sort(values if len(cells) else values[:0]), bounds)).astype(np.int64)
+    return np.diff(np.searchsorted(np.sort(values if len(cells) else values[:0]), bounds)).astype(
+        np.int64
+    )
 
 
 def new_grid() -> dict[str, NDArray[np.int64]]:
     """Return what is known about a column at first, as int64 arrays of shape (cells,).
 
-    ``open`` has the cells to divide next; ``starts`` and ``counts`` describe the cells that are final.
+    ``open`` has the cells to divide next; ``starts`` and ``counts`` describe the cells that are
+    final.
     """
-    return {"open": np.zeros(1, np.int64), "starts": np.zeros(0, np.int64), "counts": np.zeros(0, np.int64)}
+    return {
+        "open": np.zeros(1, np.int64),
+        "starts": np.zeros(0, np.int64),
+        "counts": np.zeros(0, np.int64),
+    }
 
 
-def refine(grid: dict[str, NDArray[np.int64]], sums: NDArray[np.int64], step: int, max_bins: int) -> dict[str, NDArray[np.int64]]:
-    """Return the next grid, given the sums of `count_parts`: int64 of shape (open cells, parts). At most 2 * max_bins cells stay open."""
+def refine(
+    grid: dict[str, NDArray[np.int64]], sums: NDArray[np.int64], step: int, max_bins: int
+) -> dict[str, NDArray[np.int64]]:
+    """Return the next grid, given the sums of `count_parts`: int64 of shape (open cells, parts).
+
+    At most 2 * max_bins cells stay open.
+    """
     shift, parts = STEPS[step]
     starts, counts = (grid["open"][:, None] + (np.arange(parts) << shift))[sums > 0], sums[sums > 0]
     known = np.concatenate([grid["counts"], counts])
@@ -55,7 +81,10 @@ def refine(grid: dict[str, NDArray[np.int64]], sums: NDArray[np.int64], step: in
 
 
 def choose_edges(grid: dict[str, NDArray[Any]], max_bins: int) -> NDArray[np.float32]:
-    """Return the lower edges of all bins but the first, as ascending float32 of shape (bins - 1,). Bins are about equally full."""
+    """Return the lower edges of all bins but the first, as ascending float32 of shape (bins - 1,).
+
+    Bins are about equally full.
+    """
     order = np.argsort(grid["starts"])
     starts, counts = grid["starts"][order], grid["counts"][order]
     if len(starts) > max_bins:
@@ -66,8 +95,14 @@ def choose_edges(grid: dict[str, NDArray[Any]], max_bins: int) -> NDArray[np.flo
 
 
 def _bin_size(counts: NDArray[np.int64], max_bins: int) -> float:
-    """Return the number of values for each bin. A cell that would fill several, such as the 0 of a sparse column, takes only one."""
+    """Return the number of values for each bin.
+
+    A cell that would fill several, such as the 0 of a sparse column, takes only one.
+    """
     size = float(counts.sum())
-    while len(counts) > max_bins and (smaller := np.minimum(counts, size).sum() / max_bins) < 0.99 * size:
+    while (
+        len(counts) > max_bins
+        and (smaller := np.minimum(counts, size).sum() / max_bins) < 0.99 * size
+    ):
         size = smaller
     return size

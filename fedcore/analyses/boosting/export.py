@@ -24,27 +24,41 @@ def to_xgboost(weights: Weights) -> str:
     Parameters
     ----------
     weights : dict of ndarray
-        The content of a run's model.safetensors or best.safetensors; `fedcore.analyses.boosting.trees` gives shapes and dtypes.
+        The content of a run's model.safetensors or best.safetensors;
+        `fedcore.analyses.boosting.trees` gives shapes and dtypes.
 
     Returns
     -------
     str
-        Its attributes ``categories`` and, in a classifier, ``classes`` list their names as JSON. A categorical feature is called
-        ``NAME_code``, and is the position of the category in its list. XGBoost is not left to match names, because version 3.2
-        takes an unknown name for the next known one.
+        Its attributes ``categories`` and, in a classifier, ``classes`` list their names as JSON. A
+        categorical feature is called ``NAME_code``, and is the position of the category in its
+        list. XGBoost is not left to match names, because version 3.2 takes an unknown name for the
+        next known one.
     """
-    description, base = ModelDescription.from_tensor(weights[DESCRIPTION]), weights["base"].astype(np.float64)
+    description, base = (
+        ModelDescription.from_tensor(weights[DESCRIPTION]),
+        weights["base"].astype(np.float64),
+    )
     features, categories, outputs = description.features, description.categories, len(base)
     trees: list[str] = []
     for nodes in iterations(weights):
-        fields = tuple(np.asarray(nodes[name], dtype).tobytes() for name, dtype in NODE_FIELDS.items())
+        fields = tuple(
+            np.asarray(nodes[name], dtype).tobytes() for name, dtype in NODE_FIELDS.items()
+        )
         trees += _write_trees(fields, len(nodes["left"]), outputs, len(features))
-    objective: dict[str, Any] = {"name": "reg:squarederror", "reg_loss_param": {"scale_pos_weight": "1"}}
+    objective: dict[str, Any] = {
+        "name": "reg:squarederror",
+        "reg_loss_param": {"scale_pos_weight": "1"},
+    }
     if description.objective == "binary":
         objective["name"], base = "binary:logistic", 1 / (1 + np.exp(-base))
     elif description.objective == "multiclass":
-        objective = {"name": "multi:softprob", "softmax_multiclass_param": {"num_class": str(outputs)}}
-    # XGBoost before 3.1 silently takes 0.5 instead of a list, or of a number with more than the nine digits that a float32 needs.
+        objective = {
+            "name": "multi:softprob",
+            "softmax_multiclass_param": {"num_class": str(outputs)},
+        }
+    # XGBoost before 3.1 silently takes 0.5 instead of a list, or of a number with more than the
+    # nine digits that a float32 needs.
     base_score = ",".join(f"{value:.8E}" for value in base.astype(np.float32))
     if outputs > 1:
         base_score = f"[{base_score}]"
@@ -55,11 +69,15 @@ def to_xgboost(weights: Weights) -> str:
         "tree_info": list(range(outputs)) * (len(trees) // outputs),
         "trees": None,
     }
-    attributes: dict[str, Any] = {"categories": {name: categories[name] for name in features if name in categories}}
+    attributes: dict[str, Any] = {
+        "categories": {name: categories[name] for name in features if name in categories}
+    }
     if description.target in categories:
         attributes["classes"] = categories[description.target]
     learner = {
-        "attributes": {name: json.dumps(value, ensure_ascii=False) for name, value in attributes.items()},
+        "attributes": {
+            name: json.dumps(value, ensure_ascii=False) for name, value in attributes.items()
+        },
         "feature_names": [f"{name}_code" if name in categories else name for name in features],
         "feature_types": ["c" if name in categories else "float" for name in features],
         "gradient_booster": {"model": model, "name": "gbtree"},
@@ -72,7 +90,9 @@ def to_xgboost(weights: Weights) -> str:
         },
         "objective": objective,
     }
-    text = json.dumps({"learner": learner, "version": [3, 1, 0]}, ensure_ascii=False, separators=(",", ":"))
+    text = json.dumps(
+        {"learner": learner, "version": [3, 1, 0]}, ensure_ascii=False, separators=(",", ":")
+    )
     before, _, after = text.rpartition('"trees":null')
     numbered = (f'{tree[:-1]},"id":{number}}}' for number, tree in enumerate(trees))
     return f'{before}"trees":[{",".join(numbered)}]{after}'
@@ -81,9 +101,14 @@ def to_xgboost(weights: Weights) -> str:
 @lru_cache(maxsize=2048)  # the strategy exports the whole model after each iteration
 def _write_trees(fields: tuple[bytes, ...], count: int, outputs: int, features: int) -> list[str]:
     """Return the JSON of an iteration's trees, given the bytes of its ``count`` nodes."""
-    nodes = {name: np.frombuffer(field, dtype) for (name, dtype), field in zip(NODE_FIELDS.items(), fields, strict=True)}
+    nodes = {
+        name: np.frombuffer(field, dtype)
+        for (name, dtype), field in zip(NODE_FIELDS.items(), fields, strict=True)
+    }
     nodes["subset"] = nodes["subset"].reshape(count, -1)
-    return [json.dumps(_tree(nodes, root, features), separators=(",", ":")) for root in range(outputs)]
+    return [
+        json.dumps(_tree(nodes, root, features), separators=(",", ":")) for root in range(outputs)
+    ]
 
 
 def _tree(nodes: Weights, root: int, features: int) -> dict[str, Any]:
@@ -112,5 +137,10 @@ def _tree(nodes: Weights, root: int, features: int) -> dict[str, Any]:
         "split_indices": own["feature"].tolist(),
         "split_type": by_category.astype(int).tolist(),
         "sum_hessian": own["cover"].tolist(),
-        "tree_param": {"num_deleted": "0", "num_feature": str(features), "num_nodes": str(len(members)), "size_leaf_vector": "1"},
+        "tree_param": {
+            "num_deleted": "0",
+            "num_feature": str(features),
+            "num_nodes": str(len(members)),
+            "size_leaf_vector": "1",
+        },
     }

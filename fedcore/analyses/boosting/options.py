@@ -15,14 +15,16 @@ if TYPE_CHECKING:
 
 MAX_DEPTH = 12
 _HISTOGRAMS = (
-    "boosting reveals every category, and histograms whose bins may hold a single record. No threshold applies, and secure aggregation "
-    "hides only the site, not the record"
+    "boosting reveals every category, and histograms whose bins may hold a single record. No "
+    "threshold applies, and secure aggregation hides only the site, not the record"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class BoostingOptions:
-    """Everything that decides what a site reveals. docs/reference/analyses.md describes each parameter."""
+    """Everything that decides what a site reveals. docs/reference/analyses.md describes each
+    parameter.
+    """
 
     target: str
     objective: str
@@ -46,7 +48,9 @@ class BoostingOptions:
             max_depth=parameters.integer("maxDepth", 6, at_least=1, at_most=MAX_DEPTH),
             max_bins=parameters.integer("maxBins", 256, at_least=2, at_most=1024),
             validation_fraction=parameters.number("validationFraction", 0.0, at_least=0, below=1),
-            unknown_categories=cast("Treatment", parameters.choice("unknownCategories", "error", TREATMENTS)),
+            unknown_categories=cast(
+                "Treatment", parameters.choice("unknownCategories", "error", TREATMENTS)
+            ),
         )
         parameters.finish()
         parameters.choice("objective", "", ("regression", "binary", "multiclass"))
@@ -54,9 +58,17 @@ class BoostingOptions:
         if not options.target:
             raise InvalidParameterError("target", "", "the name of the column to predict")
         if not features or options.target in features or len(features) < len(options.features):
-            raise InvalidParameterError("features", values.get("features", ""), "distinct columns, separated by commas, without the target")
+            raise InvalidParameterError(
+                "features",
+                values.get("features", ""),
+                "distinct columns, separated by commas, without the target",
+            )
         if not features.issuperset(options.categorical):
-            raise InvalidParameterError("categorical", values["categorical"], "columns that are also in features, separated by commas")
+            raise InvalidParameterError(
+                "categorical",
+                values["categorical"],
+                "columns that are also in features, separated by commas",
+            )
         return options
 
     @property
@@ -71,8 +83,12 @@ class BoostingOptions:
 
     @property
     def named(self) -> list[str]:
-        """The columns whose values are names: categorical features, and the target of a classifier."""
-        return [name for name in self.features if name in self.categorical] + [self.target] * (self.objective != "regression")
+        """The columns whose values are names: categorical features, and the target of
+        a classifier.
+        """
+        return [name for name in self.features if name in self.categorical] + [self.target] * (
+            self.objective != "regression"
+        )
 
 
 def _split(text: str) -> tuple[str, ...]:

@@ -1,11 +1,13 @@
 """Find the best split of a node from its histogram.
 
-Gain, candidates and the order in which ties are broken agree with XGBoost's ``hist`` method, so that the two can be compared tree by tree.
-All sums stay integers until a gain is computed, so splits that divide the rows in the same way tie exactly.
+Gain, candidates and the order in which ties are broken agree with XGBoost's ``hist`` method, so
+that the two can be compared tree by tree. All sums stay integers until a gain is computed, so
+splits that divide the rows in the same way tie exactly.
 
 References
 ----------
-Chen and Guestrin, XGBoost: A Scalable Tree Boosting System, KDD 2016, arXiv:1603.02754, sections 2.2 and 3.4.
+Chen and Guestrin, XGBoost: A Scalable Tree Boosting System, KDD 2016, arXiv:1603.02754, sections
+2.2 and 3.4.
 Fisher, On Grouping for Maximum Homogeneity, JASA 53(284), 1958, for the order of categories.
 """
 
@@ -41,47 +43,87 @@ class BestSplit(NamedTuple):
 
 
 class SplitFinder:
-    """Scores nodes. *Sums* are int64 of shape (..., 2): gradient and Hessian, in multiples of ``units``.
+    """Scores nodes. *Sums* are int64 of shape (..., 2): gradient and Hessian, in multiples of
+    ``units``.
 
-    A node's histogram has the ``widths`` bins of each feature in turn. The last bin of a feature has its missing values.
+    A node's histogram has the ``widths`` bins of each feature in turn. The last bin of a feature
+    has its missing values.
     """
 
     def __init__(
-        self, units: Sequence[float], l2: float, min_child_weight: float, widths: Sequence[int], categorical: Sequence[bool]
+        self,
+        units: Sequence[float],
+        l2: float,
+        min_child_weight: float,
+        widths: Sequence[int],
+        categorical: Sequence[bool],
     ) -> None:
         self._units, self._l2, self._min_child_weight = units, l2, min_child_weight
         self._bounds = np.cumsum([0, *widths])
         ranges = [
-            (_category_ranges if is_named else _number_ranges)(width - 1) for width, is_named in zip(widths, categorical, strict=True)
+            (_category_ranges if is_named else _number_ranges)(width - 1)
+            for width, is_named in zip(widths, categorical, strict=True)
         ]
         features = np.repeat(np.arange(len(widths)), [len(starts) for starts, _, _ in ranges])
         starts, stops, default_left = map(np.concatenate, zip(*ranges, strict=True))
         missing = np.where(default_left, self._bounds[-1], self._bounds[features + 1] - 1)
-        self._candidates = np.array([self._bounds[features] + starts, self._bounds[features] + stops, missing, features, default_left])
-        """For each: the range of bins that go right, one more bin that does, its feature, and whether missing values go left.
+        self._candidates = np.array(
+            [
+                self._bounds[features] + starts,
+                self._bounds[features] + stops,
+                missing,
+                features,
+                default_left,
+            ]
+        )
+        """For each: the range of bins that go right, one more bin that does, its feature, and
+        whether missing values go left.
 
         The bin after the histogram is empty.
         """
-        # Without missing values, the candidates that send them left repeat earlier ones, unless categories are sorted.
-        self._distinct = self._candidates.compress(~default_left | np.array(categorical)[features], axis=1)
-        self._sorted = [self._bins(feature) for feature, width in enumerate(widths) if categorical[feature] and width - 1 > _MAX_ONE_HOT]
+        # Without missing values, the candidates that send them left repeat earlier ones, unless
+        # categories are sorted.
+        self._distinct = self._candidates.compress(
+            ~default_left | np.array(categorical)[features], axis=1
+        )
+        self._sorted = [
+            self._bins(feature)
+            for feature, width in enumerate(widths)
+            if categorical[feature] and width - 1 > _MAX_ONE_HOT
+        ]
 
     def total(self, histogram: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return the sums of a node, given int64 of shape (bins, 2)."""
         return np.asarray(histogram[: self._bounds[1]].sum(axis=0))
 
     def weight(self, sums: NDArray[np.int64]) -> NDArray[np.float64]:
-        """Return the Newton step for sums of shape (..., 2), as float64 of shape (...); 0 where the Hessian is too small."""
+        """Return the Newton step for sums of shape (..., 2), as float64 of shape (...); 0 where the
+        Hessian is too small.
+        """
         gradient, hessian = sums[..., 0] * self._units[0], sums[..., 1] * self._units[1]
-        return np.asarray(np.divide(-gradient, hessian + self._l2, out=np.zeros(np.shape(hessian)), where=self._is_enough(sums)))
+        return np.asarray(
+            np.divide(
+                -gradient,
+                hessian + self._l2,
+                out=np.zeros(np.shape(hessian)),
+                where=self._is_enough(sums),
+            )
+        )
 
     def best_split(self, histogram: NDArray[np.int64], min_gain: float) -> BestSplit | None:
-        """Return the best split that gains more than ``min_gain``, if any. ``histogram`` is int64 of shape (bins, 2)."""
+        """Return the best split that gains more than ``min_gain``, if any.
+
+        ``histogram`` is int64 of shape (bins, 2).
+        """
         order, total = np.arange(len(histogram)), self.total(histogram)
         for bins in self._sorted:
             order[bins] = bins[np.argsort(self.weight(histogram[bins]), kind="stable")]
         candidates = self._candidates if histogram[self._bounds[1:] - 1].any() else self._distinct
-        ordered = histogram.take(order, 0) if self._sorted else np.require(histogram, requirements=["C", "A"])
+        ordered = (
+            histogram.take(order, 0)
+            if self._sorted
+            else np.require(histogram, requirements=["C", "A"])
+        )
         below = np.empty((len(order) + 2, 2), np.int64)
         chosen, gain = self._search(below, ordered, total, candidates[:3], min_gain)
         if chosen < 0:
@@ -102,7 +144,8 @@ class SplitFinder:
     ) -> tuple[int, float]:
         """Return the index of the best candidate or -1, and its gain.
 
-        ``below`` receives the running sums. They wrap around, but their differences within a feature are exact.
+        ``below`` receives the running sums. They wrap around, but their differences within a
+        feature are exact.
         """
         if kernels is not None:
             limits = np.array([*self._units, self._l2, self._min_child_weight], np.float64)
@@ -113,7 +156,9 @@ class SplitFinder:
             return -1, min_gain
         right = _right_sums(below, *candidates)
         gains = self._score(total - right) + self._score(right) - self._score(total)
-        return (int(gains.argmax()), float(gains.max())) if gains.max() > min_gain else (-1, min_gain)
+        return (
+            (int(gains.argmax()), float(gains.max())) if gains.max() > min_gain else (-1, min_gain)
+        )
 
     def _bins(self, feature: int) -> NDArray[np.int64]:
         return np.arange(self._bounds[feature], self._bounds[feature + 1] - 1)
@@ -122,8 +167,12 @@ class SplitFinder:
         return (sums[..., 1] > 0) & (sums[..., 1] * self._units[1] >= self._min_child_weight)
 
     def _score(self, sums: NDArray[np.int64]) -> Any:
-        """Return what nodes gain by their Newton steps; minus infinity where the Hessian is too small."""
-        return np.where(self._is_enough(sums), -self.weight(sums) * (sums[..., 0] * self._units[0]), -np.inf)
+        """Return what nodes gain by their Newton steps; minus infinity where the Hessian is too
+        small.
+        """
+        return np.where(
+            self._is_enough(sums), -self.weight(sums) * (sums[..., 0] * self._units[0]), -np.inf
+        )
 
 
 def _right_sums(below: NDArray[np.int64], start: Any, stop: Any, missing: Any) -> NDArray[np.int64]:
@@ -131,13 +180,18 @@ def _right_sums(below: NDArray[np.int64], start: Any, stop: Any, missing: Any) -
 
 
 def _number_ranges(count: int) -> tuple[NDArray[Any], ...]:
-    """Return for each candidate the first bin that goes right, the end of those bins, and whether missing values go left."""
+    """Return for each candidate the first bin that goes right, the end of those bins, and whether
+    missing values go left.
+    """
     starts = np.concatenate([np.arange(1, count + 1), np.arange(count - 1, 0, -1)])
     return starts, np.full_like(starts, count), np.arange(len(starts)) >= count
 
 
 def _category_ranges(count: int) -> tuple[NDArray[Any], ...]:
-    """Return the candidates of a categorical feature, like `_number_ranges`. More than `_MAX_ONE_HOT` bins are sorted by weight."""
+    """Return the candidates of a categorical feature, like `_number_ranges`.
+
+    More than `_MAX_ONE_HOT` bins are sorted by weight.
+    """
     if count <= _MAX_ONE_HOT:
         each = np.repeat(np.arange(count), 2)
         return each, each + 1, np.tile([True, False], count)

@@ -1,4 +1,6 @@
-"""The server's side of boosting: agree on categories and bins, then grow the trees level by level."""
+"""The server's side of boosting: agree on categories and bins, then grow the trees level
+by level.
+"""
 
 from __future__ import annotations
 
@@ -33,18 +35,23 @@ _State: TypeAlias = dict[str, Any]
 SETUP_ROUNDS = 1 + SALTS + len(bins.STEPS)
 """Maximum number of rounds before the first tree."""
 _MIN_GAIN = 1e-6
-_split_finder = lru_cache(maxsize=1)(SplitFinder)  # it is the same in all rounds, but the strategy is created for each
+# It is the same in all rounds, but the strategy is created for each.
+_split_finder = lru_cache(maxsize=1)(SplitFinder)
 
 
 class Boosting(Strategy):
-    """Gradient-boosted trees, with a round for each level. It needs only sums, and all sites in every round.
+    """Gradient-boosted trees, with a round for each level.
 
-    Its task is `BoostingTask`. It writes ``model.json`` for XGBoost. docs/reference/analyses.md lists the parameters of both.
+    It needs only sums, and all sites in every round.
+
+    Its task is `BoostingTask`. It writes ``model.json`` for XGBoost. docs/reference/analyses.md
+    lists the parameters of both.
 
     Parameters
     ----------
     context : StrategyContext
-        Its ``parameters`` are ``trees``, ``learningRate``, ``lambda``, ``gamma`` and ``minChildWeight``.
+        Its ``parameters`` are ``trees``, ``learningRate``, ``lambda``, ``gamma`` and
+        ``minChildWeight``.
 
     Raises
     ------
@@ -96,11 +103,27 @@ class Boosting(Strategy):
             cells = [grid["open"] for grid in state["grids"]]
             extra = {"cells": np.concatenate(cells), "sizes": np.array([len(one) for one in cells])}
             counts = np.zeros((len(extra["cells"]), bins.STEPS[state["step"]][1]), np.int64)
-            return Request(method, extra=extra, config={"step": state["step"]}, reply={"counts": counts}, reduce="sum")
-        extra = state["growing"] | {"nodes": state["asked"], "edges": state["edges"], "units": state["units"]}
-        reply = {"histograms": np.zeros((len(state["asked"]), _widths(state["edges"]).sum(), 2), np.int64)}
+            return Request(
+                method,
+                extra=extra,
+                config={"step": state["step"]},
+                reply={"counts": counts},
+                reduce="sum",
+            )
+        extra = state["growing"] | {
+            "nodes": state["asked"],
+            "edges": state["edges"],
+            "units": state["units"],
+        }
+        reply = {
+            "histograms": np.zeros(
+                (len(state["asked"]), _widths(state["edges"]).sum(), 2), np.int64
+            )
+        }
         has_new_tree = state["depth"] == 0 and len(state["model"]["ends"]) > 0
-        return Request(method, state["model"], extra=extra, reply=reply, reduce="sum", evaluate=has_new_tree)
+        return Request(
+            method, state["model"], extra=extra, reply=reply, reduce="sum", evaluate=has_new_tree
+        )
 
     def update(self, state: _State, replies: Replies) -> _State | Done:
         """Take the sums into account."""
@@ -117,15 +140,25 @@ class Boosting(Strategy):
     def _read_summary(self, state: _State, replies: Replies) -> _State:
         checksum, square = replies["checksum"].tolist()
         if replies.count > 1 and replies.count * square == checksum**2:
-            raise StrategyError("all sites have the same rows; give each its own table, as in table: site-{index}.csv")
-        state |= {"rows": int(replies["rows"][0]), "target": replies["target"].tolist(), "categories": {}}
+            raise StrategyError(
+                "all sites have the same rows; give each its own table, as in table: "
+                "site-{index}.csv"
+            )
+        state |= {
+            "rows": int(replies["rows"][0]),
+            "target": replies["target"].tolist(),
+            "categories": {},
+        }
         if not self._options.named:
             return self._begin_bins(state)
         # A category counts once for each site that has it, so these are upper bounds.
         state["distinct"] = replies["categories"][:-1].tolist()
         size = sum(min(count, self._options.max_bins) for count in state["distinct"])
         words = int(np.flatnonzero(replies["words"]).max(initial=0))
-        return state | {"method": "count_categories", "table": {"categories": size, "words": words, "salt": 0}}
+        return state | {
+            "method": "count_categories",
+            "table": {"categories": size, "words": words, "salt": 0},
+        }
 
     def _read_categories(self, state: _State, table: NDArray[np.int64]) -> _State:
         options, found = self._options, decode_categories(table, state["table"]["salt"])
@@ -133,32 +166,62 @@ class Boosting(Strategy):
             state["table"]["salt"] += 1
             return state
         if found is not None:
-            state["distinct"] = [sum(column == position for column, _ in found) for position in range(len(options.named))]
-        if crowded := [repr(name) for name, count in zip(options.named, state["distinct"], strict=True) if count > options.max_bins]:
+            state["distinct"] = [
+                sum(column == position for column, _ in found)
+                for position in range(len(options.named))
+            ]
+        if crowded := [
+            repr(name)
+            for name, count in zip(options.named, state["distinct"], strict=True)
+            if count > options.max_bins
+        ]:
             limit = f"more categories than maxBins ({options.max_bins})"
-            raise StrategyError(f"the sites together have {limit} in {' or '.join(crowded)}; merge some, or raise maxBins")
+            raise StrategyError(
+                f"the sites together have {limit} in {' or '.join(crowded)}; merge some, or raise "
+                "maxBins"
+            )
         if found is None:
-            raise StrategyError("the sites' categories cannot be decoded; check that all sites run the same version of FedCore")
+            raise StrategyError(
+                "the sites' categories cannot be decoded; check that all sites run the same "
+                "version of FedCore"
+            )
         for position, column in enumerate(options.named):
             names = sort_categories(name for own, name in found if own == position)
             if not names:
-                raise StrategyError(f"column {column!r} has no value at any site; remove it from categorical and features")
+                raise StrategyError(
+                    f"column {column!r} has no value at any site; remove it from categorical and "
+                    "features"
+                )
             state["categories"][column] = names
         if options.objective != "regression":
             classes = state["categories"][options.target]
             if len(classes) < 2 or (options.objective == "binary" and len(classes) > 2):
-                advice = "a classifier needs two" if len(classes) < 2 else "check its spellings, or use the objective multiclass"
-                raise StrategyError(f"the classes of {options.target!r} are {', '.join(map(repr, classes[:10]))}; {advice}")
+                advice = (
+                    "a classifier needs two"
+                    if len(classes) < 2
+                    else "check its spellings, or use the objective multiclass"
+                )
+                raise StrategyError(
+                    f"the classes of {options.target!r} are {', '.join(map(repr, classes[:10]))}; "
+                    f"{advice}"
+                )
             state["target"] = [found[len(options.named) - 1, name] for name in classes]
         return self._begin_bins(state)
 
     def _begin_bins(self, state: _State) -> _State:
-        state |= {"method": "count_values", "step": 0, "grids": [bins.new_grid() for _ in self._options.numeric]}
+        state |= {
+            "method": "count_values",
+            "step": 0,
+            "grids": [bins.new_grid() for _ in self._options.numeric],
+        }
         return state if state["grids"] else self._begin_trees(state)
 
     def _refine_bins(self, state: _State, counts: NDArray[np.int64]) -> _State:
         parts = np.split(counts, np.cumsum([len(grid["open"]) for grid in state["grids"]])[:-1])
-        grids = [bins.refine(grid, sums, state["step"], self._options.max_bins) for grid, sums in zip(state["grids"], parts, strict=True)]
+        grids = [
+            bins.refine(grid, sums, state["step"], self._options.max_bins)
+            for grid, sums in zip(state["grids"], parts, strict=True)
+        ]
         state |= {"grids": grids, "step": state["step"] + 1}
         return state if any(len(grid["open"]) for grid in grids) else self._begin_trees(state)
 
@@ -166,20 +229,37 @@ class Boosting(Strategy):
         options, rows, categories = self._options, state["rows"], state["categories"]
         grids, edges = dict(zip(options.numeric, state["grids"], strict=True)), []
         for name in options.features:
-            own = bins.choose_edges(grids[name], options.max_bins) if name in grids else np.arange(1, len(categories[name]))
+            own = (
+                bins.choose_edges(grids[name], options.max_bins)
+                if name in grids
+                else np.arange(1, len(categories[name]))
+            )
             edges.append(np.concatenate([own, np.full(options.max_bins - 1 - len(own), np.nan)]))
-        # Gradients are sent as multiples of a unit, which is as small as int64 allows for the bound on their sum.
+        # Gradients are sent as multiples of a unit, which is as small as int64 allows for the bound
+        # on their sum.
         if options.objective == "regression":
             total, squares = state["target"]
-            base, bound = np.array([total / rows]), math.sqrt(rows * squares)  # by Cauchy-Schwarz, since no tree raises the squared error
-            min_gain = _MIN_GAIN * min(max(squares / rows - (total / rows) ** 2, 0), 1)  # a target may have tiny units
+            # By Cauchy-Schwarz, since no tree raises the squared error.
+            base, bound = np.array([total / rows]), math.sqrt(rows * squares)
+            # A target may have tiny units.
+            min_gain = _MIN_GAIN * min(max(squares / rows - (total / rows) ** 2, 0), 1)
         else:
             logs = np.log(state["target"])
-            base, bound, min_gain = logs[1:] - logs[0] if options.objective == "binary" else logs - logs.mean(), rows, _MIN_GAIN
+            base, bound, min_gain = (
+                logs[1:] - logs[0] if options.objective == "binary" else logs - logs.mean(),
+                rows,
+                _MIN_GAIN,
+            )
         description = ModelDescription(
-            kind="boosting", objective=options.objective, target=options.target, features=options.features, categories=categories
+            kind="boosting",
+            objective=options.objective,
+            target=options.target,
+            features=options.features,
+            categories=categories,
         )
-        subset_bytes = max((len(categories[name]) for name in options.categorical), default=0) // 8 + 1
+        subset_bytes = (
+            max((len(categories[name]) for name in options.categorical), default=0) // 8 + 1
+        )
         model = {DESCRIPTION: description.to_tensor(), "base": base.astype(np.float32)}
         return self._begin_iteration(
             {
@@ -196,12 +276,29 @@ class Boosting(Strategy):
     @staticmethod
     def _begin_iteration(state: _State) -> _State:
         outputs, subset_bytes = len(state["model"]["base"]), state["model"]["subset"].shape[1]
-        return state | {"growing": new_nodes(outputs, subset_bytes), "asked": np.arange(outputs), "depth": 0, "parents": None}
+        return state | {
+            "growing": new_nodes(outputs, subset_bytes),
+            "asked": np.arange(outputs),
+            "depth": 0,
+            "parents": None,
+        }
 
     def _grow(self, state: _State, histograms: NDArray[np.int64]) -> _State | Done:
-        """Split the nodes of one level. The sites describe one child of each parent; the other's histogram is the difference."""
-        categorical, nodes = tuple(name in self._options.categorical for name in self._options.features), state["growing"]
-        finder = _split_finder(tuple(state["units"]), self._l2, self._min_child_weight, tuple(_widths(state["edges"])), categorical)
+        """Split the nodes of one level.
+
+        The sites describe one child of each parent; the other's histogram is the difference.
+        """
+        categorical, nodes = (
+            tuple(name in self._options.categorical for name in self._options.features),
+            state["growing"],
+        )
+        finder = _split_finder(
+            tuple(state["units"]),
+            self._l2,
+            self._min_child_weight,
+            tuple(_widths(state["edges"])),
+            categorical,
+        )
         level = dict(zip(state["asked"].tolist(), histograms, strict=True))
         if state["depth"]:
             level |= dict(zip(state["others"], state["parents"] - histograms, strict=True))
@@ -212,13 +309,19 @@ class Boosting(Strategy):
             sums[node] = total = finder.total(histogram)
             split = finder.best_split(histogram, state["min_gain"])
             if split is not None and split.gain >= self._gamma:
-                nodes["left"][node], nodes["feature"][node], nodes["default_left"][node] = count, split.feature, split.default_left
+                nodes["left"][node], nodes["feature"][node], nodes["default_left"][node] = (
+                    count,
+                    split.feature,
+                    split.default_left,
+                )
                 nodes["gain"][node] = min(split.gain, float(np.finfo(np.float32).max))
                 if categorical[split.feature]:
                     subset = np.packbits(split.goes_right, bitorder="little")
                     nodes["subset"][node, : len(subset)] = subset
                 elif split.goes_right.any():
-                    nodes["threshold"][node] = state["edges"][split.feature, split.goes_right.argmax() - 1]
+                    nodes["threshold"][node] = state["edges"][
+                        split.feature, split.goes_right.argmax() - 1
+                    ]
                 else:  # only missing values go right
                     nodes["threshold"][node] = np.finfo(np.float32).max
                 sums |= {count: total - split.right, count + 1: split.right}
@@ -228,19 +331,30 @@ class Boosting(Strategy):
                 parents.append(histogram)
                 count += 2
         members, totals = list(sums), np.array(list(sums.values()))
-        nodes["value"][members], nodes["cover"][members] = self._rate * finder.weight(totals), totals[:, 1] * state["units"][1]
+        nodes["value"][members], nodes["cover"][members] = (
+            self._rate * finder.weight(totals),
+            totals[:, 1] * state["units"][1],
+        )
         nodes = {name: array[:count] for name, array in nodes.items()}
         if asked and state["depth"] + 1 < self._options.max_depth:
             below = {"asked": np.array(asked), "others": others, "parents": np.array(parents)}
             return state | below | {"growing": nodes, "depth": state["depth"] + 1}
         model = state["model"]
-        model |= join_nodes(model, nodes) | {"ends": np.append(model["ends"], len(model["left"]) + count)}
-        self.context.files["model.json"] = to_xgboost(model)  # after each tree, since the job may stop early
+        model |= join_nodes(model, nodes) | {
+            "ends": np.append(model["ends"], len(model["left"]) + count)
+        }
+        # After each tree, since the job may stop early.
+        self.context.files["model.json"] = to_xgboost(model)
         self.context.metrics["trees"] = len(model["ends"])
         if len(model["ends"]) < self._trees:
             return self._begin_iteration(state)
         warnings = ModelDescription.from_tensor(model[DESCRIPTION]).describe_lookalikes()
-        return Done(model, "; ".join([f"grew {pluralize(len(model['ends']) * len(model['base']), 'tree')}", *warnings]))
+        return Done(
+            model,
+            "; ".join(
+                [f"grew {pluralize(len(model['ends']) * len(model['base']), 'tree')}", *warnings]
+            ),
+        )
 
 
 def _widths(edges: NDArray[np.float32]) -> NDArray[np.int64]:

@@ -1,15 +1,15 @@
 """The model as arrays, and its predictions.
 
-The trees of one boosting iteration, one for each output, share a table of nodes that begins with their roots. The weights of a run have the
-tables of all iterations one after the other, and these arrays:
+The trees of one boosting iteration, one for each output, share a table of nodes that begins with
+their roots. The weights of a run have the tables of all iterations one after the other, and these
+arrays:
 
-=============== ================== =========================================================================================
-``description`` uint8 (bytes,)     a `fedcore.analyses.tables.encoding.ModelDescription` as JSON
-``base``        float32 (outputs,) the margins before the first tree
-``ends``        int64 (iterations,) where each table ends
-=============== ================== =========================================================================================
+- ``description``, uint8 (bytes,): a `fedcore.analyses.tables.encoding.ModelDescription` as JSON
+- ``base``, float32 (outputs,): the margins before the first tree
+- ``ends``, int64 (iterations,): where each table ends
 
-A row of features is float32, with the position of each category in its column's list, and NaN for a missing value.
+A row of features is float32, with the position of each category in its column's list, and NaN for a
+missing value.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 NodeRows: TypeAlias = "dict[int, NDArray[np.int32]]"
 """The rows at each node of a tree that has any."""
 NODE_FIELDS: dict[str, Any] = {
-    "left": np.int32,  # position of the left child in the table, which the right one follows; 0 in a leaf
+    # Position of the left child in the table, which the right one follows; 0 in a leaf.
+    "left": np.int32,
     "feature": np.int32,
     "threshold": np.float32,  # smaller numbers go left
     "subset": np.uint8,  # a bit for each category that goes right; all 0 in a split of numbers
@@ -42,8 +43,13 @@ NODE_FIELDS: dict[str, Any] = {
 
 
 def new_nodes(count: int, subset_bytes: int) -> Weights:
-    """Return leaves, with the dtypes of `NODE_FIELDS` and the shape (count,), or (count, subset_bytes) for ``subset``."""
-    return {name: np.zeros((count, subset_bytes) if name == "subset" else count, dtype) for name, dtype in NODE_FIELDS.items()}
+    """Return leaves, with the dtypes of `NODE_FIELDS` and the shape (count,), or (count,
+    subset_bytes) for ``subset``.
+    """
+    return {
+        name: np.zeros((count, subset_bytes) if name == "subset" else count, dtype)
+        for name, dtype in NODE_FIELDS.items()
+    }
 
 
 def join_nodes(first: Weights, second: Weights) -> Weights:
@@ -52,7 +58,9 @@ def join_nodes(first: Weights, second: Weights) -> Weights:
 
 
 def iterations(model: Weights, first: int = 0) -> Iterator[Weights]:
-    """Yield the table of nodes of each iteration from ``first``, with the shapes and dtypes of `new_nodes`."""
+    """Yield the table of nodes of each iteration from ``first``, with the shapes and dtypes of
+    `new_nodes`.
+    """
     for number in range(first, len(model["ends"])):
         start, end = model["ends"][number - 1] if number else 0, model["ends"][number]
         yield {name: model[name][start:end] for name in NODE_FIELDS}
@@ -61,15 +69,22 @@ def iterations(model: Weights, first: int = 0) -> Iterator[Weights]:
 def is_valid(nodes: Weights, categories: NDArray[np.int64], outputs: int, max_depth: int) -> bool:
     """Return whether every row reaches a leaf after at most ``max_depth`` splits.
 
-    ``categories`` has the number of categories of each feature, or 0 for a number, as int64 of shape (features,).
+    ``categories`` has the number of categories of each feature, or 0 for a number, as int64 of
+    shape (features,).
     """
     blank = new_nodes(len(nodes["left"]), int(categories.max()) // 8 + 1)
-    if any((nodes[name].shape, nodes[name].dtype) != (array.shape, array.dtype) for name, array in blank.items()):
+    if any(
+        (nodes[name].shape, nodes[name].dtype) != (array.shape, array.dtype)
+        for name, array in blank.items()
+    ):
         return False
     left, feature = nodes["left"], nodes["feature"]
     if len(left) < outputs or not ((left >= 0) & (left < len(left) - 1) | (left == 0)).all():
         return False
-    if not ((feature >= 0) & (feature < len(categories))).all() or not categories[feature[nodes["subset"].any(axis=1)]].all():
+    if (
+        not ((feature >= 0) & (feature < len(categories))).all()
+        or not categories[feature[nodes["subset"].any(axis=1)]].all()
+    ):
         return False
     level, children = set(range(outputs)), left.tolist()
     for _ in range(max_depth):
@@ -78,10 +93,14 @@ def is_valid(nodes: Weights, categories: NDArray[np.int64], outputs: int, max_de
 
 
 def extends(nodes: Weights, earlier: Weights) -> bool:
-    """Return whether a table has all nodes and splits of another. Both have the shapes and dtypes of `new_nodes`."""
+    """Return whether a table has all nodes and splits of another.
+
+    Both have the shapes and dtypes of `new_nodes`.
+    """
     splits = np.flatnonzero(earlier["left"])
     return len(nodes["left"]) >= len(earlier["left"]) and all(
-        np.array_equal(nodes[name][splits], earlier[name][splits]) for name in ("left", "feature", "threshold", "subset", "default_left")
+        np.array_equal(nodes[name][splits], earlier[name][splits])
+        for name in ("left", "feature", "threshold", "subset", "default_left")
     )
 
 
@@ -99,7 +118,10 @@ def descend(nodes: Weights, columns: NDArray[np.float32], trees: list[NodeRows])
     for at in trees:
         while splitting := [node for node in at if children[node]]:
             for node in splitting:
-                for child, rows in enumerate(_split(nodes, node, columns[nodes["feature"][node]], at.pop(node)), children[node]):
+                for child, rows in enumerate(
+                    _split(nodes, node, columns[nodes["feature"][node]], at.pop(node)),
+                    children[node],
+                ):
                     if len(rows):
                         at[child] = np.concatenate([at[child], rows]) if child in at else rows
     return trees
@@ -114,13 +136,21 @@ def add_leaf_values(margins: NDArray[np.float64], nodes: Weights, trees: list[No
         margins[:, output] += values
 
 
-def _split(nodes: Weights, node: int, column: NDArray[np.float32], rows: NDArray[np.int32]) -> tuple[NDArray[np.int32], NDArray[np.int32]]:
-    threshold, subset, missing_right = nodes["threshold"][node], nodes["subset"][node], not nodes["default_left"][node]
+def _split(
+    nodes: Weights, node: int, column: NDArray[np.float32], rows: NDArray[np.int32]
+) -> tuple[NDArray[np.int32], NDArray[np.int32]]:
+    threshold, subset, missing_right = (
+        nodes["threshold"][node],
+        nodes["subset"][node],
+        not nodes["default_left"][node],
+    )
     if kernels is not None and not subset.any():
         return kernels.split_rows(rows, column, float(threshold), missing_right=missing_right)
     values = column.take(rows)
     right = (
-        np.unpackbits(subset, bitorder="little").view(bool)[np.nan_to_num(values).astype(np.intp)] if subset.any() else values >= threshold
+        np.unpackbits(subset, bitorder="little").view(bool)[np.nan_to_num(values).astype(np.intp)]
+        if subset.any()
+        else values >= threshold
     )
     right[np.isnan(values)] = missing_right
     return rows.compress(~right), rows.compress(right)

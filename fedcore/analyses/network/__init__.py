@@ -1,4 +1,7 @@
-"""A neural network on tables, whose weights include its preprocessing. See docs/reference/analyses.md."""
+"""A neural network on tables, whose weights include its preprocessing.
+
+See docs/reference/analyses.md.
+"""
 
 from fedcore.analyses.network.task import TableNetwork
 

@@ -19,7 +19,8 @@ _LAST_OPERATION = {"regression": "Identity", "binary": "Sigmoid", "multiclass": 
 
 
 def to_onnx(weights: Weights) -> bytes:
-    """Return a graph from ``features``, float32 of shape (rows, features), to ``predictions`` of shape (rows, outputs).
+    """Return a graph from ``features``, float32 of shape (rows, features), to ``predictions`` of
+    shape (rows, outputs).
 
     Raises
     ------
@@ -38,12 +39,24 @@ def to_onnx(weights: Weights) -> bytes:
     for number, (weight, bias) in enumerate([*hidden, (scale * last[0], center + scale * last[1])]):
         layer = f"layer{number}"
         own = {f"{layer}.weight": weight, f"{layer}.bias": bias}
-        tensors += [numpy_helper.from_array(array.astype(np.float32), name) for name, array in own.items()]
+        tensors += [
+            numpy_helper.from_array(array.astype(np.float32), name) for name, array in own.items()
+        ]
         nodes.append(helper.make_node("Gemm", [source, *own], [layer]))
-        operation, source = ("Tanh", f"{layer}.tanh") if number < len(hidden) else (_LAST_OPERATION[description.objective], "predictions")
+        operation, source = (
+            ("Tanh", f"{layer}.tanh")
+            if number < len(hidden)
+            else (_LAST_OPERATION[description.objective], "predictions")
+        )
         nodes.append(helper.make_node(operation, [layer], [source]))
-    features = helper.make_tensor_value_info("features", TensorProto.FLOAT, ["rows", len(description.one_hot_names())])
-    predictions = helper.make_tensor_value_info("predictions", TensorProto.FLOAT, ["rows", len(description.outputs)])
+    features = helper.make_tensor_value_info(
+        "features", TensorProto.FLOAT, ["rows", len(description.one_hot_names())]
+    )
+    predictions = helper.make_tensor_value_info(
+        "predictions", TensorProto.FLOAT, ["rows", len(description.outputs)]
+    )
     graph = helper.make_graph(nodes, "network", [features], [predictions], tensors)
-    model = helper.make_model_gen_version(graph, producer_name="FedCore", opset_imports=[helper.make_opsetid("", _OPSET)])
+    model = helper.make_model_gen_version(
+        graph, producer_name="FedCore", opset_imports=[helper.make_opsetid("", _OPSET)]
+    )
     return bytes(model.SerializeToString())

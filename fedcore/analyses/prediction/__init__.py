@@ -1,4 +1,6 @@
-"""Apply a finished regression, boosting model or table network to a raw table. See docs/guides/prediction.md.
+"""Apply a finished regression, boosting model or table network to a raw table.
+
+See docs/guides/prediction.md.
 
 - `load_model`: reads a model from its safetensors file
 - `TableModel`: a model with its preprocessing

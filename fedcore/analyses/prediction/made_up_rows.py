@@ -1,6 +1,7 @@
 """Make up the rows with which an exported model checks itself (see `self_check`).
 
-They reveal nothing about a site's records: their numbers and dates are constants, and their categories are those that the model lists.
+They reveal nothing about a site's records: their numbers and dates are constants, and their
+categories are those that the model lists.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ _MATCHES = {"==", "!=", "%in%"}
 def make_check(model: TableModel) -> bytes:
     """Return the content of check.json: a few made-up rows, and the model's predictions for them.
 
-    Rows for which a formula is undefined are skipped. If it is undefined for all that are tried, the check is empty.
+    Rows for which a formula is undefined are skipped. If it is undefined for all that are tried,
+    the check is empty.
     """
     import polars as pl
 
@@ -69,10 +71,18 @@ def values_for_encoding(encoding: TableEncoding) -> dict[str, Sequence[Any]]:
 
 
 def values_for_formula(description: Mapping[str, Any]) -> dict[str, Sequence[Any]]:
-    """Return possible values for each column of a regression. Its description has no types, so they follow from how a column is used."""
+    """Return possible values for each column of a regression.
+
+    Its description has no types, so they follow from how a column is used.
+    """
     choices: dict[str, Sequence[Any]] = dict.fromkeys(description["columns"], _NUMBERS)
     variables = [*description["predictors"], *description["offsets"]]
-    operations = [part for variable in variables for part in walk(variable["expression"]) if part[0] in OPERATIONS]
+    operations = [
+        part
+        for variable in variables
+        for part in walk(variable["expression"])
+        if part[0] in OPERATIONS
+    ]
 
     # 1. A column that is compared with text has that text, or dates.
     in_arithmetic = set()

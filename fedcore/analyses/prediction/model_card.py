@@ -36,24 +36,40 @@ class _Provenance:
 
 
 def model_card(model: TableModel, file: Path) -> str:
-    """Return the card as Markdown. The file may be in a run directory, in a site's job folder, or on its own."""
+    """Return the card as Markdown.
+
+    The file may be in a run directory, in a site's job folder, or on its own.
+    """
     provenance = _Provenance()
     if file.name in {MODEL, BEST_MODEL} and file.with_name(EVENTS).exists():
         provenance = _read_run(file.parent, is_best=file.name == BEST_MODEL)
     elif file.name == MODEL and file.with_name(SITE_REPORT).exists():
         report = json.loads(file.with_name(SITE_REPORT).read_bytes())
         provenance = _Provenance({name: report.get(name) for name in ("job", "result", "ended")})
-    provenance.facts.update({f"SHA-256 of {file.name}": hash_file(file), "exported by": f"FedCore {build_version()}"})
+    provenance.facts.update(
+        {f"SHA-256 of {file.name}": hash_file(file), "exported by": f"FedCore {build_version()}"}
+    )
     source = (Path(__file__).parent / "templates/README.md.j2").read_text("utf-8")
-    return str(Template(source, trim_blocks=True, keep_trailing_newline=True, finalize=_escape).render(model=model, origin=provenance))
+    return str(
+        Template(source, trim_blocks=True, keep_trailing_newline=True, finalize=_escape).render(
+            model=model, origin=provenance
+        )
+    )
 
 
 def _read_run(run_dir: Path, *, is_best: bool) -> _Provenance:
     summary, spec = read_summary(run_dir), load_job(run_dir / JOB).spec
     message = "" if is_best else summary["message"]  # it describes the last model
-    facts: dict[str, object] = {"job": summary["job"], "result": f"{summary['phase']}: {message}".removesuffix(": ")}
+    facts: dict[str, object] = {
+        "job": summary["job"],
+        "result": f"{summary['phase']}: {message}".removesuffix(": "),
+    }
     if spec.study is not None:
-        facts |= {"study": spec.study.title, "purpose": spec.study.purpose, "contact": spec.study.contact}
+        facts |= {
+            "study": spec.study.title,
+            "purpose": spec.study.purpose,
+            "contact": spec.study.contact,
+        }
     selected, caveats = summary.get("best", {}) if is_best else summary, describe_caveats(summary)
     if spec.rounds:
         facts |= {
@@ -63,14 +79,25 @@ def _read_run(run_dir: Path, *, is_best: bool) -> _Provenance:
             "differential privacy": "no" if spec.privacy is None else "yes",
         }
     else:
-        caveats.append("this job only evaluated the model; export the job that trained it for a record of the training")
+        caveats.append(
+            "this job only evaluated the model; export the job that trained it for a record of "
+            "the training"
+        )
     facts["validation sites"] = ", ".join(summary.get("validation_sites", ()))
     if is_best:
-        caveats.append(f"this model was selected for its {summary.get('main_metric')}, so that value is optimistic")
+        caveats.append(
+            f"this model was selected for its {summary.get('main_metric')}, so that value is "
+            "optimistic"
+        )
     metrics = {}
     for name, value in (selected.get("metrics") or {}).items():
         if name not in summary.get("metrics_server", ()):
-            source = metric_source(name, summary.get("metrics_pooled"), summary.get("evaluators", 0), summary.get("metrics_noisy"))
+            source = metric_source(
+                name,
+                summary.get("metrics_pooled"),
+                summary.get("evaluators", 0),
+                summary.get("metrics_noisy"),
+            )
             metrics[f"{name} ({source})"] = with_interval(value, read_intervals(selected).get(name))
     return _Provenance(facts, metrics, caveats)
 

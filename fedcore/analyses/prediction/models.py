@@ -20,7 +20,12 @@ from fedcore.analyses.network.layers import list_layers, network_margins
 from fedcore.analyses.objectives import to_predictions
 from fedcore.analyses.prediction.made_up_rows import values_for_encoding, values_for_formula
 from fedcore.analyses.regression import features as regression
-from fedcore.analyses.tables.encoding import DESCRIPTION, ModelDescription, check_treatments, select_columns
+from fedcore.analyses.tables.encoding import (
+    DESCRIPTION,
+    ModelDescription,
+    check_treatments,
+    select_columns,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,7 +40,10 @@ _REGRESSION_OUTPUTS = {
     "linear": ("prediction", "the expected value of {}"),
     "logistic": ("probability", "the probability of {}"),
     "poisson": ("prediction", "the expected count of {}"),
-    "cox": ("relative_hazard", "the hazard of {}, relative to a row of the same site and stratum whose terms are all 0"),
+    "cox": (
+        "relative_hazard",
+        "the hazard of {}, relative to a row of the same site and stratum whose terms are all 0",
+    ),
 }
 
 
@@ -62,22 +70,32 @@ class TableModel(ABC):
     outputs: dict[str, str]
     notes: list[str]
 
-    def predict(self, table: pl.DataFrame, *, unknown_categories: Treatment = "error", absent_columns: Treatment = "error") -> pl.DataFrame:
+    def predict(
+        self,
+        table: pl.DataFrame,
+        *,
+        unknown_categories: Treatment = "error",
+        absent_columns: Treatment = "error",
+    ) -> pl.DataFrame:
         """Predict for each row of a raw table.
 
         Parameters
         ----------
         table : polars.DataFrame
-            As from `fedcore.analyses.read_table`. The order of its columns does not matter, and further ones are ignored.
+            As from `fedcore.analyses.read_table`. The order of its columns does not matter, and
+            further ones are ignored.
         unknown_categories : {"error", "missing"}, default "error"
-            Whether a category that the model does not know is refused, or treated as a missing value.
+            Whether a category that the model does not know is refused, or treated as a missing
+            value.
         absent_columns : {"error", "missing"}, default "error"
-            Whether a table that lacks a column is refused, or the column is treated as missing in every row.
+            Whether a table that lacks a column is refused, or the column is treated as missing in
+            every row.
 
         Returns
         -------
         polars.DataFrame
-            The ``outputs`` as Float64, with a row for each row of the table. A regression gives null for a row with a missing value.
+            The ``outputs`` as Float64, with a row for each row of the table. A regression gives
+            null for a row with a missing value.
 
         Raises
         ------
@@ -85,7 +103,10 @@ class TableModel(ABC):
             A column is absent, is of another kind, or has an unknown category.
         """
         check_treatments(unknown_categories, absent_columns)
-        return self._predict(table.with_columns(select_columns(table, list(self.columns), absent_columns)), unknown_categories)
+        return self._predict(
+            table.with_columns(select_columns(table, list(self.columns), absent_columns)),
+            unknown_categories,
+        )
 
     def describe_gaps(self, table: pl.DataFrame) -> list[str]:
         """Return warnings about columns from which `predict` learns less than it seems to.
@@ -98,7 +119,8 @@ class TableModel(ABC):
         Returns
         -------
         list of str
-            One for each column without usable values, or with unknown categories. None for a regression, which predicts null there.
+            One for each column without usable values, or with unknown categories. None for a
+            regression, which predicts null there.
         """
         del table
         return []
@@ -109,14 +131,19 @@ class TableModel(ABC):
 
     @abstractmethod
     def made_up_values(self) -> dict[str, Sequence[Any]]:
-        """Return a few possible values for each of the ``columns``. Apart from the names of categories, they do not depend on any data."""
+        """Return a few possible values for each of the ``columns``.
+
+        Apart from the names of categories, they do not depend on any data.
+        """
 
     @abstractmethod
     def _predict(self, table: pl.DataFrame, unknown_categories: Treatment) -> pl.DataFrame: ...
 
 
 def load_model(path: Path | str) -> TableModel:
-    """Read a regression, a boosting model or a `fedcore.analyses.network.TableNetwork`. No code of its job is needed or run.
+    """Read a regression, a boosting model or a `fedcore.analyses.network.TableNetwork`.
+
+    No code of its job is needed or run.
 
     Parameters
     ----------
@@ -141,7 +168,9 @@ def load_model(path: Path | str) -> TableModel:
             kind = json.loads(weights[DESCRIPTION].tobytes())["kind"]
             return {model.kind: model for model in _KINDS}[kind](weights)
     except (WeightsFormatError, ValueError, LookupError, TypeError) as error:
-        raise ValueError(f"{path} is damaged, or is not a model from this version of FedCore") from error
+        raise ValueError(
+            f"{path} is damaged, or is not a model from this version of FedCore"
+        ) from error
     advice = "load its weights in your own code (see docs/tutorials/your-model.md#use-the-model)"
     raise ValueError(f"{path} is not a regression, boosted trees or a TableNetwork; {advice}")
 
@@ -155,20 +184,35 @@ class _RegressionModel(TableModel):
         output, meaning = _REGRESSION_OUTPUTS[description["model"]]
         self.summary = f"{description['model'].capitalize()} regression: {description['formula']}"
         self.outputs = {output: meaning.format(description["outcome"])}
-        self.columns = dict.fromkeys(description["columns"], "the original value; the model applies the formula")
+        self.columns = dict.fromkeys(
+            description["columns"], "the original value; the model applies the formula"
+        )
         for predictor in description["predictors"]:
             if predictor["name"] in self.columns:
-                self.columns[predictor["name"]] = _list_categories(predictor["categories"]) if predictor["categories"] else "a number"
+                self.columns[predictor["name"]] = (
+                    _list_categories(predictor["categories"])
+                    if predictor["categories"]
+                    else "a number"
+                )
         self.notes = ["A row with a missing value gets no prediction."]
         if description["model"] == "cox":
             self.summary += ", stratified by site"
-            self.notes.append("The model is stratified by site and has no baseline hazard, so it gives no probability of survival.")
+            self.notes.append(
+                "The model is stratified by site and has no baseline hazard, so it gives no "
+                "probability of survival."
+            )
         if description["subset"]:
-            self.notes.append(f"The model was fitted only to rows with {description['subset']}, but predicts for all rows.")
+            self.notes.append(
+                f"The model was fitted only to rows with {description['subset']}, but predicts "
+                "for all rows."
+            )
 
     def files(self) -> dict[str, bytes]:
         return {
-            "model.json": _to_json(self._description | {"coefficients": self._coefficients.tolist(), "output": next(iter(self.outputs))})
+            "model.json": _to_json(
+                self._description
+                | {"coefficients": self._coefficients.tolist(), "output": next(iter(self.outputs))}
+            )
         }
 
     def made_up_values(self) -> dict[str, Sequence[Any]]:
@@ -177,7 +221,12 @@ class _RegressionModel(TableModel):
     def _predict(self, table: pl.DataFrame, unknown_categories: Treatment) -> pl.DataFrame:
         import polars as pl
 
-        values = regression.predict(self._description, self._coefficients, table, allow_unknown=unknown_categories == "missing")
+        values = regression.predict(
+            self._description,
+            self._coefficients,
+            table,
+            allow_unknown=unknown_categories == "missing",
+        )
         return pl.DataFrame(dict.fromkeys(self.outputs, values)).fill_nan(None)
 
 
@@ -207,14 +256,22 @@ class _EncodedModel(TableModel):
         if name in description.dates:
             return "a date"
         if name in description.scales:
-            return "a raw number, which the preprocessing centers at {:g} and divides by {:g}".format(*description.scales[name])
+            return (
+                "a raw number, which the preprocessing centers at {:g} and divides by {:g}".format(
+                    *description.scales[name]
+                )
+            )
         return "a number"
 
     def _predict(self, table: pl.DataFrame, unknown_categories: Treatment) -> pl.DataFrame:
-        return self._description.to_frame(to_predictions(self._description.objective, self._margins(table, unknown_categories)))
+        return self._description.to_frame(
+            to_predictions(self._description.objective, self._margins(table, unknown_categories))
+        )
 
     @abstractmethod
-    def _margins(self, table: pl.DataFrame, unknown_categories: Treatment) -> NDArray[np.float64]: ...
+    def _margins(
+        self, table: pl.DataFrame, unknown_categories: Treatment
+    ) -> NDArray[np.float64]: ...
 
 
 class _BoostingModel(_EncodedModel):
@@ -222,8 +279,13 @@ class _BoostingModel(_EncodedModel):
 
     def __init__(self, weights: Weights) -> None:
         super().__init__(weights)
-        sizes, outputs = np.array([len(self._description.categories.get(name, ())) for name in self.columns]), len(self.outputs)
-        if weights["base"].shape != (outputs,) or not all(is_valid(nodes, sizes, outputs, MAX_DEPTH) for nodes in iterations(weights)):
+        sizes, outputs = (
+            np.array([len(self._description.categories.get(name, ())) for name in self.columns]),
+            len(self.outputs),
+        )
+        if weights["base"].shape != (outputs,) or not all(
+            is_valid(nodes, sizes, outputs, MAX_DEPTH) for nodes in iterations(weights)
+        ):
             raise ValueError("the trees are invalid")
         self.summary = f"Gradient boosting with {count(len(weights['ends']) * outputs, 'tree')}"
         self.notes += [
@@ -238,7 +300,9 @@ class _BoostingModel(_EncodedModel):
         columns = np.ascontiguousarray(self._description.ordinal(table, unknown_categories).T)
         margins = np.tile(self._weights["base"].astype(np.float64), (table.height, 1))
         for nodes in iterations(self._weights):
-            add_leaf_values(margins, nodes, descend(nodes, columns, at_roots(margins.shape[1], table.height)))
+            add_leaf_values(
+                margins, nodes, descend(nodes, columns, at_roots(margins.shape[1], table.height))
+            )
         return margins
 
 
@@ -248,20 +312,32 @@ class _NetworkModel(_EncodedModel):
     def __init__(self, weights: Weights) -> None:
         super().__init__(weights)
         inputs = len(self._description.one_hot_names())
-        if network_margins(weights, self._description, np.zeros((1, inputs), np.float32)).shape != (1, len(self.outputs)):
+        if network_margins(weights, self._description, np.zeros((1, inputs), np.float32)).shape != (
+            1,
+            len(self.outputs),
+        ):
             raise ValueError("the layers are invalid")
         units = "-".join(str(len(bias)) for _, bias in list_layers(weights))
         self.summary = f"Neural network with {inputs}-{units} units and tanh activations"
-        self.notes.append("A missing or infinite number counts as its column's center, and a missing category as none of the categories.")
+        self.notes.append(
+            "A missing or infinite number counts as its column's center, and a missing category "
+            "as none of the categories."
+        )
 
     def files(self) -> dict[str, bytes]:
         return {"model.onnx": to_onnx(self._weights)} | super().files()
 
     def _margins(self, table: pl.DataFrame, unknown_categories: Treatment) -> NDArray[np.float64]:
-        return network_margins(self._weights, self._description, self._description.one_hot(table, unknown_categories))
+        return network_margins(
+            self._weights, self._description, self._description.one_hot(table, unknown_categories)
+        )
 
 
-_KINDS: list[type[_RegressionModel | _BoostingModel | _NetworkModel]] = [_RegressionModel, _BoostingModel, _NetworkModel]
+_KINDS: list[type[_RegressionModel | _BoostingModel | _NetworkModel]] = [
+    _RegressionModel,
+    _BoostingModel,
+    _NetworkModel,
+]
 
 
 def _list_categories(names: Sequence[str]) -> str:

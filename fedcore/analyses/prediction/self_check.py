@@ -1,4 +1,7 @@
-"""Check that an exported model predicts what it did when it was exported. Another version of a library may misread it without an error."""
+"""Check that an exported model predicts what it did when it was exported.
+
+Another version of a library may misread it without an error.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,22 @@ _ROUNDING = 1e-6
 
 
 def run_check(predict: Callable[[pl.DataFrame], pl.DataFrame], check: bytes) -> None:
-    """Raise RuntimeError unless ``predict`` gives the predictions that ``check``, the content of check.json, has for its rows."""
+    """Raise RuntimeError unless ``predict`` gives the predictions that ``check``, the content of
+    check.json, has for its rows.
+    """
     content = json.loads(check)
     expected = pl.DataFrame(content["predictions"]).to_numpy()
     if not len(expected):
         return
     rows = pl.DataFrame(content["rows"])
-    rows = rows.with_columns(rows[name].cast(pl.String).str.to_date("%Y-%m-%d") for name in content["dates"])
+    rows = rows.with_columns(
+        rows[name].cast(pl.String).str.to_date("%Y-%m-%d") for name in content["dates"]
+    )
     difference = np.abs(predict(rows).to_numpy() - expected)
     allowed = _TOLERANCE * np.abs(expected).max() + _ROUNDING
     if not (difference <= allowed).all():
         raise RuntimeError(
-            f"the model gives wrong predictions for the rows in check.json, off by up to {difference.max():.3g}. "
-            "Install the versions in requirements.txt; if that does not help, export the model again"
+            "the model gives wrong predictions for the rows in check.json, off by up to "
+            f"{difference.max():.3g}. Install the versions in requirements.txt; if that does not "
+            "help, export the model again"
         )

@@ -1,6 +1,9 @@
-"""Regression and survival analysis with the result of the pooled rows, from a formula. See docs/guides/regression.md.
+"""Regression and survival analysis with the result of the pooled rows, from a formula.
 
-A job names ``fedcore.analyses.regression:task`` and ``fedcore.analyses.regression:strategy``. Both need the extra ``tables``.
+See docs/guides/regression.md.
+
+A job names ``fedcore.analyses.regression:task`` and ``fedcore.analyses.regression:strategy``. Both
+need the extra ``tables``.
 
 - `settings`: the job's parameters
 - `formula`: the grammar of formulas
@@ -44,18 +47,21 @@ __all__ = ["strategy", "task"]
 @discloses(lambda parameters: read_settings(parameters).disclosure)
 @checked_by(lambda context: read_settings(context.parameters))
 def task(context: Context) -> RegressionTask | RegressionEvaluator:
-    """Create the task for this worker's table. If the site's release log finds a risk, wait for approval.
+    """Create the task for this worker's table.
+
+    If the site's release log finds a risk, wait for approval.
 
     Parameters
     ----------
     context : Context
-        The worker, its data, and the parameters that docs/reference/analyses.md lists, such as ``formula``.
+        The worker, its data, and the parameters that docs/reference/analyses.md lists, such as
+        ``formula``.
 
     Returns
     -------
     Task
-        It answers the requests of `strategy` with sums over the table's rows. On a worker that only evaluates, it evaluates a fitted
-        model on all complete rows.
+        It answers the requests of `strategy` with sums over the table's rows. On a worker that only
+        evaluates, it evaluates a fitted model on all complete rows.
 
     Raises
     ------
@@ -67,12 +73,19 @@ def task(context: Context) -> RegressionTask | RegressionEvaluator:
     settings = read_settings(context.parameters)
     # A site's release log identifies the table by all its columns.
     needed = None if context.dataset is not None else settings.disclosure.columns
-    table = read_table(site_table(context), person=site_limits(settings, context).person, usecols=needed)
-    return RegressionEvaluator(table, context) if context.evaluate_only else RegressionTask(table, context)
+    table = read_table(
+        site_table(context), person=site_limits(settings, context).person, usecols=needed
+    )
+    return (
+        RegressionEvaluator(table, context)
+        if context.evaluate_only
+        else RegressionTask(table, context)
+    )
 
 
 def strategy(context: StrategyContext) -> Strategy:
-    """Create the strategy that the task's parameters ask for: curves, a regression, or one after the other.
+    """Create the strategy that the task's parameters ask for: curves, a regression, or one after
+    the other.
 
     Parameters
     ----------

@@ -1,4 +1,7 @@
-"""Matrices with a row for each record. They are computed block by block, so that memory does not grow with rows times parameters."""
+"""Matrices with a row for each record.
+
+They are computed block by block, so that memory does not grow with rows times parameters.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,9 @@ BLOCK_ROWS = 4096
 
 @dataclass(frozen=True, slots=True)
 class LazyMatrix:
-    """A float64 matrix whose rows are computed whenever they are indexed, by a slice or an array of integers."""
+    """A float64 matrix whose rows are computed whenever they are indexed, by a slice or an array of
+    integers.
+    """
 
     count: int
     compute: Callable[[Any], Floats]
@@ -51,12 +56,17 @@ def select_rows(matrix: Matrix, rows: NDArray[np.intp]) -> LazyMatrix:
 
 
 def join_columns(*parts: Floats) -> Floats:
-    """Return float64 arrays of shape (rows,) or (rows, columns) side by side. Each column is contiguous, like those of a design."""
+    """Return float64 arrays of shape (rows,) or (rows, columns) side by side.
+
+    Each column is contiguous, like those of a design.
+    """
     return np.vstack([part.T for part in parts]).T
 
 
 def with_constant(block: Floats, center: Floats) -> Floats:
-    """Return float64 rows of shape (rows, columns) minus a center of shape (columns,), followed by a column of ones."""
+    """Return float64 rows of shape (rows, columns) minus a center of shape (columns,), followed by
+    a column of ones.
+    """
     result = np.empty((len(center) + 1, len(block))).T
     np.subtract(block, center, out=result[:, :-1])
     result[:, -1] = 1
@@ -64,12 +74,22 @@ def with_constant(block: Floats, center: Floats) -> Floats:
 
 
 def sum_powers(matrix: Matrix) -> Floats:
-    """Return the sums of the columns and those of their squares, as float64 of shape (2, columns)."""
-    return np.asarray(np.sum([(block.sum(0), np.einsum("ij,ij->j", block, block)) for block in blocks_of(matrix)], axis=0))
+    """Return the sums of the columns and those of their squares, as float64 of shape
+    (2, columns).
+    """
+    return np.asarray(
+        np.sum(
+            [(block.sum(0), np.einsum("ij,ij->j", block, block)) for block in blocks_of(matrix)],
+            axis=0,
+        )
+    )
 
 
 def sum_groups(matrix: Matrix, groups: NDArray[np.intp], count: int) -> Floats:
-    """Return the sums of ``count`` groups of rows, as float64 of shape (count, columns). ``groups`` ascends, and has the shape (rows,)."""
+    """Return the sums of ``count`` groups of rows, as float64 of shape (count, columns).
+
+    ``groups`` ascends, and has the shape (rows,).
+    """
     sums = np.zeros((count, matrix[:0].shape[1]))
     for block in row_blocks(len(matrix)):
         starts = np.flatnonzero(np.diff(groups[block], prepend=-1))

@@ -1,4 +1,7 @@
-"""The sums that a site gives after the fit has converged. `results` turns their totals into standard errors and tests."""
+"""The sums that a site gives after the fit has converged.
+
+`results` turns their totals into standard errors and tests.
+"""
 
 from __future__ import annotations
 
@@ -25,21 +28,24 @@ if TYPE_CHECKING:
 _MAX_VALUES = (MAX_PARAMETERS + 1) * (MAX_PARAMETERS + 2) // 2
 """The size of the largest derivatives. Secure aggregation adds this many values exactly."""
 _MAX_STEPS = 25
-"""For a site's own fit. With separation, each step is as long as the last; after about 35, rounding would look like convergence."""
+"""For a site's own fit. With separation, each step is as long as the last; after about 35, rounding
+would look like convergence."""
 
 
 def blank_sums(name: str, size: int) -> Weights:
-    """Return the zeros that a site sends if it withholds a diagnostic of a model with this many parameters.
+    """Return the zeros that a site sends if it withholds a diagnostic of a model with this many
+    parameters.
 
-    Sums are float64, and matrices are upper triangles of shape (size (size + 1) / 2,). ``NAME_count`` is int64 of shape (1,).
+    Sums are float64, and matrices are upper triangles of shape (size (size + 1) / 2,).
+    ``NAME_count`` is int64 of shape (1,).
 
-    ================== ===================================================================== =====================
-    ``score_products`` outer products of the scores                                          counts the scores
-    ``time_trend``     Cox's information and ``time_gradient``, with events weighted by time counts the site
-    ``time_curvature`` that information, weighted by the squared time                        counts the site
-    ``dispersion``     Pearson's statistic, of shape (1,)                                    counts the site
-    ``own_fit``        1, w, w², wb and wb² of each estimate b with the variance 1 / w       counts the site
-    ================== ===================================================================== =====================
+    It counts the scores for the first sum, and the site for the others:
+
+    - ``score_products``: outer products of the scores
+    - ``time_trend``: Cox's information and ``time_gradient``, with events weighted by time
+    - ``time_curvature``: that information, weighted by the squared time
+    - ``dispersion``: Pearson's statistic, of shape (1,)
+    - ``own_fit``: 1, w, w², wb and wb² of each estimate b with the variance 1 / w
     """
     shape = {"dispersion": (1,), "own_fit": (5, size)}.get(name, (size * (size + 1) // 2,))
     sums: Weights = {name: np.zeros(shape), f"{name}_count": np.zeros(1, np.int64)}
@@ -59,8 +65,13 @@ def plan_rounds(names: Sequence[str], size: int) -> list[list[str]]:
     return rounds
 
 
-def compute_sums(name: str, model: SiteModel, coefficients: Floats, center: Floats, standard_errors: str) -> Weights:
-    """Return a diagnostic with the shapes and dtypes of `blank_sums`. Raise `DeclinedError` if it must not leave the site."""
+def compute_sums(
+    name: str, model: SiteModel, coefficients: Floats, center: Floats, standard_errors: str
+) -> Weights:
+    """Return a diagnostic with the shapes and dtypes of `blank_sums`.
+
+    Raise `DeclinedError` if it must not leave the site.
+    """
     count = 1
     with np.errstate(all="ignore"):
         if model.rows.is_guarded and name != "own_fit":
@@ -74,15 +85,21 @@ def compute_sums(name: str, model: SiteModel, coefficients: Floats, center: Floa
             sums = {name: _own_fit(model, standard_errors)}
         else:
             _check_event_times(model)
-            model.check(found := model.derivatives(coefficients, center, 1 if name == "time_trend" else 2))
-            sums = {name: pack(found.information)} | ({"time_gradient": found.gradient} if name == "time_trend" else {})
+            model.check(
+                found := model.derivatives(coefficients, center, 1 if name == "time_trend" else 2)
+            )
+            sums = {name: pack(found.information)} | (
+                {"time_gradient": found.gradient} if name == "time_trend" else {}
+            )
     if not all((np.abs(values) < 1e300).all() for values in sums.values()):
         raise DeclinedError("the sums overflow")
     return {**sums, f"{name}_count": np.array([count], np.int64)}
 
 
 def _check_event_times(model: SiteModel) -> None:
-    """Decline if the sums would give the time of one event, such as the only one in its category."""
+    """Decline if the sums would give the time of one event, such as the only one in
+    its category.
+    """
     rows, died = model.rows, model.rows.outcome == 1
     if rows.is_guarded and died.any():
         design, time = select_rows(model.design, np.flatnonzero(died)), rows.time[died, None]
@@ -90,11 +107,15 @@ def _check_event_times(model: SiteModel) -> None:
             lambda block: join_columns(design[block], time[block], time[block] ** 2),
             lambda block: join_columns(design[block] * time[block], time[block]),
         ):
-            ColumnSpace(LazyMatrix(len(time), columns), rows.people[died]).check("the times of the events")
+            ColumnSpace(LazyMatrix(len(time), columns), rows.people[died]).check(
+                "the times of the events"
+            )
 
 
 def _pearson(model: SiteModel, coefficients: Floats, center: Floats) -> Floats:
-    _, residual, variance = glm_terms(model.name, model.rows.outcome, model.predictor(coefficients, center))
+    _, residual, variance = glm_terms(
+        model.name, model.rows.outcome, model.predictor(coefficients, center)
+    )
     by_person = np.bincount(model.rows.people, residual**2 / variance)
     if model.rows.is_guarded and by_person.max() > MAX_LEVERAGE * by_person.sum():
         raise DeclinedError("one person dominates the residuals")
@@ -102,12 +123,19 @@ def _pearson(model: SiteModel, coefficients: Floats, center: Floats) -> Floats:
 
 
 def _own_fit(model: SiteModel, standard_errors: str) -> Floats:
-    """Fit the model to this site alone. Coefficients that it cannot estimate, such as those of absent categories, get zeros."""
+    """Fit the model to this site alone.
+
+    Coefficients that it cannot estimate, such as those of absent categories, get zeros.
+    """
     rows, (sums, squares) = model.rows, sum_powers(model.design)
     point, center = np.zeros((2, model.size))
     if rows.has_intercept:
         center[1:] = sums[1:] / rows.count
-        point[0] = np.log(rows.outcome.sum() / np.exp(rows.offset).sum()) if model.name == "poisson" else -rows.offset.mean()
+        point[0] = (
+            np.log(rows.outcome.sum() / np.exp(rows.offset).sum())
+            if model.name == "poisson"
+            else -rows.offset.mean()
+        )
     first = model.derivatives(point, center)
     basis, is_estimable = _estimable(first.information, squares)
     is_estimable[0] &= not rows.has_intercept  # it depends on the center
@@ -123,23 +151,37 @@ def _own_fit(model: SiteModel, standard_errors: str) -> Floats:
     elif model.name == "linear":
         covariance = covariance * -2 * found.likelihood / (rows.count - basis.shape[1])
     weight = 1 / np.diag(covariance)
-    return np.where(is_estimable, [np.ones(len(point)), weight, weight**2, weight * point, weight * point**2], 0)
+    return np.where(
+        is_estimable, [np.ones(len(point)), weight, weight**2, weight * point, weight * point**2], 0
+    )
 
 
-def sandwich(inverse: Floats, products: Floats, count: int, model: str, standard_errors: str) -> Floats:
-    """Return the robust covariance, from the inverse information and the products of ``count`` scores: all float64 of shape (n, n).
+def sandwich(
+    inverse: Floats, products: Floats, count: int, model: str, standard_errors: str
+) -> Floats:
+    """Return the robust covariance, from the inverse information and the products of ``count``
+    scores: all float64 of shape (n, n).
 
-    The factor for few clusters is that of R's ``sandwich::vcovCL(type = "HC0")``. ``survival::coxph`` has none.
+    The factor for few clusters is that of R's ``sandwich::vcovCL(type = "HC0")``.
+    ``survival::coxph`` has none.
 
     References
     ----------
-    Liang and Zeger, Longitudinal Data Analysis Using Generalized Linear Models, Biometrika 73, 1986.
+    Liang and Zeger, Longitudinal Data Analysis Using Generalized Linear Models, Biometrika 73,
+    1986.
     """
-    return inverse @ products @ inverse * (count / (count - 1) if standard_errors == "clustered" and model != "cox" else 1)
+    return (
+        inverse
+        @ products
+        @ inverse
+        * (count / (count - 1) if standard_errors == "clustered" and model != "cox" else 1)
+    )
 
 
 def _estimable(information: Floats, squares: Floats) -> tuple[Floats, NDArray[np.bool_]]:
-    """Return a basis of the directions in which the likelihood varies, and which coefficients lie within them."""
+    """Return a basis of the directions in which the likelihood varies, and which coefficients lie
+    within them.
+    """
     varies = np.diag(information) > 1e-22 * squares
     if not (np.isfinite(information).all() and varies.any()):
         raise DeclinedError("the site's own fit has nothing to estimate")
@@ -149,8 +191,12 @@ def _estimable(information: Floats, squares: Floats) -> tuple[Floats, NDArray[np
     return vectors * scale[:, None], (vectors**2).sum(1) > 1 - 1e-8
 
 
-def _maximize(model: SiteModel, point: Floats, center: Floats, basis: Floats, first: Derivatives) -> tuple[Floats, Derivatives, Floats]:
-    """Return the estimates by Newton's method within the basis, the derivatives there, and the inverse information."""
+def _maximize(
+    model: SiteModel, point: Floats, center: Floats, basis: Floats, first: Derivatives
+) -> tuple[Floats, Derivatives, Floats]:
+    """Return the estimates by Newton's method within the basis, the derivatives there, and the
+    inverse information.
+    """
     found, length = first, 1.0
     for number in range(_MAX_STEPS):
         if (inverse := invert(basis.T @ found.information @ basis)) is None:
@@ -163,7 +209,9 @@ def _maximize(model: SiteModel, point: Floats, center: Floats, basis: Floats, fi
                 break
             return point + step, found, inverse
         tried = model.derivatives(point + length * step, center)
-        if np.isfinite(tried.information).all() and tried.likelihood >= found.likelihood - 1e-9 * abs(found.likelihood):
+        if np.isfinite(
+            tried.information
+        ).all() and tried.likelihood >= found.likelihood - 1e-9 * abs(found.likelihood):
             point, found, length = point + length * step, tried, 1.0
         else:
             length /= 4

@@ -1,7 +1,8 @@
 """Model formulas such as ``died ~ age + C(stage) * sex``.
 
-A formula comes from the organizer, and formulaic would run any Python code in it. So it is parsed here with a closed grammar, its variables
-are computed by `features`, and formulaic gets only placeholders and operators.
+A formula comes from the organizer, and formulaic would run any Python code in it. So it is parsed
+here with a closed grammar, its variables are computed by `features`, and formulaic gets only
+placeholders and operators.
 """
 
 from __future__ import annotations
@@ -29,9 +30,11 @@ Levels: TypeAlias = list[list[str] | None]
 INTERCEPT = "Intercept"
 MAX_CATEGORY_BYTES = 120
 CATEGORY_TABLE = table_shape(256, MAX_CATEGORY_BYTES // 4)
-"""Shape of the table in which the sites add up their categories. It has room for about 550, of all predictors together."""
+"""Shape of the table in which the sites add up their categories. It has room for about 550, of all
+predictors together."""
 MAX_PARAMETERS = 150
-"""Up to this number, the derivatives fit the default of ``transport.exactBytes``, so secure aggregation adds them exactly."""
+"""Up to this number, the derivatives fit the default of ``transport.exactBytes``, so secure
+aggregation adds them exactly."""
 
 _TRUTH = {"FALSE": 0.0, "TRUE": 1.0}
 _STATEFUL = {"center", "scale", "standardize", "poly", "bs", "ns", "cr", "cs", "cc", "lag"}
@@ -41,7 +44,8 @@ _TOKEN = re.compile(
 )
 _PLACEHOLDER = re.compile(r"v(\d+)(?:\[(?:T\.)?(\d+)\])?")
 _MAIN_EFFECTS = re.compile(r"(1|v\d+)( \+ v\d+)*")
-"""A sum of variables with an intercept. It does not need formulaic, which takes longer to import than most fits take."""
+"""A sum of variables with an intercept. It does not need formulaic, which takes longer to import
+than most fits take."""
 _MAX_LENGTH, _MAX_TERMS, _MAX_DEPTH = 4000, 2000, 20
 
 
@@ -63,8 +67,14 @@ class FormulaVariable:
         return [part[1] for part in walk(self.expression) if part[0] == "column"]
 
     def steps(self) -> list[FormulaVariable]:
-        """Return the result of each operation on a column, from the variable itself to the innermost."""
-        parts = [FormulaVariable(self.name, part) for part in walk(self.expression) if part[0] in OPERATIONS]
+        """Return the result of each operation on a column, from the variable itself to the
+        innermost.
+        """
+        parts = [
+            FormulaVariable(self.name, part)
+            for part in walk(self.expression)
+            if part[0] in OPERATIONS
+        ]
         return [part for part in parts if part.columns()]
 
 
@@ -94,32 +104,66 @@ class ModelFormula:
 
     def variables(self) -> list[FormulaVariable]:
         """Return all variables but the subset."""
-        return [self.outcome, *filter(None, [self.time]), *self.predictors, *self.offsets, *self.strata]
+        return [
+            self.outcome,
+            *filter(None, [self.time]),
+            *self.predictors,
+            *self.offsets,
+            *self.strata,
+        ]
 
     def columns(self) -> list[str]:
         """Return the names of the columns that it reads, each once."""
-        return list(dict.fromkeys(name for variable in filter(None, [*self.variables(), self.subset]) for name in variable.columns()))
+        return list(
+            dict.fromkeys(
+                name
+                for variable in filter(None, [*self.variables(), self.subset])
+                for name in variable.columns()
+            )
+        )
 
     def comparisons(self) -> list[FormulaVariable]:
         """Return the comparisons in the variables and the subset, each once."""
         return list(
-            {one.expression: one for variable in filter(None, [*self.variables(), self.subset]) for one in variable.comparisons}.values()
+            {
+                one.expression: one
+                for variable in filter(None, [*self.variables(), self.subset])
+                for one in variable.comparisons
+            }.values()
         )
 
     def terms(self) -> list[list[int]]:
         """Return the indexes of the predictors in each term. The intercept has none."""
         if _MAIN_EFFECTS.fullmatch(self.placeholders):
-            return [[], *([int(index)] for index in dict.fromkeys(re.findall(r"v(\d+)", self.placeholders)))]
-        return [[int(index) for index in re.findall(r"v(\d+)", str(term))] for term in _expand(self.placeholders)]
+            return [
+                [],
+                *(
+                    [int(index)]
+                    for index in dict.fromkeys(re.findall(r"v(\d+)", self.placeholders))
+                ),
+            ]
+        return [
+            [int(index) for index in re.findall(r"v(\d+)", str(term))]
+            for term in _expand(self.placeholders)
+        ]
 
     def parameters(self, levels: Levels) -> list[DesignColumn]:
-        """Return the columns of the design, with treatment contrasts. A survival model has no intercept.
+        """Return the columns of the design, with treatment contrasts.
 
-        Raise ValueError if there are more than `MAX_PARAMETERS`, or if the coding of an interaction is ambiguous.
+        A survival model has no intercept.
+
+        Raise ValueError if there are more than `MAX_PARAMETERS`, or if the coding of an interaction
+        is ambiguous.
         """
-        too_many = ValueError(f"the model has more than {MAX_PARAMETERS} parameters; use fewer terms or categories")
-        cells = sum(math.prod(max(2, len(known)) for index in term if (known := levels[index])) for term in self.terms())
-        if cells > 20 * MAX_PARAMETERS:  # an upper bound, to refuse a huge matrix before it is built
+        too_many = ValueError(
+            f"the model has more than {MAX_PARAMETERS} parameters; use fewer terms or categories"
+        )
+        cells = sum(
+            math.prod(max(2, len(known)) for index in term if (known := levels[index]))
+            for term in self.terms()
+        )
+        # An upper bound, to refuse a huge matrix before it is built.
+        if cells > 20 * MAX_PARAMETERS:
             raise too_many
         self._check_margins(levels)
 
@@ -131,7 +175,10 @@ class ModelFormula:
             DesignColumn(
                 _PLACEHOLDER.sub(restore, name),
                 _PLACEHOLDER.sub(restore, term),
-                [(int(index), int(category) if category else None) for index, category in _PLACEHOLDER.findall(name)],
+                [
+                    (int(index), int(category) if category else None)
+                    for index, category in _PLACEHOLDER.findall(name)
+                ],
             )
             for term, names in self._name_columns(levels)
             for name in names
@@ -147,24 +194,44 @@ class ModelFormula:
             terms = [("1", [INTERCEPT])]
             for (index,) in self.terms()[1:]:
                 term, known = f"v{index}", levels[index]
-                terms.append((term, [term] if known is None else [f"{term}[T.{code}]" for code in range(1, len(known))]))
+                terms.append(
+                    (
+                        term,
+                        [term]
+                        if known is None
+                        else [f"{term}[T.{code}]" for code in range(1, len(known))],
+                    )
+                )
             return terms
         import pandas as pd
         from formulaic import model_matrix
 
-        row = {f"v{index}": [0.0] if known is None else pd.Categorical([0], range(len(known))) for index, known in enumerate(levels)}
-        matrix = model_matrix(_expand(self.placeholders), pd.DataFrame(row, index=[0]), context={}, na_action="ignore")
+        row = {
+            f"v{index}": [0.0] if known is None else pd.Categorical([0], range(len(known)))
+            for index, known in enumerate(levels)
+        }
+        matrix = model_matrix(
+            _expand(self.placeholders), pd.DataFrame(row, index=[0]), context={}, na_action="ignore"
+        )
         return [(str(part.term), list(part.columns)) for part in matrix.model_spec.structure]
 
     def _check_margins(self, levels: Levels) -> None:
-        """Refuse ``x:z + x:group``. R takes ``x:z`` to include ``x``, and fits no slope for the first group, but formulaic does."""
+        """Refuse ``x:z + x:group``.
+
+        R takes ``x:z`` to include ``x``, and fits no slope for the first group, but formulaic does.
+        """
         terms = [set(term) for term in self.terms()]
         for position, term in enumerate(terms):
             for margin in (term - {index} for index in term if levels[index] and len(term) > 1):
                 rests = [earlier - margin for earlier in terms[:position] if margin <= earlier]
                 if rests and not any(all(levels[index] for index in rest) for rest in rests):
-                    name, missing = (":".join(self.predictors[index].name for index in sorted(one)) for one in (term, margin))
-                    raise ValueError(f"the interaction {name} is ambiguous without the term {missing}; add it")
+                    name, missing = (
+                        ":".join(self.predictors[index].name for index in sorted(one))
+                        for one in (term, margin)
+                    )
+                    raise ValueError(
+                        f"the interaction {name} is ambiguous without the term {missing}; add it"
+                    )
 
 
 @lru_cache(maxsize=8)
@@ -187,12 +254,18 @@ def parse_formula(text: str) -> ModelFormula:
 
 
 def parse_condition(text: str) -> FormulaVariable:
-    """Parse a condition such as ``age >= 18 & ward != "burns"``. Raise ValueError with what is wrong and where."""
+    """Parse a condition such as ``age >= 18 & ward != "burns"``.
+
+    Raise ValueError with what is wrong and where.
+    """
     return _FormulaParser(text).condition()
 
 
 class _FormulaParser:
-    """A recursive descent parser. Methods for terms return their text with placeholders, and an upper bound of their number."""
+    """A recursive descent parser.
+
+    Methods for terms return their text with placeholders, and an upper bound of their number.
+    """
 
     def __init__(self, text: str) -> None:
         if len(text) > _MAX_LENGTH:
@@ -233,7 +306,11 @@ class _FormulaParser:
         return ModelFormula(outcome, time, tuple(self._predictors), offsets, strata, placeholders)
 
     def _peek(self, ahead: int = 0) -> str:
-        return self._tokens[self._position + ahead][0] if self._position + ahead < len(self._tokens) else ""
+        return (
+            self._tokens[self._position + ahead][0]
+            if self._position + ahead < len(self._tokens)
+            else ""
+        )
 
     def _kind(self) -> str | None:
         return self._tokens[self._position].lastgroup if self._peek() else None
@@ -254,17 +331,27 @@ class _FormulaParser:
         return self._take(*allowed) or self._fail(" or ".join(allowed))
 
     def _fail(self, expected: str) -> NoReturn:
-        found = f"{self._peek()!r} at character {self._tokens[self._position].start() + 1}" if self._peek() else "the end"
+        found = (
+            f"{self._peek()!r} at character {self._tokens[self._position].start() + 1}"
+            if self._peek()
+            else "the end"
+        )
         raise ValueError(f"expected {expected}, but found {found}")
 
     def _terms(self, *, is_top: bool = False) -> tuple[str, int]:
         parts, total, sign = [], 0, "-" if is_top and self._take("-") else "+"
         while sign:
             if is_top and sign == "+" and (special := self._take_call(*self._special)):
-                self._special[special].append(self._variable(self._disjunction, is_category=special == "strata"))
+                self._special[special].append(
+                    self._variable(self._disjunction, is_category=special == "strata")
+                )
                 self._expect(")")
             else:
-                text, count = (constant, 1) if is_top and (constant := self._take("0", "1")) else self._interaction()
+                text, count = (
+                    (constant, 1)
+                    if is_top and (constant := self._take("0", "1"))
+                    else self._interaction()
+                )
                 parts.append(f"{sign} {text}")
                 total += count
             sign = self._take("+", "-")
@@ -293,27 +380,40 @@ class _FormulaParser:
             variable = replace(variable, is_category=True, reference=reference)
         else:
             variable = self._variable(self._primary)
-        known = next((one for one in self._predictors if one.expression == variable.expression), None)
+        known = next(
+            (one for one in self._predictors if one.expression == variable.expression), None
+        )
         if known is None:
             self._predictors.append(variable)
         elif (known.is_category, known.reference) != (variable.is_category, variable.reference):
-            raise ValueError(f"{variable.name} is used in two ways; write it with the same C(...) each time")
+            raise ValueError(
+                f"{variable.name} is used in two ways; write it with the same C(...) each time"
+            )
         return f"v{self._predictors.index(known or variable)}", 1
 
-    def _variable(self, parse: Callable[[], Expression], *, is_category: bool = False) -> FormulaVariable:
+    def _variable(
+        self, parse: Callable[[], Expression], *, is_category: bool = False
+    ) -> FormulaVariable:
         self._comparisons = []
         first, expression = self._position, parse()
         text = self._since(first)
         if self._position - first > 10 * _MAX_DEPTH:
             raise ValueError(f"{text[:40]}... is too long")
-        variable = FormulaVariable(text, expression, is_category, comparisons=tuple(one for one in self._comparisons if one.columns()))
+        variable = FormulaVariable(
+            text,
+            expression,
+            is_category,
+            comparisons=tuple(one for one in self._comparisons if one.columns()),
+        )
         if not variable.columns():
             raise ValueError(f"{text} uses no column")
         return variable
 
     def _since(self, first: int) -> str:
         """Return the text from this token up to the current one."""
-        return " ".join(self._text[self._tokens[first].start() : self._tokens[self._position - 1].end()].split()).replace("`", "")
+        return " ".join(
+            self._text[self._tokens[first].start() : self._tokens[self._position - 1].end()].split()
+        ).replace("`", "")
 
     def _note_comparison(self, first: int, expression: Expression) -> Expression:
         self._comparisons.append(FormulaVariable(self._since(first), expression))
@@ -336,7 +436,11 @@ class _FormulaParser:
 
     def _comparison(self) -> Expression:
         first, left = self._position, self._sum()
-        return self._note_comparison(first, (sign, left, self._sum())) if (sign := self._take(*COMPARISONS)) else left
+        return (
+            self._note_comparison(first, (sign, left, self._sum()))
+            if (sign := self._take(*COMPARISONS))
+            else left
+        )
 
     def _sum(self) -> Expression:
         left = self._product()
@@ -372,7 +476,11 @@ class _FormulaParser:
     def _power(self) -> Expression:
         is_negative, value = self._take("-"), self._primary()
         if self._take("**", "^"):
-            value = ("**", value, ("-", ("number", 0.0), self._primary()) if self._take("-") else self._primary())
+            value = (
+                "**",
+                value,
+                ("-", ("number", 0.0), self._primary()) if self._take("-") else self._primary(),
+            )
         return ("-", ("number", 0.0), value) if is_negative else value
 
     def _primary(self) -> Expression:
@@ -383,8 +491,13 @@ class _FormulaParser:
         kind, token = self._kind(), self._peek()
         if kind == "name" and self._peek(1) == "(":
             if token in _STATEFUL:
-                raise ValueError(f"{token}() would differ between the sites; use fixed numbers, as in I((age - 60) / 10) or I(age ** 2)")
-            raise ValueError(f"{token}() cannot be used here; the functions are I, {', '.join(FUNCTIONS)}")
+                raise ValueError(
+                    f"{token}() would differ between the sites; use fixed numbers, as in I((age - "
+                    "60) / 10) or I(age ** 2)"
+                )
+            raise ValueError(
+                f"{token}() cannot be used here; the functions are I, {', '.join(FUNCTIONS)}"
+            )
         if kind not in {"name", "quoted", "number", "text"}:
             self._fail("a column")
         self._take()

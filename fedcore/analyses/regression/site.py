@@ -36,22 +36,44 @@ def site_limits(settings: RegressionSettings, context: Context) -> DatasetRules:
     own = own or replace(asked, min_category_count=1, max_parameter_ratio=np.inf)
     count = asked.min_category_count if "minCategoryCount" in context.parameters else 1
     ratio = asked.max_parameter_ratio if "maxParameterRatio" in context.parameters else np.inf
-    return replace(own, min_category_count=max(own.min_category_count, count), max_parameter_ratio=min(own.max_parameter_ratio, ratio))
+    return replace(
+        own,
+        min_category_count=max(own.min_category_count, count),
+        max_parameter_ratio=min(own.max_parameter_ratio, ratio),
+    )
 
 
-def record_release(table: pl.DataFrame, rows: CompleteRows, columns: list[str], context: Context) -> None:
-    """Enter sums over these rows in the log of a site with a policy. Wait for approval if they differ from others by a few people."""
+def record_release(
+    table: pl.DataFrame, rows: CompleteRows, columns: list[str], context: Context
+) -> None:
+    """Enter sums over these rows in the log of a site with a policy.
+
+    Wait for approval if they differ from others by a few people.
+    """
     if (rules := context.dataset) is not None:
-        title = f"{'evaluation of the ' * context.evaluate_only}{context.parameters['model']} model {context.parameters['formula']}"
+        title = (
+            f"{'evaluation of the ' * context.evaluate_only}{context.parameters['model']} model "
+            f"{context.parameters['formula']}"
+        )
         title += f" where {subset}" if (subset := context.parameters.get("subset")) else ""
-        release = Release.of_rows(title, context.data_dir, table, rules, dict.fromkeys(columns, rows.is_used), subgroups=rows.subgroups())
+        release = Release.of_rows(
+            title,
+            context.data_dir,
+            table,
+            rules,
+            dict.fromkeys(columns, rows.is_used),
+            subgroups=rows.subgroups(),
+        )
         ReleaseLog.of(rules).wait_for(release, context.log)
 
 
 class RegressionTask:
-    """Answers with sums over the complete rows of a table. Each method raises `DeclinedError` if they are below the site's thresholds.
+    """Answers with sums over the complete rows of a table.
 
-    Every reply has ``totals``, int64 of shape (5,): used rows, incomplete rows, a checksum, its square, and rows outside the subset.
+    Each method raises `DeclinedError` if they are below the site's thresholds.
+
+    Every reply has ``totals``, int64 of shape (5,): used rows, incomplete rows, a checksum, its
+    square, and rows outside the subset.
     """
 
     def __init__(self, table: pl.DataFrame, context: Context) -> None:
@@ -63,14 +85,22 @@ class RegressionTask:
         self._diagnosed: tuple[Any, bytes, bytes] | None = None
         self._rows: dict[str, CompleteRows] = {}
         self._refusal = ""
-        releases, model, formulas = None if own is None else ReleaseLog.of(own), self._settings.model, self._settings.formulas
+        releases, model, formulas = (
+            None if own is None else ReleaseLog.of(own),
+            self._settings.model,
+            self._settings.formulas,
+        )
         try:  # nothing is sent unless all formulas of the job pass the thresholds
-            rows = {part: CompleteRows(table, one, model, self._limits, has_policy=own is not None) for part, one in formulas.items()}
+            rows = {
+                part: CompleteRows(table, one, model, self._limits, has_policy=own is not None)
+                for part, one in formulas.items()
+            }
             if "fit" in rows:
                 rows["fit"].design(rows["fit"].levels)
             self._check_person(rows.get("fit"), has_policy=own is not None)
             self._rows = rows
-        except DeclinedError as error:  # the first request raises it again, and the job then names all such sites
+        except DeclinedError as error:
+            # The first request raises it again, and the job then names all such sites.
             self._refusal = str(error)
         key = b"" if releases is None else releases.secret()
         self._checksums = {one: one.checksum(key) for one in self._rows.values()}
@@ -84,14 +114,19 @@ class RegressionTask:
             raise DeclinedError(self._refusal)
 
     def samples(self) -> int:
-        """Return the number of complete rows, which a dataset's ``minSamples`` limits. If the site will decline, count all rows."""
+        """Return the number of complete rows, which a dataset's ``minSamples`` limits.
+
+        If the site will decline, count all rows.
+        """
         return min((rows.count for rows in self._rows.values()), default=max(1, len(self._table)))
 
     @client_method
     def categories(self, weights: Weights, work: Work) -> Weights:
-        """Return ``table``, as `encode_categories` does, and flags as int64, each with a spare entry so that none is empty.
+        """Return ``table``, as `encode_categories` does, and flags as int64, each with a spare
+        entry so that none is empty.
 
-        ``is_category`` has the shape (predictors + 1,). ``is_constant`` has the shape (comparisons + 1, 2): never true, and always true.
+        ``is_category`` has the shape (predictors + 1,). ``is_constant`` has the shape
+        (comparisons + 1, 2): never true, and always true.
         """
         del weights
         rows, salt = self._complete(work.config.get("part")), work.config.get("salt")
@@ -105,11 +140,17 @@ class RegressionTask:
         }
         table = encode_categories(counts, CATEGORY_TABLE, salt)
         is_category = np.array([own is not None for own in (*rows.levels, None)], np.int64)
-        return self._reply(rows, table=table, is_category=is_category, is_constant=np.pad(rows.is_constant, [(0, 1), (0, 0)]))
+        return self._reply(
+            rows,
+            table=table,
+            is_category=is_category,
+            is_constant=np.pad(rows.is_constant, [(0, 1), (0, 0)]),
+        )
 
     @client_method
     def column_sums(self, weights: Weights, work: Work) -> Weights:
-        """Return ``sums`` and ``squares`` of the design's columns, the outcome and the offset: float64 of shape (parameters + 2,).
+        """Return ``sums`` and ``squares`` of the design's columns, the outcome and the offset:
+        float64 of shape (parameters + 2,).
 
         The offset of a Poisson model is summed as the exposure, its exponential.
         """
@@ -120,38 +161,60 @@ class RegressionTask:
 
     @client_method
     def derivatives(self, weights: Weights, work: Work) -> Weights:
-        """Return the log-likelihood and its derivatives at ``coefficients``, for the design minus ``center``.
+        """Return the log-likelihood and its derivatives at ``coefficients``, for the design minus
+        ``center``.
 
-        Both are float64 of shape (parameters,), as is the ``gradient``. ``information`` is the upper triangle of the negative Hessian. If
-        anything overflows, ``overflows`` is 1 and the rest is 0. A site declines instead, since that flag would let the organizer
-        search for its largest value.
+        Both are float64 of shape (parameters,), as is the ``gradient``. ``information`` is the
+        upper triangle of the negative Hessian. If anything overflows, ``overflows`` is 1 and the
+        rest is 0. A site declines instead, since that flag would let the organizer search for its
+        largest value.
 
-        If the request names ``diagnostics``, return those sums instead; see `diagnostics.blank_sums`.
+        If the request names ``diagnostics``, return those sums instead; see
+        `diagnostics.blank_sums`.
         """
         rows, model = self._complete("fit"), self._site_model(work)
-        if any(np.shape(weights.get(name, ())) != (model.size,) for name in ("coefficients", "center")):
+        if any(
+            np.shape(weights.get(name, ())) != (model.size,) for name in ("coefficients", "center")
+        ):
             raise DeclinedError("the request is malformed")
-        coefficients, center = (np.asarray(weights[name], np.float64) for name in ("coefficients", "center"))
+        coefficients, center = (
+            np.asarray(weights[name], np.float64) for name in ("coefficients", "center")
+        )
         if "diagnostics" in work.config:
-            return self._reply(rows, **self._diagnose(work.config["diagnostics"], model, coefficients, center))
+            return self._reply(
+                rows, **self._diagnose(work.config["diagnostics"], model, coefficients, center)
+            )
         found = model.derivatives(coefficients, center)
         model.check(found)
-        sums = {"likelihood": np.array([found.likelihood]), "gradient": found.gradient, "information": pack(found.information)}
+        sums = {
+            "likelihood": np.array([found.likelihood]),
+            "gradient": found.gradient,
+            "information": pack(found.information),
+        }
         if all((np.abs(values) < 1e300).all() for values in sums.values()):
             return self._reply(rows, **sums, overflows=np.array([0]))
         if rows.is_guarded:
             raise DeclinedError("the derivatives overflow")
-        return self._reply(rows, **{name: np.zeros_like(values) for name, values in sums.items()}, overflows=np.array([1]))
+        return self._reply(
+            rows,
+            **{name: np.zeros_like(values) for name, values in sums.items()},
+            overflows=np.array([1]),
+        )
 
     @client_method
     def survival_counts(self, weights: Weights, work: Work) -> Weights:
         """Count the rows of each group in each time bin. The counts may be as small as 1.
 
-        ``counts`` has the censored rows and the events, as int64 of shape (2, groups, bins). ``at_risk_at_end`` has the rows whose time
-        is at least the end of the bin, as int64 of shape (groups, bins).
+        ``counts`` has the censored rows and the events, as int64 of shape (2, groups, bins).
+        ``at_risk_at_end`` has the rows whose time is at least the end of the bin, as int64 of shape
+        (groups, bins).
         """
         del weights
-        rows, levels, times = self._complete("curves"), work.config.get("levels"), self._settings.times
+        rows, levels, times = (
+            self._complete("curves"),
+            work.config.get("levels"),
+            self._settings.times,
+        )
         groups = rows.codes(levels)
         if levels == [None]:
             raise DeclinedError("the request is malformed")
@@ -161,7 +224,8 @@ class RegressionTask:
         group = groups[0] if groups else np.zeros(rows.count, int)
         np.add.at(counts, (died.astype(int), group, np.searchsorted(ends[:-1], rows.time)), 1)
 
-        # The counts do not show who leaves exactly at the end of a bin, or who is followed beyond the last one.
+        # The counts do not show who leaves exactly at the end of a bin, or who is followed beyond
+        # the last one.
         at_risk_at_end = np.zeros_like(counts[0])
         for index in range(len(at_risk_at_end)):
             follow_up = np.sort(rows.time[group == index])
@@ -172,18 +236,43 @@ class RegressionTask:
     def _check_person(self, rows: CompleteRows | None, *, has_policy: bool) -> None:
         person = self._limits.person
         if self._settings.limits.person not in {None, person}:
-            raise DeclinedError("the task parameter person is not the person of the site's dataset; remove it from the job")
+            raise DeclinedError(
+                "the task parameter person is not the person of the site's dataset; remove it "
+                "from the job"
+            )
         if rows is not None and self._settings.standard_errors == "clustered":
             if person is None:
-                where = "in the dataset of the site's policy" if has_policy else "in the task's parameters"
-                raise DeclinedError(f"clustered standard errors need the column that identifies a person; set person {where}")
-            if as_text(self._table[person]).filter(rows.is_used).fill_null("").is_in(["", "NaN"]).any():
+                where = (
+                    "in the dataset of the site's policy"
+                    if has_policy
+                    else "in the task's parameters"
+                )
+                raise DeclinedError(
+                    "clustered standard errors need the column that identifies a person; set "
+                    f"person {where}"
+                )
+            if (
+                as_text(self._table[person])
+                .filter(rows.is_used)
+                .fill_null("")
+                .is_in(["", "NaN"])
+                .any()
+            ):
                 raise DeclinedError("clustered standard errors need a person in every complete row")
 
-    def _diagnose(self, names: Any, model: SiteModel, coefficients: NDArray[np.float64], center: NDArray[np.float64]) -> Weights:
-        if not isinstance(names, list) or not all(name in self._settings.diagnostics for name in names):
+    def _diagnose(
+        self,
+        names: Any,
+        model: SiteModel,
+        coefficients: NDArray[np.float64],
+        center: NDArray[np.float64],
+    ) -> Weights:
+        if not isinstance(names, list) or not all(
+            name in self._settings.diagnostics for name in names
+        ):
             raise DeclinedError("the job's parameters do not include what is requested")
-        # Withholding a sum does not end the job, so the organizer must not be able to search for the point at which it begins.
+        # Withholding a sum does not end the job, so the organizer must not be able to search for
+        # the point at which it begins.
         point = (model.levels, coefficients.tobytes(), center.tobytes())
         if model.rows.is_guarded and self._diagnosed not in (None, point):
             raise DeclinedError("the diagnostics have already been given for other coefficients")
@@ -191,7 +280,9 @@ class RegressionTask:
         reply: Weights = {}
         for name in dict.fromkeys(names):
             try:
-                reply |= compute_sums(name, model, coefficients, center, self._settings.standard_errors)
+                reply |= compute_sums(
+                    name, model, coefficients, center, self._settings.standard_errors
+                )
             except DeclinedError as error:
                 if name == "score_products":  # without them, there are no standard errors
                     raise
@@ -213,4 +304,9 @@ class RegressionTask:
 
     def _reply(self, rows: CompleteRows, **sums: NDArray[Any]) -> Weights:
         checksum = self._checksums[rows]
-        return {"totals": np.array([rows.count, rows.dropped, checksum, checksum**2, len(rows.left_out)], np.int64), **sums}
+        return {
+            "totals": np.array(
+                [rows.count, rows.dropped, checksum, checksum**2, len(rows.left_out)], np.int64
+            ),
+            **sums,
+        }

@@ -1,4 +1,7 @@
-"""Bounds on what pooling the records would have given, where sites have suppressed some. They use only what the sites have released."""
+"""Bounds on what pooling the records would have given, where sites have suppressed some.
+
+They use only what the sites have released.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,9 @@ SMALL_SITES = "omits any site with too few people"
 
 
 class Bounds(BaseModel):
-    """The lowest and highest possible values among the records of all sites that have enough people to reveal their size."""
+    """The lowest and highest possible values among the records of all sites that have enough people
+    to reveal their size.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
 
@@ -26,17 +31,24 @@ class Bounds(BaseModel):
     categories: dict[str, tuple[int, int]] = {}
     """The empty name stands for all categories that are not listed."""
     mean: tuple[float, float] | None = None
-    """Only if the mean and deviation are those of zeros and ones. It assumes that the omitted values are 0 or 1 too."""
+    """Only if the mean and deviation are those of zeros and ones. It assumes that the omitted
+    values are 0 or 1 too."""
 
 
 def with_bounds(column: Column, records: int) -> Column:
-    """Return the column with its ``bounds`` and ``caveat``, unless it describes all sites' ``records`` exactly."""
+    """Return the column with its ``bounds`` and ``caveat``, unless it describes all sites'
+    ``records`` exactly.
+    """
     omitted = records - column.count - column.missing
     others = column.categories.get(OTHERS, 0)  # each may be in any category, or be missing
     unknown = omitted + others
     if not unknown:
         is_partial = column.suppressed or column.absent
-        return column.model_copy(update={"caveat": f"{SMALL_SITES}: counts can be too low"}) if is_partial else column
+        return (
+            column.model_copy(update={"caveat": f"{SMALL_SITES}: counts can be too low"})
+            if is_partial
+            else column
+        )
     known = column.categories | {OTHERS: 0} if column.categories else {}
     bounds = Bounds(
         count=(column.count - others, column.count + omitted),
@@ -70,7 +82,11 @@ def _per_mille(low: int, high: int, total: int) -> tuple[int, int]:
 
 
 def _bound_proportion(column: Column, omitted: int) -> tuple[float, float] | None:
-    if column.mean is None or column.std is None or not math.isclose(column.std**2, column.mean * (1 - column.mean), rel_tol=1e-9):
+    if (
+        column.mean is None
+        or column.std is None
+        or not math.isclose(column.std**2, column.mean * (1 - column.mean), rel_tol=1e-9)
+    ):
         return None
     ones = round(column.mean * column.count)
     low, high = _per_mille(ones, ones + omitted, column.count + omitted)

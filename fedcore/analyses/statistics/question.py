@@ -1,6 +1,7 @@
 """The question of a statistics job: its parameters ``columns`` and ``by``.
 
-The job names all columns and categories, so a site answers with numbers only, and no text from its table can leave it.
+The job names all columns and categories, so a site answers with numbers only, and no text from its
+table can leave it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ _PARAMETER = "columns"
 _ALLOWED = "one line per column, as NAME: number, NAME: date or NAME: [CATEGORY, CATEGORY, ...]"
 _MAX_GROUPS = 8
 _ALLOWED_GROUPS = (
-    f"2 to {_MAX_GROUPS} groups without a common value, as NAME: [VALUE, VALUE] or NAME: {{LABEL: [VALUE, ...], LABEL: [VALUE]}}"
+    f"2 to {_MAX_GROUPS} groups without a common value, as NAME: [VALUE, VALUE] or NAME: {{LABEL: "
+    "[VALUE, ...], LABEL: [VALUE]}"
 )
 
 
@@ -37,7 +39,9 @@ class Grouping(NamedTuple):
 
 
 def read_grouping(values: Mapping[str, str]) -> Grouping | None:
-    """Return the parameter ``by``, if the job has it. Raise `InvalidParameterError` if it is invalid.
+    """Return the parameter ``by``, if the job has it.
+
+    Raise `InvalidParameterError` if it is invalid.
 
     Examples
     --------
@@ -49,7 +53,11 @@ def read_grouping(values: Mapping[str, str]) -> Grouping | None:
     if isinstance(parsed := _parse(text), dict) and len(parsed) == 1:
         ((column, groups),) = parsed.items()
         groups = {f"{column} = {one}": [one] for one in groups} if _is_list(groups) else groups
-        is_valid = isinstance(groups, dict) and 1 < len(groups) <= _MAX_GROUPS and all(map(_is_list, groups.values()))
+        is_valid = (
+            isinstance(groups, dict)
+            and 1 < len(groups) <= _MAX_GROUPS
+            and all(map(_is_list, groups.values()))
+        )
         if is_valid and _is_list([one for listed in groups.values() for one in listed]):
             return Grouping(column, {label: tuple(listed) for label, listed in groups.items()})
     raise InvalidParameterError("by", text, _ALLOWED_GROUPS)
@@ -64,7 +72,11 @@ def _parse(text: str) -> object:
 
 def _is_list(value: object) -> bool:
     """Return whether a value is a list of distinct categories."""
-    return isinstance(value, list) and all(one and isinstance(one, str) for one in value) and 0 < len(set(value)) == len(value)
+    return (
+        isinstance(value, list)
+        and all(one and isinstance(one, str) for one in value)
+        and 0 < len(set(value)) == len(value)
+    )
 
 
 def read_question(values: Mapping[str, str]) -> Question:
@@ -86,10 +98,19 @@ def read_question(values: Mapping[str, str]) -> Question:
     parameters.finish()
     columns, grouping = _parse(text), read_grouping(values)
     if not isinstance(columns, dict) or not columns:
-        raise InvalidParameterError(_PARAMETER, text, _ALLOWED, None if text else "the job must name its columns")
+        raise InvalidParameterError(
+            _PARAMETER, text, _ALLOWED, None if text else "the job must name its columns"
+        )
     for name, kind in columns.items():
         if grouping is not None and name == grouping.column:
-            raise InvalidParameterError(_PARAMETER, text, _ALLOWED, f"{name!r} defines the groups, so leave it out here")
+            raise InvalidParameterError(
+                _PARAMETER, text, _ALLOWED, f"{name!r} defines the groups, so leave it out here"
+            )
         if not (_is_list(kind) or kind in ("number", "date")):
-            raise InvalidParameterError(_PARAMETER, text, _ALLOWED, f"{name!r} needs a kind, or a list of distinct categories")
+            raise InvalidParameterError(
+                _PARAMETER,
+                text,
+                _ALLOWED,
+                f"{name!r} needs a kind, or a list of distinct categories",
+            )
     return {name: tuple(kind) if isinstance(kind, list) else kind for name, kind in columns.items()}

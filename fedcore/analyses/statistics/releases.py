@@ -1,8 +1,9 @@
 """The statistics and regressions that a site has released about a dataset, across all its jobs.
 
-Two answers that each pass every threshold can differ by one person, whose values their difference reveals (a differencing attack). No rule
-recognizes all such pairs. So a site releases statistics once on its own and repeats them freely, but any others need a person's approval.
-Regressions and the first statistics need it only if they seem to differ from an earlier release by a few people.
+Two answers that each pass every threshold can differ by one person, whose values their difference
+reveals (a differencing attack). No rule recognizes all such pairs. So a site releases statistics
+once on its own and repeats them freely, but any others need a person's approval. Regressions and
+the first statistics need it only if they seem to differ from an earlier release by a few people.
 """
 
 from __future__ import annotations
@@ -60,9 +61,11 @@ class Release(BaseModel):
     people: int
     min_count: int
     sketches: dict[str, _Sketch]
-    """For each column, of the values that were used. They compare different exports, but can underestimate the difference."""
+    """For each column, of the values that were used. They compare different exports, but can
+    underestimate the difference."""
     table: str
-    """Hash of the whole table. If two releases have the same, their row numbers can be compared instead."""
+    """Hash of the whole table. If two releases have the same, their row numbers can be compared
+    instead."""
     rows: dict[str, _Sketch]
     """For each column, of the numbers of the rows that were used."""
     subgroups: list[tuple[str, _Sketch]]
@@ -82,14 +85,28 @@ class Release(BaseModel):
         *,
         subgroups: Sequence[tuple[str, NDArray[np.intp]]] = (),
     ) -> Self:
-        """Return the release of sums. ``columns`` marks their rows, as bool of shape (rows,); ``subgroups`` have integer row numbers."""
-        people, numbers = identify_people(table, rules.person), _hash_numbers(np.arange(len(table), dtype=np.float64))
-        choices = {used.tobytes(): used for used in columns.values()}  # the columns of a regression have the same rows
-        sketches = {choice: _sketch(numbers[used], people[used]) for choice, used in choices.items()}
+        """Return the release of sums.
+
+        ``columns`` marks their rows, as bool of shape (rows,); ``subgroups`` have integer row
+        numbers.
+        """
+        people, numbers = (
+            identify_people(table, rules.person),
+            _hash_numbers(np.arange(len(table), dtype=np.float64)),
+        )
+        # The columns of a regression have the same rows.
+        choices = {used.tobytes(): used for used in columns.values()}
+        sketches = {
+            choice: _sketch(numbers[used], people[used]) for choice, used in choices.items()
+        }
         rows = {name: sketches[used.tobytes()] for name, used in columns.items()}
 
         def sketch(column: pl.Series, used: NDArray[np.bool_]) -> _Sketch:
-            return _sketch(_hash(column), people) if used.all() else _sketch(_hash(column.filter(used)), people[used])
+            return (
+                _sketch(_hash(column), people)
+                if used.all()
+                else _sketch(_hash(column.filter(used)), people[used])
+            )
 
         return cls(
             at=datetime.now(UTC),
@@ -98,15 +115,26 @@ class Release(BaseModel):
             people=max(map(sum, rows.values()), default=0),
             min_count=rules.min_count,
             sketches={name: sketch(table[name], used) for name, used in columns.items()},
-            table=hashlib.sha256(table.hash_rows().to_numpy().tobytes() + people.tobytes()).hexdigest(),
+            table=hashlib.sha256(
+                table.hash_rows().to_numpy().tobytes() + people.tobytes()
+            ).hexdigest(),
             rows=rows,
             subgroups=[(name, _sketch(numbers[used], people[used])) for name, used in subgroups],
         )
 
     @classmethod
-    def of(cls, path: Path, table: pl.DataFrame, rules: DatasetRules, question: Question, summary: Summary) -> Self:
+    def of(
+        cls,
+        path: Path,
+        table: pl.DataFrame,
+        rules: DatasetRules,
+        question: Question,
+        summary: Summary,
+    ) -> Self:
         """Return the release of a table's summary."""
-        columns = {name: has_value(table[name]) for name, column in summary.columns.items() if column.count}
+        columns = {
+            name: has_value(table[name]) for name, column in summary.columns.items() if column.count
+        }
         release = cls.of_rows(f"statistics of {', '.join(question)}", path, table, rules, columns)
         return release.model_copy(update={"question": question, "summary": summary})
 
@@ -121,10 +149,16 @@ class Release(BaseModel):
         *,
         members: Mapping[str, NDArray[np.bool_]],
     ) -> Self:
-        """Return the release of a summary by arm or outcome. ``members`` marks the rows of each, as bool of shape (rows,)."""
+        """Return the release of a summary by arm or outcome.
+
+        ``members`` marks the rows of each, as bool of shape (rows,).
+        """
         columns = {
             name: has_value(table[name])
-            & np.any([members[label] for label, part in summary.by.items() if part.columns[name].count], axis=0)
+            & np.any(
+                [members[label] for label, part in summary.by.items() if part.columns[name].count],
+                axis=0,
+            )
             for name, column in summary.columns.items()
             if column.count
         }
@@ -136,67 +170,110 @@ class Release(BaseModel):
     @property
     def id(self) -> str:
         """Hash of the question and its answer, or of a regression and its values."""
-        content = [self.title, self.sketches] if self.summary is None else [self.question, self.summary.model_dump()]
+        content = (
+            [self.title, self.sketches]
+            if self.summary is None
+            else [self.question, self.summary.model_dump()]
+        )
         return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:32]
 
     def risks(self, earlier: Sequence[Release]) -> list[str]:
-        """Return a warning for each column or subgroup that differs from an earlier release by only a few people."""
+        """Return a warning for each column or subgroup that differs from an earlier release by only
+        a few people.
+        """
         return [
-            f"{name}: it seems to differ from the release of {other.at:%Y-%m-%d %H:%M} UTC by fewer than {self.min_count} people"
+            f"{name}: it seems to differ from the release of {other.at:%Y-%m-%d %H:%M} UTC by "
+            f"fewer than {self.min_count} people"
             for other in earlier
             for name in dict.fromkeys(self._near(other))
         ] + [
-            f"{name}: together with the release of {other.at:%Y-%m-%d %H:%M} UTC, it may reveal what a group has suppressed"
+            f"{name}: together with the release of {other.at:%Y-%m-%d %H:%M} UTC, it may reveal "
+            "what a group has suppressed"
             for other in earlier
             for name in self.sketches
             if name in other.sketches and (self._hides_part(name) or other._hides_part(name))  # noqa: SLF001 - the same class
         ]
 
     def _hides_part(self, name: str) -> bool:
-        """Return whether an arm or outcome suppresses some of a column, which subtraction from a total would recover."""
-        parts = [part.columns[name] for part in self.summary.by.values() if part.rows] if self.summary is not None else []
+        """Return whether an arm or outcome suppresses some of a column, which subtraction from a
+        total would recover.
+        """
+        parts = (
+            [part.columns[name] for part in self.summary.by.values() if part.rows]
+            if self.summary is not None
+            else []
+        )
         return any(one.suppressed or OTHERS in one.categories for one in parts)
 
     def _near(self, other: Release) -> Iterator[str]:
-        own, others = (self.rows, other.rows) if self.table == other.table else (self.sketches, other.sketches)
+        own, others = (
+            (self.rows, other.rows)
+            if self.table == other.table
+            else (self.sketches, other.sketches)
+        )
         for name in [name for name in own if name in others]:
             people = _difference(own[name], others[name])
             if 0 < people < self.min_count or (not people and self._answers_differ(other, name)):
                 yield name
         if self.table == other.table:
             for name, sketch in self.subgroups:
-                if 0 < min((_difference(sketch, known) for _, known in other.subgroups), default=0) < self.min_count:
+                if (
+                    0
+                    < min((_difference(sketch, known) for _, known in other.subgroups), default=0)
+                    < self.min_count
+                ):
                     yield name
 
     def _answers_differ(self, other: Release, name: str) -> bool:
         if self.summary is None or other.summary is None:
             return False
-        if self.summary.by and other.summary.by:  # in another export, a few people may have changed their group
-            parts = [[part.columns[name] for part in summary.by.values()] for summary in (self.summary, other.summary)]
+        # In another export, a few people may have changed their group.
+        if self.summary.by and other.summary.by:
+            parts = [
+                [part.columns[name] for part in summary.by.values()]
+                for summary in (self.summary, other.summary)
+            ]
             return self.table != other.table and parts[0] != parts[1]
-        if self.summary.by or other.summary.by:  # merged statistics differ by rounding, and in their quantiles
+        # Merged statistics differ by rounding, and in their quantiles.
+        if self.summary.by or other.summary.by:
             return False
-        own, others = (summary.columns[name].model_copy(update={"missing": 0}) for summary in (self.summary, other.summary))
-        return self.question[name] == other.question[name] and self.min_count == other.min_count and own != others
+        own, others = (
+            summary.columns[name].model_copy(update={"missing": 0})
+            for summary in (self.summary, other.summary)
+        )
+        return (
+            self.question[name] == other.question[name]
+            and self.min_count == other.min_count
+            and own != others
+        )
 
 
 def _hash(column: pl.Series) -> NDArray[np.uint64]:
-    """Return a hash of each value's `as_text`. Unlike the hashes of polars, it stays the same in later versions."""
+    """Return a hash of each value's `as_text`.
+
+    Unlike the hashes of polars, it stays the same in later versions.
+    """
     import polars as pl
 
-    if column.dtype == pl.Float64 or (column.dtype.is_integer() and (column.cast(pl.Float64).abs() < 1e15).all()):
+    if column.dtype == pl.Float64 or (
+        column.dtype.is_integer() and (column.cast(pl.Float64).abs() < 1e15).all()
+    ):
         return _hash_numbers(column.cast(pl.Float64).to_numpy())
     texts = as_text(column)
     distinct = texts.unique().sort()
     numbers = distinct.cast(pl.Float64, strict=False)
     is_text = as_text(numbers).ne_missing(distinct).to_numpy()
     hashes = _hash_numbers(numbers.to_numpy())
-    hashes[is_text] = np.fromiter((xxh3_64_intdigest(text.encode()) for text in distinct.filter(is_text)), np.uint64)
+    hashes[is_text] = np.fromiter(
+        (xxh3_64_intdigest(text.encode()) for text in distinct.filter(is_text)), np.uint64
+    )
     return np.asarray(hashes[distinct.search_sorted(texts).to_numpy()])
 
 
 def _hash_numbers(values: NDArray[np.float64]) -> NDArray[np.uint64]:
-    """Mix the bits of each number with the finalizer of SplitMix64 (Steele, Lea and Flood, OOPSLA 2014)."""
+    """Mix the bits of each number with the finalizer of SplitMix64 (Steele, Lea and Flood, OOPSLA
+    2014).
+    """
     bits: NDArray[np.uint64] = values.view(np.uint64) + np.uint64(0x9E3779B97F4A7C15)
     for start in range(0, len(bits), _BLOCK_VALUES):
         block = bits[start : start + _BLOCK_VALUES]
@@ -208,7 +285,10 @@ def _hash_numbers(values: NDArray[np.float64]) -> NDArray[np.uint64]:
 
 
 def _sketch(hashes: NDArray[np.uint64], people: NDArray[np.int64]) -> _Sketch:
-    """Count people by the sum of their rows' hashes. It ignores their IDs, which may be drawn anew for each export."""
+    """Count people by the sum of their rows' hashes.
+
+    It ignores their IDs, which may be drawn anew for each export.
+    """
     buckets = (hashes & (_BUCKETS - 1)).view(np.int64)
     if not (people[1:] > people[:-1]).all():  # some may have several rows
         buckets = np.bincount(people, buckets)[np.bincount(people) > 0].astype(np.int64) % _BUCKETS
@@ -216,7 +296,10 @@ def _sketch(hashes: NDArray[np.uint64], people: NDArray[np.int64]) -> _Sketch:
 
 
 def _difference(one: _Sketch, other: _Sketch) -> int:
-    """Return the number of people who differ. It is a lower bound, because changes in a bucket may cancel."""
+    """Return the number of people who differ.
+
+    It is a lower bound, because changes in a bucket may cancel.
+    """
     change = np.subtract(one, other)
     return int(max(change.clip(min=0).sum(), -change.clip(max=0).sum()))
 
@@ -226,14 +309,21 @@ class ReleaseLog:
 
     def __init__(self, folder: Path) -> None:
         self._site_dir = folder.parent.parent
-        self._folder = GuardedPath.locate(folder, self._site_dir)  # the site's steward uses it too, and jobs can write to it
+        # The site's steward uses it too, and jobs can write to it.
+        self._folder = GuardedPath.locate(folder, self._site_dir)
         self.dataset = folder.name
 
     @classmethod
     def of(cls, rules: DatasetRules) -> Self:
-        """Return the log of a dataset. Raise `TaskSetupError` if the worker has nowhere to keep it."""
+        """Return the log of a dataset.
+
+        Raise `TaskSetupError` if the worker has nowhere to keep it.
+        """
         if rules.releases is None:
-            raise TaskSetupError("the worker needs --site-dir, a directory that remembers the site's releases across all jobs")
+            raise TaskSetupError(
+                "the worker needs --site-dir, a directory that remembers the site's releases "
+                "across all jobs"
+            )
         return cls(rules.releases)
 
     @classmethod
@@ -253,7 +343,9 @@ class ReleaseLog:
             return file.read_bytes()
 
     def wait_for(self, release: Release, log: Callable[[str], None]) -> None:
-        """Return when the release may leave the site and is recorded: at once, or after approval if it needs that."""
+        """Return when the release may leave the site and is recorded: at once, or after approval if
+        it needs that.
+        """
         name = release.id
         released = self._folder / f"{name}{_RELEASED}"
         with self._locked():
@@ -265,10 +357,14 @@ class ReleaseLog:
             self._write(self._folder / f"{name}{_PENDING}", release.model_dump_json())
             waiting = lock_file(self._folder / f".{name}.lock")
         try:
-            log(f"this release differs from earlier ones, and is waiting for approval: fedcore site release --state-dir {self._site_dir}")
+            log(
+                "this release differs from earlier ones, and is waiting for approval: fedcore "
+                f"site release --state-dir {self._site_dir}"
+            )
             while not released.exists():
                 time.sleep(_LOOK_SECONDS)
-                if waiting is None:  # another worker waits for the same release, and may have ended since
+                # Another worker waits for the same release, and may have ended since.
+                if waiting is None:
                     with self._locked():
                         waiting = lock_file(self._folder / f".{name}.lock")
         finally:
@@ -280,13 +376,18 @@ class ReleaseLog:
         return sorted(map(_read, self._list(_RELEASED)), key=lambda release: release.at)
 
     def pending(self) -> list[Release]:
-        """Return the releases that a running worker waits for, oldest first. Raise ValueError if one of them is damaged."""
+        """Return the releases that a running worker waits for, oldest first.
+
+        Raise ValueError if one of them is damaged.
+        """
         if not self._folder.exists():
             return []
         releases = []
         with self._locked():
             for file in self._list(_PENDING):
-                if (unused := lock_file(self._folder / f".{file.name.removesuffix(_PENDING)}.lock")) is None:
+                if (
+                    unused := lock_file(self._folder / f".{file.name.removesuffix(_PENDING)}.lock")
+                ) is None:
                     releases.append(_read(file))
                 else:
                     os.close(unused)
@@ -304,7 +405,9 @@ class ReleaseLog:
             earlier = self.released()
         except ValueError:  # `fedcore site release` names the damaged file
             return True
-        return bool(release.risks(earlier)) or (release.summary is not None and any(one.summary is not None for one in earlier))
+        return bool(release.risks(earlier)) or (
+            release.summary is not None and any(one.summary is not None for one in earlier)
+        )
 
     def _list(self, suffix: str) -> list[GuardedPath]:
         if not self._folder.exists():
@@ -318,7 +421,9 @@ class ReleaseLog:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Keep the site's other processes out, so that two jobs cannot both make the first release."""
+        """Keep the site's other processes out, so that two jobs cannot both make the
+        first release.
+        """
         self._site_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._folder.mkdir()
         descriptor = lock_file(self._folder / ".lock", _LOCK_SECONDS)
@@ -334,4 +439,6 @@ def _read(file: GuardedPath) -> Release:
     try:
         return Release.model_validate_json(file.read_bytes())
     except ValidationError:
-        raise ValueError(f"{file} is damaged; restore it, or move it away if you know what it has released") from None
+        raise ValueError(
+            f"{file} is damaged; restore it, or move it away if you know what it has released"
+        ) from None

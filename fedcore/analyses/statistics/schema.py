@@ -1,4 +1,7 @@
-"""The common schema of all sites' tables, derived from their statistics. `fedcore stats` writes it to a JSON file for tasks to read."""
+"""The common schema of all sites' tables, derived from their statistics.
+
+`fedcore stats` writes it to a JSON file for tasks to read.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,8 @@ class Column(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
 
     kind: Literal["number", "date", "category", "text", "suppressed", "mixed"]
-    """Dates are in seconds since 1970. Text columns have only counts. ``mixed`` means that the sites disagree; see ``sites``."""
+    """Dates are in seconds since 1970. Text columns have only counts. ``mixed`` means that the
+    sites disagree; see ``sites``."""
     count: int
     """Number of values."""
     missing: int
@@ -54,7 +58,8 @@ class Column(BaseModel):
     std: float | None = None
     """Population standard deviation across all sites."""
     quantiles: dict[float, float] = {}
-    """Estimated from group means; see `fedcore.analyses.statistics.summary`. Empty if they would be inaccurate."""
+    """Estimated from group means; see `fedcore.analyses.statistics.summary`. Empty if they would be
+    inaccurate."""
     categories: dict[str, int] = {}
     """Number of records per category. Rare categories are merged under the empty name."""
     bounds: Bounds | None = None
@@ -64,20 +69,23 @@ class Column(BaseModel):
 
 
 class Schema(BaseModel):
-    """The columns of all sites' tables and their pooled statistics, with which every site encodes its table in the same way.
+    """The columns of all sites' tables and their pooled statistics, with which every site encodes
+    its table in the same way.
 
     ``fedcore stats --schema`` writes it to a file. See docs/guides/statistics.md.
 
     Attributes
     ----------
     rows : tuple of int or None
-        Number of records in each table or job that was combined; None if there are too few to reveal it.
+        Number of records in each table or job that was combined; None if there are too few to
+        reveal it.
     people : int, default 0
         Number of people, added up over the sites.
     sites : int, default 0
         Number of sites.
     columns : dict of str to Column
-        Each column by name: its ``kind``, ``count``, ``missing``, ``mean``, ``std``, ``quantiles`` and ``categories``.
+        Each column by name: its ``kind``, ``count``, ``missing``, ``mean``, ``std``, ``quantiles``
+        and ``categories``.
         If sites have suppressed records, ``bounds`` and ``caveat`` say how far these can be off.
     outcome : tuple of str, or None
         Columns to predict, which are not encoded; from ``fedcore stats --outcome``.
@@ -141,7 +149,10 @@ class Schema(BaseModel):
             rows=tuple(summary.rows or None for summary in summaries),
             people=sum(summary.people for summary in summaries),
             sites=sum(summary.sites for summary in summaries),
-            columns={name: with_bounds(_combine(name, summaries), sum(one.rows for one in summaries)) for name in names},
+            columns={
+                name: with_bounds(_combine(name, summaries), sum(one.rows for one in summaries))
+                for name in names
+            },
             outcome=tuple(outcome) or None,
         )
 
@@ -175,21 +186,22 @@ class Schema(BaseModel):
     ) -> NDArray[np.float32]:
         """Encode a table without its outcome as numbers, in the same way at every site.
 
-        Numbers and dates are standardized with the pooled mean and standard deviation, and missing and infinite values become 0.
-        Categories are one-hot encoded. Other columns are dropped.
+        Numbers and dates are standardized with the pooled mean and standard deviation, and missing
+        and infinite values become 0. Categories are one-hot encoded. Other columns are dropped.
 
         Parameters
         ----------
         table : polars.DataFrame
             A site's rows, as from `read_table`.
         outcome : str or sequence of str, optional
-            Columns to leave out, in addition to the schema's own ``outcome``. If neither names any, a warning says so; pass ``()`` for
-            a model without an outcome.
+            Columns to leave out, in addition to the schema's own ``outcome``. If neither names any,
+            a warning says so; pass ``()`` for a model without an outcome.
         unknown_categories : {"error", "missing"}, default "error"
-            Whether a category that the schema does not list is refused, or treated as a missing value. The schema does not list
-            categories that were too rare to reveal.
+            Whether a category that the schema does not list is refused, or treated as a missing
+            value. The schema does not list categories that were too rare to reveal.
         absent_columns : {"error", "missing"}, default "error"
-            Whether a table that lacks a column is refused, or the column is treated as missing in every row.
+            Whether a table that lacks a column is refused, or the column is treated as missing in
+            every row.
 
         Returns
         -------
@@ -205,20 +217,47 @@ class Schema(BaseModel):
         """
         check_treatments(unknown_categories, absent_columns)
         encoding = schema_encoding(self, outcome)
-        return encoding.one_hot(table.with_columns(select_columns(table, encoding.features, absent_columns)), unknown_categories)
+        return encoding.one_hot(
+            table.with_columns(select_columns(table, encoding.features, absent_columns)),
+            unknown_categories,
+        )
 
 
 def schema_encoding(schema: Schema, outcome: str | Sequence[str] | None) -> TableEncoding:
-    """Return the encoding of a schema's columns. The outcome has its categories or its scale there, but is no feature."""
+    """Return the encoding of a schema's columns.
+
+    The outcome has its categories or its scale there, but is no feature.
+    """
     if outcome is None and schema.outcome is None:
-        advice = "pass outcome=NAME, or outcome=() if there is none, or write the schema with fedcore stats --outcome NAME"
-        warnings.warn(f"the schema names no outcome, so every column becomes a feature; {advice}", stacklevel=3)
-    excluded = [*(schema.outcome or ()), *([outcome] if isinstance(outcome, str) else outcome or ())]
+        advice = (
+            "pass outcome=NAME, or outcome=() if there is none, or write the schema with fedcore "
+            "stats --outcome NAME"
+        )
+        warnings.warn(
+            f"the schema names no outcome, so every column becomes a feature; {advice}",
+            stacklevel=3,
+        )
+    excluded = [
+        *(schema.outcome or ()),
+        *([outcome] if isinstance(outcome, str) else outcome or ()),
+    ]
     _check_outcome(excluded, schema.columns)
-    categories = {name: shown for name, column in schema.columns.items() if (shown := tuple(filter(None, column.categories)))}
-    scales = {name: (column.mean or 0, column.std or 1) for name, column in schema.columns.items() if column.kind in {"number", "date"}}
+    categories = {
+        name: shown
+        for name, column in schema.columns.items()
+        if (shown := tuple(filter(None, column.categories)))
+    }
+    scales = {
+        name: (column.mean or 0, column.std or 1)
+        for name, column in schema.columns.items()
+        if column.kind in {"number", "date"}
+    }
     return TableEncoding(
-        features=tuple(name for name in schema.columns if (name in categories or name in scales) and name not in excluded),
+        features=tuple(
+            name
+            for name in schema.columns
+            if (name in categories or name in scales) and name not in excluded
+        ),
         categories=categories,
         scales=scales,
         dates=tuple(name for name in scales if schema.columns[name].kind == "date"),
@@ -227,7 +266,9 @@ def schema_encoding(schema: Schema, outcome: str | Sequence[str] | None) -> Tabl
 
 def _check_outcome(outcome: Sequence[str], columns: Collection[str]) -> None:
     if unknown := [name for name in outcome if name not in columns]:
-        raise ValueError(f'the outcome "{unknown[0]}" is not one of the columns: {", ".join(columns)}')
+        raise ValueError(
+            f'the outcome "{unknown[0]}" is not one of the columns: {", ".join(columns)}'
+        )
 
 
 def _combine(name: str, summaries: Sequence[Summary]) -> Column:
@@ -241,7 +282,10 @@ def _combine(name: str, summaries: Sequence[Summary]) -> Column:
         count=sum(one.count for one in present),
         missing=sum(one.missing for one in present),
         sites=tuple(None if one is None else one.kind for one in reported),
-        absent=sum(summary.sites if one is None else one.absent for summary, one in zip(summaries, reported, strict=True)),
+        absent=sum(
+            summary.sites if one is None else one.absent
+            for summary, one in zip(summaries, reported, strict=True)
+        ),
         suppressed=sum(one.suppressed for one in present),
         mismatched=sum(one.mismatched for one in present),
         means=tuple(None if one is None else one.mean for one in reported),
@@ -250,23 +294,35 @@ def _combine(name: str, summaries: Sequence[Summary]) -> Column:
         categories = Counter[str]()
         for one in described:
             categories.update(one.categories)
-        return column.model_copy(update={"categories": dict(sorted(categories.items(), key=lambda item: (-item[1], item[0])))})
+        return column.model_copy(
+            update={
+                "categories": dict(sorted(categories.items(), key=lambda item: (-item[1], item[0])))
+            }
+        )
     if kind not in _ENCODED:
         return column
     weights = np.array([one.count for one in described]) / column.count
     means = np.array([one.mean for one in described])
     mean = float(weights @ means)
     variance = weights @ (np.array([one.std for one in described]) ** 2 + (means - mean) ** 2)
-    return column.model_copy(update={"mean": mean, "std": float(np.sqrt(variance)), "quantiles": _quantiles(described)})
+    return column.model_copy(
+        update={"mean": mean, "std": float(np.sqrt(variance)), "quantiles": _quantiles(described)}
+    )
 
 
 def _quantiles(columns: Sequence[ColumnSummary]) -> dict[float, float]:
     groups = sorted(group for column in columns for group in column.groups)
-    uncovered = sum(abs(column.count - sum(group.rows for group in column.groups)) for column in columns)
-    if not groups or uncovered > max(_UNCOVERED_SHARE * sum(column.count for column in columns), _UNCOVERED_ROWS):
+    uncovered = sum(
+        abs(column.count - sum(group.rows for group in column.groups)) for column in columns
+    )
+    if not groups or uncovered > max(
+        _UNCOVERED_SHARE * sum(column.count for column in columns), _UNCOVERED_ROWS
+    ):
         return {}
     means, rows, tied = np.array(groups).T
     # The quantile function is flat over records that share a value, and interpolated elsewhere.
     ends, slope = np.cumsum(rows), np.maximum(rows - tied, 1) / 2
     ranks = np.column_stack([ends - rows + slope, ends - slope]).ravel() / ends[-1]
-    return {quantile: float(np.interp(quantile, ranks, np.repeat(means, 2))) for quantile in QUANTILES}
+    return {
+        quantile: float(np.interp(quantile, ranks, np.repeat(means, 2))) for quantile in QUANTILES
+    }

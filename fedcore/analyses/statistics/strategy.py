@@ -1,4 +1,7 @@
-"""The strategy of a statistics job, whose task is `fedcore.analyses.statistics.task`. See docs/guides/statistics.md."""
+"""The strategy of a statistics job, whose task is `fedcore.analyses.statistics.task`.
+
+See docs/guides/statistics.md.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,9 @@ class PooledStatistics(Strategy):
     def __init__(self, context: StrategyContext) -> None:
         super().__init__(context)
         self._question = read_question(context.task_parameters)
-        self._labels = list(grouping.groups) if (grouping := read_grouping(context.task_parameters)) else []
+        self._labels = (
+            list(grouping.groups) if (grouping := read_grouping(context.task_parameters)) else []
+        )
 
     def start(self, weights: Weights) -> Weights:  # noqa: ARG002 - the signature of the method
         """Return zeros with the shapes and dtypes of `fedcore.analyses.statistics.sums.to_sums`."""
@@ -45,10 +50,15 @@ class PooledStatistics(Strategy):
         return Request("sums", state, reduce="sum")
 
     def update(self, state: Weights, replies: Replies) -> Weights:  # noqa: ARG002 - as above
-        """Return the new totals, with the shapes and dtypes of ``state``, and write them as tables."""
+        """Return the new totals, with the shapes and dtypes of ``state``, and write them
+        as tables.
+        """
         totals = dict(replies)
         summary = from_sums(totals)
         if summary.by and not summary.rows:
-            raise StrategyError("no site has two groups with enough people; check the values of the parameter by, or merge groups")
+            raise StrategyError(
+                "no site has two groups with enough people; check the values of the parameter by, "
+                "or merge groups"
+            )
         self.context.files.update(result_files(summary))
         return totals

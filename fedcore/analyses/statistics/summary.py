@@ -1,13 +1,16 @@
-"""Summarize a table so that no statistic singles out a person. All thresholds count people, not rows.
+"""Summarize a table so that no statistic singles out a person.
 
-A summary has no minimum, maximum or histogram of the values. For quantiles it has the means of groups of adjacent values, a method known
-as microaggregation. The rules are heuristics against known attacks, and not a formal guarantee.
+All thresholds count people, not rows.
+
+A summary has no minimum, maximum or histogram of the values. For quantiles it has the means of
+groups of adjacent values, a method known as microaggregation. The rules are heuristics against
+known attacks, and not a formal guarantee.
 
 References
 ----------
-Domingo-Ferrer and Mateo-Sanz, Practical data-oriented microaggregation for statistical disclosure control, 2002, doi:10.1109/69.979982.
-Hundepool et al., Statistical Disclosure Control, Wiley 2012, chapters 4 and 5: the threshold rule, the dominance rule and secondary
-suppression.
+Domingo-Ferrer and Mateo-Sanz, Practical data-oriented microaggregation for statistical disclosure
+control, 2002, doi:10.1109/69.979982. Hundepool et al., Statistical Disclosure Control, Wiley 2012,
+chapters 4 and 5: the threshold rule, the dominance rule and secondary suppression.
 """
 
 from __future__ import annotations
@@ -36,19 +39,23 @@ CATEGORIES = 100
 OTHERS = ""
 """Name of the category into which rare ones are merged."""
 _SOLVABLE = 2
-"""A mean and a standard deviation are two equations, which give the values of this many people if all other values can be guessed."""
+"""A mean and a standard deviation are two equations, which give the values of this many people if
+all other values can be guessed."""
 _FEW_VALUES = 3
-"""The count, the mean and the standard deviation determine how often each of this many known values occurs."""
+"""The count, the mean and the standard deviation determine how often each of this many known values
+occurs."""
 _DOMINANCE = 0.9
 """Largest share of a total that `_SOLVABLE` people may contribute."""
 _DILUTION = 3
-"""A group has at least this many times as many rows as any one person has in it. Otherwise its mean would be about that person's value."""
+"""A group has at least this many times as many rows as any one person has in it. Otherwise its mean
+would be about that person's value."""
 _COARSE = 0.04
 """Share of a large column from which a group is too coarse for quantiles."""
 _TAIL = 0.03
 """Share of a column from which its outermost group affects the 5 % or 95 % quantile."""
 _STRETCH = 3
-"""How far outliers may pull a group's mean from its innermost value, relative to that value's distance from the median plus the IQR."""
+"""How far outliers may pull a group's mean from its innermost value, relative to that value's
+distance from the median plus the IQR."""
 _LARGEST = 1e100
 """Larger values count as missing, like infinity, so that sums of squares stay finite."""
 
@@ -59,7 +66,8 @@ class Group(NamedTuple):
     mean: float
     rows: int
     tied: int
-    """Number of these records whose value is shared by so many people that it was not averaged with others."""
+    """Number of these records whose value is shared by so many people that it was not averaged with
+    others."""
 
 
 class ColumnSummary(BaseModel):
@@ -101,25 +109,36 @@ class Summary(BaseModel):
     people: int
     columns: dict[str, ColumnSummary]
     by: dict[str, Summary] = {}
-    """The summary of each arm or outcome, if the job asks for that. The other fields then cover only their records."""
+    """The summary of each arm or outcome, if the job asks for that. The other fields then cover
+    only their records."""
     excluded: int = 0
     """Number of records that are in none of them."""
     hiding: int = 0
-    """Number of sites that have too few such people to count them. In the summary of a group: those that leave the group out."""
+    """Number of sites that have too few such people to count them. In the summary of a group: those
+    that leave the group out."""
 
 
-def summarize(table: pl.DataFrame, person: str | None = None, min_count: int = MIN_COUNT, question: Question | None = None) -> Summary:
-    """Return what a site reveals about a table. The result does not depend on the order of the rows.
+def summarize(
+    table: pl.DataFrame,
+    person: str | None = None,
+    min_count: int = MIN_COUNT,
+    question: Question | None = None,
+) -> Summary:
+    """Return what a site reveals about a table.
+
+    The result does not depend on the order of the rows.
 
     Parameters
     ----------
     table : polars.DataFrame
     person : str or None
-        Column that identifies a person, or None if each row is a different person. Rows without a value in it count as one person.
+        Column that identifies a person, or None if each row is a different person. Rows without a
+        value in it count as one person.
     min_count : int
         Statistics of fewer people are suppressed. With 1, nothing is.
     question : Question or None
-        Columns to describe. By default all except ``person``, with the kinds and categories that the table has.
+        Columns to describe. By default all except ``person``, with the kinds and categories that
+        the table has.
 
     Raises
     ------
@@ -130,31 +149,47 @@ def summarize(table: pl.DataFrame, person: str | None = None, min_count: int = M
     columns = {}
     for name in question or [name for name in table.columns if name != person]:
         if name in table.columns:
-            columns[name] = _summarize_column(table[name], people, min_count, None if question is None else question[name])
+            columns[name] = _summarize_column(
+                table[name], people, min_count, None if question is None else question[name]
+            )
         else:
             columns[name] = ColumnSummary(absent=1)
     count = _distinct(people)
-    return Summary(rows=table.height, people=count, columns=columns) if count >= min_count else Summary(rows=0, people=0, columns=columns)
+    return (
+        Summary(rows=table.height, people=count, columns=columns)
+        if count >= min_count
+        else Summary(rows=0, people=0, columns=columns)
+    )
 
 
 def identify_people(table: pl.DataFrame, person: str | None) -> NDArray[np.int64]:
-    """Return the number of each row's person, as an int64 array of shape (rows,). Raise ValueError if there is no column ``person``."""
+    """Return the number of each row's person, as an int64 array of shape (rows,).
+
+    Raise ValueError if there is no column ``person``.
+    """
     if person is None:
         return np.arange(table.height)
     if person not in table.columns:
-        raise ValueError(f'the table has no person column "{person}"; its first line must contain the column names')
+        raise ValueError(
+            f'the table has no person column "{person}"; its first line must contain the column '
+            "names"
+        )
     return as_text(table[person]).rank("dense").fill_null(0).to_numpy().astype(np.int64)
 
 
 def has_value(column: pl.Series) -> NDArray[np.bool_]:
     """Return which rows a summary uses, as bool of shape (rows,)."""
-    is_used = column.cast(float).abs() <= _LARGEST if column.dtype.is_float() else column.is_not_null()
+    is_used = (
+        column.cast(float).abs() <= _LARGEST if column.dtype.is_float() else column.is_not_null()
+    )
     if column.dtype.to_python() is str:
         is_used = as_text(column) != ""
     return is_used.fill_null(value=False).to_numpy()
 
 
-def _summarize_column(column: pl.Series, people: NDArray[np.int64], min_count: int, asked: Kind | None) -> ColumnSummary:
+def _summarize_column(
+    column: pl.Series, people: NDArray[np.int64], min_count: int, asked: Kind | None
+) -> ColumnSummary:
     import polars as pl
 
     dtype = column.dtype
@@ -172,21 +207,37 @@ def _summarize_column(column: pl.Series, people: NDArray[np.int64], min_count: i
         kind = "number"
     elif isinstance(dtype, pl.Date | pl.Datetime):
         kind, present = "date", present.dt.epoch("s")
-    elif isinstance(dtype, pl.String | pl.Boolean | pl.Categorical | pl.Enum) and present.n_unique() <= CATEGORIES:
+    elif (
+        isinstance(dtype, pl.String | pl.Boolean | pl.Categorical | pl.Enum)
+        and present.n_unique() <= CATEGORIES
+    ):
         kind = "category"
     if asked is not None and kind != ("category" if isinstance(asked, tuple) else asked):
         return ColumnSummary(mismatched=1)
-    declared = {stored_name(category, dtype): category for category in asked} if isinstance(asked, tuple) else None
-    if declared is not None and len(declared) < len(asked or ()):  # such as 01 and 1, in a column of numbers
+    declared = (
+        {stored_name(category, dtype): category for category in asked}
+        if isinstance(asked, tuple)
+        else None
+    )
+    # Such as 01 and 1, in a column of numbers.
+    if declared is not None and len(declared) < len(asked or ()):
         return ColumnSummary(mismatched=1)
 
     if kind == "category":
-        return _summarize_categories(as_categories(present), owners, people[~is_present], min_count, declared)
+        return _summarize_categories(
+            as_categories(present), owners, people[~is_present], min_count, declared
+        )
     counts = ColumnSummary(kind=kind, count=len(present), missing=len(column) - len(present))
-    return counts if kind == "text" else _summarize_numbers(counts, present.cast(pl.Float64).to_numpy(), owners, min_count)
+    return (
+        counts
+        if kind == "text"
+        else _summarize_numbers(counts, present.cast(pl.Float64).to_numpy(), owners, min_count)
+    )
 
 
-def _summarize_numbers(counts: ColumnSummary, values: NDArray[np.float64], people: NDArray[np.int64], min_count: int) -> ColumnSummary:
+def _summarize_numbers(
+    counts: ColumnSummary, values: NDArray[np.float64], people: NDArray[np.int64], min_count: int
+) -> ColumnSummary:
     order = np.lexsort((people, values))
     values, people = values[order] + 0.0, people[order]  # adding zero turns -0.0 into 0.0
     levels, codes, rows = np.unique(values, return_inverse=True, return_counts=True)
@@ -195,20 +246,29 @@ def _summarize_numbers(counts: ColumnSummary, values: NDArray[np.float64], peopl
     is_rare = ~is_common[codes]
     if _is_almost_constant(codes, people, min_count):
         return _suppressed("it is constant or almost constant")
-    if 0 < _distinct(people[is_rare]) < min(min_count, _SOLVABLE + 1) and is_common.sum() <= _FEW_VALUES:
+    if (
+        0 < _distinct(people[is_rare]) < min(min_count, _SOLVABLE + 1)
+        and is_common.sum() <= _FEW_VALUES
+    ):
         return _suppressed("only one or two people have an unusual value")
     if _is_dominated(people, (values - np.median(values)) ** 2, min_count):
         return _suppressed("one or two people account for almost all of its variance")
 
-    # A common value forms its own group: the mean of nine zeros and one other value would reveal that value.
-    groups = [Group(float(level), int(count), int(count)) for level, count in zip(levels[is_common], rows[is_common], strict=True)]
+    # A common value forms its own group: the mean of nine zeros and one other value would reveal
+    # that value.
+    groups = [
+        Group(float(level), int(count), int(count))
+        for level, count in zip(levels[is_common], rows[is_common], strict=True)
+    ]
     rare = values[is_rare]
     if starts := _group_starts(people[is_rare], min_count, len(values) // GROUPS):
         parts = np.split(rare, starts[1:])
         groups += [Group(math.fsum(part) / len(part), len(part), 0) for part in parts]
         if _would_mislead(parts, values, min_count * len(values) / _distinct(people)):
             groups = []  # all, or the total would give the mean of the one that is left out
-    elif len(rare):  # too few for a group; the other sizes are rounded, or subtracting those groups from the total would isolate them
+    elif len(rare):
+        # Too few for a group; the other sizes are rounded, or subtracting those groups from the
+        # total would isolate them.
         sizes = [round(group.rows / min_count) * min_count for group in groups]
         groups = [Group(group.mean, size, size) for group, size in zip(groups, sizes, strict=True)]
     mean = math.fsum(values) / len(values)
@@ -216,21 +276,30 @@ def _summarize_numbers(counts: ColumnSummary, values: NDArray[np.float64], peopl
     return counts.model_copy(update={"mean": mean, "std": std, "groups": tuple(sorted(groups))})
 
 
-def _would_mislead(parts: list[NDArray[np.float64]], values: NDArray[np.float64], usual: float) -> bool:
-    """Return whether a group would distort the quantiles of all values: it has far more rows than ``usual``, or mixes in outliers."""
+def _would_mislead(
+    parts: list[NDArray[np.float64]], values: NDArray[np.float64], usual: float
+) -> bool:
+    """Return whether a group would distort the quantiles of all values: it has far more rows than
+    ``usual``, or mixes in outliers.
+    """
     if max(map(len, parts)) > max(_COARSE * len(values), _DILUTION * usual):
         return True
     median = np.median(values)
-    iqr = max(np.ptp(np.quantile(some, [0.25, 0.75])) for some in (values, np.concatenate(parts)))  # that of all values may be 0
+    # That of all values may be 0.
+    iqr = max(np.ptp(np.quantile(some, [0.25, 0.75])) for some in (values, np.concatenate(parts)))
     for part in parts:
         inner = np.clip(median, part[0], part[-1])
-        if len(part) > _TAIL * len(values) and abs(part.mean() - inner) > _STRETCH * (abs(inner - median) + iqr):
+        if len(part) > _TAIL * len(values) and abs(part.mean() - inner) > _STRETCH * (
+            abs(inner - median) + iqr
+        ):
             return True
     return False
 
 
 def _group_starts(people: NDArray[np.int64], min_count: int, min_rows: int) -> list[int]:
-    """Return the first row of each group of consecutive rows with enough people and rows; none if not even all rows make a group."""
+    """Return the first row of each group of consecutive rows with enough people and rows; none if
+    not even all rows make a group.
+    """
     starts, rows, most = [0], Counter[int](), 0
     dilution = min(_DILUTION, min_count)
     for end, person in enumerate(people.tolist(), 1):
@@ -250,18 +319,33 @@ def _group_starts(people: NDArray[np.int64], min_count: int, min_rows: int) -> l
 
 
 def _summarize_categories(
-    texts: pl.Series, people: NDArray[np.int64], without_value: NDArray[np.int64], min_count: int, declared: dict[str, str] | None
+    texts: pl.Series,
+    people: NDArray[np.int64],
+    without_value: NDArray[np.int64],
+    min_count: int,
+    declared: dict[str, str] | None,
 ) -> ColumnSummary:
-    """Count the categories. ``declared`` maps those that the job asks for from their names in the table to their names in the job."""
-    names, codes = texts.unique().sort().to_list(), texts.rank("dense").to_numpy().astype(np.int64) - 1
+    """Count the categories.
+
+    ``declared`` maps those that the job asks for from their names in the table to their names in
+    the job.
+    """
+    names, codes = (
+        texts.unique().sort().to_list(),
+        texts.rank("dense").to_numpy().astype(np.int64) - 1,
+    )
     if _is_almost_constant(codes, people, min_count):
         return _suppressed("it is constant or almost constant")
     holders, rows = count_holders(codes, people), np.bincount(codes)
     is_shown = (holders >= min_count) & np.array([name != OTHERS for name in names])
     hidden = without_value if _distinct(without_value) < min_count else without_value[:0]
-    # Secondary suppression: the total would reveal a small remainder, so the smallest category joins it. Which categories the job asks for
-    # plays no part in this, or two questions could differ by a rare one.
-    if is_shown.any() and 0 < _distinct(np.concatenate([people[~is_shown[codes]], hidden])) < min_count:
+    # Secondary suppression: the total would reveal a small remainder, so the smallest category
+    # joins it. Which categories the job asks for plays no part in this, or two questions could
+    # differ by a rare one.
+    if (
+        is_shown.any()
+        and 0 < _distinct(np.concatenate([people[~is_shown[codes]], hidden])) < min_count
+    ):
         is_shown[np.argmin(np.where(is_shown, holders, len(people) + 1))] = False
     shown = {names[code]: int(rows[code]) for code in np.flatnonzero(is_shown)}
     if declared is not None:
@@ -269,7 +353,12 @@ def _summarize_categories(
     count = len(texts) + len(hidden)
     others = count - sum(shown.values())
     categories = {**shown, OTHERS: others} if others else shown
-    return ColumnSummary(kind="category", count=count, missing=len(without_value) - len(hidden), categories=categories)
+    return ColumnSummary(
+        kind="category",
+        count=count,
+        missing=len(without_value) - len(hidden),
+        categories=categories,
+    )
 
 
 def _suppressed(reason: str) -> ColumnSummary:
@@ -281,17 +370,29 @@ def _distinct(people: NDArray[np.int64]) -> int:
 
 
 def count_holders(codes: NDArray[Any], people: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return the number of people who have each code, as int64 of shape (codes,). Both arguments are integers of shape (rows,)."""
+    """Return the number of people who have each code, as int64 of shape (codes,).
+
+    Both arguments are integers of shape (rows,).
+    """
     stride = people.max() + 1
     return np.bincount(np.unique(codes * stride + people) // stride)
 
 
 def _is_almost_constant(codes: NDArray[Any], people: NDArray[np.int64], min_count: int) -> bool:
-    """Return whether too few people differ from the most common value. If none does, the column reveals everyone's value."""
+    """Return whether too few people differ from the most common value.
+
+    If none does, the column reveals everyone's value.
+    """
     holders = count_holders(codes, people)
-    return bool(min_count > 1 and holders.max() > 1 and _distinct(people[codes != holders.argmax()]) < min_count)
+    return bool(
+        min_count > 1
+        and holders.max() > 1
+        and _distinct(people[codes != holders.argmax()]) < min_count
+    )
 
 
-def _is_dominated(people: NDArray[np.int64], contributions: NDArray[np.float64], min_count: int) -> bool:
+def _is_dominated(
+    people: NDArray[np.int64], contributions: NDArray[np.float64], min_count: int
+) -> bool:
     totals = np.sort(np.bincount(people, contributions))
     return bool(min_count > _SOLVABLE and totals[-_SOLVABLE:].sum() > _DOMINANCE * totals.sum())

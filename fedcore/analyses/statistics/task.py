@@ -1,9 +1,11 @@
-"""Federated statistics of the sites' tables, computed before any model exists: ``task.analysis: statistics``.
+"""Federated statistics of the sites' tables, computed before any model exists:
+``task.analysis: statistics``.
 
-`fedcore.analyses.statistics` computes a site's summary. The job's strategy is `fedcore.analyses.statistics.strategy.PooledStatistics`.
+`fedcore.analyses.statistics` computes a site's summary. The job's strategy is
+`fedcore.analyses.statistics.strategy.PooledStatistics`.
 
-The summary is computed once, before the site sends anything, and the table is not read again. So whatever a coordinator sends or
-repeats, it learns nothing beyond that summary.
+The summary is computed once, before the site sends anything, and the table is not read again. So
+whatever a coordinator sends or repeats, it learns nothing beyond that summary.
 """
 
 from __future__ import annotations
@@ -35,20 +37,30 @@ class Statistics:
     def __init__(self, context: Context) -> None:
         question, rules = read_question(context.parameters), context.dataset
         if rules is None:
-            raise TaskSetupError("the worker needs a --policy with a dataset; see docs/reference/site-policy.md")
+            raise TaskSetupError(
+                "the worker needs a --policy with a dataset; see docs/reference/site-policy.md"
+            )
         _disclosure(context.parameters).enforce(rules)
         if context.data_dir is None:
-            raise TaskSetupError("the worker has no data: set the dataset's path to a .csv or .parquet file, or to a folder of them")
+            raise TaskSetupError(
+                "the worker has no data: set the dataset's path to a .csv or .parquet file, or to "
+                "a folder of them"
+            )
         releases, table = ReleaseLog.of(rules), read_table(context.data_dir, person=rules.person)
         if not set(rules.columns or question) & set(table.columns):
-            raise ValueError(f"{context.data_dir} has none of the columns that are expected; its first line must contain the column names")
+            raise ValueError(
+                f"{context.data_dir} has none of the columns that are expected; its first line "
+                "must contain the column names"
+            )
         if (grouping := read_grouping(context.parameters)) is None:
             summary = summarize(table, rules.person, rules.min_count, question)
             release = Release.of(context.data_dir, table, rules, question, summary)
         else:
             members = find_members(table, grouping, rules.person, rules.min_count)
             summary = summarize_groups(table, members, rules.person, rules.min_count, question)
-            release = Release.of_groups(context.data_dir, table, rules, question, summary, members=members)
+            release = Release.of_groups(
+                context.data_dir, table, rules, question, summary, members=members
+            )
         self._question, self._summary = question, summary
         releases.wait_for(release, context.log)
 
@@ -58,20 +70,27 @@ class Statistics:
 
     @client_method
     def sums(self, weights: Weights, work: Work) -> Weights:
-        """Return the site's sums. ``weights`` are the totals of the previous round, with the same shapes and dtypes."""
+        """Return the site's sums.
+
+        ``weights`` are the totals of the previous round, with the same shapes and dtypes.
+        """
         del work
         return to_sums(self._question, self._summary, weights)
 
 
 def _disclosure(parameters: Mapping[str, str]) -> Disclosure:
     by = [grouping.column] if (grouping := read_grouping(parameters)) else []
-    return Disclosure("aggregate", (*read_question(parameters), *by), needs_masks=True, has_metrics=False)
+    return Disclosure(
+        "aggregate", (*read_question(parameters), *by), needs_masks=True, has_metrics=False
+    )
 
 
 @discloses(_disclosure)
 @checked_by(lambda context: read_question(context.parameters))
 def task(context: Context) -> Statistics:
-    """Create the task for the table in `Context.data_dir`. If the release needs approval, wait for it.
+    """Create the task for the table in `Context.data_dir`.
+
+    If the release needs approval, wait for it.
 
     Parameters
     ----------
@@ -88,7 +107,8 @@ def task(context: Context) -> Statistics:
     InvalidParameterError
         The job's parameter ``columns`` is invalid.
     TaskSetupError
-        The site has no policy, no data or no site directory, or the rules of its dataset do not allow the question.
+        The site has no policy, no data or no site directory, or the rules of its dataset do not
+        allow the question.
     ValueError
         The table cannot be read, or does not match the policy.
     """

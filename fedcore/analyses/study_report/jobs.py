@@ -1,4 +1,7 @@
-"""What the study report knows about each job. All of it comes from the run directory, which is not changed."""
+"""What the study report knows about each job.
+
+All of it comes from the run directory, which is not changed.
+"""
 
 from __future__ import annotations
 
@@ -79,26 +82,44 @@ class StudyJob:
         if self.spec.only_evaluates:
             return "evaluation"
         own = self.spec.task.worker_entrypoint, self.spec.strategy and self.spec.strategy.entrypoint
-        return next((name for name, one in BUILT_IN_ANALYSES.items() if own == (one.task, one.strategy)), "training")
+        return next(
+            (name for name, one in BUILT_IN_ANALYSES.items() if own == (one.task, one.strategy)),
+            "training",
+        )
 
     @property
     def tests(self) -> dict[str, SiteEvaluated]:
         """The final model's result at each site or worker that only evaluates."""
         final = self.summary["rounds_completed"]
-        return {one.site: one for one in self.history.sites if one.evaluator and one.site and one.version == final}
+        return {
+            one.site: one
+            for one in self.history.sites
+            if one.evaluator and one.site and one.version == final
+        }
 
     @property
     def fit(self) -> dict[str, str]:
         """The facts of a regression; empty for other jobs."""
-        return {row["quantity"]: row["value"] for row in self.rows("fit.csv")} if self.kind == "regression" else {}
+        return (
+            {row["quantity"]: row["value"] for row in self.rows("fit.csv")}
+            if self.kind == "regression"
+            else {}
+        )
 
     def rows(self, file: str) -> list[dict[str, str]]:
         """Return the rows of a result file, or none if it does not exist."""
-        return list(csv.DictReader(io.StringIO(self.files[file].read_text("utf-8-sig")))) if file in self.files else []
+        return (
+            list(csv.DictReader(io.StringIO(self.files[file].read_text("utf-8-sig"))))
+            if file in self.files
+            else []
+        )
 
 
 def read_job(run_dir: Path, summary: Mapping[str, Any], model: DescribedModel | None) -> StudyJob:
-    """Read a run. Raise `InvalidJobError` without a valid job file, and OSError if another file cannot be read."""
+    """Read a run.
+
+    Raise `InvalidJobError` without a valid job file, and OSError if another file cannot be read.
+    """
     job, state = load_job(run_dir / JOB), RunState.of(read_events(run_dir / EVENTS))
     names = (state.size and state.size.sites) or {}
     samples, was_changed = {}, False
@@ -107,7 +128,9 @@ def read_job(run_dir: Path, summary: Mapping[str, Any], model: DescribedModel | 
             was_changed = True
         elif event.worker in state.contributors:
             samples[names.get(event.worker, event.worker)] = event.samples
-    days = dict.fromkeys(f"{event.time:%Y-%m-%d}" for event in (state.started, state.finished or state.last) if event)
+    days = dict.fromkeys(
+        f"{event.time:%Y-%m-%d}" for event in (state.started, state.finished or state.last) if event
+    )
     return StudyJob(
         name=job.name,
         spec=job.spec,
@@ -116,18 +139,29 @@ def read_job(run_dir: Path, summary: Mapping[str, Any], model: DescribedModel | 
         dates=" to ".join(days),
         samples=samples if job.spec.simulation is None else {},
         files={path.name: path for path in result_files(run_dir)},
-        checksums={name: hash_file(run_dir / name) for name in (MODEL, BEST_MODEL) if (run_dir / name).is_file()},
+        checksums={
+            name: hash_file(run_dir / name)
+            for name in (MODEL, BEST_MODEL)
+            if (run_dir / name).is_file()
+        },
         was_changed=was_changed,
         model=model,
     )
 
 
 def link_jobs(jobs: Sequence[StudyJob]) -> list[StudyJob]:
-    """Add numbers to jobs that share a name, and find each job's source by the checksum of its initial weights."""
+    """Add numbers to jobs that share a name, and find each job's source by the checksum of its
+    initial weights.
+    """
     names = Counter(job.name for job in jobs)
-    jobs = [replace(job, name=f"{job.name} ({number})") if names[job.name] > 1 else job for number, job in enumerate(jobs, 1)]
+    jobs = [
+        replace(job, name=f"{job.name} ({number})") if names[job.name] > 1 else job
+        for number, job in enumerate(jobs, 1)
+    ]
     sources: dict[str | None, ModelSource] = {}
     for job in jobs:
-        for file, checksum in job.checksums.items() if job.has_succeeded and job.kind != "evaluation" else ():
+        for file, checksum in (
+            job.checksums.items() if job.has_succeeded and job.kind != "evaluation" else ()
+        ):
             sources.setdefault(checksum, ModelSource(job, is_best=file == BEST_MODEL))
     return [replace(job, source=sources.get(job.spec.task.initial_weights_sha256)) for job in jobs]

@@ -1,4 +1,6 @@
-"""Which items of TRIPOD+AI a study report covers. The topics are short reminders, not the checklist's wording.
+"""Which items of TRIPOD+AI a study report covers.
+
+The topics are short reminders, not the checklist's wording.
 
 References
 ----------
@@ -22,7 +24,8 @@ class _ChecklistItem(NamedTuple):
     number: str
     topic: str
     evidence: str = ""
-    """The key of `_find_evidence` on which it depends. Without one, only the authors can fill it in."""
+    """The key of `_find_evidence` on which it depends. Without one, only the authors can fill it
+    in."""
     section: str = ""
     remainder: str = ""
     """What the authors still have to add."""
@@ -42,38 +45,77 @@ _ITEMS = (
     _ChecklistItem("9b", "predictors", "described", "Results", "units, and how they were measured"),
     _ChecklistItem("10", "why the sample is large enough"),
     _ChecklistItem("11", "missing values", "described", "Methods, Results", "why they are missing"),
-    _ChecklistItem("12a", "use of the data", "trained", "Study, Methods", "how any validation split was drawn"),
+    _ChecklistItem(
+        "12a", "use of the data", "trained", "Study, Methods", "how any validation split was drawn"
+    ),
     _ChecklistItem("12b", "coding of predictors", "described", "Results"),
-    _ChecklistItem("12c", "model and fitting", "trained", "Methods", "reasons, tuning, settings in your code"),
+    _ChecklistItem(
+        "12c", "model and fitting", "trained", "Methods", "reasons, tuning, settings in your code"
+    ),
     _ChecklistItem("12d", "differences between centers", "heterogeneity", "Methods, Results"),
     _ChecklistItem("12e", "performance measures", "metrics", "Methods", "why these"),
     _ChecklistItem("12f, 24", "any recalibration or other update, and its results"),
     _ChecklistItem("12g", "predictions in the validation", "linked", "Methods"),
     _ChecklistItem("13, 14", "treatment of class imbalance and of fairness"),
-    _ChecklistItem("15", "what the model returns", "described", "Results", "reasons for any threshold"),
-    _ChecklistItem("16, 20c", "how the setting and patients differ between validation and training"),
+    _ChecklistItem(
+        "15", "what the model returns", "described", "Results", "reasons for any threshold"
+    ),
+    _ChecklistItem(
+        "16, 20c", "how the setting and patients differ between validation and training"
+    ),
     _ChecklistItem("17", "ethics", "ethics", "Study", "the committee, and consent"),
     _ChecklistItem("18a-f", "funding, interests, protocol, registration, access to data and code"),
     _ChecklistItem("19", "involvement of patients and the public"),
-    _ChecklistItem("20a", "flow of participants", "table_1", "Participants", "earlier exclusions, follow-up"),
+    _ChecklistItem(
+        "20a", "flow of participants", "table_1", "Participants", "earlier exclusions, follow-up"
+    ),
     _ChecklistItem("20b", "characteristics", "table_1", "Participants", "those of each center"),
-    _ChecklistItem("21", "size of each analysis", "trained", "Study, Methods", "events, except for a regression's fit"),
-    _ChecklistItem("22", "the model itself", "described", "Results", "where to get its export, and on what terms"),
-    _ChecklistItem("23a", "performance with intervals", "intervals", "Results, Validation", "subgroups"),
-    _ChecklistItem("23b", "performance by center", "by_site", "Results, Validation", "any measure of its spread"),
+    _ChecklistItem(
+        "21",
+        "size of each analysis",
+        "trained",
+        "Study, Methods",
+        "events, except for a regression's fit",
+    ),
+    _ChecklistItem(
+        "22",
+        "the model itself",
+        "described",
+        "Results",
+        "where to get its export, and on what terms",
+    ),
+    _ChecklistItem(
+        "23a", "performance with intervals", "intervals", "Results, Validation", "subgroups"
+    ),
+    _ChecklistItem(
+        "23b",
+        "performance by center",
+        "by_site",
+        "Results, Validation",
+        "any measure of its spread",
+    ),
     _ChecklistItem("25, 26", "interpretation and limitations"),
     _ChecklistItem("27a-c", "use in practice, and further research"),
 )
 
 
 def checklist(jobs: Sequence[StudyJob]) -> list[Table]:
-    """Return the items to which these successful jobs contribute, and those that are left to the authors."""
+    """Return the items to which these successful jobs contribute, and those that are left to the
+    authors.
+    """
     evidence = _find_evidence(jobs)
     covered = [item for item in _ITEMS if item.evidence and evidence[item.evidence]]
-    rows = [(item.number, item.topic, item.section, item.remainder or "nothing") for item in covered]
+    rows = [
+        (item.number, item.topic, item.section, item.remainder or "nothing") for item in covered
+    ]
     others = [(item.number, item.topic) for item in _ITEMS if item not in covered]
     tables = [
-        Table("Items that this report fills in", ("item", "topic", "section", "the authors add"), rows, words=True),
+        Table(
+            "Items that this report fills in",
+            ("item", "topic", "section", "the authors add"),
+            rows,
+            words=True,
+        ),
         Table("Items that only the authors can fill in", ("item", "topic"), others, words=True),
     ]
     return [table for table in tables if table.rows]
@@ -83,7 +125,13 @@ def _find_evidence(jobs: Sequence[StudyJob]) -> dict[str, bool]:
     models = [job for job in jobs if job.fit or job.kind in {"boosting", "training"}]
     validations = [job for job in jobs if job.kind == "evaluation"]
     studies = [job.spec.study for job in jobs if job.spec.study]
-    evaluations = [one for job in jobs if job.summary["metrics"] for one in (job.history.latest, *job.tests.values()) if one]
+    evaluations = [
+        one
+        for job in jobs
+        if job.summary["metrics"]
+        for one in (job.history.latest, *job.tests.values())
+        if one
+    ]
     return {
         "purpose": any(study.purpose for study in studies),
         "ethics": any(study.ethics_reference for study in studies),
@@ -94,6 +142,12 @@ def _find_evidence(jobs: Sequence[StudyJob]) -> dict[str, bool]:
         "heterogeneity": any(job.fit and "heterogeneity.csv" in job.files for job in jobs),
         "linked": bool(validations) and all(job.source and job.model for job in validations),
         "metrics": bool(evaluations),
-        "intervals": any(isinstance(interval, ConfidenceInterval) for one in evaluations for interval in (one.intervals or {}).values()),
-        "by_site": any(len({one.site for one in job.history.sites if one.metrics}) > 1 for job in jobs),
+        "intervals": any(
+            isinstance(interval, ConfidenceInterval)
+            for one in evaluations
+            for interval in (one.intervals or {}).values()
+        ),
+        "by_site": any(
+            len({one.site for one in job.history.sites if one.metrics}) > 1 for job in jobs
+        ),
     }

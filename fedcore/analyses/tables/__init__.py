@@ -1,13 +1,13 @@
-"""Read tables from CSV and Parquet files, as the sites have them. What is ambiguous is refused; see docs/reference/tables.md.
+"""Read tables from CSV and Parquet files, as the sites have them.
 
-============== =================================================================================================
-`table_format` the settings that a site declares in a file beside its table
-`reading`      finds a worker's table, and reads files and folders
-`delimited`    splits a text file into columns of strings
-`columns`      converts strings to numbers and dates
-`categories`   names a category identically, however it is stored
-`encoding`     turns a table into the features of trees or a network
-============== =================================================================================================
+What is ambiguous is refused; see docs/reference/tables.md.
+
+- `table_format`: the settings that a site declares in a file beside its table
+- `reading`: finds a worker's table, and reads files and folders
+- `delimited`: splits a text file into columns of strings
+- `columns`: converts strings to numbers and dates
+- `categories`: names a category identically, however it is stored
+- `encoding`: turns a table into the features of trees or a network
 """
 
 from fedcore.analyses.tables.categories import as_categories, stored_name

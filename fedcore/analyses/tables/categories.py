@@ -1,4 +1,5 @@
-"""The one rule by which values become categories, for statistics, regressions, trees, networks and predictions.
+"""The one rule by which values become categories, for statistics, regressions, trees, networks and
+predictions.
 
 A category has the same name at all sites, however a table stores it:
 
@@ -9,7 +10,8 @@ A category has the same name at all sites, however a table stores it:
 NaN, ``""``, ``" "``                        missing
 =========================================== ========
 
-Other text keeps its spelling, because ``Aa`` and ``aa`` are different genotypes, and ``250.0`` and ``250.00`` different diagnoses.
+Other text keeps its spelling, because ``Aa`` and ``aa`` are different genotypes, and ``250.0`` and
+``250.00`` different diagnoses.
 """
 
 from __future__ import annotations
@@ -30,28 +32,35 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 Treatment: TypeAlias = Literal["error", "missing"]
-"""What to do with an unknown category or an absent column: refuse the table, or treat the values as missing."""
+"""What to do with an unknown category or an absent column: refuse the table, or treat the values as
+missing."""
 TREATMENTS: tuple[Treatment, ...] = ("error", "missing")
 MISSING = -1
 """The code of a missing value."""
 _NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,3})?")
 _LISTED = 10
-REMEDY = "correct the table, or treat them as missing (--unknown-categories missing, or in a job unknownCategories: missing)"
+REMEDY = (
+    "correct the table, or treat them as missing (--unknown-categories missing, or in a job "
+    "unknownCategories: missing)"
+)
 
 
 def category_name(value: Any) -> str:
-    """Return the category of a number, bool, date or string; an empty string if the value is missing.
+    """Return the category of a number, bool, date or string; an empty string if the value is
+    missing.
 
     Examples
     --------
-    >>> [category_name(value) for value in (2.0, " 2", np.float32(0.1), 0.1 + 0.2, "TRUE", "Yes", None)]
+    >>> values = (2.0, " 2", np.float32(0.1), 0.1 + 0.2, "TRUE", "Yes", None)
+    >>> [category_name(value) for value in values]
     ['2', '2', '0.1', '0.3', 'true', 'Yes', '']
     """
     if isinstance(value, float | np.floating | Decimal):
         number = float(value)
         if number.is_integer():
             return str(int(value))
-        if float(np.float32(number)) == number:  # it may have been stored as float32, and widened since
+        # It may have been stored as float32, and widened since.
+        if float(np.float32(number)) == number:
             number = float(str(np.float32(number)))
         return "" if np.isnan(number) else f"{number:.15g}"
     text = "" if value is None else unicodedata.normalize("NFC", str(value).strip())
@@ -66,18 +75,29 @@ def as_categories(column: pl.Series) -> pl.Series:
         column = column.cast(pl.String)
     values = column.drop_nulls().unique()
     names = pl.Series([category_name(value) or None for value in values], dtype=pl.String)
-    return column.replace_strict(values, names, default=None, return_dtype=pl.String) if len(values) else column.cast(pl.String)
+    return (
+        column.replace_strict(values, names, default=None, return_dtype=pl.String)
+        if len(values)
+        else column.cast(pl.String)
+    )
 
 
 def as_float64(column: pl.Series) -> pl.Series:
-    """Widen a numeric column. A float32 goes through its shortest decimal, so that its 0.1 equals that of other files and of a formula."""
+    """Widen a numeric column.
+
+    A float32 goes through its shortest decimal, so that its 0.1 equals that of other files and of a
+    formula.
+    """
     import polars as pl
 
     return (column.cast(pl.String) if column.dtype == pl.Float32 else column).cast(pl.Float64)
 
 
 def as_text(column: pl.Series) -> pl.Series:
-    """Return a column as strings without surrounding spaces, for identifiers and parsing. Unlike categories, numbers keep all digits."""
+    """Return a column as strings without surrounding spaces, for identifiers and parsing.
+
+    Unlike categories, numbers keep all digits.
+    """
     import polars as pl
 
     texts = column.cast(pl.String).str.strip_chars()
@@ -85,33 +105,46 @@ def as_text(column: pl.Series) -> pl.Series:
 
 
 def stored_name(category: str, dtype: pl.DataType) -> str:
-    """Return the name that `as_categories` gives to a category in a column of this dtype. Among numbers, ``01`` is named ``1``."""
+    """Return the name that `as_categories` gives to a category in a column of this dtype.
+
+    Among numbers, ``01`` is named ``1``.
+    """
     return _as_number(category) if dtype.is_numeric() else category_name(category)
 
 
 def sort_categories(names: Iterable[str]) -> list[str]:
-    """Return distinct categories in their standard order: by value if all are numbers, and otherwise by code point."""
+    """Return distinct categories in their standard order: by value if all are numbers, and
+    otherwise by code point.
+    """
     ordered = sorted(set(names))
     return sorted(ordered, key=Decimal) if all(map(_NUMBER.fullmatch, ordered)) else ordered
 
 
 def find_lookalikes(names: Iterable[str]) -> tuple[str, str] | None:
-    """Return two categories that may be spellings of one, such as ``Yes`` and ``yes``, ``2.0`` and ``2``, or ``true`` and ``1``."""
+    """Return two categories that may be spellings of one, such as ``Yes`` and ``yes``, ``2.0`` and
+    ``2``, or ``true`` and ``1``.
+    """
     seen: dict[str, str] = {}
     for name in names:
-        first = seen.setdefault({"false": "0", "true": "1"}.get(name, _as_number(name).casefold()), name)
+        first = seen.setdefault(
+            {"false": "0", "true": "1"}.get(name, _as_number(name).casefold()), name
+        )
         if first != name:
             return first, name
     return None
 
 
-def category_codes(column: pl.Series, categories: Sequence[str], unknown: Treatment = "error", remedy: str = REMEDY) -> NDArray[np.int64]:
-    """Return the position of each value among a model's categories, as int64 of shape (rows,), or `MISSING`.
+def category_codes(
+    column: pl.Series, categories: Sequence[str], unknown: Treatment = "error", remedy: str = REMEDY
+) -> NDArray[np.int64]:
+    """Return the position of each value among a model's categories, as int64 of shape (rows,), or
+    `MISSING`.
 
     Raises
     ------
     TableError
-        A value is not among the categories, and ``unknown`` is ``"error"``. Only its ``detail``, which stays at the site, has values.
+        A value is not among the categories, and ``unknown`` is ``"error"``. Only its ``detail``,
+        which stays at the site, has values.
     """
     if column.dtype.is_nested():
         problem = f'column "{column.name}" has lists or records, which cannot be categories'
@@ -120,12 +153,23 @@ def category_codes(column: pl.Series, categories: Sequence[str], unknown: Treatm
     for code, category in enumerate(categories):
         spellings.setdefault(stored_name(category, column.dtype), []).append(code)
     # The number 1 is the category "01", unless the model also has "1", or "001".
-    codes = {name: found[0] for name, found in spellings.items() if len(found) == 1} | {name: code for code, name in enumerate(categories)}
+    codes = {name: found[0] for name, found in spellings.items() if len(found) == 1} | {
+        name: code for code, name in enumerate(categories)
+    }
     names = as_categories(column)
-    if unknown != "missing" and (others := sort_categories(set(names.drop_nulls().unique()) - set(codes))):
+    if unknown != "missing" and (
+        others := sort_categories(set(names.drop_nulls().unique()) - set(codes))
+    ):
         problem = f'column "{column.name}" has categories that the model does not know'
-        raise TableError(f"{problem}; {remedy}", f"{problem}: {_quote(others)}. It knows {_quote(categories)}; {remedy}")
-    return names.replace_strict(codes, default=MISSING).to_numpy().astype(np.int64) if codes else np.full(len(names), MISSING, np.int64)
+        raise TableError(
+            f"{problem}; {remedy}",
+            f"{problem}: {_quote(others)}. It knows {_quote(categories)}; {remedy}",
+        )
+    return (
+        names.replace_strict(codes, default=MISSING).to_numpy().astype(np.int64)
+        if codes
+        else np.full(len(names), MISSING, np.int64)
+    )
 
 
 def _as_number(category: str) -> str:
@@ -134,4 +178,6 @@ def _as_number(category: str) -> str:
 
 
 def _quote(names: Sequence[str]) -> str:
-    return ", ".join(f'"{name}"' for name in names[:_LISTED]) + (f" and {len(names) - _LISTED} more" if len(names) > _LISTED else "")
+    return ", ".join(f'"{name}"' for name in names[:_LISTED]) + (
+        f" and {len(names) - _LISTED} more" if len(names) > _LISTED else ""
+    )

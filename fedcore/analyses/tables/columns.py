@@ -1,4 +1,7 @@
-"""Convert columns of strings to numbers and dates. A column that can be read in two ways is refused."""
+"""Convert columns of strings to numbers and dates.
+
+A column that can be read in two ways is refused.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +28,15 @@ _PADDED = r"^0\d+$"
 _ISO_DATE = r"^\d{4}[-/]\d\d[-/]\d\d([T ]\d\d:\d\d.*)?$"
 _MONTH = "(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
 _ANY_DATE = (
-    rf"^(\d{{1,4}}[./-] ?\d\d?[./-] ?(\d\d?|\d{{4}})|\d\d?[ ./-]*{_MONTH}[ ./-]*\d{{2,4}}|{_MONTH}\.? \d\d?,? \d{{4}})([T :,]+\d\d?:.*)?$"
+    rf"^(\d{{1,4}}[./-] ?\d\d?[./-] ?(\d\d?|\d{{4}})|\d\d?[ ./-]*{_MONTH}[ "
+    rf"./-]*\d{{2,4}}|{_MONTH}\.? \d\d?,? \d{{4}})([T :,]+\d\d?:.*)?$"
 )
 
 
 class _UnclearColumnError(Exception):
-    """Says what is unclear, without values; which settings decide it; and, as a mask, in which rows."""
+    """Says what is unclear, without values; which settings decide it; and, as a mask, in which
+    rows.
+    """
 
     def __init__(self, problem: str, settings: str, rows: pl.Series) -> None:
         self.problem, self.settings, self.row = problem, settings, int(rows.arg_true()[0]) + 1
@@ -47,47 +53,85 @@ def convert_columns(
     usecols: Collection[str] | None,
     float32: Collection[str],
 ) -> pl.DataFrame:
-    """Apply a format to a file's columns, which ``read`` returns by name, or only to those in ``usecols``.
+    """Apply a format to a file's columns, which ``read`` returns by name, or only to those in
+    ``usecols``.
 
-    ``separator`` is None for Parquet, whose strings are converted only if the format says so. The columns in ``float32`` are narrowed.
-    The column ``person`` is always kept, and never converted.
+    ``separator`` is None for Parquet, whose strings are converted only if the format says so. The
+    columns in ``float32`` are narrowed. The column ``person`` is always kept, and never converted.
 
     Raises
     ------
     TableError
         It lists every column that is ambiguous or does not fit the format.
     """
-    if unknown := [name for name in [*declared.missing_in, *declared.text, *declared.numbers, *declared.dates] if name not in names]:
-        raise TableError("the format names a column that the table lacks", f'{file} has no column "{unknown[0]}", which its format names')
+    if unknown := [
+        name
+        for name in [*declared.missing_in, *declared.text, *declared.numbers, *declared.dates]
+        if name not in names
+    ]:
+        raise TableError(
+            "the format names a column that the table lacks",
+            f'{file} has no column "{unknown[0]}", which its format names',
+        )
     if person in declared.numbers or person in declared.dates:
         problem = "identifies a person, so it is read as written; remove it from numbers and dates"
-        raise TableError(f"a column {problem} in the format file", f'{file}: column "{person}" {problem} in {find_format_file(file)}')
+        raise TableError(
+            f"a column {problem} in the format file",
+            f'{file}: column "{person}" {problem} in {find_format_file(file)}',
+        )
     wanted = [name for name in names if usecols is None or name in usecols or name == person]
-    cells = {name: _mark_missing(read(name), declared) for name in names} if separator == "," else {}
+    cells = (
+        {name: _mark_missing(read(name), declared) for name in names} if separator == "," else {}
+    )
     # A comma-separated file has decimal points, unless it shows otherwise.
     point_is_decimal = separator == "," and not any(
-        column.str.contains(",", literal=True).any() and _is_mostly(column, column.str.contains(_number_pattern(",", ".")))
+        column.str.contains(",", literal=True).any()
+        and _is_mostly(column, column.str.contains(_number_pattern(",", ".")))
         for column in cells.values()
         if column.name not in declared.text and column.name != person
     )
     converted, public, private = [], [], []
     for name in wanted:
-        position, column = names.index(name) + 1, cells.pop(name) if cells else _mark_missing(read(name), declared)
+        position, column = (
+            names.index(name) + 1,
+            cells.pop(name) if cells else _mark_missing(read(name), declared),
+        )
         if name == person:
             converted.append(column)
             continue
         try:
-            values = _convert(column, declared, infer=separator is not None, point_is_decimal=point_is_decimal)
-            converted.append(values.cast(pl.Float32) if name in float32 and values.dtype == pl.Float64 else values)
+            values = _convert(
+                column, declared, infer=separator is not None, point_is_decimal=point_is_decimal
+            )
+            converted.append(
+                values.cast(pl.Float32)
+                if name in float32 and values.dtype == pl.Float64
+                else values
+            )
         except _UnclearColumnError as error:
-            public.append(f"column {position} {error.problem} (set {error.settings.replace('COLUMN', '...')})")
-            private.append(f'column "{column.name}" {error.problem}, as in record {error.row}: set {error.settings}')
-            private[-1] = private[-1].replace("[COLUMN]", f"[{column.name}]").replace("{COLUMN:", f"{{{column.name}:")
+            public.append(
+                f"column {position} {error.problem} (set {error.settings.replace('COLUMN', '...')})"
+            )
+            private.append(
+                f'column "{column.name}" {error.problem}, as in record {error.row}: set '
+                f"{error.settings}"
+            )
+            private[-1] = (
+                private[-1]
+                .replace("[COLUMN]", f"[{column.name}]")
+                .replace("{COLUMN:", f"{{{column.name}:")
+            )
     if public:
         raise TableError(
             f"the table needs a format file: {'; '.join(public)}",
             "\n  ".join(
-                [f"cannot read {file} without more settings in {find_format_file(file)} (see docs/reference/tables.md):", *private]
+                [
+                    (
+                        f"cannot read {file} without more settings in {find_format_file(file)} "
+                        "(see docs/reference/tables.md):"
+                    ),
+                    *private,
+                ]
             ),
         )
     return pl.DataFrame(converted)
@@ -98,7 +142,11 @@ def _codes(name: str, declared: TableFormat) -> list[str]:
 
 
 def _mark_missing(column: pl.Series, declared: TableFormat) -> pl.Series:
-    codes = ["", *(DEFAULT_MISSING if declared.default_missing else ()), *_codes(column.name, declared)]
+    codes = [
+        "",
+        *(DEFAULT_MISSING if declared.default_missing else ()),
+        *_codes(column.name, declared),
+    ]
     if column.dtype.is_numeric():
         return _mark_missing_numbers(column, declared)
     if not isinstance(column.dtype, pl.String | pl.Categorical | pl.Enum | pl.Date):
@@ -119,10 +167,16 @@ def _mark_missing_numbers(column: pl.Series, declared: TableFormat) -> pl.Series
 
 
 def _without(column: pl.Series, is_missing: pl.Series) -> pl.Series:
-    return pl.select(pl.when(~is_missing).then(column).alias(column.name)).to_series() if is_missing.any() else column
+    return (
+        pl.select(pl.when(~is_missing).then(column).alias(column.name)).to_series()
+        if is_missing.any()
+        else column
+    )
 
 
-def _convert(column: pl.Series, declared: TableFormat, *, infer: bool, point_is_decimal: bool) -> pl.Series:
+def _convert(
+    column: pl.Series, declared: TableFormat, *, infer: bool, point_is_decimal: bool
+) -> pl.Series:
     name = column.name
     if name in declared.text:
         return column if column.dtype == pl.String else as_text(column)
@@ -135,7 +189,9 @@ def _convert(column: pl.Series, declared: TableFormat, *, infer: bool, point_is_
     values = column.drop_nulls()
     if values.is_empty():
         return column.cast(pl.Float64) if infer else column
-    if declared.date_format and any(_parse_date(text, declared.date_format, None) for text in values.head(20)):
+    if declared.date_format and any(
+        _parse_date(text, declared.date_format, None) for text in values.head(20)
+    ):
         return _to_dates(column, declared.date_format, declared)
     if not infer:
         return column
@@ -144,8 +200,16 @@ def _convert(column: pl.Series, declared: TableFormat, *, infer: bool, point_is_
     if _is_mostly(column, column.str.contains(_ISO_DATE)):
         return _to_dates(column, None, declared)
     if _is_mostly(column, is_date := column.str.contains(_ANY_DATE)):
-        problem = "has dates that do not fit dateFormat" if declared.date_format else "has dates in an unknown format"
-        raise _UnclearColumnError(problem, 'dateFormat or dates: {COLUMN: FORMAT}, such as "%d.%m.%Y", or text: [COLUMN]', is_date)
+        problem = (
+            "has dates that do not fit dateFormat"
+            if declared.date_format
+            else "has dates in an unknown format"
+        )
+        raise _UnclearColumnError(
+            problem,
+            'dateFormat or dates: {COLUMN: FORMAT}, such as "%d.%m.%Y", or text: [COLUMN]',
+            is_date,
+        )
     is_number = _is_any_number(column)
     if is_number.all() or _is_mostly(column, is_number & ~column.str.contains(_PADDED)):
         return _to_numbers(column, declared, point_is_decimal=point_is_decimal)
@@ -153,45 +217,69 @@ def _convert(column: pl.Series, declared: TableFormat, *, infer: bool, point_is_
 
 
 def _is_mostly(column: pl.Series, matches: pl.Series) -> bool:
-    """Return whether most cells match, or most distinct values: a code for missing values may fill most of a column."""
+    """Return whether most cells match, or most distinct values: a code for missing values may fill
+    most of a column.
+    """
     if not matches.any():
         return False
-    return 2 * matches.sum() > column.count() or 2 * column.filter(matches).n_unique() > column.drop_nulls().n_unique()
+    return (
+        2 * matches.sum() > column.count()
+        or 2 * column.filter(matches).n_unique() > column.drop_nulls().n_unique()
+    )
 
 
-# -- numbers ------------------------------------------------------------------------------------------------------------------------------
+# -- numbers ---------------------------------------------------------------------------------------
 
 
 def _number_pattern(decimal: str, thousands: str | None) -> str:
     grouped = rf"|[1-9][0-9]{{0,2}}({_GROUP_MARKS[thousands]}[0-9]{{3}})+" if thousands else ""
-    return rf"^[-+\u2212]?((([0-9]+{grouped})([{decimal}][0-9]*)?|[{decimal}][0-9]+)([eE][-+]?[0-9]+)?|(?i:inf|infinity))$"
+    return rf"^[-+\u2212]?((([0-9]+{grouped})([{decimal}][0-9]*)?|[{decimal}][0-9]+)([eE][-+]?[0-9]+)?|(?i:inf|infinity))$"  # noqa: E501
 
 
 def _is_any_number(column: pl.Series) -> pl.Series:
-    styles = [(decimal, thousands) for decimal in ".," for thousands in _GROUP_MARKS if decimal != thousands]
+    styles = [
+        (decimal, thousands)
+        for decimal in ".,"
+        for thousands in _GROUP_MARKS
+        if decimal != thousands
+    ]
     return column.str.contains("|".join(_number_pattern(*style) for style in styles))
 
 
 def _to_numbers(column: pl.Series, declared: TableFormat, *, point_is_decimal: bool) -> pl.Series:
     if not (is_number := _is_any_number(column)).all():
-        raise _UnclearColumnError("has both numbers and text", "missing: [CODE] or text: [COLUMN]", ~is_number)
+        raise _UnclearColumnError(
+            "has both numbers and text", "missing: [CODE] or text: [COLUMN]", ~is_number
+        )
     if column.name not in declared.numbers:
         if (is_padded := column.str.contains(_PADDED)).any():
-            raise _UnclearColumnError("has digits with leading zeros", "text: [COLUMN] or numbers: [COLUMN]", is_padded)
-        if column.str.contains(r"^\d+$").all() and column.cast(pl.Int64, strict=False).null_count() > column.null_count():
-            return column  # identifiers that are too long for integers; as floats, different ones would become equal
+            raise _UnclearColumnError(
+                "has digits with leading zeros", "text: [COLUMN] or numbers: [COLUMN]", is_padded
+            )
+        if (
+            column.str.contains(r"^\d+$").all()
+            and column.cast(pl.Int64, strict=False).null_count() > column.null_count()
+        ):
+            # Identifiers that are too long for integers; as floats, different ones would become
+            # equal.
+            return column
     decimal = declared.decimal or {",": ".", ".": ","}.get(declared.thousands or "")
     if decimal is None:
         decimal = "," if column.str.contains(",", literal=True).any() else "."
         if declared.thousands is None:
             _check_mark(column, point_is_decimal=point_is_decimal and decimal == ".")
     if not (fits := column.str.contains(_number_pattern(decimal, declared.thousands))).all():
-        raise _UnclearColumnError("has numbers with unexpected marks", "decimal and thousands, or text: [COLUMN]", ~fits)
+        raise _UnclearColumnError(
+            "has numbers with unexpected marks", "decimal and thousands, or text: [COLUMN]", ~fits
+        )
     if declared.thousands:
         column = column.str.replace_all(_GROUP_MARKS[declared.thousands], "")
     column = column.str.replace(",", ".", literal=True).str.replace("\u2212", "-", literal=True)
     integers = column.cast(pl.Int64, strict=False)
-    return _mark_missing_numbers(integers if integers.null_count() == column.null_count() else column.cast(pl.Float64), declared)
+    return _mark_missing_numbers(
+        integers if integers.null_count() == column.null_count() else column.cast(pl.Float64),
+        declared,
+    )
 
 
 def _check_mark(column: pl.Series, *, point_is_decimal: bool) -> None:
@@ -201,16 +289,22 @@ def _check_mark(column: pl.Series, *, point_is_decimal: bool) -> None:
         return
     # A program that writes 950 without decimals would not write 3.25 as 3.250.
     if not point_is_decimal or ((~has_mark).any() and (is_group & column.str.ends_with("0")).any()):
-        raise _UnclearColumnError("has a mark that may separate decimals or thousands", "decimal or thousands", is_group)
+        raise _UnclearColumnError(
+            "has a mark that may separate decimals or thousands", "decimal or thousands", is_group
+        )
 
 
-# -- dates --------------------------------------------------------------------------------------------------------------------------------
+# -- dates -----------------------------------------------------------------------------------------
 
 
 def _parse_date(text: str, pattern: str | None, earliest_year: int | None) -> datetime | None:
     try:
         if pattern is None:
-            return datetime.fromisoformat(text.replace("/", "-")) if re.match(_ISO_DATE, text) else None
+            return (
+                datetime.fromisoformat(text.replace("/", "-"))
+                if re.match(_ISO_DATE, text)
+                else None
+            )
         moment = datetime.strptime(text, pattern)  # noqa: DTZ007 - most tables have no time zone
         if earliest_year is not None and "%y" in pattern:
             return moment.replace(year=earliest_year + (moment.year - earliest_year) % 100)
@@ -220,16 +314,27 @@ def _parse_date(text: str, pattern: str | None, earliest_year: int | None) -> da
 
 
 def _to_dates(column: pl.Series, pattern: str | None, declared: TableFormat) -> pl.Series:
-    parsed = {text: _parse_date(text, pattern, declared.earliest_year) for text in column.drop_nulls().unique()}
+    parsed = {
+        text: _parse_date(text, pattern, declared.earliest_year)
+        for text in column.drop_nulls().unique()
+    }
     moments = {text: moment for text, moment in parsed.items() if moment is not None}
     if len(moments) < len(parsed):
         settings = "missing: [CODE], dates: {COLUMN: FORMAT} or text: [COLUMN]"
-        raise _UnclearColumnError("has values that are not dates in its format", settings, ~column.is_in(list(moments)))
+        raise _UnclearColumnError(
+            "has values that are not dates in its format", settings, ~column.is_in(list(moments))
+        )
     zoned = [text for text, moment in moments.items() if moment.tzinfo]
     if 0 < len(zoned) < len(moments):
-        raise _UnclearColumnError("has times with and without a time zone", "text: [COLUMN]", column.is_in(zoned))
+        raise _UnclearColumnError(
+            "has times with and without a time zone", "text: [COLUMN]", column.is_in(zoned)
+        )
     dtype = pl.Datetime("us", "UTC" if zoned else None)
-    values = pl.Series([moment.astimezone(UTC) if zoned else moment for moment in moments.values()], dtype=dtype)
+    values = pl.Series(
+        [moment.astimezone(UTC) if zoned else moment for moment in moments.values()], dtype=dtype
+    )
     has_time = re.search("%[HIcX]", pattern) if pattern else any(":" in text for text in moments)
-    result = column.replace_strict(pl.Series(list(moments), dtype=pl.String), values, default=None, return_dtype=dtype)
+    result = column.replace_strict(
+        pl.Series(list(moments), dtype=pl.String), values, default=None, return_dtype=dtype
+    )
     return result if has_time else result.cast(pl.Date)

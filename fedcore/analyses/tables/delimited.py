@@ -1,6 +1,7 @@
 """Split a delimited text file into columns of strings.
 
-The standard library's parser is used, because polars fills a line that has too few fields with missing values.
+The standard library's parser is used, because polars fills a line that has too few fields with
+missing values.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ _BATCH = 20_000
 
 
 def read_delimited(file: Path, declared: TableFormat) -> tuple[pl.DataFrame, str]:
-    """Return a file's cells as strings without surrounding spaces, and its separator. Raise `TableError` if its layout is unclear."""
+    """Return a file's cells as strings without surrounding spaces, and its separator.
+
+    Raise `TableError` if its layout is unclear.
+    """
     text = _decode(file, declared.encoding).strip("\r\n")
     if not text.strip():
         raise TableError("the table is empty", f"cannot read {file}: it is empty")
@@ -38,11 +42,21 @@ def read_delimited(file: Path, declared: TableFormat) -> tuple[pl.DataFrame, str
     records = _split(file, text, separator)
     first = [cell.strip() for cell in next(records)]
     if declared.columns and len(declared.columns) != len(first):
-        raise _refuse(file, f"has {len(first)} fields per line, but {len(declared.columns)} names", "columns or separator")
+        raise _refuse(
+            file,
+            f"has {len(first)} fields per line, but {len(declared.columns)} names",
+            "columns or separator",
+        )
     schema = {str(position): pl.String for position in range(len(first))}
-    batches = [pl.DataFrame([first] if declared.columns and not declared.header else [], schema, orient="row")]
+    batches = [
+        pl.DataFrame(
+            [first] if declared.columns and not declared.header else [], schema, orient="row"
+        )
+    ]
     while batch := list(islice(records, _BATCH)):
-        batches.append(pl.DataFrame(dict(zip(schema, zip(*batch, strict=True), strict=True)), schema))
+        batches.append(
+            pl.DataFrame(dict(zip(schema, zip(*batch, strict=True), strict=True)), schema)
+        )
     table = pl.concat(batches, rechunk=True).select(pl.all().str.strip_chars())
     if declared.header is None and not declared.columns:
         _check_header(file, first, table)
@@ -50,23 +64,40 @@ def read_delimited(file: Path, declared: TableFormat) -> tuple[pl.DataFrame, str
         raise _refuse(file, "starts with the names in columns", "header: true")
     blanks = len(first[0].split()) - 1 if declared.separator is None and len(first) == 1 else 0
     if blanks and (table.to_series().str.count_matches(r"\s+") >= blanks).any():
-        raise _refuse(file, "has one column, or several that are separated by blanks", 'separator: blanks or separator: ","')
-    names = declared.columns or [name or f"column_{position}" for position, name in enumerate(first, 1)]
-    if repeated := [position for position, name in enumerate(names, 1) if names.index(name) + 1 < position]:
-        raise _refuse(file, f"repeats a name in field {repeated[0]} of its first line", "columns, and header: true if it has a header,")
+        raise _refuse(
+            file,
+            "has one column, or several that are separated by blanks",
+            'separator: blanks or separator: ","',
+        )
+    names = declared.columns or [
+        name or f"column_{position}" for position, name in enumerate(first, 1)
+    ]
+    if repeated := [
+        position for position, name in enumerate(names, 1) if names.index(name) + 1 < position
+    ]:
+        raise _refuse(
+            file,
+            f"repeats a name in field {repeated[0]} of its first line",
+            "columns, and header: true if it has a header,",
+        )
     return table.rename(dict(zip(schema, names, strict=True))), separator
 
 
 def _refuse(file: Path, problem: str, setting: str, line: int | None = None) -> TableError:
     where = f"cannot read {file}" + (f", line {line}" if line else "")
     return TableError(
-        f"the table {problem}; set {setting} in its format file", f"{where}: it {problem}; set {setting} in {find_format_file(file)}"
+        f"the table {problem}; set {setting} in its format file",
+        f"{where}: it {problem}; set {setting} in {find_format_file(file)}",
     )
 
 
 def _decode(file: Path, encoding: str | None) -> str:
     data = file.read_bytes()
-    usual = ["utf-16"] if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else ["utf-8", "cp1252"]
+    usual = (
+        ["utf-16"]
+        if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        else ["utf-8", "cp1252"]
+    )
     for name in [encoding] if encoding else usual:
         try:
             text = data.decode(name)
@@ -102,23 +133,37 @@ def _split(file: Path, text: str, separator: str) -> Iterator[list[str]]:
     reader, width = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True), 0
     try:
         for record in reader:
-            if width != 1 and len(record) <= 1 and not "".join(record).strip():  # with one column, an empty line is a missing value
+            # With one column, an empty line is a missing value.
+            if width != 1 and len(record) <= 1 and not "".join(record).strip():
                 continue
             width = width or len(record)
             if len(record or [""]) != width:
-                raise _refuse(file, "has lines with different numbers of fields", "separator", reader.line_num)
+                raise _refuse(
+                    file, "has lines with different numbers of fields", "separator", reader.line_num
+                )
             yield record or [""]
     except csv.Error:
-        raise _refuse(file, "has a quotation mark that does not enclose a field", "separator", reader.line_num) from None
+        raise _refuse(
+            file, "has a quotation mark that does not enclose a field", "separator", reader.line_num
+        ) from None
     if not width:
         raise TableError("the table is empty", f"cannot read {file}: it is empty")
 
 
 def _check_header(file: Path, names: list[str], table: pl.DataFrame) -> None:
-    """Refuse a file whose first line looks like a record, whose values would otherwise be shown as column names."""
+    """Refuse a file whose first line looks like a record, whose values would otherwise be shown as
+    column names.
+    """
     # A word above a column of numbers shows that it is a header.
-    only_text = not any(name and column.str.contains(r"^[-+.]?\d[\d\W]*$").any() for name, column in zip(names, table, strict=True))
+    only_text = not any(
+        name and column.str.contains(r"^[-+.]?\d[\d\W]*$").any()
+        for name, column in zip(names, table, strict=True)
+    )
     for position, (name, column) in enumerate(zip(names, table, strict=True), 1):
         if re.match(_VALUE, name) or (only_text and name and (column == name).any()):
-            problem = f"seems to have no header: field {position} of its first line looks like a value"
-            raise _refuse(file, problem, "columns to the list of its column names, or header: true,")
+            problem = (
+                f"seems to have no header: field {position} of its first line looks like a value"
+            )
+            raise _refuse(
+                file, problem, "columns to the list of its column names, or header: true,"
+            )

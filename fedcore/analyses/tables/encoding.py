@@ -1,4 +1,6 @@
-"""Turn a raw table into the features of trees or a network, in the same way for training, validation and prediction."""
+"""Turn a raw table into the features of trees or a network, in the same way for training,
+validation and prediction.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,14 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 import numpy as np
 from pydantic import BaseModel, ConfigDict, PositiveFloat
 
-from fedcore.analyses.tables.categories import MISSING, REMEDY, TREATMENTS, as_categories, category_codes, find_lookalikes
+from fedcore.analyses.tables.categories import (
+    MISSING,
+    REMEDY,
+    TREATMENTS,
+    as_categories,
+    category_codes,
+    find_lookalikes,
+)
 from fedcore.tasks.errors import TableError
 
 if TYPE_CHECKING:
@@ -21,7 +30,8 @@ if TYPE_CHECKING:
     from fedcore.analyses.tables.categories import Treatment
 
 DESCRIPTION = "description"
-"""The tensor in which a model on tables describes itself: JSON as uint8, whose ``kind`` is regression, boosting or network."""
+"""The tensor in which a model on tables describes itself: JSON as uint8, whose ``kind`` is
+regression, boosting or network."""
 
 
 class TableEncoding(BaseModel):
@@ -38,8 +48,11 @@ class TableEncoding(BaseModel):
     dates: tuple[str, ...] = ()
     """The columns that are dates. They count in seconds since 1970."""
 
-    def encode_column(self, column: pl.Series, unknown_categories: Treatment = "error", remedy: str = REMEDY) -> NDArray[np.float32]:
-        """Return positions of categories or standardized numbers, as float32 of shape (rows,), with NaN where a value is missing.
+    def encode_column(
+        self, column: pl.Series, unknown_categories: Treatment = "error", remedy: str = REMEDY
+    ) -> NDArray[np.float32]:
+        """Return positions of categories or standardized numbers, as float32 of shape (rows,), with
+        NaN where a value is missing.
 
         ``remedy`` ends the error about an unknown category.
 
@@ -55,26 +68,48 @@ class TableEncoding(BaseModel):
             codes = category_codes(column, self.categories[name], unknown_categories, remedy)
             return np.where(codes == MISSING, np.nan, codes).astype(np.float32)
         is_date = isinstance(dtype, pl.Date | pl.Datetime)
-        if column.count() and not (is_date if name in self.dates else dtype.is_numeric() or dtype == pl.Boolean):
+        if column.count() and not (
+            is_date if name in self.dates else dtype.is_numeric() or dtype == pl.Boolean
+        ):
             kind = "date" if name in self.dates else "number"
             raise TableError(
-                f"{name} must be a {kind}", f'column "{name}" is not a {kind}; declare its format (see docs/reference/tables.md)'
+                f"{name} must be a {kind}",
+                (
+                    f'column "{name}" is not a {kind}; declare its format (see '
+                    "docs/reference/tables.md)"
+                ),
             )
         center, scale = self.scales.get(name, (0, 1))
         numbers = (column.dt.epoch("s") if is_date else column).cast(pl.Float64)
         return ((numbers - center) / scale).cast(pl.Float32).to_numpy()
 
-    def ordinal(self, table: pl.DataFrame, unknown_categories: Treatment = "error") -> NDArray[np.float32]:
-        """Return the input of trees, as float32 of shape (rows, columns); see `encode_column`. Infinite values raise `TableError`."""
-        columns = {column.name: self.encode_column(column, unknown_categories) for column in select_columns(table, self.features)}
+    def ordinal(
+        self, table: pl.DataFrame, unknown_categories: Treatment = "error"
+    ) -> NDArray[np.float32]:
+        """Return the input of trees, as float32 of shape (rows, columns); see `encode_column`.
+
+        Infinite values raise `TableError`.
+        """
+        columns = {
+            column.name: self.encode_column(column, unknown_categories)
+            for column in select_columns(table, self.features)
+        }
         for name, values in columns.items():
             if (np.abs(values) >= np.finfo(np.float32).max).any():
-                problem = f'column "{name}" has values that are infinite or too large for float32; declare them as missing'
+                problem = (
+                    f'column "{name}" has values that are infinite or too large for float32; '
+                    "declare them as missing"
+                )
                 raise TableError(problem, problem)
         return np.column_stack(list(columns.values()))
 
-    def one_hot(self, table: pl.DataFrame, unknown_categories: Treatment = "error") -> NDArray[np.float32]:
-        """Return the input of a network, as float32 of shape (rows, len(one_hot_names())). Missing and infinite values become 0."""
+    def one_hot(
+        self, table: pl.DataFrame, unknown_categories: Treatment = "error"
+    ) -> NDArray[np.float32]:
+        """Return the input of a network, as float32 of shape (rows, len(one_hot_names())).
+
+        Missing and infinite values become 0.
+        """
         blocks: list[NDArray[Any]] = [np.empty((table.height, 0), np.float32)]
         for column in select_columns(table, self.features):
             values = self.encode_column(column, unknown_categories)[:, None]
@@ -85,37 +120,65 @@ class TableEncoding(BaseModel):
         return np.hstack(blocks)
 
     def one_hot_names(self) -> list[str]:
-        """Return the names of the columns of `one_hot`: that of a number or date, or ``NAME=CATEGORY``."""
+        """Return the names of the columns of `one_hot`: that of a number or date, or
+        ``NAME=CATEGORY``.
+        """
         names = []
         for name in self.features:
-            names += [f"{name}={category}" for category in self.categories[name]] if name in self.categories else [name]
+            names += (
+                [f"{name}={category}" for category in self.categories[name]]
+                if name in self.categories
+                else [name]
+            )
         return names
 
     def encode_target(self, column: pl.Series) -> NDArray[np.float32]:
-        """Return an outcome as float32 of shape (rows,). An unknown class is always an error: leaving it out would bias every metric."""
-        return self.encode_column(column, remedy="correct the table, because no treatment applies to an outcome")
+        """Return an outcome as float32 of shape (rows,).
+
+        An unknown class is always an error: leaving it out would bias every metric.
+        """
+        return self.encode_column(
+            column, remedy="correct the table, because no treatment applies to an outcome"
+        )
 
     def describe_gaps(self, table: pl.DataFrame) -> list[str]:
-        """Return a warning for each feature in a table that has no values, or has unknown categories that count as missing."""
+        """Return a warning for each feature in a table that has no values, or has unknown
+        categories that count as missing.
+        """
         warnings = []
-        for column in (table[name] for name in self.features if name in table.columns and table.height):
+        for column in (
+            table[name] for name in self.features if name in table.columns and table.height
+        ):
             values = (as_categories(column) if column.name in self.categories else column).count()
             if not (known := int(np.sum(~np.isnan(self.encode_column(column, "missing"))))):
-                warnings.append(f'warning: the column "{column.name}" has no value that the model can use')
+                warnings.append(
+                    f'warning: the column "{column.name}" has no value that the model can use'
+                )
             elif column.name in self.categories and known < values:
                 warnings.append(
-                    f'warning: unknown categories of "{column.name}" count as missing in {values - known} of {len(column)} rows'
+                    f'warning: unknown categories of "{column.name}" count as missing in '
+                    f"{values - known} of {len(column)} rows"
                 )
         return warnings
 
     def describe_lookalikes(self) -> list[str]:
         """Return a warning for each column in which the sites may spell a category differently."""
-        pairs = {name: pair for name, categories in self.categories.items() if (pair := find_lookalikes(categories))}
-        return [f'{name} has both "{first}" and "{second}", which count as different categories' for name, (first, second) in pairs.items()]
+        pairs = {
+            name: pair
+            for name, categories in self.categories.items()
+            if (pair := find_lookalikes(categories))
+        }
+        return [
+            f'{name} has both "{first}" and "{second}", which count as different categories'
+            for name, (first, second) in pairs.items()
+        ]
 
 
 class ModelDescription(TableEncoding):
-    """The content of `DESCRIPTION` for trees and networks. ``categories`` and ``scales`` also cover the target."""
+    """The content of `DESCRIPTION` for trees and networks.
+
+    ``categories`` and ``scales`` also cover the target.
+    """
 
     kind: Literal["boosting", "network"]
     objective: Literal["regression", "binary", "multiclass"]
@@ -136,26 +199,51 @@ class ModelDescription(TableEncoding):
         if self.objective == "regression":
             return {"prediction": f"the expected value of {self.target}"}
         classes = self.categories[self.target]
-        named = {"probability": classes[1]} if self.objective == "binary" else {f"probability_{name}": name for name in classes}
-        return {column: f'the probability that {self.target} is "{name}"' for column, name in named.items()}
+        named = (
+            {"probability": classes[1]}
+            if self.objective == "binary"
+            else {f"probability_{name}": name for name in classes}
+        )
+        return {
+            column: f'the probability that {self.target} is "{name}"'
+            for column, name in named.items()
+        }
 
     def to_frame(self, predictions: NDArray[Any]) -> pl.DataFrame:
-        """Name the columns of predictions, which are float32 or float64 of shape (rows, outputs) or (rows,)."""
+        """Name the columns of predictions, which are float32 or float64 of shape (rows, outputs) or
+        (rows,).
+        """
         import polars as pl
 
-        return pl.DataFrame(dict(zip(self.outputs, predictions.reshape(-1, len(self.outputs)).T, strict=True)))
+        return pl.DataFrame(
+            dict(zip(self.outputs, predictions.reshape(-1, len(self.outputs)).T, strict=True))
+        )
 
 
-def select_columns(table: pl.DataFrame, names: Sequence[str], absent_columns: Treatment = "error") -> pl.DataFrame:
-    """Return these columns of a table. Raise `TableError` if it lacks any, unless ``absent_columns`` is ``"missing"``."""
+def select_columns(
+    table: pl.DataFrame, names: Sequence[str], absent_columns: Treatment = "error"
+) -> pl.DataFrame:
+    """Return these columns of a table.
+
+    Raise `TableError` if it lacks any, unless ``absent_columns`` is ``"missing"``.
+    """
     import polars as pl
 
     absent = [name for name in names if name not in table.columns]
     if absent and absent_columns != "missing":
         problem = "the table has no column " + ", ".join(f'"{name}"' for name in absent)
         unused = {name.casefold(): name for name in table.columns if name not in names}
-        similar = [f'"{unused[match]}"' for name in absent for match in difflib.get_close_matches(name.casefold(), unused, 1)]
-        raise TableError(problem, problem + (f", but it has {', '.join(similar)}" if similar else "") + "; rename or add columns")
+        similar = [
+            f'"{unused[match]}"'
+            for name in absent
+            for match in difflib.get_close_matches(name.casefold(), unused, 1)
+        ]
+        raise TableError(
+            problem,
+            problem
+            + (f", but it has {', '.join(similar)}" if similar else "")
+            + "; rename or add columns",
+        )
     empty = pl.repeat(None, table.height, dtype=pl.Float64, eager=True)
     return pl.DataFrame([empty.alias(name) if name in absent else table[name] for name in names])
 
@@ -164,4 +252,6 @@ def check_treatments(*treatments: str) -> None:
     """Raise ValueError unless each argument is a `Treatment`."""
     for treatment in treatments:
         if treatment not in TREATMENTS:
-            raise ValueError(f"unknown treatment {treatment!r}; use {' or '.join(map(repr, TREATMENTS))}")
+            raise ValueError(
+                f"unknown treatment {treatment!r}; use {' or '.join(map(repr, TREATMENTS))}"
+            )

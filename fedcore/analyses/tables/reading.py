@@ -23,9 +23,9 @@ _PARAMETER = "table"
 def site_table(context: Context) -> Path:
     """Find a worker's table.
 
-    It is `Context.data_dir`, unless the job has the task parameter ``table``. That is a path within `Context.data_dir` if the worker has
-    one. Without one, and without a policy, it is within the job's folder. ``{index}`` in it stands for the worker's index, as in
-    ``site-{index}.csv``.
+    It is `Context.data_dir`, unless the job has the task parameter ``table``. That is a path within
+    `Context.data_dir` if the worker has one. Without one, and without a policy, it is within the
+    job's folder. ``{index}`` in it stands for the worker's index, as in ``site-{index}.csv``.
 
     Parameters
     ----------
@@ -40,11 +40,15 @@ def site_table(context: Context) -> Path:
     Raises
     ------
     InvalidParameterError
-        ``table`` leads out of that folder. Only a link to a file, which the folder's owner has put there, may do so.
+        ``table`` leads out of that folder. Only a link to a file, which the folder's owner has put
+        there, may do so.
     TaskSetupError
         The worker has no table.
     """
-    pattern, folder = context.parameters.get(_PARAMETER), context.data_dir or (context.job_dir if context.dataset is None else None)
+    pattern, folder = (
+        context.parameters.get(_PARAMETER),
+        context.data_dir or (context.job_dir if context.dataset is None else None),
+    )
     advice = "set the dataset's path in the site's policy, or FEDCORE_DATA"
     if pattern is None:
         if context.data_dir is None:
@@ -57,7 +61,10 @@ def site_table(context: Context) -> Path:
     if folder is None:
         raise TaskSetupError(f"the worker has no folder in which to find {relative}: {advice}")
     if folder.is_file():
-        raise TaskSetupError("the worker's data is a single file, so the job must not have the task parameter table", str(folder))
+        raise TaskSetupError(
+            "the worker's data is a single file, so the job must not have the task parameter table",
+            str(folder),
+        )
     path = folder / relative
     if not (path if path.is_dir() else path.parent).resolve().is_relative_to(folder.resolve()):
         raise InvalidParameterError(_PARAMETER, pattern, allowed)
@@ -66,8 +73,13 @@ def site_table(context: Context) -> Path:
     return path
 
 
-def read_site_table(context: Context, *, usecols: Collection[str] | None = None, float32: Collection[str] = ()) -> pl.DataFrame:
-    """Read a worker's table with the ``person`` column of its dataset. Raise like `site_table` and `read_table`."""
+def read_site_table(
+    context: Context, *, usecols: Collection[str] | None = None, float32: Collection[str] = ()
+) -> pl.DataFrame:
+    """Read a worker's table with the ``person`` column of its dataset.
+
+    Raise like `site_table` and `read_table`.
+    """
     person = None if context.dataset is None else context.dataset.person
     return read_table(site_table(context), person=person, usecols=usecols, float32=float32)
 
@@ -82,34 +94,40 @@ def read_table(
 ) -> pl.DataFrame:
     r"""Read a CSV or Parquet file, or a folder of them with the same columns.
 
-    The format of ``stays.csv`` is declared in ``stays.format.yaml``, or else in ``format.yaml`` in the same folder; see
-    docs/reference/tables.md. Without one, empty cells, ``NA`` and ``?`` are missing, dates must be ISO 8601, and whatever is ambiguous is
-    refused.
+    The format of ``stays.csv`` is declared in ``stays.format.yaml``, or else in ``format.yaml`` in
+    the same folder; see docs/reference/tables.md. Without one, empty cells, ``NA`` and ``?`` are
+    missing, dates must be ISO 8601, and whatever is ambiguous is refused.
 
     Parameters
     ----------
     path : Path or str
         The file or the folder.
     person : str, optional
-        The column that identifies a person. It is not converted, so 3.1 and 3.10, or 007 and 7, stay different. Codes for missing values
-        still apply. In a Parquet file it keeps its type, and in a folder whose files have different types it becomes String.
+        The column that identifies a person. It is not converted, so 3.1 and 3.10, or 007 and 7,
+        stay different. Codes for missing values still apply. In a Parquet file it keeps its type,
+        and in a folder whose files have different types it becomes String.
     usecols : collection of str, optional
-        Keep only these columns and ``person``. The others are not converted, and those of a Parquet file are not even read.
+        Keep only these columns and ``person``. The others are not converted, and those of a Parquet
+        file are not even read.
     float32 : collection of str
-        Round these columns to float32 as they are read, if they would be float64. That halves their memory.
+        Round these columns to float32 as they are read, if they would be float64. That halves their
+        memory.
     **settings
-        Override the declared format: ``header``, ``columns``, ``separator``, ``encoding``, ``decimal``, ``thousands``, ``missing``,
-        ``missing_in``, ``default_missing``, ``date_format``, ``dates``, ``earliest_year``, ``text`` and ``numbers``.
+        Override the declared format: ``header``, ``columns``, ``separator``, ``encoding``,
+        ``decimal``, ``thousands``, ``missing``, ``missing_in``, ``default_missing``,
+        ``date_format``, ``dates``, ``earliest_year``, ``text`` and ``numbers``.
 
     Returns
     -------
     polars.DataFrame
-        Missing values are null. The columns of a CSV file are Int64, Float64 (also if all are missing), Boolean, Date, Datetime or String.
+        Missing values are null. The columns of a CSV file are Int64, Float64 (also if all are
+        missing), Boolean, Date, Datetime or String.
 
     Raises
     ------
     TableError
-        A ValueError: there is no table, it is ambiguous or does not fit its format, or the files have different columns.
+        A ValueError: there is no table, it is ambiguous or does not fit its format, or the files
+        have different columns.
     ImportError
         polars is not installed.
 
@@ -121,15 +139,19 @@ def read_table(
     >>> read_table("stays.csv", separator=";").rows()
     [(61, 'north'), (None, 'south')]
     """
-    tables = _read_files(Path(path), lambda file: _read_file(file, read_format(file, settings), person, usecols, float32))
+    tables = _read_files(
+        Path(path),
+        lambda file: _read_file(file, read_format(file, settings), person, usecols, float32),
+    )
     return _concatenate(tables, person)
 
 
 def read_cells(path: Path) -> pl.DataFrame:
-    """Read the same rows and columns as `read_table`, but interpret nothing, so that identifiers such as 3.10, 007 and NA stay intact.
+    """Read the same rows and columns as `read_table`, but interpret nothing, so that identifiers
+    such as 3.10, 007 and NA stay intact.
 
-    The columns of a CSV file are String, and only empty cells are null. Those of a Parquet file keep their types, unless the files of a
-    folder disagree. Raises like `read_table`.
+    The columns of a CSV file are String, and only empty cells are null. Those of a Parquet file
+    keep their types, unless the files of a folder disagree. Raises like `read_table`.
     """
     tables = _read_files(path, _read_file_cells)
     _check_same_columns(tables)
@@ -152,15 +174,23 @@ def _read_files(path: Path, read: Callable[[Path], pl.DataFrame]) -> dict[Path, 
     except ImportError as error:
         raise ImportError(f"reading tables needs polars; {install_hint('tables')}") from error
 
-    files = sorted(file for file in path.iterdir() if file.suffix.lower() in {".csv", ".parquet"}) if path.is_dir() else [path]
+    files = (
+        sorted(file for file in path.iterdir() if file.suffix.lower() in {".csv", ".parquet"})
+        if path.is_dir()
+        else [path]
+    )
     if not files:
-        raise TableError("the data folder has no .csv or .parquet file", f"{path} has no .csv or .parquet file")
+        raise TableError(
+            "the data folder has no .csv or .parquet file", f"{path} has no .csv or .parquet file"
+        )
     tables = {}
     for file in files:
         try:
             tables[file] = read(file)
         except (OSError, pl.exceptions.PolarsError) as error:
-            raise TableError("the table cannot be read", f"cannot read {file}: {str(error).splitlines()[0]}") from error
+            raise TableError(
+                "the table cannot be read", f"cannot read {file}: {str(error).splitlines()[0]}"
+            ) from error
     return tables
 
 
@@ -176,7 +206,11 @@ def _read_file_cells(file: Path) -> pl.DataFrame:
 
 
 def _read_file(
-    file: Path, declared: TableFormat, person: str | None, usecols: Collection[str] | None, float32: Collection[str]
+    file: Path,
+    declared: TableFormat,
+    person: str | None,
+    usecols: Collection[str] | None,
+    float32: Collection[str],
 ) -> pl.DataFrame:
     import polars as pl
 
@@ -185,17 +219,35 @@ def _read_file(
 
     if file.suffix.lower() != ".parquet":
         cells, separator = read_delimited(file, declared)
-        return convert_columns(file, cells.columns, cells.get_column, declared, separator, person=person, usecols=usecols, float32=float32)
-    if unused := [name for name in ("header", "columns", "separator", "encoding") if getattr(declared, name) not in {None, ()}]:
+        return convert_columns(
+            file,
+            cells.columns,
+            cells.get_column,
+            declared,
+            separator,
+            person=person,
+            usecols=usecols,
+            float32=float32,
+        )
+    if unused := [
+        name
+        for name in ("header", "columns", "separator", "encoding")
+        if getattr(declared, name) not in {None, ()}
+    ]:
         problem = f"{unused[0]} does not apply to Parquet files"
-        raise TableError(problem, f"cannot read {file}: {problem}; remove it from {find_format_file(file)}")
+        raise TableError(
+            problem, f"cannot read {file}: {problem}; remove it from {find_format_file(file)}"
+        )
     source = pl.scan_parquet(file, glob=False)
 
-    def read_column(name: str) -> pl.Series:  # one at a time, so that only one is ever in memory twice
+    # One at a time, so that only one is ever in memory twice.
+    def read_column(name: str) -> pl.Series:
         return source.select(pl.nth(names.index(name))).collect().to_series().rechunk()
 
     names = source.collect_schema().names()
-    return convert_columns(file, names, read_column, declared, None, person=person, usecols=usecols, float32=float32)
+    return convert_columns(
+        file, names, read_column, declared, None, person=person, usecols=usecols, float32=float32
+    )
 
 
 def _check_same_columns(tables: dict[Path, pl.DataFrame]) -> None:
@@ -203,7 +255,9 @@ def _check_same_columns(tables: dict[Path, pl.DataFrame]) -> None:
     for file, table in others:
         if set(table.columns) != set(head.columns):
             problem = "have different columns; use the path of one file"
-            raise TableError(f"the files in the data folder {problem}", f"{first.name} and {file.name} {problem}")
+            raise TableError(
+                f"the files in the data folder {problem}", f"{first.name} and {file.name} {problem}"
+            )
 
 
 def _concatenate(tables: dict[Path, pl.DataFrame], person: str | None) -> pl.DataFrame:
@@ -221,9 +275,27 @@ def _concatenate(tables: dict[Path, pl.DataFrame], person: str | None) -> pl.Dat
         if name == person and len({part.dtype for part in parts}) > 1:
             parts = [as_text(part) for part in parts]
         filled = [part for part in parts if part.count()] or parts[:1]
-        if len({(part.dtype.is_numeric(), part.dtype.is_temporal(), part.dtype == pl.Boolean) for part in filled}) > 1:
-            problem = "has different types in the files of the folder; set text, numbers or dates in format.yaml"
+        if (
+            len(
+                {
+                    (part.dtype.is_numeric(), part.dtype.is_temporal(), part.dtype == pl.Boolean)
+                    for part in filled
+                }
+            )
+            > 1
+        ):
+            problem = (
+                "has different types in the files of the folder; set text, numbers or dates in "
+                "format.yaml"
+            )
             raise TableError(f"a column {problem}", f'{first.parent}: column "{name}" {problem}')
-        dtype = pl.concat([part.head(0).to_frame() for part in filled], how="vertical_relaxed").dtypes[0]
-        columns.append(pl.concat([as_float64(part) if dtype == pl.Float64 else part.cast(dtype) for part in parts], rechunk=True))
+        dtype = pl.concat(
+            [part.head(0).to_frame() for part in filled], how="vertical_relaxed"
+        ).dtypes[0]
+        columns.append(
+            pl.concat(
+                [as_float64(part) if dtype == pl.Float64 else part.cast(dtype) for part in parts],
+                rechunk=True,
+            )
+        )
     return pl.DataFrame(columns)

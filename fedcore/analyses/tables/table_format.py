@@ -6,7 +6,14 @@ import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    ValidationError,
+    model_validator,
+)
 
 from fedcore._util.files.strict_model import Model
 from fedcore.tasks.errors import TableError
@@ -45,7 +52,10 @@ def _check_date_format(pattern: str) -> str:
     return pattern
 
 
-_Texts = Annotated[tuple[str, ...], BeforeValidator(lambda value: [value] if isinstance(value, str | int | float) else value)]
+_Texts = Annotated[
+    tuple[str, ...],
+    BeforeValidator(lambda value: [value] if isinstance(value, str | int | float) else value),
+]
 
 
 class TableFormat(Model):
@@ -54,9 +64,11 @@ class TableFormat(Model):
     model_config = ConfigDict(strict=False, coerce_numbers_to_str=True, hide_input_in_errors=True)
 
     header: bool | None = None
-    """Whether the first line has the column names. By default it has, unless ``columns`` is given."""
+    """Whether the first line has the column names. By default it has, unless ``columns`` is
+    given."""
     columns: _Texts = ()
-    """Names of all columns, in the order of the file. With ``header: true``, they replace the names in the file."""
+    """Names of all columns, in the order of the file. With ``header: true``, they replace the names
+    in the file."""
     separator: Annotated[str, AfterValidator(_check_separator)] | None = None
     """One character, ``tab``, or ``blanks`` for any number of spaces and tabs."""
     encoding: Annotated[str, AfterValidator(_check_encoding)] | None = None
@@ -66,14 +78,17 @@ class TableFormat(Model):
     thousands: Literal[".", ",", "'", " "] | None = None
     """The thousands separator."""
     missing: _Texts = ()
-    """Further codes for a missing value, in all columns. A number matches by value: -9 also matches -9.0."""
+    """Further codes for a missing value, in all columns. A number matches by value: -9 also matches
+    -9.0."""
     missing_in: dict[str, _Texts] = Field(default_factory=dict)
     """Further codes for a missing value, by column."""
     default_missing: bool = True
     """Whether `DEFAULT_MISSING` applies."""
     date_format: Annotated[str, AfterValidator(_check_date_format)] | None = None
     """Format of dates that are not ISO 8601, as for `datetime.datetime.strptime`."""
-    dates: dict[str, Annotated[str, AfterValidator(_check_date_format)]] = Field(default_factory=dict)
+    dates: dict[str, Annotated[str, AfterValidator(_check_date_format)]] = Field(
+        default_factory=dict
+    )
     """Columns that are dates, each with its format."""
     earliest_year: int | None = Field(None, ge=1000, le=9900)
     """First of the hundred years that two-digit years stand for."""
@@ -94,9 +109,16 @@ class TableFormat(Model):
         if len(set(typed)) < len(typed):
             raise ValueError("a column may be listed only once in text, numbers and dates")
         if self.date_format and re.fullmatch(r"(%[YymdHMSj])+", self.date_format):
-            raise ValueError(f'dates of only digits look like numbers; name their columns: dates: {{COLUMN: "{self.date_format}"}}')
-        if self.earliest_year is None and any("%y" in pattern for pattern in [self.date_format or "", *self.dates.values()]):
-            raise ValueError("two-digit years need earliestYear: with 1930, 30 is the year 1930 and 29 is 2029")
+            raise ValueError(
+                "dates of only digits look like numbers; name their columns: dates: {COLUMN: "
+                f'"{self.date_format}"}}'
+            )
+        if self.earliest_year is None and any(
+            "%y" in pattern for pattern in [self.date_format or "", *self.dates.values()]
+        ):
+            raise ValueError(
+                "two-digit years need earliestYear: with 1930, 30 is the year 1930 and 29 is 2029"
+            )
         return self
 
 
@@ -104,7 +126,8 @@ def find_format_file(table: Path) -> Path:
     """Return the file that declares a table's format, or the one to create if there is none."""
     candidates = [
         file.with_name(name + suffix)
-        for file in (table, table.resolve())  # a link has the format of its target, unless it has its own
+        # A link has the format of its target, unless it has its own.
+        for file in (table, table.resolve())
         for name in (f"{file.stem}.format", f"{file.name}.format", "format")
         for suffix in (".yaml", ".yml")
     ]
@@ -112,7 +135,10 @@ def find_format_file(table: Path) -> Path:
 
 
 def read_format(table: Path, settings: Mapping[str, Any]) -> TableFormat:
-    """Return the declared format of a table, overridden by ``settings``. Raise `TableError` if it is invalid."""
+    """Return the declared format of a table, overridden by ``settings``.
+
+    Raise `TableError` if it is invalid.
+    """
     declared, file = None, find_format_file(table)
     if file.exists() or file.is_symlink():
         from fedcore.spec.loading import load_settings  # slow to import
@@ -122,7 +148,15 @@ def read_format(table: Path, settings: Mapping[str, Any]) -> TableFormat:
         except ValueError as error:
             raise TableError("the format file of the table is invalid", str(error)) from None
     try:
-        return TableFormat.model_validate({**(declared.model_dump(exclude_unset=True) if declared else {}), **settings})
+        return TableFormat.model_validate(
+            {**(declared.model_dump(exclude_unset=True) if declared else {}), **settings}
+        )
     except ValidationError as error:
-        problems = [": ".join([*map(str, found["loc"]), found["msg"].removeprefix("Value error, ")]) for found in error.errors()]
-        raise TableError("the format of the table is invalid", f"invalid format for {table}: {'; '.join(problems)}") from None
+        problems = [
+            ": ".join([*map(str, found["loc"]), found["msg"].removeprefix("Value error, ")])
+            for found in error.errors()
+        ]
+        raise TableError(
+            "the format of the table is invalid",
+            f"invalid format for {table}: {'; '.join(problems)}",
+        ) from None

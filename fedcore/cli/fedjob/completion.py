@@ -1,7 +1,8 @@
 """``kubectl_complete-fedjob``, which kubectl runs to complete the arguments of ``kubectl fedjob``.
 
-Its arguments are the words so far, with the unfinished one last. It prints one candidate per line, then ``:4``, which stops the shell from
-adding file names. If the cluster does not respond quickly, there are no candidates.
+Its arguments are the words so far, with the unfinished one last. It prints one candidate per line,
+then ``:4``, which stops the shell from adding file names. If the cluster does not respond quickly,
+there are no candidates.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ def main() -> None:
 def candidates(words: Sequence[str], unfinished: str) -> list[str]:
     """Return the lines to print."""
     import typer.main
-    from typer._completion_classes import BashComplete  # works for every shell, because kubectl talks to the shell
+
+    # Works for every shell, because kubectl talks to the shell.
+    from typer._completion_classes import BashComplete
 
     from fedcore.cli.fedjob.main import app
 
@@ -36,13 +39,23 @@ def candidates(words: Sequence[str], unfinished: str) -> list[str]:
         return [_FILES]
     completion = BashComplete(typer.main.get_command(app), {}, "kubectl fedjob", "")
     found = completion.get_completions(list(words), unfinished)
-    return [*(f"{one.value}\t{one.help}" if one.help else str(one.value) for one in found), _NO_FILES]
+    return [
+        *(f"{one.value}\t{one.help}" if one.help else str(one.value) for one in found),
+        _NO_FILES,
+    ]
 
 
 def job_names(namespace: str | None, context: str | None, kubeconfig: Path | None) -> list[str]:
     """Return the names of the jobs in the namespace."""
     where = [] if namespace is None else [f"--namespace={namespace}"]
-    return _kubectl("get", "federatedjobs.fedcore.dev", "--output=name", *where, context=context, kubeconfig=kubeconfig)
+    return _kubectl(
+        "get",
+        "federatedjobs.fedcore.dev",
+        "--output=name",
+        *where,
+        context=context,
+        kubeconfig=kubeconfig,
+    )
 
 
 def namespace_names(context: str | None, kubeconfig: Path | None) -> list[str]:
@@ -59,7 +72,13 @@ def _kubectl(*arguments: str, context: str | None, kubeconfig: Path | None) -> l
     flags = [] if kubeconfig is None else [f"--kubeconfig={kubeconfig}"]
     flags += [] if context is None else [f"--context={context}"]
     try:
-        done = subprocess.run(["kubectl", *arguments, *flags], capture_output=True, text=True, timeout=_SECONDS, check=True)
+        done = subprocess.run(
+            ["kubectl", *arguments, *flags],
+            capture_output=True,
+            text=True,
+            timeout=_SECONDS,
+            check=True,
+        )
     except (OSError, subprocess.SubprocessError):
         return []
     kinds = arguments[0] == "get"  # the names of contexts may contain a slash

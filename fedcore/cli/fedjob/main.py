@@ -1,4 +1,7 @@
-"""The command ``kubectl-fedjob``, which kubectl runs as ``kubectl fedjob``. Subcommands import what they need when they run."""
+"""The command ``kubectl-fedjob``, which kubectl runs as ``kubectl fedjob``.
+
+Subcommands import what they need when they run.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +43,10 @@ app = typer.Typer(
     cls=_FedjobGroup,
     name="kubectl fedjob",
     help="Submit, watch and explain FedCore jobs on a cluster, and fetch their logs and reports.",
-    epilog="First steps: [bold]kubectl fedjob submit FOLDER[/bold]  ·  [bold]kubectl fedjob report JOB --model[/bold]  ·  "
-    "if something is wrong, [bold]kubectl fedjob why JOB[/bold]",
+    epilog=(
+        "First steps: [bold]kubectl fedjob submit FOLDER[/bold]  ·  [bold]kubectl fedjob report "
+        "JOB --model[/bold]  ·  if something is wrong, [bold]kubectl fedjob why JOB[/bold]"
+    ),
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     add_completion=False,
@@ -72,7 +77,12 @@ def _show_version(wanted: bool) -> None:  # noqa: FBT001 - typer's form of a cal
 @app.callback()
 def fedjob(
     *,
-    version: Annotated[bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")] = False,
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version", callback=_show_version, is_eager=True, help="Show the version and exit."
+        ),
+    ] = False,
 ) -> None:
     """Submit, watch and explain FedCore jobs on a cluster, and fetch their logs and reports."""
 
@@ -82,21 +92,31 @@ def _jobs(context: typer.Context, incomplete: str) -> list[str]:
 
     given = context.params
     return [
-        name for name in job_names(given.get("namespace"), given.get("context"), given.get("kubeconfig")) if name.startswith(incomplete)
+        name
+        for name in job_names(given.get("namespace"), given.get("context"), given.get("kubeconfig"))
+        if name.startswith(incomplete)
     ]
 
 
 def _contexts(context: typer.Context, incomplete: str) -> list[str]:
     from fedcore.cli.fedjob.completion import context_names
 
-    return [name for name in context_names(context.params.get("kubeconfig")) if name.startswith(incomplete)]
+    return [
+        name
+        for name in context_names(context.params.get("kubeconfig"))
+        if name.startswith(incomplete)
+    ]
 
 
 def _namespaces(context: typer.Context, incomplete: str) -> list[str]:
     from fedcore.cli.fedjob.completion import namespace_names
 
     given = context.params
-    return [name for name in namespace_names(given.get("context"), given.get("kubeconfig")) if name.startswith(incomplete)]
+    return [
+        name
+        for name in namespace_names(given.get("context"), given.get("kubeconfig"))
+        if name.startswith(incomplete)
+    ]
 
 
 def _roles(incomplete: str) -> list[str]:
@@ -109,7 +129,9 @@ def _seconds(text: str | None) -> float | None:
         return None
     match = _DURATION.fullmatch(text)
     if match is None or not text:
-        raise typer.BadParameter(f'invalid duration "{text}"; use a value such as 90s, 5m, 1h30m', param_hint="--timeout")
+        raise typer.BadParameter(
+            f'invalid duration "{text}"; use a value such as 90s, 5m, 1h30m', param_hint="--timeout"
+        )
     hours, minutes, seconds = (int(part or 0) for part in match.groups())
     return float(hours * 3600 + minutes * 60 + seconds)
 
@@ -133,10 +155,20 @@ Namespace = Annotated[
 ]
 Context = Annotated[
     str | None,
-    typer.Option("--context", rich_help_panel=_CLUSTER, help="Kubeconfig context. Default: the current one.", autocompletion=_contexts),
+    typer.Option(
+        "--context",
+        rich_help_panel=_CLUSTER,
+        help="Kubeconfig context. Default: the current one.",
+        autocompletion=_contexts,
+    ),
 ]
 Kubeconfig = Annotated[
-    Path | None, typer.Option("--kubeconfig", rich_help_panel=_CLUSTER, help="Kubeconfig file. Default: $KUBECONFIG or ~/.kube/config.")
+    Path | None,
+    typer.Option(
+        "--kubeconfig",
+        rich_help_panel=_CLUSTER,
+        help="Kubeconfig file. Default: $KUBECONFIG or ~/.kube/config.",
+    ),
 ]
 
 
@@ -155,7 +187,9 @@ def _errors() -> Iterator[None]:
 
 
 @contextmanager
-def _cluster(namespace: str | None, context: str | None, kubeconfig: Path | None) -> Iterator[tuple[Http, str]]:
+def _cluster(
+    namespace: str | None, context: str | None, kubeconfig: Path | None
+) -> Iterator[tuple[Http, str]]:
     """Connect to the cluster, and handle errors."""
     from fedcore.jobs.kubernetes.kubectl import Target, connect
 
@@ -164,27 +198,75 @@ def _cluster(namespace: str | None, context: str | None, kubeconfig: Path | None
 
 
 @_command(
-    epilog="Examples: [bold]kubectl fedjob submit my-project --set spec.rounds=20[/bold]  ·  "
-    "[bold]kubectl fedjob submit my-project --continue[/bold]  ·  [bold]kubectl fedjob submit my-project --dry-run > all.yaml[/bold]"
+    epilog=(
+        "Examples: [bold]kubectl fedjob submit my-project --set spec.rounds=20[/bold]  ·  "
+        "[bold]kubectl fedjob submit my-project --continue[/bold]  ·  [bold]kubectl fedjob submit "
+        "my-project --dry-run > all.yaml[/bold]"
+    )
 )
 def submit(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Folder with a job.yaml, or a job file, whose folder is shipped.")],
+    folder: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FOLDER", help="Folder with a job.yaml, or a job file, whose folder is shipped."
+        ),
+    ],
     *,
-    name: Annotated[str | None, typer.Option(help="Name of the job. Default: the name in the job file.")] = None,
-    image: Annotated[str | None, typer.Option(help="Worker image. Default: the one set in the job file or by the operator.")] = None,
+    name: Annotated[
+        str | None, typer.Option(help="Name of the job. Default: the name in the job file.")
+    ] = None,
+    image: Annotated[
+        str | None,
+        typer.Option(help="Worker image. Default: the one set in the job file or by the operator."),
+    ] = None,
     assignments: Annotated[
-        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="PATH=VALUE",
+            help="Set any field of the job, as with fedcore run. Repeatable.",
+        ),
     ] = None,
     sites: Annotated[
-        str, typer.Option(metavar="NAMES", help="Training sites, comma-separated. Default with spec.study: all sites in the namespace.")
+        str,
+        typer.Option(
+            metavar="NAMES",
+            help=(
+                "Training sites, comma-separated. Default with spec.study: all sites in the "
+                "namespace."
+            ),
+        ),
     ] = "",
-    validation_sites: Annotated[str, typer.Option(metavar="NAMES", help="Sites that only evaluate, separated by commas.")] = "",
+    validation_sites: Annotated[
+        str, typer.Option(metavar="NAMES", help="Sites that only evaluate, separated by commas.")
+    ] = "",
     continues: Annotated[
-        bool, typer.Option("--continue", help="Ship the folder to a job that has ended, and continue from its latest checkpoint.")
+        bool,
+        typer.Option(
+            "--continue",
+            help=(
+                "Ship the folder to a job that has ended, and continue from its latest checkpoint."
+            ),
+        ),
     ] = False,
-    replace: Annotated[bool, typer.Option("--replace", help="Delete a job of the same name first. Its volume is kept by default.")] = False,
-    detach: Annotated[bool, typer.Option("--detach", "-d", help="Return when the job is accepted, instead of watching it.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the objects as YAML, without contacting the cluster.")] = False,
+    replace: Annotated[
+        bool,
+        typer.Option(
+            "--replace", help="Delete a job of the same name first. Its volume is kept by default."
+        ),
+    ] = False,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach", "-d", help="Return when the job is accepted, instead of watching it."
+        ),
+    ] = False,
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run", help="Print the objects as YAML, without contacting the cluster."
+        ),
+    ] = False,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
@@ -193,11 +275,13 @@ def submit(
 
     Submits the job, then shows its progress. Ctrl-C stops watching without affecting it.
 
-    Exit codes: 0 succeeded, 1 failed or deleted, 2 the project or job is invalid or refused, 3 too few workers, 4 cluster unreachable or
-    access denied, 130 interrupted.
+    Exit codes: 0 succeeded, 1 failed or deleted, 2 the project or job is invalid or refused, 3 too
+    few workers, 4 cluster unreachable or access denied, 130 interrupted.
     """
     if continues and (replace or dry_run):
-        raise typer.BadParameter("cannot be combined with --replace or --dry-run", param_hint="--continue")
+        raise typer.BadParameter(
+            "cannot be combined with --replace or --dry-run", param_hint="--continue"
+        )
     from datetime import UTC, datetime
 
     from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
@@ -211,7 +295,14 @@ def submit(
         with _cluster(wanted, context, kubeconfig) as (http, chosen):
             return admitted_sites(http, chosen, datetime.now(UTC))
 
-    options = SubmitOptions(name, namespace, image, tuple(parse_assignments(assignments)), _names(sites), _names(validation_sites))
+    options = SubmitOptions(
+        name,
+        namespace,
+        image,
+        tuple(parse_assignments(assignments)),
+        _names(sites),
+        _names(validation_sites),
+    )
     with _errors():
         submission = prepare(folder, options, None if dry_run else find_sites)
     if dry_run:
@@ -229,36 +320,69 @@ def submit(
             return
         code = watch_now(http, chosen, submission.name, WatchOptions())
     if code == 0:
-        print(f"  Next    kubectl fedjob report {job}{' --model' if submission.keeps_model else ''}")
+        print(
+            f"  Next    kubectl fedjob report {job}{' --model' if submission.keeps_model else ''}"
+        )
     raise typer.Exit(code)
 
 
 @_command(epilog="Example: [bold]kubectl fedjob evaluate runs/my-model --sites hospital-d[/bold]")
 def evaluate(
     run: Annotated[
-        str, typer.Argument(metavar="RUN", help="Run directory on this computer, such as one from kubectl fedjob report --model.")
+        str,
+        typer.Argument(
+            metavar="RUN",
+            help="Run directory on this computer, such as one from kubectl fedjob report --model.",
+        ),
     ],
     *,
-    sites: Annotated[str, typer.Option(metavar="NAMES", help="Sites that evaluate, separated by commas.")],
-    best: Annotated[bool, typer.Option("--best", help="Use the model with the best main metric instead of the last one.")] = False,
-    project: Annotated[Path | None, typer.Option(metavar="FOLDER", help="Folder with the task's code, unless it is built in.")] = None,
-    name: Annotated[str | None, typer.Option(help="Name of the job. Default: the run's name followed by -validation.")] = None,
-    assignments: Annotated[
-        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
+    sites: Annotated[
+        str, typer.Option(metavar="NAMES", help="Sites that evaluate, separated by commas.")
+    ],
+    best: Annotated[
+        bool,
+        typer.Option(
+            "--best", help="Use the model with the best main metric instead of the last one."
+        ),
+    ] = False,
+    project: Annotated[
+        Path | None,
+        typer.Option(metavar="FOLDER", help="Folder with the task's code, unless it is built in."),
     ] = None,
-    detach: Annotated[bool, typer.Option("--detach", "-d", help="Return when the job is accepted, instead of watching it.")] = False,
+    name: Annotated[
+        str | None,
+        typer.Option(help="Name of the job. Default: the run's name followed by -validation."),
+    ] = None,
+    assignments: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="PATH=VALUE",
+            help="Set any field of the job, as with fedcore run. Repeatable.",
+        ),
+    ] = None,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach", "-d", help="Return when the job is accepted, instead of watching it."
+        ),
+    ] = False,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Evaluate a finished model at other sites.
 
-    Submits a job that trains nothing, and waits for each site's approval. Exit codes: the same as for submit.
+    Submits a job that trains nothing, and waits for each site's approval. Exit codes: the same as
+    for submit.
     """
     from fedcore.cli.hub import reporting_errors
     from fedcore.jobs.evaluation_project import evaluation_project
 
-    with reporting_errors(), evaluation_project(run, project, best=best, ships=True, sites=sites) as made:
+    with (
+        reporting_errors(),
+        evaluation_project(run, project, best=best, ships=True, sites=sites) as made,
+    ):
         submit(
             made.file,
             name=name,
@@ -272,7 +396,10 @@ def evaluate(
 
 
 @_command(
-    epilog="Examples: [bold]kubectl fedjob watch mnist[/bold]  ·  [bold]kubectl fedjob watch mnist -n team --timeout 30m | tee log[/bold]"
+    epilog=(
+        "Examples: [bold]kubectl fedjob watch mnist[/bold]  ·  [bold]kubectl fedjob watch mnist "
+        "-n team --timeout 30m | tee log[/bold]"
+    )
 )
 def watch(
     job: Job,
@@ -281,7 +408,10 @@ def watch(
     context: Context = None,
     kubeconfig: Kubeconfig = None,
     timeout: Annotated[
-        str | None, typer.Option(metavar="DURATION", help="Stop watching after this long, for example 90s, 5m or 1h30m.")
+        str | None,
+        typer.Option(
+            metavar="DURATION", help="Stop watching after this long, for example 90s, 5m or 1h30m."
+        ),
     ] = None,
     log_format: Annotated[str, typer.Option(metavar="text|json", help="Output format.")] = "text",
 ) -> None:
@@ -289,26 +419,38 @@ def watch(
 
     Follows the job until it ends. Ctrl-C stops watching without affecting it.
 
-    Exit codes: 0 succeeded, 1 failed or deleted, 2 job not found, 3 too few workers, 4 cluster unreachable or access denied, 124 --timeout
-    expired, 130 interrupted.
+    Exit codes: 0 succeeded, 1 failed or deleted, 2 job not found, 3 too few workers, 4 cluster
+    unreachable or access denied, 124 --timeout expired, 130 interrupted.
     """
     if log_format not in {"text", "json"}:
-        raise typer.BadParameter(f'invalid log format "{log_format}"; choose text or json', param_hint="--log-format")
+        raise typer.BadParameter(
+            f'invalid log format "{log_format}"; choose text or json', param_hint="--log-format"
+        )
     seconds = _seconds(timeout)
     from fedcore.jobs.kubernetes.watch import WatchOptions
     from fedcore.jobs.kubernetes.watch import watch as watch_now
 
-    options = WatchOptions(timeout_seconds=seconds, log_format="json" if log_format == "json" else "text")
+    options = WatchOptions(
+        timeout_seconds=seconds, log_format="json" if log_format == "json" else "text"
+    )
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
         raise typer.Exit(watch_now(http, chosen, job, options))
 
 
-@_command(epilog="Examples: [bold]kubectl fedjob resume mnist[/bold]  ·  [bold]kubectl fedjob resume mnist --rounds 40[/bold]")
+@_command(
+    epilog=(
+        "Examples: [bold]kubectl fedjob resume mnist[/bold]  ·  [bold]kubectl fedjob resume mnist "
+        "--rounds 40[/bold]"
+    )
+)
 def resume(
     job: Job,
     *,
     rounds: Annotated[
-        int | None, typer.Option(min=1, help="New total number of rounds. To continue a job that succeeded, increase it.")
+        int | None,
+        typer.Option(
+            min=1, help="New total number of rounds. To continue a job that succeeded, increase it."
+        ),
     ] = None,
     namespace: Namespace = None,
     context: Context = None,
@@ -316,9 +458,11 @@ def resume(
 ) -> None:
     """Continue a job from its latest checkpoint.
 
-    Works for failed, succeeded and suspended jobs. It runs the same files as before; submit --continue ships changed ones.
+    Works for failed, succeeded and suspended jobs. It runs the same files as before; submit
+    --continue ships changed ones.
 
-    Exit codes: 0 it continues, 2 job not found or it cannot continue, 4 cluster unreachable or access denied.
+    Exit codes: 0 it continues, 2 job not found or it cannot continue, 4 cluster unreachable or
+    access denied.
     """
     from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
     from fedcore.jobs.kubernetes.resume import resume as resume_now
@@ -333,15 +477,26 @@ def resume(
 def open_(
     job: Job,
     *,
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Local port. Default: any free port.", show_default=False)] = 0,
-    browser: Annotated[bool, typer.Option("--browser/--no-browser", help="Open the page in a browser, or only print its URL.")] = True,
+    port: Annotated[
+        int,
+        typer.Option(
+            min=0, max=65535, help="Local port. Default: any free port.", show_default=False
+        ),
+    ] = 0,
+    browser: Annotated[
+        bool,
+        typer.Option(
+            "--browser/--no-browser", help="Open the page in a browser, or only print its URL."
+        ),
+    ] = True,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Show the live page of a job in a browser until the job ends.
 
-    Exit codes: 0 the job has ended, 1 deleted, 2 job not found or already ended, 4 cluster unreachable or access denied, 130 interrupted.
+    Exit codes: 0 the job has ended, 1 deleted, 2 job not found or already ended, 4 cluster
+    unreachable or access denied, 130 interrupted.
     """
     from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
     from fedcore.jobs.kubernetes.open import open_page
@@ -352,27 +507,41 @@ def open_(
 
 
 @_command(
-    epilog="Examples: [bold]kubectl fedjob report mnist[/bold]  ·  [bold]kubectl fedjob report mnist --run-dir runs/first --model[/bold]"
+    epilog=(
+        "Examples: [bold]kubectl fedjob report mnist[/bold]  ·  [bold]kubectl fedjob report mnist "
+        "--run-dir runs/first --model[/bold]"
+    )
 )
 def report(
     job: Job,
     *,
     run_dir: Annotated[
         Path | None,
-        typer.Option(help="Target directory. An earlier copy of the same run is replaced. Default: runs/<UTC start>-<job>."),
+        typer.Option(
+            help=(
+                "Target directory. An earlier copy of the same run is replaced. Default: "
+                "runs/<UTC start>-<job>."
+            )
+        ),
     ] = None,
-    model: Annotated[bool, typer.Option("--model", help="Also download the final and the best model.")] = False,
-    claim: Annotated[str | None, typer.Option(help="Read this PersistentVolumeClaim, left by an earlier job of this name.")] = None,
+    model: Annotated[
+        bool, typer.Option("--model", help="Also download the final and the best model.")
+    ] = False,
+    claim: Annotated[
+        str | None,
+        typer.Option(help="Read this PersistentVolumeClaim, left by an earlier job of this name."),
+    ] = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Download a job's run directory and write its report.
 
-    For a job that has ended or was deleted, a temporary pod reads the volume. Without one, the report is based only on the job's status.
+    For a job that has ended or was deleted, a temporary pod reads the volume. Without one, the
+    report is based only on the job's status.
 
-    Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 job not found or nothing to copy
-    yet, 4 cluster unreachable or access denied.
+    Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 job
+    not found or nothing to copy yet, 4 cluster unreachable or access denied.
     """
     from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
     from fedcore.jobs.kubernetes.report import ReportOptions
@@ -384,20 +553,46 @@ def report(
 
 
 @_command(
-    epilog="Examples: [bold]kubectl fedjob logs mnist[/bold]  ·  [bold]kubectl fedjob logs mnist --role worker --index 3 --previous[/bold]"
-    "  ·  [bold]kubectl fedjob logs mnist -f --role coordinator --tail 20[/bold]"
+    epilog=(
+        "Examples: [bold]kubectl fedjob logs mnist[/bold]  ·  [bold]kubectl fedjob logs mnist "
+        "--role worker --index 3 --previous[/bold]  ·  [bold]kubectl fedjob logs mnist -f --role "
+        "coordinator --tail 20[/bold]"
+    )
 )
 def logs(
     job: Job,
     *,
     role: Annotated[
-        str | None, typer.Option(metavar="coordinator|worker", help="Show only the coordinator or only the workers.", autocompletion=_roles)
+        str | None,
+        typer.Option(
+            metavar="coordinator|worker",
+            help="Show only the coordinator or only the workers.",
+            autocompletion=_roles,
+        ),
     ] = None,
-    index: Annotated[list[int] | None, typer.Option(min=0, help="Show only this worker. Repeatable.")] = None,
-    previous: Annotated[bool, typer.Option("--previous", "-p", help="Show the previous attempt, for example to see why it ended.")] = False,
-    attempt: Annotated[int | None, typer.Option(min=1, help="Show only this attempt, the last number in a pod's name.")] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep streaming until the job ends, including from new pods.")] = False,
-    tail: Annotated[int | None, typer.Option(min=0, help="Number of recent lines to show per container. Default: all.")] = None,
+    index: Annotated[
+        list[int] | None, typer.Option(min=0, help="Show only this worker. Repeatable.")
+    ] = None,
+    previous: Annotated[
+        bool,
+        typer.Option(
+            "--previous", "-p", help="Show the previous attempt, for example to see why it ended."
+        ),
+    ] = False,
+    attempt: Annotated[
+        int | None,
+        typer.Option(min=1, help="Show only this attempt, the last number in a pod's name."),
+    ] = None,
+    follow: Annotated[
+        bool,
+        typer.Option(
+            "--follow", "-f", help="Keep streaming until the job ends, including from new pods."
+        ),
+    ] = False,
+    tail: Annotated[
+        int | None,
+        typer.Option(min=0, help="Number of recent lines to show per container. Default: all."),
+    ] = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
@@ -406,14 +601,19 @@ def logs(
 
     Lines from other containers, such as the strategy's, also show the container name.
 
-    If a pod replaced another, the log of its immediate predecessor is printed first. Older logs are not kept.
+    If a pod replaced another, the log of its immediate predecessor is printed first. Older logs are
+    not kept.
     """
     if role not in {None, "coordinator", "worker"}:
-        raise typer.BadParameter(f'invalid role "{role}"; choose coordinator or worker', param_hint="--role")
+        raise typer.BadParameter(
+            f'invalid role "{role}"; choose coordinator or worker', param_hint="--role"
+        )
     if index and role == "coordinator":
         raise typer.BadParameter("the coordinator has no index", param_hint="--index")
     if previous and (attempt is not None or follow):
-        raise typer.BadParameter("cannot be combined with --attempt or --follow", param_hint="--previous")
+        raise typer.BadParameter(
+            "cannot be combined with --attempt or --follow", param_hint="--previous"
+        )
     from fedcore.jobs.kubernetes.logs import LogsOptions
     from fedcore.jobs.kubernetes.logs import logs as print_logs
 
@@ -429,14 +629,25 @@ def logs(
         raise typer.Exit(print_logs(http, chosen, job, options))
 
 
-@_command(epilog="Example: [bold]kubectl fedjob invite --sites hospital-a,hospital-b,hospital-c[/bold]")
+@_command(
+    epilog="Example: [bold]kubectl fedjob invite --sites hospital-a,hospital-b,hospital-c[/bold]"
+)
 def invite(
     *,
-    sites: Annotated[str, typer.Option(metavar="NAMES", help="Names of the sites, separated by commas.")],
+    sites: Annotated[
+        str, typer.Option(metavar="NAMES", help="Names of the sites, separated by commas.")
+    ],
     address: Annotated[
-        str | None, typer.Option(metavar="URL", help="Address at which sites reach the gateway. Default: its gateway.host.")
+        str | None,
+        typer.Option(
+            metavar="URL",
+            help="Address at which sites reach the gateway. Default: its gateway.host.",
+        ),
     ] = None,
-    ca_file: Annotated[Path | None, typer.Option(help="CA that issued the gateway's certificate, if it is not a public CA.")] = None,
+    ca_file: Annotated[
+        Path | None,
+        typer.Option(help="CA that issued the gateway's certificate, if it is not a public CA."),
+    ] = None,
     invitation: Annotated[Path, typer.Option(help="Invitation file to write.")] = _INVITATION,
     gateway_namespace: Annotated[
         str, typer.Option(rich_help_panel=_CLUSTER, help="Namespace in which FedCore is installed.")
@@ -446,24 +657,40 @@ def invite(
 ) -> None:
     """Write the invitation that sites use to join the gateway.
 
-    Exit codes: 0 written, 2 no gateway or an invalid option, 4 cluster unreachable or access denied.
+    Exit codes: 0 written, 2 no gateway or an invalid option, 4 cluster unreachable or access
+    denied.
     """
     from fedcore.jobs.kubernetes.federation import invite as write_invitation
     from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
 
     with _cluster(gateway_namespace, context, kubeconfig) as (_, chosen):
-        written = write_invitation(Kubectl(Target(chosen, context, kubeconfig), chosen), _names(sites), invitation, address, ca_file)
-    print(f"wrote {invitation} for {written.address}; send it to the sites, and compare its fingerprint by phone:\n  {written.fingerprint}")
+        written = write_invitation(
+            Kubectl(Target(chosen, context, kubeconfig), chosen),
+            _names(sites),
+            invitation,
+            address,
+            ca_file,
+        )
+    print(
+        f"wrote {invitation} for {written.address}; send it to the sites, and compare its "
+        f"fingerprint by phone:\n  {written.fingerprint}"
+    )
     named = "" if invitation == _INVITATION else f" --invitation {shlex.quote(str(invitation))}"
     print(f"next: kubectl fedjob admit *.reply{named} -n NAMESPACE")
 
 
 @_command(epilog="Example: [bold]kubectl fedjob admit *.reply -n study[/bold]")
 def admit(
-    replies: Annotated[list[Path], typer.Argument(metavar="REPLY...", help="Reply files that the sites sent back.")],
+    replies: Annotated[
+        list[Path], typer.Argument(metavar="REPLY...", help="Reply files that the sites sent back.")
+    ],
     *,
-    invitation: Annotated[Path, typer.Option(help="Invitation that the sites replied to.")] = _INVITATION,
-    replace: Annotated[bool, typer.Option("--replace", help="Accept a new key for a known site.")] = False,
+    invitation: Annotated[
+        Path, typer.Option(help="Invitation that the sites replied to.")
+    ] = _INVITATION,
+    replace: Annotated[
+        bool, typer.Option("--replace", help="Accept a new key for a known site.")
+    ] = False,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
@@ -480,14 +707,18 @@ def admit(
     with _errors():
         answers = read_replies(replies, invitation)
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
-        create_sites(http, Kubectl(Target(namespace, context, kubeconfig), chosen), answers, replace=replace)
+        create_sites(
+            http, Kubectl(Target(namespace, context, kubeconfig), chosen), answers, replace=replace
+        )
     print(f"admitted to namespace {chosen}; compare each fingerprint with its site by phone:")
     print("\n".join(f"  {show_fingerprint(reply.public_key)}  {reply.site}" for reply in answers))
     print(f"next: kubectl fedjob submit FOLDER -n {chosen}")
 
 
 @_command(epilog="Example: [bold]kubectl fedjob sites -n study[/bold]")
-def sites(*, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None) -> None:
+def sites(
+    *, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
+) -> None:
     """List a namespace's sites and their connected workers.
 
     Exit codes: 0 listed, 4 cluster unreachable or access denied.
@@ -501,7 +732,9 @@ def sites(*, namespace: Namespace = None, context: Context = None, kubeconfig: K
 
 
 @_command(epilog="Example: [bold]kubectl fedjob why mnist -n team[/bold]")
-def why(job: Job, *, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None) -> None:
+def why(
+    job: Job, *, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None
+) -> None:
     """Explain the state of a job and what to do about it.
 
     Exit codes: 0 explained, 2 job not found, 4 cluster unreachable or access denied.

@@ -32,7 +32,9 @@ class TransientError(Exception):
         For an upload: how much of the request's body was sent. Not all of it may have arrived.
     """
 
-    def __init__(self, message: str, *, answered: bool = False, retry_after_seconds: float = 0.0) -> None:
+    def __init__(
+        self, message: str, *, answered: bool = False, retry_after_seconds: float = 0.0
+    ) -> None:
         super().__init__(message)
         self.sent_bytes = 0
         self.answered = answered

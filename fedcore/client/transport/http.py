@@ -1,8 +1,12 @@
-"""Requests to the coordinator: XML-RPC calls, downloads and uploads of weights. One attempt each; `fedcore.worker.session` retries.
+"""Requests to the coordinator: XML-RPC calls, downloads and uploads of weights.
 
-Each thread has its own connection, which is kept alive. `http.client` sets ``TCP_NODELAY`` and does not ask for compression.
+One attempt each; `fedcore.worker.session` retries.
 
-The coordinator may respond before an upload is complete, for example because its round has closed. The rest is then not sent.
+Each thread has its own connection, which is kept alive. `http.client` sets ``TCP_NODELAY`` and does
+not ask for compression.
+
+The coordinator may respond before an upload is complete, for example because its round has closed.
+The rest is then not sent.
 """
 
 from __future__ import annotations
@@ -62,7 +66,12 @@ _TRANSIENT_STATUSES = {
     HTTPStatus.SERVICE_UNAVAILABLE,
     HTTPStatus.GATEWAY_TIMEOUT,
 }
-_UPLOAD_STATUSES = {HTTPStatus.CREATED, HTTPStatus.CONFLICT, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY}
+_UPLOAD_STATUSES = {
+    HTTPStatus.CREATED,
+    HTTPStatus.CONFLICT,
+    HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+    HTTPStatus.UNPROCESSABLE_ENTITY,
+}
 """HTTP statuses with which the coordinator reports its decision on an upload."""
 _PLAIN_TEXT_ANSWER = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
 """OpenSSL's error reasons, in old and new versions, for a port that does not speak TLS."""
@@ -79,7 +88,8 @@ _CERTIFICATE_PROBLEMS = {
     62: "is not valid for this host name",
     64: "is not valid for this IP address",
 }
-"""Descriptions of certificate problems by OpenSSL's error code (``x509_vfy.h``). The ssl module has no names for these codes."""
+"""Descriptions of certificate problems by OpenSSL's error code (``x509_vfy.h``). The ssl module has
+no names for these codes."""
 
 
 @dataclass(slots=True)
@@ -95,7 +105,9 @@ class Download:
     def take(self, response: http.client.HTTPResponse) -> int:
         """Read the next bytes; return their number."""
         if self.received == len(self.buffer):
-            self.buffer += bytes(min(self.size - self.received, max(_GROWTH_BYTES, self.received // 8)))
+            self.buffer += bytes(
+                min(self.size - self.received, max(_GROWTH_BYTES, self.received // 8))
+            )
         with memoryview(self.buffer) as view:
             count = response.readinto(view[self.received : self.received + LONG_PIECE_BYTES])
         self.received += count
@@ -123,7 +135,9 @@ class HttpClient:
         Receives the number of weight bytes transferred.
     """
 
-    def __init__(self, url: str, ca_file: Path | None = None, observer: Observer | None = None) -> None:
+    def __init__(
+        self, url: str, ca_file: Path | None = None, observer: Observer | None = None
+    ) -> None:
         self._observer = observer or Observer()
         self._url = urlsplit(url)
         self._proxy = find_proxy(url)
@@ -197,7 +211,9 @@ class HttpClient:
         try:
             return parse_response(answer)
         except InvalidXmlError as error:
-            raise HttpStatusError(response.status, f"the response is not XML-RPC: {error}", foreign=True) from error
+            raise HttpStatusError(
+                response.status, f"the response is not XML-RPC: {error}", foreign=True
+            ) from error
 
     def download(self, base: Base, session: str, into: Download) -> None:
         """Download a global model; after an error ``into`` has the bytes received so far.
@@ -223,7 +239,10 @@ class HttpClient:
         expected = into.size - before
         if response.length != expected:
             self.disconnect()
-            raise TransientError(f"download of weights: the response has {response.length} bytes instead of {expected}")
+            raise TransientError(
+                f"download of weights: the response has {response.length} bytes instead of "
+                f"{expected}"
+            )
         try:
             while into.received < into.size and into.take(response):
                 pass
@@ -235,27 +254,49 @@ class HttpClient:
             self._observer.transferred("received", into.received - before)
         if into.received < into.size:
             self.disconnect()
-            raise TransientError(f"download of weights: ended after {into.received} of {into.size} bytes", answered=True)
+            raise TransientError(
+                f"download of weights: ended after {into.received} of {into.size} bytes",
+                answered=True,
+            )
 
     def upload(
-        self, round_number: int, base_id: str, body: memoryview, session: str, headers: Mapping[str, str] | None = None
+        self,
+        round_number: int,
+        base_id: str,
+        body: memoryview,
+        session: str,
+        headers: Mapping[str, str] | None = None,
     ) -> UploadReply:
-        """Upload the weights of an update, and return the coordinator's reply, even if it rejects them.
+        """Upload the weights of an update, and return the coordinator's reply, even if it rejects
+        them.
 
         Raises
         ------
         TransientError, HttpStatusError
             There was no such reply.
         """
-        headers = {"Fedcore-Base": base_id, "Content-Type": "application/octet-stream", **(headers or {})}
+        headers = {
+            "Fedcore-Base": base_id,
+            "Content-Type": "application/octet-stream",
+            **(headers or {}),
+        }
         reply = self._transfer("PUT", uploads_path(round_number), body, session, headers)
         assert reply is not None
         return reply
 
     def upload_part(
-        self, round_number: int, base_id: str, body: memoryview, session: str, headers: Mapping[str, str], digest: str, part: range
+        self,
+        round_number: int,
+        base_id: str,
+        body: memoryview,
+        session: str,
+        headers: Mapping[str, str],
+        digest: str,
+        part: range,
     ) -> UploadReply | None:
-        """Upload the bytes in ``part`` of a body with this digest. Return None if the coordinator has stored them and expects more.
+        """Upload the bytes in ``part`` of a body with this digest.
+
+        Return None if the coordinator has stored them and expects more.
 
         Raises
         ------
@@ -263,9 +304,19 @@ class HttpClient:
             As for `upload`, or the coordinator expected another offset.
         """
         position = {OFFSET_HEADER: str(part.start), LENGTH_HEADER: str(body.nbytes)}
-        headers = {"Fedcore-Base": base_id, "Content-Type": "application/offset+octet-stream", **position, **headers}
-        path, pause_at = uploads_path(round_number, digest), part.stop if part.stop < body.nbytes else None
-        return self._transfer("PATCH", path, body[part.start : part.stop], session, headers, pause_at)
+        headers = {
+            "Fedcore-Base": base_id,
+            "Content-Type": "application/offset+octet-stream",
+            **position,
+            **headers,
+        }
+        path, pause_at = (
+            uploads_path(round_number, digest),
+            part.stop if part.stop < body.nbytes else None,
+        )
+        return self._transfer(
+            "PATCH", path, body[part.start : part.stop], session, headers, pause_at
+        )
 
     def upload_offset(self, round_number: int, session: str, digest: str) -> int:
         """Return how many bytes of the body with this digest the coordinator has.
@@ -277,7 +328,11 @@ class HttpClient:
         """
 
         def send(connection: http.client.HTTPConnection) -> None:
-            connection.request("HEAD", self._path(uploads_path(round_number, digest)), headers={"Authorization": f"Bearer {session}"})
+            connection.request(
+                "HEAD",
+                self._path(uploads_path(round_number, digest)),
+                headers={"Authorization": f"Bearer {session}"},
+            )
 
         response = self._exchange(send, _TRANSFER_SECONDS)
         answer, offset = self._read(response), _offset_of(response)
@@ -286,28 +341,48 @@ class HttpClient:
         return offset
 
     def _transfer(
-        self, method: str, path: str, content: memoryview, session: str, headers: Mapping[str, str], pause_at: int | None = None
+        self,
+        method: str,
+        path: str,
+        content: memoryview,
+        session: str,
+        headers: Mapping[str, str],
+        pause_at: int | None = None,
     ) -> UploadReply | None:
-        """Send a request with weights, and return the reply. Return None if the coordinator confirms the offset ``pause_at``."""
+        """Send a request with weights, and return the reply.
+
+        Return None if the coordinator confirms the offset ``pause_at``.
+        """
         resumable = DIGEST_HEADER in headers or OFFSET_HEADER in headers
         body = _OutgoingBody(content)
 
         def send(connection: http.client.HTTPConnection) -> None:
             connection.putrequest(method, self._path(path))
-            for name, value in {"Authorization": f"Bearer {session}", "Content-Length": str(content.nbytes), **headers}.items():
+            for name, value in {
+                "Authorization": f"Bearer {session}",
+                "Content-Length": str(content.nbytes),
+                **headers,
+            }.items():
                 connection.putheader(name, value)
             connection.endheaders()
             body.sent = 0
             _send_body(connection, body)
             # A proxy may have buffered the whole body and be forwarding it more slowly.
-            connection.sock.settimeout(_TRANSFER_SECONDS + content.nbytes / SLOWEST_BYTES_PER_SECOND)
+            connection.sock.settimeout(
+                _TRANSFER_SECONDS + content.nbytes / SLOWEST_BYTES_PER_SECOND
+            )
 
         try:
-            response = self._exchange(send, _TRANSFER_SECONDS, may_resend=lambda: not (resumable and body.sent))
+            response = self._exchange(
+                send, _TRANSFER_SECONDS, may_resend=lambda: not (resumable and body.sent)
+            )
             answer = self._read(response)
             if body.sent < content.nbytes:
                 self.disconnect()  # the server still expects the rest of the body
-            is_stored = pause_at is not None and (response.status, _offset_of(response)) == (HTTPStatus.NO_CONTENT, pause_at)
+            is_stored = pause_at is not None and (response.status, _offset_of(response)) == (
+                HTTPStatus.NO_CONTENT,
+                pause_at,
+            )
             return None if is_stored else _upload_reply(response, answer)
         except (TransientError, HttpStatusError) as error:
             error.sent_bytes = body.sent
@@ -329,7 +404,9 @@ class HttpClient:
             connection.close()
 
     def close(self, reason: str = "closed") -> None:
-        """Close this thread's connection, cancel the requests of other threads, and refuse further ones with this reason."""
+        """Close this thread's connection, cancel the requests of other threads, and refuse further
+        ones with this reason.
+        """
         self.disconnect()
         with self._lock:
             self._closed = reason
@@ -338,12 +415,18 @@ class HttpClient:
                     _break_off(connection)
 
     def _exchange(
-        self, send: Callable[[http.client.HTTPConnection], None], timeout: float, may_resend: Callable[[], bool] = lambda: True
+        self,
+        send: Callable[[http.client.HTTPConnection], None],
+        timeout: float,
+        may_resend: Callable[[], bool] = lambda: True,
     ) -> http.client.HTTPResponse:
-        """Send a request on this thread's connection, and return the response once its headers have arrived."""
+        """Send a request on this thread's connection, and return the response once its headers have
+        arrived.
+        """
         try:
             connection = self._connection()
-        except CaFileError as error:  # the file was readable at startup, so it is probably being replaced
+        except CaFileError as error:
+            # The file was readable at startup, so it is probably being replaced.
             raise TransientError(str(error)) from error
         while True:
             if self._closed:
@@ -359,8 +442,14 @@ class HttpClient:
                 raise TransientError(self._distrust(error)) from error
             except (OSError, http.client.HTTPException) as error:
                 connection.close()
-                # The coordinator may have closed the idle connection. That is not a failure, so resend on a new one.
-                if reused and isinstance(error, _CLOSED_BY_PEER) and not self._interrupted and may_resend():
+                # The coordinator may have closed the idle connection. That is not a failure, so
+                # resend on a new one.
+                if (
+                    reused
+                    and isinstance(error, _CLOSED_BY_PEER)
+                    and not self._interrupted
+                    and may_resend()
+                ):
                     continue
                 through = f" (through the proxy {self._proxy})" if self._proxy else ""
                 raise TransientError(_describe(error) + through) from error
@@ -369,21 +458,30 @@ class HttpClient:
                 raise
 
     def _connection(self) -> http.client.HTTPConnection:
-        """Return this thread's connection. If it is closed and the certificates to trust have changed, replace it."""
+        """Return this thread's connection.
+
+        If it is closed and the certificates to trust have changed, replace it.
+        """
         before: http.client.HTTPConnection | None = getattr(self._local, "connection", None)
         if before is not None and before.sock is not None:
             return before
         context = None if self._trust is None else self._trust.context()
         if before is not None and context is self._local.context:
             return before
-        connection = _open_connection(self._url.hostname or "", self._url.port, context, self._proxy)
+        connection = _open_connection(
+            self._url.hostname or "", self._url.port, context, self._proxy
+        )
         self._local.connection, self._local.context = connection, context
         with self._lock:
-            self._connections = [each for each in self._connections if each is not before] + [connection]
+            self._connections = [each for each in self._connections if each is not before] + [
+                connection
+            ]
         return connection
 
     def _distrust(self, error: ssl.SSLCertVerificationError) -> str:
-        """Close this thread's connection, make the next one reload the certificates, and return why verification failed."""
+        """Close this thread's connection, make the next one reload the certificates, and return why
+        verification failed.
+        """
         self.disconnect()
         assert self._trust is not None
         self._trust.reload()
@@ -405,7 +503,9 @@ class HttpClient:
             body = response.read(max_bytes + 1)
             if len(body) > max_bytes:
                 self.disconnect()
-                raise HttpStatusError(response.status, f"the response is longer than {max_bytes} bytes")
+                raise HttpStatusError(
+                    response.status, f"the response is longer than {max_bytes} bytes"
+                )
             if response.length:  # `read` with a size does not complain
                 raise http.client.IncompleteRead(body, response.length)
         except (OSError, http.client.HTTPException) as error:
@@ -416,7 +516,10 @@ class HttpClient:
 
 def _describe(error: Exception) -> str:
     if isinstance(error, ssl.SSLError) and error.reason in _PLAIN_TEXT_ANSWER:
-        return f"the port does not speak TLS; is the address http:// instead of https://? ({error.reason})"
+        return (
+            "the port does not speak TLS; is the address http:// instead of https://? "
+            f"({error.reason})"
+        )
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 
@@ -435,31 +538,49 @@ def _offset_of(response: http.client.HTTPResponse) -> int | None:
 
 
 def _upload_reply(response: http.client.HTTPResponse, body: bytes) -> UploadReply:
-    """Return the coordinator's decision on an upload, or raise the error for a response without one."""
+    """Return the coordinator's decision on an upload, or raise the error for a response without
+    one.
+    """
     if (offset := _offset_of(response)) is not None:
-        raise TransientError(f"the coordinator expects the upload to continue at byte {offset}", answered=True)
+        raise TransientError(
+            f"the coordinator expects the upload to continue at byte {offset}", answered=True
+        )
     reply = _parse_reply(body)
     if response.status not in _UPLOAD_STATUSES or reply is None:
         raise _status_error(response, body)
     return reply
 
 
-def _status_error(response: http.client.HTTPResponse, body: bytes) -> TransientError | HttpStatusError:
-    """Return the exception for an error status. A proxy that cannot reach the coordinator responds in its own format."""
+def _status_error(
+    response: http.client.HTTPResponse, body: bytes
+) -> TransientError | HttpStatusError:
+    """Return the exception for an error status.
+
+    A proxy that cannot reach the coordinator responds in its own format.
+    """
     foreign = _parse_reply(body) is None and b"<methodResponse>" not in body
     if foreign:
-        text = f"{response.reason}, from {response.headers.get('Server', 'a proxy')} instead of the coordinator"
+        text = (
+            f"{response.reason}, from {response.headers.get('Server', 'a proxy')} instead of the "
+            "coordinator"
+        )
     else:
         text = " ".join(body[:200].decode("utf-8", "replace").split())
     if response.status in _TRANSIENT_STATUSES:
         after = response.headers.get("Retry-After", "")
         retry_after_seconds = min(float(after), 60.0) if after.isdecimal() else 0.0
-        return TransientError(f"HTTP {response.status}: {text}", answered=not foreign, retry_after_seconds=retry_after_seconds)
+        return TransientError(
+            f"HTTP {response.status}: {text}",
+            answered=not foreign,
+            retry_after_seconds=retry_after_seconds,
+        )
     return HttpStatusError(response.status, text, foreign=foreign)
 
 
 class _TrustStore:
-    """The certificates that the worker trusts. They are reloaded when the file changes and after a verification failure.
+    """The certificates that the worker trusts.
+
+    They are reloaded when the file changes and after a verification failure.
 
     Parameters
     ----------
@@ -495,30 +616,45 @@ class _TrustStore:
     def explain(self, error: ssl.SSLCertVerificationError) -> str:
         """Return why the coordinator's certificate was rejected, and what to check."""
         problem = _CERTIFICATE_PROBLEMS.get(error.verify_code, "is not trusted")
-        trusted = "the system's certificates" if self._ca_file is None else f"--ca-file {self._ca_file}"
-        return f"the coordinator's certificate {problem}: {error.verify_message.rstrip('.')} (checked against {trusted})"
+        trusted = (
+            "the system's certificates" if self._ca_file is None else f"--ca-file {self._ca_file}"
+        )
+        return (
+            f"the coordinator's certificate {problem}: {error.verify_message.rstrip('.')} "
+            f"(checked against {trusted})"
+        )
 
     def _load(self) -> ssl.SSLContext:
         try:
             context = ssl.create_default_context(cafile=self._ca_file)
         except ssl.SSLError:
-            raise CaFileError(f"--ca-file: {self._ca_file} has no certificate in PEM format") from None
+            raise CaFileError(
+                f"--ca-file: {self._ca_file} has no certificate in PEM format"
+            ) from None
         except OSError as error:
             raise CaFileError(f"--ca-file: cannot read {self._ca_file}: {error.strerror}") from None
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python's default since 3.13; Squid's certificates lack a key identifier
+        # Python's default since 3.13; Squid's certificates lack a key identifier.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         return context
 
 
-def _open_connection(host: str, port: int | None, context: ssl.SSLContext | None, proxy: Proxy | None) -> http.client.HTTPConnection:
+def _open_connection(
+    host: str, port: int | None, context: ssl.SSLContext | None, proxy: Proxy | None
+) -> http.client.HTTPConnection:
     """Return a connection, over TLS if there is a context; it connects when it is first used."""
     connection: http.client.HTTPConnection
-    port = port or (80 if context is None else 443)  # otherwise http.client takes the end of an IPv6 address for the port
+    # Otherwise http.client takes the end of an IPv6 address for the port.
+    port = port or (80 if context is None else 443)
     address = (host, port) if proxy is None else (proxy.host, proxy.port)
     if context is None:
-        connection = http.client.HTTPConnection(*address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES)
+        connection = http.client.HTTPConnection(
+            *address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES
+        )
     else:
-        connection = http.client.HTTPSConnection(*address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES, context=context)
+        connection = http.client.HTTPSConnection(
+            *address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES, context=context
+        )
     if proxy is not None:
         connection.set_tunnel(host, port, proxy.headers)
     return connection
@@ -527,7 +663,8 @@ def _open_connection(host: str, port: int | None, context: ssl.SSLContext | None
 def _break_off(connection: http.client.HTTPConnection) -> None:
     """Make the reads and writes of another thread on this connection fail.
 
-    `ssl.SSLSocket.shutdown` is avoided, because it turns the socket into a plain one first: the other thread would continue in plain text.
+    `ssl.SSLSocket.shutdown` is avoided, because it turns the socket into a plain one first: the
+    other thread would continue in plain text.
     """
     with contextlib.suppress(OSError):  # not connected anymore
         socket.socket.shutdown(connection.sock, socket.SHUT_RDWR)
@@ -536,8 +673,9 @@ def _break_off(connection: http.client.HTTPConnection) -> None:
 def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> None:
     """Send a request body, stopping early if a response arrives.
 
-    The coordinator may respond without reading the body, so this also watches for a response while sending is blocked. After an early
-    response, the caller reads it as usual, and then closes the connection.
+    The coordinator may respond without reading the body, so this also watches for a response while
+    sending is blocked. After an early response, the caller reads it as usual, and then closes the
+    connection.
     """
     sock = connection.sock
     timeout = sock.gettimeout()
@@ -559,15 +697,19 @@ def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> N
                 if not ready.poll(None if timeout is None else timeout * 1000):
                     raise TimeoutError("the coordinator has stopped reading") from None
             except _CLOSED_BY_PEER:
-                return  # the response may be in the receive buffer; if not, reading it raises this error again
+                # The response may be in the receive buffer; if not, reading it raises this error
+                # again.
+                return
     finally:
         sock.settimeout(timeout)
 
 
 def _has_answer(connection: http.client.HTTPConnection) -> bool:
-    """Return whether a readable, non-blocking socket has the start of a response, or has been closed.
+    """Return whether a readable, non-blocking socket has the start of a response, or has been
+    closed.
 
-    Over TLS the data may be a session ticket instead, which only a read reveals. Any bytes read are passed on to the response.
+    Over TLS the data may be a session ticket instead, which only a read reveals. Any bytes read are
+    passed on to the response.
     """
     sock = connection.sock
     if not isinstance(sock, ssl.SSLSocket):

@@ -1,10 +1,16 @@
-"""Hooks for a worker's metrics. They do nothing by default, so that prometheus_client is imported only if metrics are enabled."""
+"""Hooks for a worker's metrics.
+
+They do nothing by default, so that prometheus_client is imported only if metrics are enabled.
+"""
 
 from __future__ import annotations
 
 
 class Observer:
-    """An observer that does nothing; `fedcore.worker.metrics.WorkerMetrics` overrides it. Methods are called from several threads."""
+    """An observer that does nothing; `fedcore.worker.metrics.WorkerMetrics` overrides it.
+
+    Methods are called from several threads.
+    """
 
     def connected(self) -> None:
         """Record that the worker has a session."""
@@ -13,12 +19,21 @@ class Observer:
         """Record that the worker has lost its session."""
 
     def request_ended(self, method: str, result: str) -> None:
-        """Record an attempt to call ``method``: ``ok``, ``retry`` (it may be repeated) or ``failed``."""
+        """Record an attempt to call ``method``: ``ok``, ``retry`` (it may be repeated) or
+        ``failed``.
+        """
 
     def transferred(self, direction: str, size_bytes: int) -> None:
         """Record bytes of weights that were ``sent`` or ``received``."""
 
-    def task_ended(self, result: str, *, epochs: float = 0.0, seconds: float | None = None, loss: float | None = None) -> None:
+    def task_ended(
+        self,
+        result: str,
+        *,
+        epochs: float = 0.0,
+        seconds: float | None = None,
+        loss: float | None = None,
+    ) -> None:
         """Record a training task: ``submitted``, ``superseded`` or ``failed``.
 
         Parameters

@@ -1,4 +1,6 @@
-"""The proxy that a worker uses to reach its coordinator: ``HTTPS_PROXY``, ``HTTP_PROXY`` and ``NO_PROXY``, in upper or lower case."""
+"""The proxy that a worker uses to reach its coordinator: ``HTTPS_PROXY``, ``HTTP_PROXY`` and
+``NO_PROXY``, in upper or lower case.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,8 @@ class Proxy:
 
 
 def find_proxy(url: str) -> Proxy | None:
-    """Return the proxy for a coordinator, or None to connect directly, as for this machine and in-cluster Services.
+    """Return the proxy for a coordinator, or None to connect directly, as for this machine and
+    in-cluster Services.
 
     Raises
     ------
@@ -46,7 +49,9 @@ def find_proxy(url: str) -> Proxy | None:
         return None
     parts = urlsplit(address if "://" in address else f"http://{address}")
     if parts.scheme != "http" or not parts.hostname:
-        raise ValueError(f"{target.scheme.upper()}_PROXY: only http://[USER:PASSWORD@]HOST:PORT is supported")
+        raise ValueError(
+            f"{target.scheme.upper()}_PROXY: only http://[USER:PASSWORD@]HOST:PORT is supported"
+        )
     headers = {}
     if parts.username is not None:
         credentials = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
@@ -55,7 +60,10 @@ def find_proxy(url: str) -> Proxy | None:
 
 
 def _is_within(host: str, networks: str) -> bool:
-    """Return whether an IP address is in one of the ``NO_PROXY`` networks, such as 10.0.0.0/8. Python itself compares only names."""
+    """Return whether an IP address is in one of the ``NO_PROXY`` networks, such as 10.0.0.0/8.
+
+    Python itself compares only names.
+    """
     for network in networks.split(","):
         try:
             if ip_address(host) in ip_network(network.strip(), strict=False):

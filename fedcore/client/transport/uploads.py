@@ -1,6 +1,10 @@
-"""Resumable uploads. A body is sent in one request, or in parts after an interruption or if a proxy limits the size of requests.
+"""Resumable uploads.
 
-Offsets work as in tus 1.0 (https://tus.io/protocols/resumable-upload); docs/reference/protocol.md has the details.
+A body is sent in one request, or in parts after an interruption or if a proxy limits the size of
+requests.
+
+Offsets work as in tus 1.0 (https://tus.io/protocols/resumable-upload); docs/reference/protocol.md
+has the details.
 """
 
 from __future__ import annotations
@@ -22,27 +26,35 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import UploadReply
 
 MIN_BODY_LIMIT = 16 * 2**10
-"""The smallest part worth trying. A proxy that refuses bodies of this size would refuse ordinary calls too."""
+"""The smallest part worth trying. A proxy that refuses bodies of this size would refuse ordinary
+calls too."""
 _MAX_BODY_LIMIT = 8 * 2**20
-"""The largest part to try after a proxy has refused a body. Larger parts would gain little, and each refused attempt wastes the bytes in
-the socket buffers.
+"""The largest part to try after a proxy has refused a body. Larger parts would gain little, and
+each refused attempt wastes the bytes in the socket buffers.
 """
 _MIN_PART_BYTES = 256 * 2**10
 _PARTS_PER_STRETCH = 16
-"""An interruption loses the bytes in the socket buffers, or the whole request if a proxy buffers it. After an interruption, parts are
-therefore a sixteenth of what the link carries between two interruptions, which limits the loss to about 6 %.
+"""An interruption loses the bytes in the socket buffers, or the whole request if a proxy buffers
+it. After an interruption, parts are therefore a sixteenth of what the link carries between two
+interruptions, which limits the loss to about 6 %.
 """
 _UNSUPPORTED = {HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED}
 
 
 @dataclass(slots=True)
 class BodyLimit:
-    """The largest body that the proxies accept, as learned from their refusals. All uploads of a worker share it."""
+    """The largest body that the proxies accept, as learned from their refusals.
+
+    All uploads of a worker share it.
+    """
 
     max_bytes: int | None = None
 
     def lower(self, refused_bytes: int) -> bool:
-        """Try the next power of two below a size that was refused. Return False if parts would be too small."""
+        """Try the next power of two below a size that was refused.
+
+        Return False if parts would be too small.
+        """
         if refused_bytes <= MIN_BODY_LIMIT:
             return False
         self.max_bytes = min(2 ** ((refused_bytes - 1).bit_length() - 1), _MAX_BODY_LIMIT)
@@ -50,7 +62,9 @@ class BodyLimit:
 
 
 class OutgoingUpload:
-    """An upload in progress. Call `advance` until it returns the reply, also after a `TransientError`.
+    """An upload in progress.
+
+    Call `advance` until it returns the reply, also after a `TransientError`.
 
     Parameters
     ----------
@@ -73,18 +87,26 @@ class OutgoingUpload:
         limit: BodyLimit | None,
     ) -> None:
         self._client = client
-        self._round, self._base_id, self._body, self._session, self._headers = round_number, base_id, body, session, headers
+        self._round, self._base_id, self._body, self._session, self._headers = (
+            round_number,
+            base_id,
+            body,
+            session,
+            headers,
+        )
         self._limit = limit
         self._digest = "" if limit is None else checksum_buffer(body)
         self._offset: int | None = 0
-        """Number of bytes that the coordinator has received; None if that is unknown, and it has to be asked."""
+        """Number of bytes that the coordinator has received; None if that is unknown, and it has to
+        be asked."""
         self._furthest = 0
         self._sent = 0
         """Bytes that were written to sockets."""
         self._stretch = 0
         """Bytes that were sent since the last interruption."""
         self._last_stretch: int | None = None
-        """Bytes that were sent between the last two interruptions; None before the first interruption."""
+        """Bytes that were sent between the last two interruptions; None before the first
+        interruption."""
 
     @property
     def interrupted(self) -> bool:
@@ -92,7 +114,9 @@ class OutgoingUpload:
         return self._offset is None
 
     def advance(self) -> UploadReply | None:
-        """Send the next bytes. Return the coordinator's reply, or None if the upload has progressed but is incomplete.
+        """Send the next bytes.
+
+        Return the coordinator's reply, or None if the upload has progressed but is incomplete.
 
         Raises
         ------
@@ -106,14 +130,23 @@ class OutgoingUpload:
             return self._send_plain()
         try:
             if offset is None:
-                offset = min(self._client.upload_offset(self._round, self._session, self._digest), self._body.nbytes)
+                offset = min(
+                    self._client.upload_offset(self._round, self._session, self._digest),
+                    self._body.nbytes,
+                )
                 if offset > self._furthest:
-                    log_event("upload_resumed", round=self._round, offset=offset, bytes=self._body.nbytes)
+                    log_event(
+                        "upload_resumed", round=self._round, offset=offset, bytes=self._body.nbytes
+                    )
                     self._offset = self._furthest = offset
                     return None
             return self._send_from(offset, self._limit)
         except HttpStatusError as error:
-            if error.foreign and self._limit.max_bytes is None and error.status in {HTTPStatus.FORBIDDEN, *_UNSUPPORTED}:
+            if (
+                error.foreign
+                and self._limit.max_bytes is None
+                and error.status in {HTTPStatus.FORBIDDEN, *_UNSUPPORTED}
+            ):
                 return self._send_plain()  # the proxy may allow PUT, but not HEAD or PATCH
             if error.foreign and error.status in _UNSUPPORTED:
                 raise self._blocked(error, "allow the methods HEAD and PATCH") from error
@@ -122,12 +155,17 @@ class OutgoingUpload:
     def _send_from(self, offset: int, limit: BodyLimit) -> UploadReply | None:
         size = min(self._body.nbytes - offset, limit.max_bytes or self._body.nbytes)
         if self._last_stretch is not None:
-            size = min(size, max(max(self._last_stretch, self._stretch) // _PARTS_PER_STRETCH, _MIN_PART_BYTES))
+            size = min(
+                size,
+                max(max(self._last_stretch, self._stretch) // _PARTS_PER_STRETCH, _MIN_PART_BYTES),
+            )
         request = self._round, self._base_id, self._body, self._session
         try:
             if size == self._body.nbytes:
                 return self._client.upload(*request, {**self._headers, DIGEST_HEADER: self._digest})
-            reply = self._client.upload_part(*request, self._headers, self._digest, range(offset, offset + size))
+            reply = self._client.upload_part(
+                *request, self._headers, self._digest, range(offset, offset + size)
+            )
         except TransientError as error:
             self._sent += error.sent_bytes
             if error.sent_bytes and not error.answered:
@@ -146,26 +184,51 @@ class OutgoingUpload:
         self._stretch += size
         self._sent += size
         if reply is not None and self._sent > self._offset == self._body.nbytes:
-            log_event("upload_completed", round=self._round, bytes=self._offset, repeated_bytes=self._sent - self._offset)
+            log_event(
+                "upload_completed",
+                round=self._round,
+                bytes=self._offset,
+                repeated_bytes=self._sent - self._offset,
+            )
         return reply
 
     def _send_plain(self) -> UploadReply:
         checksum = sum64(self._body)
         try:
-            reply = self._client.upload(self._round, self._base_id, self._body, self._session, {**self._headers, SUM64_HEADER: checksum})
+            reply = self._client.upload(
+                self._round,
+                self._base_id,
+                self._body,
+                self._session,
+                {**self._headers, SUM64_HEADER: checksum},
+            )
         except HttpStatusError as error:
             if not _is_too_large(error):
                 raise
             if self._limit is not None and self._limit.lower(self._body.nbytes):
                 raise TransientError(str(error)) from error
-            raise self._blocked(error, "" if self._limit else "update the coordinator, which cannot take uploads in parts") from error
+            raise self._blocked(
+                error,
+                "" if self._limit else "update the coordinator, which cannot take uploads in parts",
+            ) from error
         if reply.upload and reply.sum64 not in {None, checksum}:
-            raise TransientError("the upload was corrupted in transit: the coordinator computed a different checksum", answered=True)
+            raise TransientError(
+                (
+                    "the upload was corrupted in transit: the coordinator computed a different "
+                    "checksum"
+                ),
+                answered=True,
+            )
         return reply
 
     def _blocked(self, error: HttpStatusError, alternative: str = "") -> UploadBlockedError:
-        remedy = f"raise its limit (nginx: client_max_body_size, by default 1 MB){alternative and f', or {alternative}'}"
-        return UploadBlockedError(f"a proxy refuses uploads of {self._body.nbytes / 1e6:.1f} MB ({error}); {remedy}")
+        remedy = (
+            "raise its limit (nginx: client_max_body_size, by default 1 "
+            f"MB){alternative and f', or {alternative}'}"
+        )
+        return UploadBlockedError(
+            f"a proxy refuses uploads of {self._body.nbytes / 1e6:.1f} MB ({error}); {remedy}"
+        )
 
 
 def _is_too_large(error: HttpStatusError) -> bool:

@@ -1,19 +1,47 @@
-"""The metrics of a coordinator. The label ``federatedjob`` is added to all series when they are collected."""
+"""The metrics of a coordinator.
+
+The label ``federatedjob`` is added to all series when they are collected.
+"""
 
 from __future__ import annotations
 
-from fedcore._util.process.metrics import BUILD_INFO, EPOCHS, OPERATIONS, ROUNDS, Label, counter, gauge, histogram
+from fedcore._util.process.metrics import (
+    BUILD_INFO,
+    EPOCHS,
+    OPERATIONS,
+    ROUNDS,
+    Label,
+    counter,
+    gauge,
+    histogram,
+)
 from fedcore.protocol.methods import METHOD_LABELS, RPC_CODES
 from fedcore.protocol.reasons import EndReason, Outcome, Phase, Rejection, Result
 
-_ENDS = tuple(str(reason) for reason in EndReason if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED})
-"""The end reasons that a coordinator can report. The two that are left out come only from its supervisor."""
+_ENDS = tuple(
+    str(reason)
+    for reason in EndReason
+    if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED}
+)
+"""The end reasons that a coordinator can report. The two that are left out come only from its
+supervisor."""
 _PHASES = tuple(str(phase) for phase in Phase if phase is not Phase.INTERRUPTED)
 _CLOSED = (str(Outcome.FULL), str(Outcome.QUORUM))
 _RESULTS = tuple(str(result) for result in Result)
 _TRIP_RESULTS = (str(Result.ACCEPTED), str(Result.STALE), "superseded")
 _REFUSALS = (
-    *("unauthorized", "certificate", "too_large", "no_length", "gzip", "bad_xml", "unknown_method", "stalled", "incomplete", "busy"),
+    *(
+        "unauthorized",
+        "certificate",
+        "too_large",
+        "no_length",
+        "gzip",
+        "bad_xml",
+        "unknown_method",
+        "stalled",
+        "incomplete",
+        "busy",
+    ),
     "damaged",
 )
 _WORKER = Label("worker")
@@ -23,44 +51,91 @@ RUN_INFO = gauge(
     "Always 1; labels describe the run",
     *(Label("run_id"), Label("task"), Label("workload"), Label("aggregation"), Label("tls")),
 )
-PHASE = gauge("fedcore_phase", "1 for the current phase of the job, 0 for the others", Label("phase", _PHASES))
-FINISHED = gauge("fedcore_finished", "1 for the reason why the job ended; all 0 before the end", Label("reason", _ENDS))
+PHASE = gauge(
+    "fedcore_phase", "1 for the current phase of the job, 0 for the others", Label("phase", _PHASES)
+)
+FINISHED = gauge(
+    "fedcore_finished",
+    "1 for the reason why the job ended; all 0 before the end",
+    Label("reason", _ENDS),
+)
 RUN_START = gauge("fedcore_run_start_timestamp_seconds", "First start of the run, Unix time")
 RUN_END = gauge("fedcore_run_end_timestamp_seconds", "End of the run, Unix time; 0 before the end")
-CHECKPOINT_TIME = gauge("fedcore_checkpoint_timestamp_seconds", "Time of the last checkpoint, Unix time; 0 before the first")
+CHECKPOINT_TIME = gauge(
+    "fedcore_checkpoint_timestamp_seconds",
+    "Time of the last checkpoint, Unix time; 0 before the first",
+)
 RESTARTS = gauge("fedcore_coordinator_restarts", "Restarts of the coordinator")
 
-CURRENT_ROUND = gauge("fedcore_current_round", "Number of the open round, or of the last one if none is open")
+CURRENT_ROUND = gauge(
+    "fedcore_current_round", "Number of the open round, or of the last one if none is open"
+)
 TARGET_ROUNDS = gauge("fedcore_target_rounds", "Number of rounds to complete (spec.rounds)")
-ROUND_START = gauge("fedcore_round_start_timestamp_seconds", "Start of the open round, Unix time; 0 if none is open")
+ROUND_START = gauge(
+    "fedcore_round_start_timestamp_seconds", "Start of the open round, Unix time; 0 if none is open"
+)
 ROUND_TIMEOUT = gauge("fedcore_round_timeout_seconds", "quorum.roundTimeoutSeconds of the job")
 ROUNDS_ENDED = counter(
     "fedcore_rounds_total",
-    "Rounds that ended with all updates (full), with enough of them (quorum), or with the job (aborted)",
+    (
+        "Rounds that ended with all updates (full), with enough of them (quorum), or with the job "
+        "(aborted)"
+    ),
     Label("outcome", tuple(str(outcome) for outcome in Outcome)),
 )
-ROUND_DURATION = histogram("fedcore_round_duration_seconds", "Duration of a round", ROUNDS, Label("outcome", _CLOSED))
+ROUND_DURATION = histogram(
+    "fedcore_round_duration_seconds", "Duration of a round", ROUNDS, Label("outcome", _CLOSED)
+)
 ROUND_OVERHEAD = histogram(
     "fedcore_round_overhead_seconds",
     "Time between the starts of two rounds, minus the longest training time of an accepted update",
     OPERATIONS,
 )
-AGGREGATION = histogram("fedcore_aggregation_seconds", "Time to aggregate the new global model after a round closes", OPERATIONS)
-CHECKPOINT = histogram("fedcore_checkpoint_seconds", "Time to write a checkpoint to disk", OPERATIONS)
+AGGREGATION = histogram(
+    "fedcore_aggregation_seconds",
+    "Time to aggregate the new global model after a round closes",
+    OPERATIONS,
+)
+CHECKPOINT = histogram(
+    "fedcore_checkpoint_seconds", "Time to write a checkpoint to disk", OPERATIONS
+)
 
-DECLARED_WORKERS = gauge("fedcore_declared_workers", "Declared workers (spec.workers.replicas), without evaluators")
+DECLARED_WORKERS = gauge(
+    "fedcore_declared_workers", "Declared workers (spec.workers.replicas), without evaluators"
+)
 REQUIRED_UPDATES = gauge("fedcore_quorum_required_updates", "Updates required for a round's quorum")
 ACCEPTED_UPDATES = gauge(
-    "fedcore_quorum_accepted_updates", "Accepted updates of the current round; for graphs use fedcore_last_round_accepted_updates"
+    "fedcore_quorum_accepted_updates",
+    "Accepted updates of the current round; for graphs use fedcore_last_round_accepted_updates",
 )
 QUORUM_MET = gauge("fedcore_quorum_met", "1 if enough workers are live for a quorum, else 0")
-QUORUM_LOST_TIME = gauge("fedcore_quorum_lost_timestamp_seconds", "When the quorum was lost, Unix time; 0 while it is met")
-LOSS_GRACE = gauge("fedcore_quorum_loss_grace_seconds", "How long the job continues without a quorum; 0 means forever")
-QUORUM_WAIT = histogram("fedcore_quorum_wait_seconds", "Time from the first accepted update of a round to its quorum", ROUNDS)
-LAST_ACCEPTED = gauge("fedcore_last_round_accepted_updates", "Accepted updates of the last closed round")
-LAST_PARTICIPANTS = gauge("fedcore_last_round_participants", "Participants of the last closed round")
-LAST_STRAGGLERS = gauge("fedcore_last_round_stragglers", "Live participants without an accepted update when the last round closed")
-LAST_SAMPLES = gauge("fedcore_last_round_samples", "Training samples of the accepted updates of the last closed round")
+QUORUM_LOST_TIME = gauge(
+    "fedcore_quorum_lost_timestamp_seconds",
+    "When the quorum was lost, Unix time; 0 while it is met",
+)
+LOSS_GRACE = gauge(
+    "fedcore_quorum_loss_grace_seconds",
+    "How long the job continues without a quorum; 0 means forever",
+)
+QUORUM_WAIT = histogram(
+    "fedcore_quorum_wait_seconds",
+    "Time from the first accepted update of a round to its quorum",
+    ROUNDS,
+)
+LAST_ACCEPTED = gauge(
+    "fedcore_last_round_accepted_updates", "Accepted updates of the last closed round"
+)
+LAST_PARTICIPANTS = gauge(
+    "fedcore_last_round_participants", "Participants of the last closed round"
+)
+LAST_STRAGGLERS = gauge(
+    "fedcore_last_round_stragglers",
+    "Live participants without an accepted update when the last round closed",
+)
+LAST_SAMPLES = gauge(
+    "fedcore_last_round_samples",
+    "Training samples of the accepted updates of the last closed round",
+)
 
 WORKERS = gauge(
     "fedcore_workers",
@@ -78,16 +153,29 @@ ROUND_TRIP = histogram(
     ROUNDS,
     Label("result", _TRIP_RESULTS),
 )
-UPDATES = counter("fedcore_updates_total", "Submitted updates by result; stale means too late", Label("result", _RESULTS))
+UPDATES = counter(
+    "fedcore_updates_total",
+    "Submitted updates by result; stale means too late",
+    Label("result", _RESULTS),
+)
 UPDATES_REJECTED = counter(
     "fedcore_updates_rejected_total",
     "Rejected updates by failed check",
     Label("reason", tuple(str(reason) for reason in Rejection)),
 )
-STALENESS = histogram("fedcore_update_staleness_rounds", "How many rounds late the stale updates arrived", (1, 2, 3, 5, 10))
-STRAGGLERS = counter("fedcore_stragglers_total", "Live participants without an accepted update at the end of their round")
+STALENESS = histogram(
+    "fedcore_update_staleness_rounds",
+    "How many rounds late the stale updates arrived",
+    (1, 2, 3, 5, 10),
+)
+STRAGGLERS = counter(
+    "fedcore_stragglers_total",
+    "Live participants without an accepted update at the end of their round",
+)
 WORKERS_LOST = counter("fedcore_workers_lost_total", "Workers lost after three missed heartbeats")
-DEADLINES_MISSED = counter("fedcore_quorum_deadlines_missed_total", "Round deadlines that passed without a quorum")
+DEADLINES_MISSED = counter(
+    "fedcore_quorum_deadlines_missed_total", "Round deadlines that passed without a quorum"
+)
 SAMPLES = counter("fedcore_samples_total", "Training samples of accepted updates")
 ASSIGNED_EPOCHS = histogram("fedcore_assigned_epochs", "Epochs per task", EPOCHS)
 ADJUSTMENTS = counter(
@@ -102,9 +190,16 @@ PAYLOAD = counter(
 )
 MODEL_BYTES = gauge("fedcore_model_bytes", "Size of the global model")
 UPLOADS_IN_FLIGHT = gauge("fedcore_uploads_in_flight", "Uploads being received")
-TRAIN_LOSS = gauge("fedcore_train_loss", "Training loss of the last closed round, weighted by samples")
-EPSILON_SPENT = gauge("fedcore_privacy_spent_epsilon", "Maximum privacy budget spent by any worker; only with spec.privacy")
-EPSILON_BUDGET = gauge("fedcore_privacy_budget_epsilon", "Privacy budget of each worker; only with spec.privacy")
+TRAIN_LOSS = gauge(
+    "fedcore_train_loss", "Training loss of the last closed round, weighted by samples"
+)
+EPSILON_SPENT = gauge(
+    "fedcore_privacy_spent_epsilon",
+    "Maximum privacy budget spent by any worker; only with spec.privacy",
+)
+EPSILON_BUDGET = gauge(
+    "fedcore_privacy_budget_epsilon", "Privacy budget of each worker; only with spec.privacy"
+)
 
 RPC_REQUESTS = counter(
     "fedcore_rpc_requests_total",
@@ -117,43 +212,144 @@ RPC_DURATION = histogram(
     OPERATIONS,
     Label("method", METHOD_LABELS),
 )
-REQUESTS_REFUSED = counter("fedcore_requests_refused_total", "Requests that were refused early, or aborted", Label("reason", _REFUSALS))
+REQUESTS_REFUSED = counter(
+    "fedcore_requests_refused_total",
+    "Requests that were refused early, or aborted",
+    Label("reason", _REFUSALS),
+)
 
-EVAL_ACCURACY = gauge("fedcore_eval_accuracy_ratio", "Accuracy of the global model, weighted by samples")
+EVAL_ACCURACY = gauge(
+    "fedcore_eval_accuracy_ratio", "Accuracy of the global model, weighted by samples"
+)
 EVAL_LOSS = gauge("fedcore_eval_loss", "Loss of the global model, weighted by samples")
-EVAL_VERSION = gauge("fedcore_eval_version", "Round of the global model that the evaluation metrics refer to")
-EVAL_METRIC = gauge("fedcore_eval_metric", "Other metrics of the task; do not sum over the label metric", Label("metric"))
-EVAL_MAIN = gauge("fedcore_eval_main_metric", "The job's main metric, for the last evaluated global model", Label("metric"))
-EVAL_BEST = gauge("fedcore_eval_best_metric", "Best value of the main metric so far", Label("metric"))
-EVAL_BEST_VERSION = gauge("fedcore_eval_best_version", "Round of the global model with the best value of the main metric")
-TRAIN_METRIC = gauge("fedcore_train_metric", "Other training metrics of the last closed round, weighted by samples", Label("metric"))
-TRACKER_ERRORS = counter("fedcore_tracker_errors_total", "Failed calls to a tracker", Label("tracker"))
+EVAL_VERSION = gauge(
+    "fedcore_eval_version", "Round of the global model that the evaluation metrics refer to"
+)
+EVAL_METRIC = gauge(
+    "fedcore_eval_metric",
+    "Other metrics of the task; do not sum over the label metric",
+    Label("metric"),
+)
+EVAL_MAIN = gauge(
+    "fedcore_eval_main_metric",
+    "The job's main metric, for the last evaluated global model",
+    Label("metric"),
+)
+EVAL_BEST = gauge(
+    "fedcore_eval_best_metric", "Best value of the main metric so far", Label("metric")
+)
+EVAL_BEST_VERSION = gauge(
+    "fedcore_eval_best_version", "Round of the global model with the best value of the main metric"
+)
+TRAIN_METRIC = gauge(
+    "fedcore_train_metric",
+    "Other training metrics of the last closed round, weighted by samples",
+    Label("metric"),
+)
+TRACKER_ERRORS = counter(
+    "fedcore_tracker_errors_total", "Failed calls to a tracker", Label("tracker")
+)
 
-SERIES_DROPPED = gauge("fedcore_worker_series_dropped", "Workers without series of their own (spec.metrics.perWorker)")
+SERIES_DROPPED = gauge(
+    "fedcore_worker_series_dropped", "Workers without series of their own (spec.metrics.perWorker)"
+)
 WORKER_UP = gauge("fedcore_worker_up", "1 if the worker is live, else 0", _WORKER)
-WORKER_LAST_SEEN = gauge("fedcore_worker_last_seen_timestamp_seconds", "Time of the last contact with the worker, Unix time", _WORKER)
-WORKER_ROUND_TRIP = gauge("fedcore_worker_last_round_trip_seconds", "Duration of the worker's last round trip", _WORKER)
-WORKER_LAST_ROUND = gauge("fedcore_worker_last_accepted_round", "Last round with an accepted update from the worker", _WORKER)
+WORKER_LAST_SEEN = gauge(
+    "fedcore_worker_last_seen_timestamp_seconds",
+    "Time of the last contact with the worker, Unix time",
+    _WORKER,
+)
+WORKER_ROUND_TRIP = gauge(
+    "fedcore_worker_last_round_trip_seconds", "Duration of the worker's last round trip", _WORKER
+)
+WORKER_LAST_ROUND = gauge(
+    "fedcore_worker_last_accepted_round",
+    "Last round with an accepted update from the worker",
+    _WORKER,
+)
 WORKER_EPOCHS = gauge("fedcore_worker_assigned_epochs", "Epochs in the worker's last task", _WORKER)
 WORKER_SAMPLES = gauge("fedcore_worker_samples", "Training samples of the worker", _WORKER)
-WORKER_NORM = gauge("fedcore_worker_update_norm", "L2 norm of the worker's last delta; only with compareUpdates", _WORKER)
+WORKER_NORM = gauge(
+    "fedcore_worker_update_norm",
+    "L2 norm of the worker's last delta; only with compareUpdates",
+    _WORKER,
+)
 WORKER_COSINE = gauge(
     "fedcore_worker_update_cosine",
-    "Cosine similarity of the worker's last update and the mean of the others; only with compareUpdates",
+    (
+        "Cosine similarity of the worker's last update and the mean of the others; only with "
+        "compareUpdates"
+    ),
     _WORKER,
 )
 
-PER_WORKER = (WORKER_UP, WORKER_LAST_SEEN, WORKER_ROUND_TRIP, WORKER_LAST_ROUND, WORKER_EPOCHS, WORKER_SAMPLES, WORKER_NORM, WORKER_COSINE)
+PER_WORKER = (
+    WORKER_UP,
+    WORKER_LAST_SEEN,
+    WORKER_ROUND_TRIP,
+    WORKER_LAST_ROUND,
+    WORKER_EPOCHS,
+    WORKER_SAMPLES,
+    WORKER_NORM,
+    WORKER_COSINE,
+)
 """Per-worker metrics. In a large job, only selected workers have these series."""
 CATALOGUE = (
     *(BUILD_INFO, RUN_INFO, PHASE, FINISHED, RUN_START, RUN_END, CHECKPOINT_TIME, RESTARTS),
-    *(CURRENT_ROUND, TARGET_ROUNDS, ROUND_START, ROUND_TIMEOUT, ROUNDS_ENDED, ROUND_DURATION, ROUND_OVERHEAD, AGGREGATION, CHECKPOINT),
-    *(DECLARED_WORKERS, REQUIRED_UPDATES, ACCEPTED_UPDATES, QUORUM_MET, QUORUM_LOST_TIME, LOSS_GRACE, QUORUM_WAIT),
+    *(
+        CURRENT_ROUND,
+        TARGET_ROUNDS,
+        ROUND_START,
+        ROUND_TIMEOUT,
+        ROUNDS_ENDED,
+        ROUND_DURATION,
+        ROUND_OVERHEAD,
+        AGGREGATION,
+        CHECKPOINT,
+    ),
+    *(
+        DECLARED_WORKERS,
+        REQUIRED_UPDATES,
+        ACCEPTED_UPDATES,
+        QUORUM_MET,
+        QUORUM_LOST_TIME,
+        LOSS_GRACE,
+        QUORUM_WAIT,
+    ),
     *(LAST_ACCEPTED, LAST_PARTICIPANTS, LAST_STRAGGLERS, LAST_SAMPLES),
-    *(WORKERS, REGISTRATIONS, ROUND_TRIP, UPDATES, UPDATES_REJECTED, STALENESS, STRAGGLERS, WORKERS_LOST, DEADLINES_MISSED, SAMPLES),
-    *(ASSIGNED_EPOCHS, ADJUSTMENTS, PAYLOAD, MODEL_BYTES, UPLOADS_IN_FLIGHT, TRAIN_LOSS, EPSILON_SPENT, EPSILON_BUDGET),
+    *(
+        WORKERS,
+        REGISTRATIONS,
+        ROUND_TRIP,
+        UPDATES,
+        UPDATES_REJECTED,
+        STALENESS,
+        STRAGGLERS,
+        WORKERS_LOST,
+        DEADLINES_MISSED,
+        SAMPLES,
+    ),
+    *(
+        ASSIGNED_EPOCHS,
+        ADJUSTMENTS,
+        PAYLOAD,
+        MODEL_BYTES,
+        UPLOADS_IN_FLIGHT,
+        TRAIN_LOSS,
+        EPSILON_SPENT,
+        EPSILON_BUDGET,
+    ),
     *(RPC_REQUESTS, RPC_DURATION, REQUESTS_REFUSED),
-    *(EVAL_ACCURACY, EVAL_LOSS, EVAL_VERSION, EVAL_METRIC, EVAL_MAIN, EVAL_BEST, EVAL_BEST_VERSION, TRAIN_METRIC),
+    *(
+        EVAL_ACCURACY,
+        EVAL_LOSS,
+        EVAL_VERSION,
+        EVAL_METRIC,
+        EVAL_MAIN,
+        EVAL_BEST,
+        EVAL_BEST_VERSION,
+        TRAIN_METRIC,
+    ),
     *(TRACKER_ERRORS, SERIES_DROPPED),
     *PER_WORKER,
 )

@@ -114,7 +114,11 @@ class MetricsState:
                 return self._receive_update(event)
             case VersionEvaluated():
                 self.evaluated = event
-                self.best_value = event.metrics.get(event.main_metric or "") if event.best_version == event.version else self.best_value
+                self.best_value = (
+                    event.metrics.get(event.main_metric or "")
+                    if event.best_version == event.version
+                    else self.best_value
+                )
             case UpdateCompared() if event.worker in self.workers:
                 self.workers[event.worker].compared = event
             case TaskSuperseded():
@@ -148,15 +152,26 @@ class MetricsState:
     def _open_round(self, event: RoundOpened) -> list[Increment]:
         opened, added = event.time.timestamp(), []
         if self._opened_here and self._longest_train_s is not None:
-            added.append(Increment(m.ROUND_OVERHEAD, value=max(opened - self.round_opened_at - self._longest_train_s, 0.0)))
+            added.append(
+                Increment(
+                    m.ROUND_OVERHEAD,
+                    value=max(opened - self.round_opened_at - self._longest_train_s, 0.0),
+                )
+            )
         self.round_opened_at, self._opened_here, self._longest_train_s = opened, True, None
         return added
 
     def _send_task(self, event: TaskSent) -> list[Increment]:
         worker, epochs = self._worker(event.worker), event.epochs
         added = [Increment(m.ASSIGNED_EPOCHS, value=epochs)]
-        if worker.epochs is not None and worker.epochs != epochs and worker.task_round < event.round:
-            added.append(Increment(m.ADJUSTMENTS, ("increase" if epochs > worker.epochs else "decrease",)))
+        if (
+            worker.epochs is not None
+            and worker.epochs != epochs
+            and worker.task_round < event.round
+        ):
+            added.append(
+                Increment(m.ADJUSTMENTS, ("increase" if epochs > worker.epochs else "decrease",))
+            )
         worker.epochs, worker.task_round = epochs, event.round
         return added
 
@@ -214,7 +229,12 @@ class Counters:
     def __init__(self, past: Iterable[Event] = ()) -> None:
         self.registry = CollectorRegistry()
         self._metrics = build(
-            (metric for metric in m.CATALOGUE if metric.kind is not Kind.GAUGE and metric not in READ_COUNTERS), self.registry
+            (
+                metric
+                for metric in m.CATALOGUE
+                if metric.kind is not Kind.GAUGE and metric not in READ_COUNTERS
+            ),
+            self.registry,
         )
         ProcessCollector(registry=self.registry)
         self._adders: dict[tuple[MetricDefinition, tuple[str, ...]], Callable[[float], None]] = {}

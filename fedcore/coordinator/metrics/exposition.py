@@ -1,7 +1,7 @@
 """The ``/metrics`` endpoint.
 
-Values are read in the event loop's thread, so that they are consistent. The text is rendered in another thread, because that is slow
-with a thousand workers.
+Values are read in the event loop's thread, so that they are consistent. The text is rendered in
+another thread, because that is slow with a thousand workers.
 """
 
 from __future__ import annotations
@@ -18,7 +18,12 @@ from prometheus_client.registry import Collector
 from fedcore._util.process.metrics import BUILD_INFO, Kind, Labelled, families
 from fedcore.coordinator.metrics import catalogue as m
 from fedcore.coordinator.metrics.counters import READ_COUNTERS
-from fedcore.coordinator.metrics.gauges import WorkerSelection, job_series, read_workers, worker_series
+from fedcore.coordinator.metrics.gauges import (
+    WorkerSelection,
+    job_series,
+    read_workers,
+    worker_series,
+)
 from fedcore.coordinator.metrics.last_scrape import seconds_to_spare
 from fedcore.http_server.bodies import send_response
 from fedcore.runs.trackers import Trackers
@@ -34,7 +39,9 @@ if TYPE_CHECKING:
     from fedcore.coordinator.runtime import Runtime
 
 
-_READ = tuple(metric for metric in m.CATALOGUE if metric.kind is Kind.GAUGE or metric in READ_COUNTERS)
+_READ = tuple(
+    metric for metric in m.CATALOGUE if metric.kind is Kind.GAUGE or metric in READ_COUNTERS
+)
 _GZIP_LEVEL = 1
 """Level 1 compresses the text 8-fold. Level 9 reaches 10-fold but takes 5 times as long."""
 
@@ -54,7 +61,9 @@ class MetricsPage:
         The run's trackers, for their errors.
     """
 
-    def __init__(self, runtime: Runtime, job: str, *, tls: bool, trackers: Trackers | None = None) -> None:
+    def __init__(
+        self, runtime: Runtime, job: str, *, tls: bool, trackers: Trackers | None = None
+    ) -> None:
         self._runtime = runtime
         self._job = {"federatedjob": job}
         self._tls = str(tls).lower()
@@ -76,7 +85,10 @@ class MetricsPage:
             headers["Content-Encoding"] = "gzip"
         response = await send_response(request, body, content_type, headers=headers)
         if request.method == "GET":
-            scrapes.answered(final=is_final, spare_seconds=seconds_to_spare(request.headers, time.monotonic() - began))
+            scrapes.answered(
+                final=is_final,
+                spare_seconds=seconds_to_spare(request.headers, time.monotonic() - began),
+            )
         return response
 
     def snapshot(self) -> Collector:
@@ -88,7 +100,17 @@ class MetricsPage:
         engine, history = runtime.engine, runtime.counters.history
         spec = engine.spec
         yield BUILD_INFO, (build_version(), platform.python_version(), "coordinator"), 1
-        yield m.RUN_INFO, (engine.run_id, spec.task.worker_entrypoint, spec.workload.policy, spec.algorithm_name, self._tls), 1
+        yield (
+            m.RUN_INFO,
+            (
+                engine.run_id,
+                spec.task.worker_entrypoint,
+                spec.workload.policy,
+                spec.algorithm_name,
+                self._tls,
+            ),
+            1,
+        )
         sent, received = history.final_bytes or (runtime.bytes_sent, runtime.bytes_received)
         yield m.PAYLOAD, ("sent",), sent
         yield m.PAYLOAD, ("received",), received
@@ -98,7 +120,9 @@ class MetricsPage:
         yield from job_series(engine, history, resumes=runtime.event_log.resume)
         readings, counts = read_workers(engine, history, runtime.now(), time.time())
         yield from counts
-        yield from worker_series(readings, self._selection.among(spec.metrics.per_worker, readings, history.closes))
+        yield from worker_series(
+            readings, self._selection.among(spec.metrics.per_worker, readings, history.closes)
+        )
 
 
 def _encoder(accept: str) -> tuple[Callable[[Collector], bytes], str]:

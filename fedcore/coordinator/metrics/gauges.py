@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 Policy: TypeAlias = Literal["auto", "always", "never"]
 
 KEPT_SECONDS = 600.0
-"""How long to keep the series of a lost worker, so that dashboards show it. A restart takes a few minutes."""
+"""How long to keep the series of a lost worker, so that dashboards show it. A restart takes a few
+minutes."""
 _MAX_ALL = 200
 """The ``auto`` policy selects all workers up to this number."""
 _SELECTED = 50
@@ -48,28 +49,39 @@ class WorkerReading:
 def choose(policy: Policy, workers: Sequence[WorkerReading]) -> Collection[str]:
     """Return the names of the workers that get series.
 
-    If there are more than 200, ``auto`` selects 50: up to half are lost workers (longest lost first), and the rest are the slowest live
-    workers.
+    If there are more than 200, ``auto`` selects 50: up to half are lost workers (longest lost
+    first), and the rest are the slowest live workers.
     """
     if policy == "never":
         return frozenset()
     if policy == "always" or len(workers) <= _MAX_ALL:
         return frozenset(worker.name for worker in workers)
-    lost = sorted((worker for worker in workers if not worker.live), key=lambda worker: worker.last_seen)
-    live = sorted((worker for worker in workers if worker.live), key=lambda worker: -(worker.round_trip_s or 0.0))
+    lost = sorted(
+        (worker for worker in workers if not worker.live), key=lambda worker: worker.last_seen
+    )
+    live = sorted(
+        (worker for worker in workers if worker.live),
+        key=lambda worker: -(worker.round_trip_s or 0.0),
+    )
     shown = lost[: max(_SELECTED // 2, _SELECTED - len(live))]
     return frozenset(worker.name for worker in (*shown, *live[: _SELECTED - len(shown)]))
 
 
 class WorkerSelection:
-    """Keeps the selection for a whole round, because series that change with each scrape would be useless."""
+    """Keeps the selection for a whole round, because series that change with each scrape would be
+    useless.
+    """
 
     def __init__(self) -> None:
         self._names: Collection[str] = frozenset()
         self._chosen_at: int | None = None
 
-    def among(self, policy: Policy, workers: Sequence[WorkerReading], closes: int) -> Collection[str]:
-        """Return the names of the workers that get series; ``closes`` is the number of closed rounds."""
+    def among(
+        self, policy: Policy, workers: Sequence[WorkerReading], closes: int
+    ) -> Collection[str]:
+        """Return the names of the workers that get series; ``closes`` is the number of closed
+        rounds.
+        """
         if policy != "auto" or len(workers) <= _MAX_ALL:
             self._chosen_at = None
             return choose(policy, workers)
@@ -95,7 +107,11 @@ def job_series(engine: Engine, history: MetricsState, *, resumes: int) -> Iterat
     yield from _evaluation(engine)
     yield from _main_metric(history)
     yield m.RESTARTS, (), resumes
-    if engine.spec.privacy is not None and (private := engine.feature(PrivateRounds) or engine.feature(ClientPrivateRounds)) is not None:
+    if (
+        engine.spec.privacy is not None
+        and (private := engine.feature(PrivateRounds) or engine.feature(ClientPrivateRounds))
+        is not None
+    ):
         yield m.EPSILON_SPENT, (), private.epsilon or 0.0
         yield m.EPSILON_BUDGET, (), engine.spec.privacy.epsilon
     if history.model_bytes is not None:
@@ -173,30 +189,49 @@ def _main_metric(history: MetricsState) -> Iterator[Series]:
 
 def _as_labels(names: Iterable[str]) -> list[str]:
     """Return the names of the task's metrics that get a series."""
-    return [name for name in sorted(names) if len(name) <= _MAX_NAME_CHARS and name.isprintable()][:_MAX_TASK_METRICS]
+    return [name for name in sorted(names) if len(name) <= _MAX_NAME_CHARS and name.isprintable()][
+        :_MAX_TASK_METRICS
+    ]
 
 
-def read_workers(engine: Engine, history: MetricsState, now: float, unix_now: float) -> tuple[list[WorkerReading], list[Series]]:
-    """Return the candidates for per-worker series, one for each name, and the series that count the workers in each state."""
-    training, evaluators = _training(engine), range(engine.spec.workers.trainers, engine.spec.workers.replicas)
+def read_workers(
+    engine: Engine, history: MetricsState, now: float, unix_now: float
+) -> tuple[list[WorkerReading], list[Series]]:
+    """Return the candidates for per-worker series, one for each name, and the series that count the
+    workers in each state.
+    """
+    training, evaluators = (
+        _training(engine),
+        range(engine.spec.workers.trainers, engine.spec.workers.replicas),
+    )
     counts = dict.fromkeys(m.WORKERS.labels[0].values, 0)
     readings: dict[str, WorkerReading] = {}
     for worker in engine.members.registered():
         if worker.preparing:
             continue
         if worker.index not in evaluators:  # alerts compare these counts with the quorum
-            counts["lost" if not worker.live else "training" if worker.index in training else "idle"] += 1
+            counts[
+                "lost" if not worker.live else "training" if worker.index in training else "idle"
+            ] += 1
         known = readings.get(worker.name)
-        if (worker.live or now < worker.silent_at + KEPT_SECONDS) and not (known is not None and known.live):
+        if (worker.live or now < worker.silent_at + KEPT_SECONDS) and not (
+            known is not None and known.live
+        ):
             readings[worker.name] = _reading(worker, history, unix_now - now)
-    return list(readings.values()), [(m.WORKERS, (state,), count) for state, count in counts.items()]
+    return list(readings.values()), [
+        (m.WORKERS, (state,), count) for state, count in counts.items()
+    ]
 
 
 def _training(engine: Engine) -> frozenset[int]:
     if not engine.round_open or engine.round is None:
         return frozenset()
     participants = engine.round.participants.items()
-    return frozenset(index for index, participant in participants if participant.sent_at is not None and participant.answered is None)
+    return frozenset(
+        index
+        for index, participant in participants
+        if participant.sent_at is not None and participant.answered is None
+    )
 
 
 def _reading(worker: Worker, history: MetricsState, unix_offset: float) -> WorkerReading:

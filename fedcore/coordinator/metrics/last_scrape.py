@@ -1,4 +1,7 @@
-"""Waits for a last scrape at the end of a job. Without it, Prometheus would never see the final values."""
+"""Waits for a last scrape at the end of a job.
+
+Without it, Prometheus would never see the final values.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,8 @@ if TYPE_CHECKING:
 
 _SCRAPE_TIMEOUT = "x-prometheus-scrape-timeout-seconds"
 _MARGIN_SECONDS = 2.0
-"""Allowance for delays that the coordinator cannot see: the network, and the queues on both sides."""
+"""Allowance for delays that the coordinator cannot see: the network, and the queues on both
+sides."""
 
 
 def linger_seconds(limit_seconds: int, *, monitored: bool, scraped: bool) -> int:
@@ -22,7 +26,10 @@ def linger_seconds(limit_seconds: int, *, monitored: bool, scraped: bool) -> int
 
 
 def seconds_to_spare(headers: Mapping[str, str], took_seconds: float) -> float:
-    """Return how much of its timeout a scrape had left; 0 if none. Prometheus sends the timeout with each scrape."""
+    """Return how much of its timeout a scrape had left; 0 if none.
+
+    Prometheus sends the timeout with each scrape.
+    """
     try:
         return max(0.0, float(headers.get(_SCRAPE_TIMEOUT, "inf")) - took_seconds)
     except ValueError:
@@ -30,7 +37,9 @@ def seconds_to_spare(headers: Mapping[str, str], took_seconds: float) -> float:
 
 
 class ScrapeTracker:
-    """Tracks whether the metrics are scraped, and whether the final ones have been. Use it in the event loop's thread.
+    """Tracks whether the metrics are scraped, and whether the final ones have been.
+
+    Use it in the event loop's thread.
 
     Parameters
     ----------
@@ -55,8 +64,8 @@ class ScrapeTracker:
     def answered(self, *, final: bool, spare_seconds: float = math.inf) -> None:
         """Record the end of a scrape, and whether it included the final values.
 
-        A response that barely met Prometheus's timeout may still have arrived too late. So the wait ends only when the spare time of the
-        final scrapes adds up to a safe margin.
+        A response that barely met Prometheus's timeout may still have arrived too late. So the wait
+        ends only when the spare time of the final scrapes adds up to a safe margin.
         """
         if final:
             self._spare_seconds += spare_seconds

@@ -1,4 +1,7 @@
-"""The interface between the routes and the application behind them. Only the application knows rounds and workers."""
+"""The interface between the routes and the application behind them.
+
+Only the application knows rounds and workers.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,8 @@ if TYPE_CHECKING:
 
 
 Waiting: TypeAlias = Callable[[], AbstractContextManager[None]]
-"""A context that the application enters while it waits for a result. Inside it, the call is cancelled if the client disconnects."""
+"""A context that the application enters while it waits for a result. Inside it, the call is
+cancelled if the client disconnects."""
 
 
 class WebView(Protocol):
@@ -43,12 +47,15 @@ class UploadRefusal:
     reply: UploadReply
     retry_after_seconds: int | None = None
     offset: int | None = None
-    """Set if the request resumed at the wrong offset: the byte from which it should have continued."""
+    """Set if the request resumed at the wrong offset: the byte from which it should have
+    continued."""
 
 
 @dataclass(frozen=True, slots=True)
 class UploadHeaders:
-    """Optional headers of an upload: the report as JSON, the checksum of the body, and its compression."""
+    """Optional headers of an upload: the report as JSON, the checksum of the body, and its
+    compression.
+    """
 
     report: str = ""
     sum64: str = ""
@@ -71,10 +78,12 @@ class Application(Protocol):
     """The application. Its methods run in the event loop's thread and must not block it."""
 
     async def rpc(self, method: str, params: list[Any], waiting: Waiting) -> Any:
-        """Handle an XML-RPC call. The first parameter is the session, even if the client sent it as a header.
+        """Handle an XML-RPC call.
 
-        The token of ``fedcore.register`` has been checked, and is in the struct even if the client sent it as a header; sessions have
-        not been checked.
+        The first parameter is the session, even if the client sent it as a header.
+
+        The token of ``fedcore.register`` has been checked, and is in the struct even if the client
+        sent it as a header; sessions have not been checked.
 
         Raises
         ------
@@ -85,44 +94,67 @@ class Application(Protocol):
     async def begin_upload(
         self, session: str, round_number: int, base: str, length: int, headers: UploadHeaders
     ) -> IncomingUpload | UploadRefusal:
-        """Decide whether to accept an update, before its body is read. The session exists, and ``length`` is that of the whole body.
+        """Decide whether to accept an update, before its body is read.
 
-        `IncomingUpload.write` is then called for each chunk, in a thread, and after that `finish_upload`, `pause_upload` or
-        `discard_upload`.
+        The session exists, and ``length`` is that of the whole body.
+
+        `IncomingUpload.write` is then called for each chunk, in a thread, and after that
+        `finish_upload`, `pause_upload` or `discard_upload`.
         """
 
     def pause_upload(self, incoming: IncomingUpload) -> None:
         """Keep a resumable upload whose request has ended before its last byte."""
 
     def upload_offset(self, session: str, round_number: int, digest: str) -> int:
-        """Return how many bytes of a paused upload have been received, which is the offset at which it resumes."""
+        """Return how many bytes of a paused upload have been received, which is the offset at which
+        it resumes.
+        """
 
     async def finish_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
-        """Return the status and response for an upload whose body is complete and has this checksum."""
+        """Return the status and response for an upload whose body is complete and has this
+        checksum.
+        """
 
     async def next_task(self, session: str, request: NextRequest, waiting: Waiting) -> NextReply:
-        """Wait briefly for the next task of a worker whose update was accepted. Count any attached weights as sent."""
+        """Wait briefly for the next task of a worker whose update was accepted.
+
+        Count any attached weights as sent.
+        """
 
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Discard an upload. Return the response if its ``write`` has raised `BodyRefusedError`."""
 
-    async def weights(self, session: str, version: int, *, step: bool = False) -> ModelFile | UploadRefusal:
-        """Return the file of a global model, or of its delta from the previous one. The session exists."""
+    async def weights(
+        self, session: str, version: int, *, step: bool = False
+    ) -> ModelFile | UploadRefusal:
+        """Return the file of a global model, or of its delta from the previous one.
+
+        The session exists.
+        """
 
     def authenticate(self, session: str) -> str:
-        """Return a stable name for the worker with this session, or "" if the session is unknown. Transfers are limited per name."""
+        """Return a stable name for the worker with this session, or "" if the session is unknown.
+
+        Transfers are limited per name.
+        """
 
     def check_token(self, token: str) -> bool:
         """Return whether this is a valid worker token, in constant time."""
 
     def replaced(self, worker: str) -> None:
-        """Record that a worker started a new upload before finishing the previous one, which is aborted."""
+        """Record that a worker started a new upload before finishing the previous one, which is
+        aborted.
+        """
 
     def heard(self, session: str) -> None:
-        """Record that the worker is alive; called about once a second while a body is transferred."""
+        """Record that the worker is alive; called about once a second while a body
+        is transferred.
+        """
 
     def sent(self, size_bytes: int) -> None:
         """Count bytes of weights that were sent."""
 
     def answered(self, method: str, code: str, seconds: float) -> None:
-        """Count a handled request; see `METHOD_LABELS` and `RPC_CODES` in `fedcore.protocol.methods`."""
+        """Count a handled request; see `METHOD_LABELS` and `RPC_CODES` in
+        `fedcore.protocol.methods`.
+        """

@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 def header_text(request: web.Request, name: str) -> str:
     """Return a header with one character for each byte (Latin-1), or an empty string.
 
-    aiohttp represents bytes that are not UTF-8 as lone surrogates, which could be neither encoded nor logged.
+    aiohttp represents bytes that are not UTF-8 as lone surrogates, which could be neither encoded
+    nor logged.
     """
     return request.headers.get(name, "").encode(errors="surrogateescape").decode("latin-1")
 

@@ -1,4 +1,7 @@
-"""The coordinator's limits on calls and concurrent transfers. The defaults are sized for a thousand workers."""
+"""The coordinator's limits on calls and concurrent transfers.
+
+The defaults are sized for a thousand workers.
+"""
 
 from __future__ import annotations
 
@@ -27,18 +30,22 @@ class Limits(HttpLimits):
     inline_bytes: int = INLINE_LIMIT_BYTES
     """Maximum size of a model in a call or response, before base64 encoding."""
     inline_slots: int = 2
-    """Maximum number of concurrent calls that carry weights as base64, and likewise of responses. Each takes several times the model's size
-    in memory.
+    """Maximum number of concurrent calls that carry weights as base64, and likewise of responses.
+    Each takes several times the model's size in memory.
     """
     upload_slots: int = 8
-    """Concurrent uploads. More gain nothing on a fast network, and a waiting upload takes almost no memory."""
+    """Concurrent uploads. More gain nothing on a fast network, and a waiting upload takes almost no
+    memory."""
     download_slots: int = 8
     queue_seconds: float = 60.0
     """Maximum wait for a slot, after which the client is asked to retry."""
 
     @property
     def inline_call_bytes(self) -> int:
-        """Maximum size of a ``fedcore.submit`` call. Base64 adds a third, and line breaks and the struct add a little more."""
+        """Maximum size of a ``fedcore.submit`` call.
+
+        Base64 adds a third, and line breaks and the struct add a little more.
+        """
         return self.rpc_bytes + int(1.4 * self.inline_bytes)
 
 
@@ -61,7 +68,8 @@ class FairSemaphore:
         self._queue_seconds = queue_seconds
         self._holding: set[str] = set()
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
-        """Waiting requests by worker, in round-robin order. While a slot is free, only workers that already hold one have to wait."""
+        """Waiting requests by worker, in round-robin order. While a slot is free, only workers that
+        already hold one have to wait."""
 
     @property
     def full(self) -> bool:
@@ -114,7 +122,9 @@ class FairSemaphore:
         if worker in self._waiting:
             self._waiting[worker] = self._waiting.pop(worker)  # to the end of the queue
         while self._free:
-            following = next((waiting for waiting in self._waiting if waiting not in self._holding), None)
+            following = next(
+                (waiting for waiting in self._waiting if waiting not in self._holding), None
+            )
             if following is None:
                 return
             turn = self._waiting[following].popleft()

@@ -1,7 +1,8 @@
 """The coordinator's certificate. It is reloaded when its files change.
 
-On a cluster the files are in a volume and are renewed while the job runs. If only one of them has been replaced so far, they do not match:
-then the coordinator keeps the current certificate until the next change.
+On a cluster the files are in a volume and are renewed while the job runs. If only one of them has
+been replaced so far, they do not match: then the coordinator keeps the current certificate until
+the next change.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ class ServerCertificate:
     Parameters
     ----------
     certificate, key : Path
-        Files in PEM format: the certificate, followed by intermediate ones, and its key without a passphrase.
+        Files in PEM format: the certificate, followed by intermediate ones, and its key without a
+        passphrase.
 
     Raises
     ------
@@ -45,7 +47,10 @@ class ServerCertificate:
         self.context = self._load()
 
     def renewed(self) -> bool:
-        """Check the files and return whether ``context`` was replaced. Changed files that cannot be used are logged."""
+        """Check the files and return whether ``context`` was replaced.
+
+        Changed files that cannot be used are logged.
+        """
         now = self._fingerprints()
         if now == self._seen:
             return False
@@ -53,7 +58,9 @@ class ServerCertificate:
         try:
             self.context = self._load()
         except ServerCertificateError as error:
-            log_event("certificate_ignored", error=str(error), message="keeping the certificate in use")
+            log_event(
+                "certificate_ignored", error=str(error), message="keeping the certificate in use"
+            )
             return False
         return True
 
@@ -69,17 +76,25 @@ class ServerCertificate:
         try:
             check_pair(pair)
         except CertificateError as error:
-            raise ServerCertificateError(f"--tls-key: {self._key} {error} (--tls-cert: {self._certificate})") from None
+            raise ServerCertificateError(
+                f"--tls-key: {self._key} {error} (--tls-cert: {self._certificate})"
+            ) from None
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION
         context.set_alpn_protocols(["http/1.1"])
         try:
             context.load_cert_chain(self._certificate, self._key, password="")
-        except (OSError, ValueError) as error:  # only OpenSSL notices short keys and broken intermediate certificates
+        except (OSError, ValueError) as error:
+            # Only OpenSSL notices short keys and broken intermediate certificates.
             reason = getattr(error, "reason", None) or error
-            raise ServerCertificateError(f"--tls-cert: {self._certificate} with --tls-key {self._key} cannot be used: {reason}") from None
-        log_event("certificate_loaded", file=self._certificate, valid_until=f"{until:%Y-%m-%dT%H:%M:%SZ}")
+            raise ServerCertificateError(
+                f"--tls-cert: {self._certificate} with --tls-key {self._key} cannot be used: "
+                f"{reason}"
+            ) from None
+        log_event(
+            "certificate_loaded", file=self._certificate, valid_until=f"{until:%Y-%m-%dT%H:%M:%SZ}"
+        )
         return context
 
 

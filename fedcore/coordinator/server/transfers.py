@@ -1,8 +1,10 @@
 """Uploads and downloads of model weights.
 
-The event loop moves the bytes over the network. Checking and storing them, and reading them from disk, happens in threads, piece by piece.
+The event loop moves the bytes over the network. Checking and storing them, and reading them from
+disk, happens in threads, piece by piece.
 
-An upload with a digest may take several requests (docs/reference/protocol.md, "Resumable uploads"). Between them it holds no slot.
+An upload with a digest may take several requests (docs/reference/protocol.md, "Resumable uploads").
+Between them it holds no slot.
 """
 
 from __future__ import annotations
@@ -56,8 +58,19 @@ _HEARD_SECONDS = 1.0
 _JSON = "application/json"
 _BINARY = "application/octet-stream"
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
-_CODES = {200: "ok", 201: "ok", 204: "ok", 206: "ok", 409: "ok", 422: "ok", 401: "unknown_session", 413: "too_large", 503: "busy"}
-"""Values of the metrics' label ``code`` by HTTP status. A late, duplicate or rejected update is ``ok``: the request was answered."""
+_CODES = {
+    200: "ok",
+    201: "ok",
+    204: "ok",
+    206: "ok",
+    409: "ok",
+    422: "ok",
+    401: "unknown_session",
+    413: "too_large",
+    503: "busy",
+}
+"""Values of the metrics' label ``code`` by HTTP status. A late, duplicate or rejected update is
+``ok``: the request was answered."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +114,7 @@ class TransferEndpoint:
             web.get(weights + STEP_SUFFIX, self._download),
         ]
 
-    # -- uploads ---------------------------------------------------------------------------------------------------------------------------
+    # -- uploads -----------------------------------------------------------------------------------
 
     async def _upload(self, request: web.Request) -> web.StreamResponse:
         """Receive an update, or a part of a resumable one."""
@@ -112,29 +125,49 @@ class TransferEndpoint:
         if status == 204:
             return _offset_response(reply.bytes)
 
-        # The worker may ask for its next task in the same request. That is a long poll, which has no slot and is not timed.
+        # The worker may ask for its next task in the same request. That is a long poll, which has
+        # no slot and is not timed.
         if reply.result == "accepted" and NEXT_HEADER in request.headers:
             next_request = NextRequest.parse(header_text(request, NEXT_HEADER))
-            next_reply = await self._app.next_task(caller.session, next_request, caller.connection.watched)
+            next_reply = await self._app.next_task(
+                caller.session, next_request, caller.connection.watched
+            )
             reply = reply.model_copy(update=vars(next_reply))
         content_type = _BINARY if reply.attached else _JSON
         return await send_response(request, reply.to_body(), content_type, status=status)
 
-    async def _accept_upload(self, request: web.Request, caller: _Caller) -> tuple[int, UploadReply]:
-        """Return the status and the reply. Status 204 means that the upload is incomplete; ``reply.bytes`` is then its offset."""
+    async def _accept_upload(
+        self, request: web.Request, caller: _Caller
+    ) -> tuple[int, UploadReply]:
+        """Return the status and the reply.
+
+        Status 204 means that the upload is incomplete; ``reply.bytes`` is then its offset.
+        """
         body = RequestBody(request)
         round_number = int(request.match_info["round"])
         headers = _upload_headers(request)
-        total_bytes = byte_count(request, LENGTH_HEADER) if request.method == "PATCH" else body.length
+        total_bytes = (
+            byte_count(request, LENGTH_HEADER) if request.method == "PATCH" else body.length
+        )
         end = headers.offset + body.length
         if end > total_bytes:
-            raise HttpError(400, f"this part ends at byte {end}, but {LENGTH_HEADER} is {total_bytes}")
+            raise HttpError(
+                400, f"this part ends at byte {end}, but {LENGTH_HEADER} is {total_bytes}"
+            )
         base = header_text(request, "Fedcore-Base")
         if not base and round_number:  # only initial weights have no base
-            raise HttpError(400, "the header Fedcore-Base is missing: the ID of the global model that the update was trained from")
+            raise HttpError(
+                400,
+                (
+                    "the header Fedcore-Base is missing: the ID of the global model that the "
+                    "update was trained from"
+                ),
+            )
 
         async with self._exclusive_slot(caller):
-            incoming = await self._app.begin_upload(caller.session, round_number, base, total_bytes, headers)
+            incoming = await self._app.begin_upload(
+                caller.session, round_number, base, total_bytes, headers
+            )
             if isinstance(incoming, UploadRefusal):
                 _refuse(incoming)
             sink = _BodySink(incoming, resumable=bool(headers.digest))
@@ -147,7 +180,11 @@ class TransferEndpoint:
 
     @asynccontextmanager
     async def _exclusive_slot(self, caller: _Caller) -> AsyncIterator[None]:
-        """Hold an upload slot. First end any earlier upload from this worker, which has abandoned it or is trying to take two slots."""
+        """Hold an upload slot.
+
+        First end any earlier upload from this worker, which has abandoned it or is trying to take
+        two slots.
+        """
         worker = caller.worker
         older = self._uploading.get(worker)
         if older is not None:
@@ -185,8 +222,8 @@ class TransferEndpoint:
     async def _find_offset(self, request: web.Request) -> web.StreamResponse:
         """Tell a worker where its upload continues.
 
-        After a network failure, the server may still be waiting for the rest of an earlier request. That request is ended first, so that
-        the offset cannot change afterwards.
+        After a network failure, the server may still be waiting for the rest of an earlier request.
+        That request is ended first, so that the offset cannot change afterwards.
         """
         caller = self._identify(request)
         older = self._uploading.pop(caller.worker, None)
@@ -195,10 +232,12 @@ class TransferEndpoint:
         older_ended = self._receiving.get(caller.worker)
         if older_ended is not None:
             await older_ended.wait()
-        offset = self._app.upload_offset(caller.session, int(request.match_info["round"]), request.match_info["digest"])
+        offset = self._app.upload_offset(
+            caller.session, int(request.match_info["round"]), request.match_info["digest"]
+        )
         return _offset_response(offset)
 
-    # -- downloads -------------------------------------------------------------------------------------------------------------------------
+    # -- downloads ---------------------------------------------------------------------------------
 
     async def _download(self, request: web.Request) -> web.StreamResponse:
         """Send a global model, or a byte range of it."""
@@ -206,7 +245,9 @@ class TransferEndpoint:
         version = int(request.match_info["version"])
         with self._counted("get_weights"):
             async with self._downloads.taken(caller.worker):
-                model = await self._app.weights(caller.session, version, step=request.path.endswith(STEP_SUFFIX))
+                model = await self._app.weights(
+                    caller.session, version, step=request.path.endswith(STEP_SUFFIX)
+                )
                 if isinstance(model, UploadRefusal):
                     _refuse(model)
                 try:
@@ -219,14 +260,20 @@ class TransferEndpoint:
                 finally:
                     os.close(descriptor)
 
-    async def _send_model(self, request: web.Request, model: ModelFile, descriptor: int) -> web.StreamResponse:
-        """Send an open file. aiohttp's ``FileResponse`` would not do: it ignores an entity tag in ``If-Range``."""
+    async def _send_model(
+        self, request: web.Request, model: ModelFile, descriptor: int
+    ) -> web.StreamResponse:
+        """Send an open file. aiohttp's ``FileResponse`` would not do: it ignores an entity tag in
+        ``If-Range``.
+        """
         size = os.fstat(descriptor).st_size
         tag = f'"{model.etag}"'
         is_same_file = request.headers.get("If-Range", tag) == tag
         start, stop = _byte_range(request.headers.get("Range", "") if is_same_file else "", size)
 
-        response = web.StreamResponse(headers={"Content-Type": _BINARY, "ETag": tag, "Accept-Ranges": "bytes"})
+        response = web.StreamResponse(
+            headers={"Content-Type": _BINARY, "ETag": tag, "Accept-Ranges": "bytes"}
+        )
         response.content_length = stop - start
         if response.content_length != size:
             response.set_status(206)
@@ -246,7 +293,7 @@ class TransferEndpoint:
         self._app.sent(stop - start)
         return response
 
-    # -- both ------------------------------------------------------------------------------------------------------------------------------
+    # -- both --------------------------------------------------------------------------------------
 
     def _identify(self, request: web.Request) -> _Caller:
         """Return the worker that has sent a request, or raise `HttpError`."""
@@ -254,14 +301,22 @@ class TransferEndpoint:
         worker = self._app.authenticate(session) if session else ""
         if not worker:
             headers = {"WWW-Authenticate": "Bearer"}
-            raise HttpError(401, "send a valid session as Authorization: Bearer", reason="unauthorized", headers=headers)
+            raise HttpError(
+                401,
+                "send a valid session as Authorization: Bearer",
+                reason="unauthorized",
+                headers=headers,
+            )
         connection = connection_of(request)
         connection.authenticate()
         return _Caller(session, worker, connection)
 
     @contextmanager
     def _reporting_liveness(self, caller: _Caller) -> Iterator[None]:
-        """Tell the application once a second that the worker is alive. The minimum rate ends a transfer that stands still."""
+        """Tell the application once a second that the worker is alive.
+
+        The minimum rate ends a transfer that stands still.
+        """
 
         async def report() -> None:
             while True:
@@ -276,14 +331,19 @@ class TransferEndpoint:
 
     @contextmanager
     def _counted(self, method: str) -> Iterator[_CountedStatus]:
-        """Count the response to a request, and its duration. Interruptions, and refusals with a reason, are counted by the server."""
+        """Count the response to a request, and its duration.
+
+        Interruptions, and refusals with a reason, are counted by the server.
+        """
         began = time.monotonic()
         counted = _CountedStatus()
         try:
             yield counted
         except HttpError as refusal:
             if not refusal.reason:
-                self._app.answered(method, _CODES.get(refusal.status, "bad_request"), time.monotonic() - began)
+                self._app.answered(
+                    method, _CODES.get(refusal.status, "bad_request"), time.monotonic() - began
+                )
             raise
         except (BodyInterruptedError, ConnectionError):
             raise
@@ -294,7 +354,10 @@ class TransferEndpoint:
 
 
 class _BodySink:
-    """Passes the body of a request to an upload. A resumable upload computes its own digest; for others, this computes the checksum."""
+    """Passes the body of a request to an upload.
+
+    A resumable upload computes its own digest; for others, this computes the checksum.
+    """
 
     def __init__(self, incoming: IncomingUpload, *, resumable: bool) -> None:
         self.incoming = incoming
@@ -312,7 +375,8 @@ class _BodySink:
         Raises
         ------
         BodyInterruptedError
-            The client has disconnected, or sends too slowly. A resumable upload has kept every byte that arrived.
+            The client has disconnected, or sends too slowly. A resumable upload has kept every byte
+            that arrived.
         BodyRefusedError
             The upload is invalid, or cannot be stored.
         """
@@ -338,7 +402,10 @@ class _BodySink:
 
 
 def _upload_headers(request: web.Request) -> UploadHeaders:
-    """Read the optional headers of an upload. A PATCH resumes one, and has its digest in the path."""
+    """Read the optional headers of an upload.
+
+    A PATCH resumes one, and has its digest in the path.
+    """
     if request.method == "PATCH":
         digest = request.match_info["digest"]
         offset = byte_count(request, OFFSET_HEADER)
@@ -355,7 +422,9 @@ def _upload_headers(request: web.Request) -> UploadHeaders:
 
 
 def _offset_response(offset: int) -> web.Response:
-    return web.Response(status=204, headers={OFFSET_HEADER: str(offset), "Cache-Control": "no-store"})
+    return web.Response(
+        status=204, headers={OFFSET_HEADER: str(offset), "Cache-Control": "no-store"}
+    )
 
 
 def _refuse(refusal: UploadRefusal) -> NoReturn:
@@ -370,7 +439,9 @@ def _refuse(refusal: UploadRefusal) -> NoReturn:
 
 
 def _byte_range(text: str, size: int) -> tuple[int, int]:
-    """Return the start and end of a requested range. As RFC 9110 says, anything but a single byte range means the whole file.
+    """Return the start and end of a requested range.
+
+    As RFC 9110 says, anything but a single byte range means the whole file.
 
     Raises
     ------
@@ -390,5 +461,7 @@ def _byte_range(text: str, size: int) -> tuple[int, int]:
         start = int(first)
         stop = min(int(last) + 1, size)
     if start >= stop:
-        raise HttpError(416, "the range is outside the file", headers={"Content-Range": f"bytes */{size}"})
+        raise HttpError(
+            416, "the range is outside the file", headers={"Content-Range": f"bytes */{size}"}
+        )
     return start, stop

@@ -1,4 +1,7 @@
-"""Handles XML-RPC calls. They are parsed incrementally, so that a call without a valid credential is refused early."""
+"""Handles XML-RPC calls.
+
+They are parsed incrementally, so that a call without a valid credential is refused early.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,13 @@ from fedcore.http_server.strangers import SMALL_BODY_BYTES
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
 from fedcore.protocol.methods import METHODS, RPC_CODES, check_params, method_label
-from fedcore.protocol.xmlrpc import CallParser, Credential, MethodCall, encode_fault, encode_response
+from fedcore.protocol.xmlrpc import (
+    CallParser,
+    Credential,
+    MethodCall,
+    encode_fault,
+    encode_response,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -54,16 +63,22 @@ class RpcEndpoint:
         return [web.post(path, self._serve) for path in (RPC_PATH, HUB_PATH + RPC_PATH, "/")]
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
-        """Read a call and answer it. Every refusal gets a fault as its body, which is all that XML-RPC clients understand."""
+        """Read a call and answer it.
+
+        Every refusal gets a fault as its body, which is all that XML-RPC clients understand.
+        """
         try:
-            # Hold the slots until the response has been sent: a thousand responses with weights would take gigabytes.
+            # Hold the slots until the response has been sent: a thousand responses with weights
+            # would take gigabytes.
             async with AsyncExitStack() as slots:
                 return await self._answer(request, slots)
         except HttpError as refusal:
             if refusal.content_type == _XML:
                 raise
             code = _FAULTS.get(refusal.status, FaultCode.BAD_REQUEST)
-            raise _fault(code, str(refusal), refusal.reason, status=refusal.status, headers=refusal.headers) from None
+            raise _fault(
+                code, str(refusal), refusal.reason, status=refusal.status, headers=refusal.headers
+            ) from None
 
     async def _answer(self, request: web.Request, slots: AsyncExitStack) -> web.StreamResponse:
         began = time.monotonic()
@@ -71,7 +86,9 @@ class RpcEndpoint:
         call = await self._receive(request, slots)
 
         def count(code: str) -> None:
-            self._app.answered(method_label(call.method), code, time.monotonic() - began - poll.seconds)
+            self._app.answered(
+                method_label(call.method), code, time.monotonic() - began - poll.seconds
+            )
 
         try:
             value = await self._execute(request, call, slots, poll)
@@ -96,12 +113,18 @@ class RpcEndpoint:
         connection = connection_of(request)
         body = RequestBody(request)
         if body.length > limits.inline_call_bytes:
-            problem = f"the call has {body.length} bytes, at most {limits.inline_call_bytes} are allowed"
-            raise HttpError(413, f"{problem}; send larger models with PUT /v1/uploads", reason="too_large")
+            problem = (
+                f"the call has {body.length} bytes, at most {limits.inline_call_bytes} are allowed"
+            )
+            raise HttpError(
+                413, f"{problem}; send larger models with PUT /v1/uploads", reason="too_large"
+            )
 
         # 1. A credential in the header can be checked before anything is read.
         bearer = bearer_credential(request)
-        has_credential = bool(bearer) and (bool(self._app.authenticate(bearer)) or self._app.check_token(bearer))
+        has_credential = bool(bearer) and (
+            bool(self._app.authenticate(bearer)) or self._app.check_token(bearer)
+        )
         if bearer and not has_credential and body.length > limits.early_bytes:
             raise _unauthorized(FaultCode.UNKNOWN_SESSION, "unknown session; register again")
 
@@ -120,15 +143,22 @@ class RpcEndpoint:
                     if not has_credential:
                         connection.reserve_memory(body.received)
 
-                # 3. Only a call with weights may be large, and only a few of them are read at a time.
+                # 3. Only a call with weights may be large, and only a few of them are read at a
+                #    time.
                 if needs_slot and parser.method:
                     if parser.method != _SUBMIT:
-                        raise HttpError(413, f"the call has {body.length} bytes; only {_SUBMIT} may be that long", reason="too_large")
+                        raise HttpError(
+                            413,
+                            f"the call has {body.length} bytes; only {_SUBMIT} may be that long",
+                            reason="too_large",
+                        )
                     if has_credential:
                         connection.authenticate()
                         credential = parser.credential()
                         session = bearer if credential is None else credential.secret
-                        await slots.enter_async_context(self._submits.taken(self._app.authenticate(session)))
+                        await slots.enter_async_context(
+                            self._submits.taken(self._app.authenticate(session))
+                        )
                         needs_slot = False
             return parser.close()
         except InvalidXmlError as error:
@@ -136,12 +166,17 @@ class RpcEndpoint:
             raise _fault(FaultCode.BAD_REQUEST, error.reason, "bad_xml", status=status) from None
 
     def _check_early(self, credential: Credential | None, body: RequestBody) -> bool:
-        """Return whether the credential has arrived and is valid. Raise if it is invalid, or if too much was read without one."""
+        """Return whether the credential has arrived and is valid.
+
+        Raise if it is invalid, or if too much was read without one.
+        """
         early_bytes = self._limits.early_bytes
         is_long = body.length > early_bytes
         if credential is None:
             if is_long and body.received >= early_bytes:
-                raise _unauthorized(FaultCode.UNAUTHORIZED, f"no credential within the first {early_bytes} bytes")
+                raise _unauthorized(
+                    FaultCode.UNAUTHORIZED, f"no credential within the first {early_bytes} bytes"
+                )
             return False
         if credential.method == _REGISTER:
             if self._app.check_token(credential.secret):
@@ -151,9 +186,12 @@ class RpcEndpoint:
             return True
         if is_long:
             raise _unauthorized(FaultCode.UNKNOWN_SESSION, "unknown session; register again")
-        return False  # a short call is read completely, so that the application can give a better reason
+        # A short call is read completely, so that the application can give a better reason.
+        return False
 
-    async def _execute(self, request: web.Request, call: MethodCall, slots: AsyncExitStack, poll: _LongPoll) -> Any:
+    async def _execute(
+        self, request: web.Request, call: MethodCall, slots: AsyncExitStack, poll: _LongPoll
+    ) -> Any:
         """Return the value of a call, or raise `RpcFaultError` or `HttpError`."""
         if call.method.startswith("system."):
             return _introspect(call)
@@ -164,15 +202,26 @@ class RpcEndpoint:
         if call.method == "fedcore.weights":
             await slots.enter_async_context(self._answers.taken(self._app.authenticate(params[0])))
         is_poll = call.method in _LONG_POLLS or (call.method == _SUBMIT and "next" in params[2])
-        value = await self._app.rpc(call.method, params, poll.waiting if is_poll else connection.watched)
+        value = await self._app.rpc(
+            call.method, params, poll.waiting if is_poll else connection.watched
+        )
         if call.method in _SITE_CALLS:
             connection.authenticate()
         return value
 
-    def _with_credential(self, call: MethodCall, bearer: str, connection: ClientConnection) -> list[Any]:
-        """Return the parameters as `Application.rpc` expects them. If their credential is valid, authenticate the connection."""
+    def _with_credential(
+        self, call: MethodCall, bearer: str, connection: ClientConnection
+    ) -> list[Any]:
+        """Return the parameters as `Application.rpc` expects them.
+
+        If their credential is valid, authenticate the connection.
+        """
         if call.method not in METHODS:
-            raise _fault(FaultCode.BAD_REQUEST, f"unknown method {call.method!r}; see system.listMethods", "unknown_method")
+            raise _fault(
+                FaultCode.BAD_REQUEST,
+                f"unknown method {call.method!r}; see system.listMethods",
+                "unknown_method",
+            )
         params = call.params
         if call.method in _WITHOUT_SESSION:
             return params
@@ -211,9 +260,23 @@ class _LongPoll:
             self.seconds += time.monotonic() - since
 
 
-def _fault(code: FaultCode, message: str, reason: str, *, status: int = 200, headers: dict[str, str] | None = None) -> HttpError:
+def _fault(
+    code: FaultCode,
+    message: str,
+    reason: str,
+    *,
+    status: int = 200,
+    headers: dict[str, str] | None = None,
+) -> HttpError:
     """Return a refusal whose body is an XML-RPC fault."""
-    return HttpError(status, message, reason=reason, body=encode_fault(code, message), content_type=_XML, headers=headers)
+    return HttpError(
+        status,
+        message,
+        reason=reason,
+        body=encode_fault(code, message),
+        content_type=_XML,
+        headers=headers,
+    )
 
 
 def _unauthorized(code: FaultCode, message: str) -> HttpError:

@@ -1,7 +1,8 @@
 """Keeps a run in object storage (``spec.coordinator.checkpoint.url``).
 
-Workers learn of a new global model, a masked sum or the end of the job only after it has been committed to the bucket, together with all
-events and privacy charges so far. If a commit fails, the coordinator exits without ending the job, as if it had crashed just before.
+Workers learn of a new global model, a masked sum or the end of the job only after it has been
+committed to the bucket, together with all events and privacy charges so far. If a commit fails, the
+coordinator exits without ending the job, as if it had crashed just before.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ if TYPE_CHECKING:
     from fedcore.runs.directory import RunMismatchError
 
 EVENTS_SECONDS = 30.0
-"""Interval at which events are committed between checkpoints. These commits are also how an idle coordinator learns that another one has
-taken over.
+"""Interval at which events are committed between checkpoints. These commits are also how an idle
+coordinator learns that another one has taken over.
 """
 
 
@@ -44,7 +45,8 @@ class BucketStorage(RunStorage):
     """A run in a bucket, with the run directory as its working copy. Needs a running event loop."""
 
     def __init__(self, url: str, options: CoordinatorOptions, given: JobInput) -> None:
-        # The termination message tells the supervisor that the job has ended, so it is held back until the results are in the bucket.
+        # The termination message tells the supervisor that the job has ended, so it is held back
+        # until the results are in the bucket.
         self._held_back = options.run_dir / ".termination.json"
         super().__init__(options.run_dir, options.termination_file and self._held_back)
         self._supervisor_file, self._given = options.termination_file, given
@@ -68,7 +70,12 @@ class BucketStorage(RunStorage):
             self.earlier_continuations = manifest.earlier_continuations
         elif uid and manifest.run_id:  # creating the job again is a request to continue its run
             self.earlier_continuations = count_continuations(self._run_dir) + 1
-        log_event("bucket_opened", url=self._copy.bucket.url, epoch=manifest.epoch, restored=bool(manifest.run_id))
+        log_event(
+            "bucket_opened",
+            url=self._copy.bucket.url,
+            epoch=manifest.epoch,
+            restored=bool(manifest.run_id),
+        )
 
     def describe(self, error: RunMismatchError) -> str:
         """Return the message with the bucket's URL."""
@@ -90,12 +97,16 @@ class BucketStorage(RunStorage):
     def commit_end(self) -> asyncio.Future[None]:
         """Commit the whole run directory, and then publish the results."""
         if self._copy.damaged and not (self._started or self._copy.manifest.published):
-            raise BucketError(f"{self._copy.damaged[0]} is missing or damaged, so the results cannot be written; restore it from a backup")
+            raise BucketError(
+                f"{self._copy.damaged[0]} is missing or damaged, so the results cannot be "
+                "written; restore it from a backup"
+            )
         committed: asyncio.Future[None] = self._loop.create_future()
 
         async def end() -> None:
             with suppress(BucketError):  # `watch` reports the failure
-                if self._started or not self._copy.manifest.published:  # nothing to commit if this process only repeats an earlier end
+                # Nothing to commit if this process only repeats an earlier end.
+                if self._started or not self._copy.manifest.published:
                     await asyncio.to_thread(self._commit_all)
                 committed.set_result(None)
                 await asyncio.to_thread(self._publish)
@@ -121,7 +132,9 @@ class BucketStorage(RunStorage):
         self._copy.bucket.stop_retrying()
 
     def close(self) -> None:
-        """Commit the last events of an interrupted run, and raise the error of a commit that has failed."""
+        """Commit the last events of an interrupted run, and raise the error of a commit that has
+        failed.
+        """
         if self._started and self._ending is None:
             self._commit_events()
         self._copy.close()
@@ -130,10 +143,19 @@ class BucketStorage(RunStorage):
 
     def _commit_all(self) -> None:
         with self._committing():
-            self._copy.commit(STORED, uid=self._given.uid, code=self._code, earlier_continuations=self.earlier_continuations)
+            self._copy.commit(
+                STORED,
+                uid=self._given.uid,
+                code=self._code,
+                earlier_continuations=self.earlier_continuations,
+            )
 
     def _commit_events(self) -> None:
-        """Commit the logs. Nothing depends on this commit, so an outage is only logged: it may be over before the next checkpoint."""
+        """Commit the logs.
+
+        Nothing depends on this commit, so an outage is only logged: it may be over before the next
+        checkpoint.
+        """
         with suppress(BucketError), self._committing():
             try:
                 self._copy.commit(())
@@ -146,7 +168,9 @@ class BucketStorage(RunStorage):
                 self._copy.publish()
         if self._supervisor_file is not None:
             try:
-                message = json.loads(self._held_back.read_bytes()) | {"artifact": f"{self._copy.bucket.url}/{MODEL}"}
+                message = json.loads(self._held_back.read_bytes()) | {
+                    "artifact": f"{self._copy.bucket.url}/{MODEL}"
+                }
                 self._supervisor_file.write_text(json.dumps(message), encoding="utf-8")
                 self._held_back.unlink()
             except (OSError, ValueError) as error:
@@ -154,14 +178,19 @@ class BucketStorage(RunStorage):
 
     @contextmanager
     def _committing(self) -> Iterator[None]:
-        """Guard a commit: if it fails, wake `watch`, and refuse all later commits. This is safe to use from any thread."""
+        """Guard a commit: if it fails, wake `watch`, and refuse all later commits.
+
+        This is safe to use from any thread.
+        """
         if self._error is not None:
             raise self._error
         try:
             try:
                 yield
             except OSError as error:
-                raise BucketUnavailableError(f"{self._run_dir} cannot mirror {self._copy.bucket.url}: {error}") from error
+                raise BucketUnavailableError(
+                    f"{self._run_dir} cannot mirror {self._copy.bucket.url}: {error}"
+                ) from error
         except BucketError as error:
             self._error = error
             self._loop.call_soon_threadsafe(self._failed.set)
@@ -169,12 +198,22 @@ class BucketStorage(RunStorage):
 
 
 class _CommittedCheckpoints(CheckpointStore):
-    def __init__(self, folder: Path, keep: int, copy: WorkingCopy, committing: Callable[[], AbstractContextManager[None]]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        keep: int,
+        copy: WorkingCopy,
+        committing: Callable[[], AbstractContextManager[None]],
+    ) -> None:
         super().__init__(folder, keep)
         self._copy, self._committing = copy, committing
 
     def create(
-        self, version: int, write_body: WriteBody, state: Mapping[str, Any], sync_also: Sequence[Callable[[], None]] = ()
+        self,
+        version: int,
+        write_body: WriteBody,
+        state: Mapping[str, Any],
+        sync_also: Sequence[Callable[[], None]] = (),
     ) -> StoredVersion:
         """Write a version, upload its weights meanwhile, and commit it."""
         upload = self._copy.begin_upload()
@@ -194,7 +233,12 @@ class _CommittedCheckpoints(CheckpointStore):
 
 
 class _CommittedSums(HeldSums):
-    def __init__(self, folder: Path, copy: WorkingCopy, committing: Callable[[], AbstractContextManager[None]]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        copy: WorkingCopy,
+        committing: Callable[[], AbstractContextManager[None]],
+    ) -> None:
         super().__init__(folder)
         self._copy, self._committing = copy, committing
 

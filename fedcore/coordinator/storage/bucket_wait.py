@@ -1,6 +1,7 @@
 """Wait for the bucket when a coordinator starts on a cluster, and tell the operator meanwhile.
 
-A coordinator listens only after it has restored its run. Without this, one whose bucket is blocked would be silent for minutes.
+A coordinator listens only after it has restored its run. Without this, one whose bucket is blocked
+would be silent for minutes.
 """
 
 from __future__ import annotations
@@ -37,7 +38,9 @@ async def wait_for_bucket(url: str, options: CoordinatorOptions, given: JobInput
     async def progress(_request: web.Request) -> web.Response:
         return web.json_response(text=report)
 
-    server = HttpServer(options.metrics_host, options.metrics_port, [web.get("/progress", progress)])
+    server = HttpServer(
+        options.metrics_host, options.metrics_port, [web.get("/progress", progress)]
+    )
     bucket = Bucket(url, options.bucket_retry_seconds)
     await server.start()
     try:
@@ -46,7 +49,9 @@ async def wait_for_bucket(url: str, options: CoordinatorOptions, given: JobInput
         bucket.stop_retrying()
         await server.close()
     if problem:
-        raise BucketUnavailableError(f"{problem}; check that a network policy lets the coordinator reach the store")
+        raise BucketUnavailableError(
+            f"{problem}; check that a network policy lets the coordinator reach the store"
+        )
 
 
 def _contact(bucket: Bucket) -> str:

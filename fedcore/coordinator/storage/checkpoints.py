@@ -1,15 +1,20 @@
-"""Checkpoints of the global model: ``versions/000007.safetensors``, with the state of the job beside it in ``000007.json``.
+"""Checkpoints of the global model: ``versions/000007.safetensors``, with the state of the job
+beside it in ``000007.json``.
 
-An aggregation algorithm with state, such as a server optimizer, has a third file, ``000007.optimizer``.
+An aggregation algorithm with state, such as a server optimizer, has a third file,
+``000007.optimizer``.
 
-All files of a version are written under temporary names and synced, then renamed, the JSON file last. So a JSON file always belongs to a
-complete version; what a crash leaves behind is removed at the next start. Each file has a checksum, and damaged versions are moved to
-``versions/damaged/``. If there are versions but none is readable, or one has another format, nothing is changed and the coordinator does
-not start.
+All files of a version are written under temporary names and synced, then renamed, the JSON file
+last. So a JSON file always belongs to a complete version; what a crash leaves behind is removed at
+the next start. Each file has a checksum, and damaged versions are moved to ``versions/damaged/``.
+If there are versions but none is readable, or one has another format, nothing is changed and the
+coordinator does not start.
 
-The newest version is replaced if the job's code has changed. If a crash interrupts those renames, the next start completes them.
+The newest version is replaced if the job's code has changed. If a crash interrupts those renames,
+the next start completes them.
 
-A version that the state lists as ``retained``, such as the best one, gets a hard link in ``versions/retained/``, so it survives pruning.
+A version that the state lists as ``retained``, such as the best one, gets a hard link in
+``versions/retained/``, so it survives pruning.
 """
 
 from __future__ import annotations
@@ -44,7 +49,8 @@ if TYPE_CHECKING:
 
 
 WriteBody: TypeAlias = "Callable[[Write, Write], Checked]"
-"""A function that takes two writers, one for the model and one for the algorithm's state, if any. It returns the model's checked layout."""
+"""A function that takes two writers, one for the model and one for the algorithm's state, if any.
+It returns the model's checked layout."""
 
 _SCHEMA = 3
 """Version of the format. A checkpoint of any other is refused."""
@@ -82,7 +88,9 @@ class Damage(NamedTuple):
 
 
 class CheckpointStore:
-    """The checkpoint directory. Only one thread may write; files are never modified and can be read at any time.
+    """The checkpoint directory.
+
+    Only one thread may write; files are never modified and can be read at any time.
 
     Parameters
     ----------
@@ -99,7 +107,8 @@ class CheckpointStore:
         self._retained: set[int] = set()
         """The versions that the newest checkpoint retains."""
         self._checksums: dict[str, str] = {}
-        """Checksums of the newest checkpoint's weights and of the versions that it retains, by version."""
+        """Checksums of the newest checkpoint's weights and of the versions that it retains, by
+        version."""
         self._newest = -1
         self.damage: list[Damage] = []
         """The damaged versions that `newest` has found."""
@@ -116,18 +125,25 @@ class CheckpointStore:
         return self._folder / f"{version:06d}.safetensors"
 
     def find(self, version: int) -> Path:
-        """Return the path from which to read a version's weights. For a retained version, that is its link in ``retained/``."""
+        """Return the path from which to read a version's weights.
+
+        For a retained version, that is its link in ``retained/``.
+        """
         return self._retained_path(version) if version in self._retained else self.path(version)
 
     def _retained_path(self, version: int) -> Path:
         return self._folder / RETAINED / self.path(version).name
 
     def step_path(self, version: int) -> Path:
-        """Return the path of a version's delta (``transport.download``). It is not synced, and is removed with the version."""
+        """Return the path of a version's delta (``transport.download``).
+
+        It is not synced, and is removed with the version.
+        """
         return self.path(version).with_suffix(".step")
 
     def newest(self) -> StoredVersion | None:
-        """Return the latest intact checkpoint, and remove incomplete ones; None if no version was ever completed.
+        """Return the latest intact checkpoint, and remove incomplete ones; None if no version was
+        ever completed.
 
         Damaged files are listed in `damage`. Report that, and call `set_aside` before `create`.
 
@@ -136,7 +152,10 @@ class CheckpointStore:
         StartupError
             No version is readable, or one has another format. All files are kept.
         """
-        numbers = sorted((int(path.stem) for path in self._folder.glob("*.json") if path.stem.isdigit()), reverse=True)
+        numbers = sorted(
+            (int(path.stem) for path in self._folder.glob("*.json") if path.stem.isdigit()),
+            reverse=True,
+        )
         for number in numbers:
             _check_schema(self.path(number).with_suffix(".json"))
         for number in numbers:
@@ -154,8 +173,9 @@ class CheckpointStore:
             self.damage.append(Damage(number, stored))
         if self.damage:
             raise StartupError(
-                f"no checkpoint is readable; the newest: {self.damage[0].problem}. Nothing was deleted. "
-                "Restore the files from a backup, or use another run directory to start from round 1"
+                f"no checkpoint is readable; the newest: {self.damage[0].problem}. Nothing was "
+                "deleted. Restore the files from a backup, or use another run directory to start "
+                "from round 1"
             )
         self._clean_up(-1)
         return None
@@ -170,11 +190,14 @@ class CheckpointStore:
                 self.damage.append(Damage(int(number), str(error)))
 
     def set_aside(self) -> None:
-        """Move the files of damaged versions to a folder of their own, where they can be examined."""
+        """Move the files of damaged versions to a folder of their own, where they can
+        be examined.
+        """
         for number, _ in self.damage:
             (self._folder / _DAMAGED).mkdir(exist_ok=True)
             self._checksums.pop(str(number), None)
-            paths = sorted(self._folder.glob(f"{number:06d}.*"), key=lambda path: path.suffix)  # the JSON file first
+            # The JSON file first.
+            paths = sorted(self._folder.glob(f"{number:06d}.*"), key=lambda path: path.suffix)
             for path in (*paths, *([] if number > self._newest else [self._retained_path(number)])):
                 with suppress(FileNotFoundError):
                     path.replace(self._folder / _DAMAGED / path.name)
@@ -183,7 +206,11 @@ class CheckpointStore:
         self._clean_up(self._newest)
 
     def create(
-        self, version: int, write_body: WriteBody, state: Mapping[str, Any], sync_also: Sequence[Callable[[], None]] = ()
+        self,
+        version: int,
+        write_body: WriteBody,
+        state: Mapping[str, Any],
+        sync_also: Sequence[Callable[[], None]] = (),
     ) -> StoredVersion:
         """Write a version and sync it to disk, then remove the versions that are no longer kept.
 
@@ -196,7 +223,8 @@ class CheckpointStore:
         state : mapping
             State of the job, for the JSON file; ``base`` and ``size_bytes`` are added.
         sync_also : sequence of callable
-            Functions that sync other files that must be on disk before this version is committed. They run in parallel with its syncs.
+            Functions that sync other files that must be on disk before this version is committed.
+            They run in parallel with its syncs.
 
         Raises
         ------
@@ -210,18 +238,25 @@ class CheckpointStore:
             raise
 
     def _create(
-        self, version: int, write_body: WriteBody, state: Mapping[str, Any], sync_also: Sequence[Callable[[], None]]
+        self,
+        version: int,
+        write_body: WriteBody,
+        state: Mapping[str, Any],
+        sync_also: Sequence[Callable[[], None]],
     ) -> StoredVersion:
         path = self.path(version)
         retained = set(state.get("retained", ()))
-        if self._retained_path(version).exists():  # it is a link to the version that this one replaces
+        # It is a link to the version that this one replaces.
+        if self._retained_path(version).exists():
             self._retained_path(version).unlink()
         for number in retained - {version}:
             if not self._retained_path(number).exists() and self.path(number).exists():
                 (self._folder / RETAINED).mkdir(exist_ok=True)
                 link_or_copy(self.path(number), self._retained_path(number))
                 sync_also = [*sync_also, partial(sync_directory, self._folder / RETAINED)]
-        part, state_part, optimizer_part = (path.with_suffix(f"{suffix}.tmp") for suffix in (".safetensors", ".json", ".optimizer"))
+        part, state_part, optimizer_part = (
+            path.with_suffix(f"{suffix}.tmp") for suffix in (".safetensors", ".json", ".optimizer")
+        )
         with ExitStack() as files:
             weights = _SyncedFile(files.enter_context(part.open("wb", buffering=0)), self._syncing)
             state_file = files.enter_context(state_part.open("wb", buffering=0))
@@ -229,7 +264,12 @@ class CheckpointStore:
 
             def write_optimizer(piece: memoryview) -> None:
                 if len(written) == 1:
-                    written.append(_SyncedFile(files.enter_context(optimizer_part.open("wb+", buffering=0)), self._syncing))
+                    written.append(
+                        _SyncedFile(
+                            files.enter_context(optimizer_part.open("wb+", buffering=0)),
+                            self._syncing,
+                        )
+                    )
                 written[1].write(piece)
 
             try:
@@ -241,21 +281,40 @@ class CheckpointStore:
                 raise
             for file in written:
                 file.wait()
-            checksums = {number: checksum for number, checksum in self._checksums.items() if int(number) in retained}
-            full = {**state, "schema": _SCHEMA, "base": weights.digest.hexdigest(), "size_bytes": weights.size_bytes}
+            checksums = {
+                number: checksum
+                for number, checksum in self._checksums.items()
+                if int(number) in retained
+            }
+            full = {
+                **state,
+                "schema": _SCHEMA,
+                "base": weights.digest.hexdigest(),
+                "size_bytes": weights.size_bytes,
+            }
             full |= {"fedcore": build_version(), "retained_bases": checksums}
             optimizer = None
             for file in written[1:]:
                 full["optimizer"] = file.digest.hexdigest()
                 optimizer = _check_state(file.descriptor, is_strategy=NOTES in state)
             _write_all(state_file.fileno(), memoryview(dump_checked(full)))
-            self._sync(*(partial(sync_file, fd) for fd in (*(file.descriptor for file in written), state_file.fileno())), *sync_also)
+            self._sync(
+                *(
+                    partial(sync_file, fd)
+                    for fd in (*(file.descriptor for file in written), state_file.fileno())
+                ),
+                *sync_also,
+            )
         self._rename_parts(version)
         self._prune(version)
-        if retained != self._retained:  # keep the previous checkpoint's retained versions too, in case a restart has to fall back to it
+        # Keep the previous checkpoint's retained versions too, in case a restart has to fall back
+        # to it.
+        if retained != self._retained:
             self._remove_retained(lambda number: number not in retained | self._retained)
         self._retained, self._checksums = retained, checksums | {str(version): full["base"]}
-        return StoredVersion(version, path, full["base"], weights.size_bytes, checked, full, optimizer)
+        return StoredVersion(
+            version, path, full["base"], weights.size_bytes, checked, full, optimizer
+        )
 
     def _rename_parts(self, version: int) -> None:
         path = self.path(version)
@@ -265,8 +324,13 @@ class CheckpointStore:
         self._sync_folder()
 
     def _is_half_renamed(self, version: int) -> bool:
-        """Return whether the weights of an existing version have been replaced, but not yet its JSON file."""
-        exists = [self.path(version).with_suffix(suffix).exists() for suffix in (".json", ".json.tmp", ".safetensors.tmp")]
+        """Return whether the weights of an existing version have been replaced, but not yet its
+        JSON file.
+        """
+        exists = [
+            self.path(version).with_suffix(suffix).exists()
+            for suffix in (".json", ".json.tmp", ".safetensors.tmp")
+        ]
         return exists == [True, True, False]
 
     def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any]) -> StoredVersion:
@@ -296,15 +360,23 @@ class CheckpointStore:
             if (size_bytes := path.stat().st_size) != state["size_bytes"]:
                 return f"{path} has {size_bytes} bytes instead of {state['size_bytes']}"
             checked = _load_file(path, state["base"])
-            optimizer = _load_file(path.with_suffix(".optimizer"), state["optimizer"]) if "optimizer" in state else None
+            optimizer = (
+                _load_file(path.with_suffix(".optimizer"), state["optimizer"])
+                if "optimizer" in state
+                else None
+            )
         except FileNotFoundError as error:
             return f"{error.filename} is missing"
         except ValueError as error:
             return str(error)
-        return StoredVersion(number, path, state["base"], state["size_bytes"], checked, state, optimizer)
+        return StoredVersion(
+            number, path, state["base"], state["size_bytes"], checked, state, optimizer
+        )
 
     def _remove_unfinished(self, version: int) -> None:
-        """Delete a partly written version, so that the job's last events and its summary fit even on a full disk."""
+        """Delete a partly written version, so that the job's last events and its summary fit even
+        on a full disk.
+        """
         if self._is_half_renamed(version):
             return
         name = f"{version:06d}"
@@ -328,7 +400,11 @@ class CheckpointStore:
     def _prune(self, newest: int) -> None:
         # JSON files first, so that a crash in between leaves none without its weights.
         names = [name.partition(".") for name in os.listdir(self._folder)]  # noqa: PTH208 - paths take several times as long
-        for kind, number in sorted((kind, number) for number, _, kind in names if number.isdigit() and int(number) <= newest - self._keep):
+        for kind, number in sorted(
+            (kind, number)
+            for number, _, kind in names
+            if number.isdigit() and int(number) <= newest - self._keep
+        ):
             if kind and "." not in kind:
                 (self._folder / f"{number}.{kind}").unlink()
 
@@ -347,7 +423,9 @@ class CheckpointStore:
 
 
 class _SyncedFile:
-    """A file that is synced to disk while it is being written, so that little is left to wait for at the end."""
+    """A file that is synced to disk while it is being written, so that little is left to wait for
+    at the end.
+    """
 
     def __init__(self, file: io.FileIO, syncing: ThreadPoolExecutor) -> None:
         self.descriptor = file.fileno()
@@ -372,7 +450,8 @@ class _SyncedFile:
         Raises
         ------
         OSError
-            One has failed. The system reports that only once: a later fsync may succeed although data is lost.
+            One has failed. The system reports that only once: a later fsync may succeed although
+            data is lost.
         """
         pending, self._pending = self._pending, []
         wait_all(pending)
@@ -393,9 +472,10 @@ def _check_schema(state_path: Path) -> None:
         return  # damaged: an earlier version may still be readable
     if state["schema"] != _SCHEMA:
         raise StartupError(
-            f"{state_path} was written by FedCore {state['fedcore']} (checkpoint schema {state['schema']}); "
-            f"this one ({build_version()}) reads schema {_SCHEMA}. "
-            "Nothing was deleted. Resume the run with the former, or use another run directory to start from round 1"
+            f"{state_path} was written by FedCore {state['fedcore']} (checkpoint schema "
+            f"{state['schema']}); this one ({build_version()}) reads schema {_SCHEMA}. Nothing "
+            "was deleted. Resume the run with the former, or use another run directory to start "
+            "from round 1"
         )
 
 
@@ -404,23 +484,31 @@ def _load_file(path: Path, checksum: str) -> Checked:
     if checksum_file(path) != checksum:
         raise ValueError(f"{path} does not match its checksum")
     with path.open("rb") as file:
-        return _check(file.fileno(), f"{path} is not valid", any_values=True)  # they were checked when they arrived
+        # They were checked when they arrived.
+        return _check(file.fileno(), f"{path} is not valid", any_values=True)
 
 
 def _check(descriptor: int, problem: str, *, any_values: bool = False) -> Checked:
     size = os.fstat(descriptor).st_size
-    checked = check_file(lambda offset, buffer: os.preadv(descriptor, [buffer], offset), size, any_values=any_values)
+    checked = check_file(
+        lambda offset, buffer: os.preadv(descriptor, [buffer], offset), size, any_values=any_values
+    )
     if isinstance(checked, Rejected):
         raise ValueError(f"{problem}: {checked.reason}: {checked.detail}")  # noqa: TRY004 - the content is wrong, not a type
     return checked
 
 
 def _check_state(descriptor: int, *, is_strategy: bool) -> Checked:
-    """Check the state of an optimizer. That of a strategy may have any values, and is never summed, so only its header is read."""
+    """Check the state of an optimizer.
+
+    That of a strategy may have any values, and is never summed, so only its header is read.
+    """
     problem = "the aggregation algorithm wrote an invalid state"
     if not is_strategy:
         return _check(descriptor, problem)
-    layout = Layout.from_header(os.pread(descriptor, header_size(os.pread(descriptor, PREFIX_BYTES, 0)), 0))
+    layout = Layout.from_header(
+        os.pread(descriptor, header_size(os.pread(descriptor, PREFIX_BYTES, 0)), 0)
+    )
     if layout.file_bytes != os.fstat(descriptor).st_size:
         raise ValueError(f"{problem}: its length does not match its header")
     return Checked(layout, ())

@@ -1,6 +1,8 @@
-"""The current round's masked sum on disk: ``words`` holds the sum of each group in upload format, and ``state.json`` the engine's state.
+"""The current round's masked sum on disk: ``words`` holds the sum of each group in upload format,
+and ``state.json`` the engine's state.
 
-Members unmask at most one sum per round. Once any of them may have agreed, a restarted coordinator must continue with the same sum.
+Members unmask at most one sum per round. Once any of them may have agreed, a restarted coordinator
+must continue with the same sum.
 """
 
 from __future__ import annotations
@@ -38,7 +40,8 @@ class HeldSums:
         """Replace the stored sum. The state is written last, which makes the sum valid."""
         self._state.unlink(missing_ok=True)
         digest = xxhash.xxh3_128()
-        with self.words.open("r+b" if self.words.exists() else "wb") as file:  # reusing the blocks is faster
+        # Reusing the blocks is faster.
+        with self.words.open("r+b" if self.words.exists() else "wb") as file:
             for piece in pieces:
                 digest.update(piece)
                 file.write(piece)
@@ -48,7 +51,8 @@ class HeldSums:
         sync_directory(self._state.parent)
 
     def read(self, round_number: int, rollbacks: int = 0) -> HeldSum | None:
-        """Return the stored sum of this round, or None if there is none, or if it predates the last rollback or has another format.
+        """Return the stored sum of this round, or None if there is none, or if it predates the last
+        rollback or has another format.
 
         Raises
         ------
@@ -59,7 +63,11 @@ class HeldSums:
             return None
         try:
             fields = load_checked(self._state.read_bytes())
-            if (fields["format"], fields["round"]["number"], fields.get("rollbacks", 0)) != (SUM_FORMAT, round_number, rollbacks):
+            if (fields["format"], fields["round"]["number"], fields.get("rollbacks", 0)) != (
+                SUM_FORMAT,
+                round_number,
+                rollbacks,
+            ):
                 return None
             if fields["words"] == checksum_file(self.words):
                 return HeldSum.model_validate_json(json.dumps(fields))

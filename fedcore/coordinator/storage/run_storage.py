@@ -1,4 +1,7 @@
-"""Where a coordinator keeps its run. By default that is the run directory alone; see `fedcore.coordinator.storage.bucket_storage`."""
+"""Where a coordinator keeps its run.
+
+By default that is the run directory alone; see `fedcore.coordinator.storage.bucket_storage`.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ class RunStorage:
     termination_file : Path or None
         Where to write the termination message of a run that has ended.
     earlier_continuations : int
-        How many times earlier supervisors continued the run. The current supervisor's count is added to this.
+        How many times earlier supervisors continued the run. The current supervisor's count is
+        added to this.
     """
 
     def __init__(self, run_dir: Path, termination_file: Path | None) -> None:
@@ -35,7 +39,9 @@ class RunStorage:
         """Bring the run directory up to date, before anything reads it."""
 
     def describe(self, error: RunMismatchError) -> str:
-        """Return the message of an error about the run directory, with the location that the user knows."""
+        """Return the message of an error about the run directory, with the location that the user
+        knows.
+        """
         return str(error)
 
     def checkpoints(self, keep: int) -> CheckpointStore:
@@ -50,7 +56,10 @@ class RunStorage:
         """Make the changes from startup durable, before any worker is served."""
 
     def commit_end(self) -> asyncio.Future[None] | None:
-        """Start making the end of the run durable. Return None if it already is, or else a future, which never resolves on failure."""
+        """Start making the end of the run durable.
+
+        Return None if it already is, or else a future, which never resolves on failure.
+        """
         return None
 
     async def watch(self) -> None:
@@ -58,10 +67,16 @@ class RunStorage:
         await asyncio.Event().wait()
 
     async def wait_for_results(self) -> None:
-        """Wait until the results of a run that has ended are stored, and its termination message is written."""
+        """Wait until the results of a run that has ended are stored, and its termination message is
+        written.
+        """
 
     def interrupt(self) -> None:
         """Stop waiting for a store that does not answer, because the process is about to exit."""
 
     def close(self) -> None:
-        """Store the last events. Call this after the last write to the run directory. If `watch` has returned, raise the cause."""
+        """Store the last events.
+
+        Call this after the last write to the run directory. If `watch` has returned, raise the
+        cause.
+        """

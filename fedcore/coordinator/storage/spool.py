@@ -1,7 +1,8 @@
-"""Hold updates from arrival to aggregation: in memory up to a fixed budget, and beyond that in one file each.
+"""Hold updates from arrival to aggregation: in memory up to a fixed budget, and beyond that in one
+file each.
 
-Memory and files are reused, because creating and deleting one per upload costs as much as the rest of the round. Uploads are never
-synced to disk: after a crash the round collects its updates again.
+Memory and files are reused, because creating and deleting one per upload costs as much as the rest
+of the round. Uploads are never synced to disk: after a crash the round collects its updates again.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ if TYPE_CHECKING:
 
 
 MEMORY_BYTES = 32 * 2**20
-"""Memory for all bodies together: half of the 64 MB that the coordinator may use in addition to the model."""
+"""Memory for all bodies together: half of the 64 MB that the coordinator may use in addition to the
+model."""
 
 
 @dataclass(slots=True)
@@ -38,7 +40,8 @@ class SpoolFile:
 
     descriptor: int
     position: int = 0
-    """Length of the body so far. The file may be longer, because it is not truncated for the next body."""
+    """Length of the body so far. The file may be longer, because it is not truncated for the next
+    body."""
 
     @property
     def memory(self) -> None:
@@ -166,7 +169,8 @@ class IncomingUpload:
         self.problem: Rejected | OSError | None = None
         self._decoder = None if base is None else codec.decoder(base)
         if base is not None and self._decoder is not None and size_bytes == codec.size(base.layout):
-            size_bytes = base.layout.file_bytes  # that of the decoded file, which is what is validated
+            # That of the decoded file, which is what is validated.
+            size_bytes = base.layout.file_bytes
         self._validator = codec.validator(base, size_bytes, max_norm, any_length=any_length)
 
     def write(self, piece: memoryview) -> None:
@@ -217,7 +221,9 @@ class Upload:
 
 
 class Spool:
-    """Memory and files for uploads. Use it in the event loop's thread; what it returns may be filled and read in others.
+    """Memory and files for uploads.
+
+    Use it in the event loop's thread; what it returns may be filled and read in others.
 
     Parameters
     ----------
@@ -249,12 +255,15 @@ class Spool:
         return self._take_memory(size_bytes) or self._take_file()
 
     def _take_memory(self, size_bytes: int) -> SpoolMemory | None:
-        fitting = min((capacity for capacity in self._free_memory if capacity >= size_bytes), default=None)
+        fitting = min(
+            (capacity for capacity in self._free_memory if capacity >= size_bytes), default=None
+        )
         if fitting is not None:
             memory = self._pop_memory(fitting)
             memory.position = 0
             return memory
-        while size_bytes > self._memory_left and self._free_memory:  # the free memory is too small: release it
+        # The free memory is too small: release it.
+        while size_bytes > self._memory_left and self._free_memory:
             self._memory_left += self._pop_memory(next(iter(self._free_memory))).capacity
         if size_bytes > self._memory_left:
             return None
@@ -278,7 +287,10 @@ class Spool:
         return SpoolFile(descriptor)
 
     def give_back(self, file: Spooled, *, discard_bytes: bool = False) -> None:
-        """Return a body's storage to the pool. With ``discard_bytes``, free a file's disk space immediately."""
+        """Return a body's storage to the pool.
+
+        With ``discard_bytes``, free a file's disk space immediately.
+        """
         if isinstance(file, SpoolMemory):
             self._free_memory.setdefault(file.capacity, []).append(file)
             return
@@ -287,7 +299,9 @@ class Spool:
         self._free.append(file)
 
     def make_room(self) -> None:
-        """Free the disk space of unused files, so that the last events and the summary fit on a full disk."""
+        """Free the disk space of unused files, so that the last events and the summary fit on a
+        full disk.
+        """
         for file in self._free:
             with suppress(OSError):
                 os.ftruncate(file.descriptor, 0)
@@ -314,9 +328,16 @@ class PendingUploads:
         self._by_session[upload.session] = upload
 
     def find(self, session: str, upload_id: str, round_number: int) -> Upload | None:
-        """Return an upload if this session sent it for this round. It was checked only against that round's global model."""
+        """Return an upload if this session sent it for this round.
+
+        It was checked only against that round's global model.
+        """
         held = self._by_session.get(session)
-        return held if held is not None and (held.id, held.round) == (upload_id, round_number) else None
+        return (
+            held
+            if held is not None and (held.id, held.round) == (upload_id, round_number)
+            else None
+        )
 
     def by_id(self, upload_id: str) -> Upload | None:
         """Remove an upload and return it; None if there is none with this id."""
@@ -345,20 +366,26 @@ class PendingUploads:
 class PartialUploads:
     """Incomplete resumable uploads, at most one for each worker.
 
-    An upload keeps the state of its decoder, checks and digest while it is paused, so no byte is read twice.
+    An upload keeps the state of its decoder, checks and digest while it is paused, so no byte is
+    read twice.
     """
 
     def __init__(self, spool: Spool) -> None:
         self._spool = spool
         self._paused: dict[str, IncomingUpload] = {}
         self._receiving: set[IncomingUpload] = set()
-        """The uploads that a request is currently writing to, except those whose round has closed meanwhile."""
+        """The uploads that a request is currently writing to, except those whose round has closed
+        meanwhile."""
 
     def find(self, worker: str, round_number: int, digest: str) -> IncomingUpload | None:
         """Return a worker's paused upload if it is for this round and has this digest."""
         paused = self._paused.get(worker)
         identity = None if paused is None else paused.identity
-        return paused if identity is not None and (identity.round, identity.digest) == (round_number, digest) else None
+        return (
+            paused
+            if identity is not None and (identity.round, identity.digest) == (round_number, digest)
+            else None
+        )
 
     def start(self, incoming: IncomingUpload) -> None:
         """Record that a request adds to a new or paused upload."""
@@ -386,7 +413,14 @@ class PartialUploads:
             self._spool.give_back(paused.file, discard_bytes=True)
 
     def drop_older(self, round_number: float) -> None:
-        """Delete the uploads for earlier rounds. One that is being received is deleted when it pauses."""
-        self._receiving = {incoming for incoming in self._receiving if incoming.round >= round_number}
-        for worker in [worker for worker, paused in self._paused.items() if paused.round < round_number]:
+        """Delete the uploads for earlier rounds.
+
+        One that is being received is deleted when it pauses.
+        """
+        self._receiving = {
+            incoming for incoming in self._receiving if incoming.round >= round_number
+        }
+        for worker in [
+            worker for worker, paused in self._paused.items() if paused.round < round_number
+        ]:
             self.drop(worker)

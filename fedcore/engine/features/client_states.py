@@ -1,4 +1,6 @@
-"""Tell a worker when it should have a saved client state, so that it notices if the state is lost or out of date."""
+"""Tell a worker when it should have a saved client state, so that it notices if the state is lost
+or out of date.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,10 @@ class ClientStates(Feature):
         self._reported: set[tuple[int, int]] = set()
 
     def on_report(self, worker: Worker, round_number: int, report: UpdateReport) -> None:
-        """Note a worker's first update with a client state. If it reports a lost state, record that once."""
+        """Note a worker's first update with a client state.
+
+        If it reports a lost state, record that once.
+        """
         if report.has_state and round_number > 0:
             self._since.setdefault(worker.index, round_number)
         lost = worker.index, self.state.counted.get(worker.index, 0)
@@ -35,7 +40,11 @@ class ClientStates(Feature):
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
         """Set ``has_state`` if the worker saved a client state with its last aggregated update."""
         since, counted = self._since.get(worker.index), self.state.counted.get(worker.index, 0)
-        return order if since is None or counted < since or order.counted != counted else order.model_copy(update={"has_state": True})
+        return (
+            order
+            if since is None or counted < since or order.counted != counted
+            else order.model_copy(update={"has_state": True})
+        )
 
     def summary(self) -> dict[str, Any]:
         """Return the number of workers that have saved a client state, if any have."""
@@ -43,7 +52,11 @@ class ClientStates(Feature):
 
     def save(self) -> dict[str, Any]:
         """Save the first round with a client state for each worker."""
-        return {"state_since": {str(index): number for index, number in self._since.items()}} if self._since else {}
+        return (
+            {"state_since": {str(index): number for index, number in self._since.items()}}
+            if self._since
+            else {}
+        )
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore the first round with a client state for each worker."""

@@ -17,7 +17,13 @@ class SampleLimits(Feature):
     def check_worker(self, hello: Hello) -> Fault | None:
         """Refuse a worker that exceeds its limit."""
         spec = self.state.spec
-        limit, claimed = spec.workers.sample_limit(hello.index), max(hello.samples, hello.eval_samples)
+        limit, claimed = (
+            spec.workers.sample_limit(hello.index),
+            max(hello.samples, hello.eval_samples),
+        )
         if limit is not None and claimed > limit:
-            return refuse(f"{claimed} samples; the job allows {limit} for each worker (spec.workers.maxSamples)")
+            return refuse(
+                f"{claimed} samples; the job allows {limit} for each worker "
+                "(spec.workers.maxSamples)"
+            )
         return None

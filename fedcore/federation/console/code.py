@@ -28,7 +28,10 @@ def list_code(files: Iterable[CodeFile]) -> Iterator[Listing]:
             yield Listing(file, "")
         elif not _is_text(file.content):
             yield Listing(file, "Not plain text")
-        elif (length := len(file.content) + (len(file.previous or b"") if file.change == "changed" else 0)) > left:
+        elif (
+            length := len(file.content)
+            + (len(file.previous or b"") if file.change == "changed" else 0)
+        ) > left:
             yield Listing(file, "Too long to show")
         else:
             left -= length

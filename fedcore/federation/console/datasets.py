@@ -31,15 +31,20 @@ class DatasetUsage:
     """Why ``spent`` is unknown."""
 
 
-def read_usage(state_dir: Path, name: str, dataset: SiteDataset, requests: Sequence[JobRequest]) -> DatasetUsage:
+def read_usage(
+    state_dir: Path, name: str, dataset: SiteDataset, requests: Sequence[JobRequest]
+) -> DatasetUsage:
     """Return the jobs that have run on a dataset, and the privacy budget already spent."""
     jobs = [one for one in requests if one.job.started_at is not None and name in _datasets_of(one)]
     spent, problem = 0.0, ""
     if dataset.privacy is not None:
         ledger = dataset.privacy.ledger or state_dir / f"{name}.ledger"
         try:
-            if ledger.exists() or not ledger.parent.is_dir():  # a volume that is not mounted must not pass for an unspent budget
-                spent = compute_epsilon(read_ledger(GuardedPath.locate(ledger, state_dir)), dataset.privacy.delta)
+            # A volume that is not mounted must not pass for an unspent budget.
+            if ledger.exists() or not ledger.parent.is_dir():
+                spent = compute_epsilon(
+                    read_ledger(GuardedPath.locate(ledger, state_dir)), dataset.privacy.delta
+                )
         except AccountingError as error:
             problem = str(error)
     return DatasetUsage(name, dataset, jobs, spent, problem)
@@ -49,4 +54,5 @@ def _datasets_of(request: JobRequest) -> set[str | None]:
     job, approval = request.job, request.decisions.approval
     if job.contributions:
         return {one.dataset for one in job.contributions}
-    return {approval.dataset if approval else job.use.name if job.use else None}  # a validation site adds nothing to a sum
+    # A validation site adds nothing to a sum.
+    return {approval.dataset if approval else job.use.name if job.use else None}

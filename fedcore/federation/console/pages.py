@@ -1,4 +1,7 @@
-"""The console's pages and forms. A view takes the fields of its path and its form, and may block."""
+"""The console's pages and forms.
+
+A view takes the fields of its path and its form, and may block.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,13 @@ View: TypeAlias = Callable[[Fields], web.Response]
 
 _SHOWN = {".html": "text/html", ".svg": "image/svg+xml", ".png": "image/png"}
 """Result files that open in the browser. Others are downloaded."""
-_SHARED = {"levels": LEVELS, "actions": ACTIONS, "always_leaves": ALWAYS_LEAVES, "max_message": MAX_MESSAGE_CHARS, "used": used_offers}
+_SHARED = {
+    "levels": LEVELS,
+    "actions": ACTIONS,
+    "always_leaves": ALWAYS_LEAVES,
+    "max_message": MAX_MESSAGE_CHARS,
+    "used": used_offers,
+}
 
 
 class Pages:
@@ -49,7 +58,11 @@ class Pages:
         return [
             ("GET", "/{secret}", lambda _: self._redirect("")),
             ("GET", "/{secret}/", self._requests_page),
-            ("GET", "/{secret}/style.css", lambda _: web.Response(text=render("style.css"), content_type="text/css")),
+            (
+                "GET",
+                "/{secret}/style.css",
+                lambda _: web.Response(text=render("style.css"), content_type="text/css"),
+            ),
             ("GET", "/{secret}/requests/{job}", self._request_page),
             ("POST", "/{secret}/requests/{job}", self._decide),
             ("GET", "/{secret}/requests/{job}/{action:decline|tell}", self._message_page),
@@ -58,22 +71,34 @@ class Pages:
             ("GET", "/{secret}/releases/{dataset}/{release}", self._release_page),
             ("POST", "/{secret}/releases/{dataset}/{release}", self._release),
             ("GET", "/{secret}/datasets", self._datasets_page),
-            ("GET", "/{secret}/history", lambda _: self._page("history", requests=self._requests())),
+            (
+                "GET",
+                "/{secret}/history",
+                lambda _: self._page("history", requests=self._requests()),
+            ),
             ("GET", "/{secret}/history/{job}", self._receipt_page),
             ("GET", "/{results_key}/results/{job}/{name:.+}", self._result_file),
         ]
 
     def problem(self, error: Exception) -> web.Response:
         """Return a page with the error that has kept another page from being shown."""
-        text = render("problem.html.j2", root=f"/{self._secret}", site=SiteRecord(site=""), stale="", error=str(error))
+        text = render(
+            "problem.html.j2",
+            root=f"/{self._secret}",
+            site=SiteRecord(site=""),
+            stale="",
+            error=str(error),
+        )
         return web.Response(text=text, content_type="text/html", status=HTTPStatus.CONFLICT)
 
-    # -- requests --------------------------------------------------------------------------------------------------------------------------
+    # -- requests ----------------------------------------------------------------------------------
 
     def _requests_page(self, _: Fields) -> web.Response:
         requests = [one for one in self._requests() if one.job.state != "ended"]
         releases, problem = self._releases()
-        response = self._page("requests", requests=requests, releases=releases, release_problem=problem)
+        response = self._page(
+            "requests", requests=requests, releases=releases, release_problem=problem
+        )
         if not requests:
             response.headers["Refresh"] = "10"
         return response
@@ -92,9 +117,25 @@ class Pages:
         except ValueError as problem:
             code, code_problem = [], str(problem)
         if fields.get("version") != job.version:  # a confirmation holds only for what was shown
-            fields = {name: value for name, value in fields.items() if name not in {"reviewed", "compared", "force"}}
-        releases = [one for one in self._releases()[0] if job.state == "approved" and job.use and one.log.dataset == job.use.name]
-        response = self._page("request", error, request=request, form=fields, code=code, code_problem=code_problem, releases=releases)
+            fields = {
+                name: value
+                for name, value in fields.items()
+                if name not in {"reviewed", "compared", "force"}
+            }
+        releases = [
+            one
+            for one in self._releases()[0]
+            if job.state == "approved" and job.use and one.log.dataset == job.use.name
+        ]
+        response = self._page(
+            "request",
+            error,
+            request=request,
+            form=fields,
+            code=code,
+            code_problem=code_problem,
+            releases=releases,
+        )
         if request.is_busy and not error:
             response.headers["Refresh"] = "2"
         return response
@@ -108,7 +149,12 @@ class Pages:
         return self._redirect(f"requests/{request.job.id}")
 
     def _record(self, request: JobRequest, fields: Fields) -> None:
-        steward, job, by, version = self._steward, request.job, fields.get("by", ""), fields.get("version", "")
+        steward, job, by, version = (
+            self._steward,
+            request.job,
+            fields.get("by", ""),
+            fields.get("version", ""),
+        )
         match fields.get("action"):
             case "try":
                 steward.request_trial(job.id)
@@ -124,7 +170,12 @@ class Pages:
                 if "reviewed" in fields:
                     steward.review(job.id, version, by)
                 steward.approve(
-                    job.id, version, by, metrics="metrics" in fields, comparison="comparison" in fields, force="force" in fields
+                    job.id,
+                    version,
+                    by,
+                    metrics="metrics" in fields,
+                    comparison="comparison" in fields,
+                    force="force" in fields,
                 )
             case _:
                 raise web.HTTPBadRequest
@@ -143,20 +194,31 @@ class Pages:
 
     def _code_file(self, fields: Fields) -> web.Response:
         files = {one.name: one.content for one in self._steward.code(fields["job"])}
-        if (content := files.get(fields["name"])) is None or self._request(fields).job.code_sha256 != fields["digest"]:
-            raise ValueError("the code has changed since it was shown to you; read the request again")
+        if (content := files.get(fields["name"])) is None or self._request(
+            fields
+        ).job.code_sha256 != fields["digest"]:
+            raise ValueError(
+                "the code has changed since it was shown to you; read the request again"
+            )
         return _untrusted_file(fields["name"], content, None)
 
-    # -- releases --------------------------------------------------------------------------------------------------------------------------
+    # -- releases ----------------------------------------------------------------------------------
 
     def _release_page(self, fields: Fields, error: str = "") -> web.Response:
         pending = self._pending(fields)
-        from fedcore.analyses.statistics.description import describe_summaries  # slow to import, and many sites have no tables
+        # Slow to import, and many sites have no tables.
+        from fedcore.analyses.statistics.description import describe_summaries
 
         summary = pending.release.summary
-        jobs = [one for one in self._requests() if one.job.state == "approved" and one.job.use and one.job.use.name == fields["dataset"]]
+        jobs = [
+            one
+            for one in self._requests()
+            if one.job.state == "approved" and one.job.use and one.job.use.name == fields["dataset"]
+        ]
         statistics = None if summary is None else describe_summaries([summary])
-        return self._page("release", error, pending=pending, statistics=statistics, jobs=jobs, form=fields)
+        return self._page(
+            "release", error, pending=pending, statistics=statistics, jobs=jobs, form=fields
+        )
 
     def _release(self, fields: Fields) -> web.Response:
         try:
@@ -172,22 +234,34 @@ class Pages:
         raise ValueError("no job is waiting for these figures anymore")
 
     def _releases(self) -> tuple[list[PendingRelease], str]:
-        """Return the pending releases, or why they are unknown. A damaged log must not keep anyone from withdrawing."""
+        """Return the pending releases, or why they are unknown.
+
+        A damaged log must not keep anyone from withdrawing.
+        """
         try:
             return pending_releases(self._steward.state_dir), ""
         except (ValueError, OSError) as error:
             return [], str(error)
 
-    # -- datasets and history --------------------------------------------------------------------------------------------------------------
+    # -- datasets and history ----------------------------------------------------------------------
 
     def _datasets_page(self, _: Fields) -> web.Response:
         datasets, requests = read_policy(self._policy_file).datasets, self._requests()
-        return self._page("datasets", usages=[read_usage(self._steward.state_dir, name, one, requests) for name, one in datasets.items()])
+        return self._page(
+            "datasets",
+            usages=[
+                read_usage(self._steward.state_dir, name, one, requests)
+                for name, one in datasets.items()
+            ],
+        )
 
     def _receipt_page(self, fields: Fields) -> web.Response:
         request = self._request(fields)
         job_id = request.job.id
-        receipt, results = make_receipt(self._steward, job_id), read_results(self._steward.state_dir, job_id)
+        receipt, results = (
+            make_receipt(self._steward, job_id),
+            read_results(self._steward.state_dir, job_id),
+        )
         files = f"/{results_key(self._secret, job_id)}/results/{job_id}"
         return self._page("receipt", request=request, receipt=receipt, results=results, files=files)
 
@@ -195,11 +269,12 @@ class Pages:
         try:
             file = GuardedPath(self._steward.state_dir) / fields["job"] / RESULTS / fields["name"]
             content = file.read_bytes(MAX_UNPACKED_BYTES)
-        except (OSError, ValueError):  # not for `problem`, whose links would give the secret to the holder of a results key
+        except (OSError, ValueError):
+            # Not for `problem`, whose links would give the secret to the holder of a results key.
             raise web.HTTPNotFound from None
         return _untrusted_file(fields["name"], content, _SHOWN.get(Path(fields["name"]).suffix))
 
-    # -- shared by the views ---------------------------------------------------------------------------------------------------------------
+    # -- shared by the views -----------------------------------------------------------------------
 
     def _site(self) -> SiteRecord:
         return self._steward.store.read_site() or SiteRecord(site="")
@@ -207,22 +282,55 @@ class Pages:
     def _requests(self) -> list[JobRequest]:
         """Return all jobs, newest first."""
         site, decisions, now = self._site(), self._steward.store.read_decisions(), time.time()
-        return [JobRequest(job, decisions.get(job.id, Decisions()), now, bool(site.hubs.get(job.hub.url))) for job in reversed(site.jobs)]
+        return [
+            JobRequest(
+                job, decisions.get(job.id, Decisions()), now, bool(site.hubs.get(job.hub.url))
+            )
+            for job in reversed(site.jobs)
+        ]
 
     def _request(self, fields: Fields) -> JobRequest:
         job = self._steward.job(fields["job"])
-        return JobRequest(job, self._steward.decisions(job.id), time.time(), bool(self._site().hubs.get(job.hub.url)))
+        return JobRequest(
+            job,
+            self._steward.decisions(job.id),
+            time.time(),
+            bool(self._site().hubs.get(job.hub.url)),
+        )
 
     def _page(self, name: str, error: str = "", **values: Any) -> web.Response:
         stale = self._steward.store.find_write_problem()
-        text = render(f"{name}.html.j2", root=f"/{self._secret}", site=self._site(), stale=stale, error=error, **_SHARED, **values)
-        return web.Response(text=text, content_type="text/html", status=HTTPStatus.BAD_REQUEST if error else HTTPStatus.OK)
+        text = render(
+            f"{name}.html.j2",
+            root=f"/{self._secret}",
+            site=self._site(),
+            stale=stale,
+            error=error,
+            **_SHARED,
+            **values,
+        )
+        return web.Response(
+            text=text,
+            content_type="text/html",
+            status=HTTPStatus.BAD_REQUEST if error else HTTPStatus.OK,
+        )
 
     def _redirect(self, path: str) -> web.Response:
-        return web.Response(status=HTTPStatus.SEE_OTHER, headers={"Location": f"/{self._secret}/{path}"})
+        return web.Response(
+            status=HTTPStatus.SEE_OTHER, headers={"Location": f"/{self._secret}/{path}"}
+        )
 
 
 def _untrusted_file(name: str, content: bytes, shown_as: str | None) -> web.Response:
-    disposition = f"{'inline' if shown_as else 'attachment'}; filename*=UTF-8''{quote(Path(name).name, errors='replace')}"
-    headers = {POLICY: SANDBOX, "Content-Disposition": disposition, "Referrer-Policy": "no-referrer"}
-    return web.Response(body=content, content_type=shown_as or "application/octet-stream", headers=headers)
+    disposition = (
+        f"{'inline' if shown_as else 'attachment'}; "
+        f"filename*=UTF-8''{quote(Path(name).name, errors='replace')}"
+    )
+    headers = {
+        POLICY: SANDBOX,
+        "Content-Disposition": disposition,
+        "Referrer-Policy": "no-referrer",
+    }
+    return web.Response(
+        body=content, content_type=shown_as or "application/octet-stream", headers=headers
+    )

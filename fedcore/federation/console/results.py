@@ -1,4 +1,7 @@
-"""A job's results at a site. Workers can write to the job's folder, so no link in it is followed, and its files are untrusted."""
+"""A job's results at a site.
+
+Workers can write to the job's folder, so no link in it is followed, and its files are untrusted.
+"""
 
 from __future__ import annotations
 
@@ -43,14 +46,18 @@ def read_results(state_dir: Path, job_id: str) -> JobResults:
         results.validation = parse_table(Path("result_on_your_records"), content)
     for name in [name for name in results.files if name.endswith(".csv")][:_MAX_TABLES]:
         with suppress(OSError):
-            if table := parse_table(Path(name), (folder / RESULTS / name).read_bytes(_MAX_TABLE_BYTES)):
+            if table := parse_table(
+                Path(name), (folder / RESULTS / name).read_bytes(_MAX_TABLE_BYTES)
+            ):
                 results.tables.append(table)
     worker_folders = []
     with suppress(OSError):
         worker_folders = (folder / STATE).list_folders()
     for worker_folder in worker_folders:
         with suppress(OSError, ValueError):
-            comparison = SiteComparison.model_validate_json((worker_folder / COMPARISON).read_bytes(_MAX_TABLE_BYTES))
+            comparison = SiteComparison.model_validate_json(
+                (worker_folder / COMPARISON).read_bytes(_MAX_TABLE_BYTES)
+            )
             results.comparison += comparison.tables()
             results.notes += comparison.notes
     if MODEL in _list_files(folder):

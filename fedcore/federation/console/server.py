@@ -30,7 +30,10 @@ _MAX_FORM_BYTES = 2**20
 
 
 class Console:
-    """A running console. ``url`` is its address, including the secret. Raises OSError if the server cannot listen."""
+    """A running console.
+
+    ``url`` is its address, including the secret. Raises OSError if the server cannot listen.
+    """
 
     def __init__(self, server: HttpServer, secret: str) -> None:
         self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
@@ -42,7 +45,9 @@ class Console:
             raise
         self.url = f"{server.url}/{secret}/"
         self._stop = asyncio.Event()
-        self._thread = threading.Thread(target=self._serve, args=(server,), name="console", daemon=True)
+        self._thread = threading.Thread(
+            target=self._serve, args=(server,), name="console", daemon=True
+        )
         self._thread.start()
 
     def close(self) -> None:
@@ -58,7 +63,9 @@ class Console:
 
 
 def start_console(state_dir: Path, policy_file: Path, port: int | None) -> Console:
-    """Serve a site's console on 127.0.0.1. Without a port, use `DEFAULT_PORT`, or a free one if that is taken.
+    """Serve a site's console on 127.0.0.1.
+
+    Without a port, use `DEFAULT_PORT`, or a free one if that is taken.
 
     Raises
     ------
@@ -69,12 +76,19 @@ def start_console(state_dir: Path, policy_file: Path, port: int | None) -> Conso
     try:
         secret = load_secret(steward.store.folder)
     except OSError as error:
-        raise ValueError(f"cannot keep the console's secret in {steward.store.folder}: {error.strerror}") from None
+        raise ValueError(
+            f"cannot keep the console's secret in {steward.store.folder}: {error.strerror}"
+        ) from None
     pages = Pages(steward, policy_file.absolute(), secret)
-    routes = [web.route(method, path, _handler(pages, view)) for method, path, view in pages.routes()]
+    routes = [
+        web.route(method, path, _handler(pages, view)) for method, path, view in pages.routes()
+    ]
 
     def listen(port: int) -> Console:
-        return Console(HttpServer(_LOOPBACK, port, routes, middlewares=[_guard(secret)], headers=HEADERS), secret)
+        return Console(
+            HttpServer(_LOOPBACK, port, routes, middlewares=[_guard(secret)], headers=HEADERS),
+            secret,
+        )
 
     if port is None:
         with suppress(OSError):
@@ -82,7 +96,10 @@ def start_console(state_dir: Path, policy_file: Path, port: int | None) -> Conso
     try:
         return listen(port or 0)
     except OSError as error:
-        raise ValueError(f"the console cannot listen on port {port}: {error.strerror}; choose another --console-port") from None
+        raise ValueError(
+            f"the console cannot listen on port {port}: {error.strerror}; choose another "
+            "--console-port"
+        ) from None
 
 
 def _guard(secret: str) -> Middleware:
@@ -104,7 +121,8 @@ def _handler(pages: Pages, view: View) -> Handler:
     async def handle(request: web.Request) -> web.Response:
         form = await _read_form(request)
         try:
-            return await asyncio.to_thread(view, {**form, **request.match_info})  # views read files and wait for locks
+            # Views read files and wait for locks.
+            return await asyncio.to_thread(view, {**form, **request.match_info})
         except (ValueError, OSError) as error:
             return pages.problem(error)
 

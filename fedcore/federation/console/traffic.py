@@ -1,7 +1,9 @@
-"""What has left a site in one job, according to the audit log that `fedcore.federation.site.gate` writes.
+"""What has left a site in one job, according to the audit log that `fedcore.federation.site.gate`
+writes.
 
-A line is written before its message is sent, so these are upper bounds. With secure aggregation, a round has two ``sent`` lines: the first
-offers keys, and only the second, which has ``bytes``, is an answer.
+A line is written before its message is sent, so these are upper bounds. With secure aggregation, a
+round has two ``sent`` lines: the first offers keys, and only the second, which has ``bytes``, is an
+answer.
 """
 
 from __future__ import annotations
@@ -42,7 +44,8 @@ class SiteTraffic:
     has_named_withheld: bool = False
     """Whether the organizer was told which metrics stay at the site."""
     sums: dict[frozenset[int], set[int]] = field(default_factory=dict)
-    """The rounds whose answers were added up, by the slots in the sum. Empty for slots that only shared sums of metrics."""
+    """The rounds whose answers were added up, by the slots in the sum. Empty for slots that only
+    shared sums of metrics."""
 
     @classmethod
     def of(cls, lines: Iterable[Mapping[str, Any]]) -> Self:
@@ -56,7 +59,10 @@ class SiteTraffic:
                     self.levels.add(line["disclosure"])
                     self.columns.append(line.get("columns"))
                 case "registered":
-                    samples, held_out = (0 if line.get(f"{name}_unknown") else line.get(name, 0) for name in ("samples", "eval_samples"))
+                    samples, held_out = (
+                        0 if line.get(f"{name}_unknown") else line.get(name, 0)
+                        for name in ("samples", "eval_samples")
+                    )
                     self.samples[slot] = samples, held_out
                 case "told":
                     self.has_named_withheld |= line.get("note", "").startswith(WITHHELD)
@@ -68,7 +74,9 @@ class SiteTraffic:
                     self._add_message(line)
                 case "summed":
                     if "members" in line:
-                        self.sums.setdefault(frozenset(line["members"]), set()).update([line["round"]] * (asked.get(slot) == "train"))
+                        self.sums.setdefault(frozenset(line["members"]), set()).update(
+                            [line["round"]] * (asked.get(slot) == "train")
+                        )
                     for name, holders in line.get("metrics", {}).items():
                         self.masked_metrics.add(_plain_name(name))
                         self.sums.setdefault(frozenset(holders), set())
@@ -80,13 +88,25 @@ class SiteTraffic:
             self.masked += "sum" in report
             self.unmasked += "sum" not in report
             self.answer_bytes += line["bytes"]
-        names = [name for part in ("metrics", "statistics", "train_metrics") for name in report.get(part, ())]
+        names = [
+            name
+            for part in ("metrics", "statistics", "train_metrics")
+            for name in report.get(part, ())
+        ]
         names += ["loss"] * (TRAIN_LOSS in report)
         self.unmasked_metrics.update(names)
-        self.unmasked_histograms.update(name for name, text in report.get("statistics", {}).items() if reveals_scores(text))
+        self.unmasked_histograms.update(
+            name for name, text in report.get("statistics", {}).items() if reveals_scores(text)
+        )
         self.metric_reports += bool(names)
         self.has_comparison |= any(one.get("metrics") for one in report.get("scores", ()))
 
 
 def _plain_name(summed: str) -> str:
-    return "loss" if summed == TRAIN_LOSS else metric_name(summed) if summed.startswith(STATISTIC) else summed.partition(".")[2]
+    return (
+        "loss"
+        if summed == TRAIN_LOSS
+        else metric_name(summed)
+        if summed.startswith(STATISTIC)
+        else summed.partition(".")[2]
+    )

@@ -1,4 +1,7 @@
-"""A hub's directory: its keys, its certificate and its sites. Whoever can write to it is the organizer."""
+"""A hub's directory: its keys, its certificate and its sites.
+
+Whoever can write to it is the organizer.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +30,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _VALID = timedelta(days=3650)
-"""Validity of the hub's certificate, chosen to outlast any study. That is safe because only this hub's sites trust it, and they check the
-hub's key too.
+"""Validity of the hub's certificate, chosen to outlast any study. That is safe because only this
+hub's sites trust it, and they check the hub's key too.
 """
 _CLOCK_ERROR = timedelta(days=2)
 """How far a site's clock may be behind."""
@@ -40,7 +43,8 @@ class HubSite(Model):
 
     state: Literal["invited", "joined", "removed"] = "invited"
     key: str | None = None
-    """Kept after a removal, because it is among the terms that the site's partners have approved."""
+    """Kept after a removal, because it is among the terms that the site's partners have
+    approved."""
 
 
 class Federation(Model):
@@ -55,11 +59,18 @@ class Federation(Model):
     @property
     def keys(self) -> dict[str, str]:
         """The public key of each site that has joined."""
-        return {name: site.key for name, site in self.sites.items() if site.state == "joined" and site.key}
+        return {
+            name: site.key
+            for name, site in self.sites.items()
+            if site.state == "joined" and site.key
+        }
 
     def has_revoked(self, reply: Reply) -> bool:
         """Return whether a reply's site was removed, or has replaced that key."""
-        return reply.public_key in self.replaced_keys or self.sites.get(reply.site, HubSite()).state == "removed"
+        return (
+            reply.public_key in self.replaced_keys
+            or self.sites.get(reply.site, HubSite()).state == "removed"
+        )
 
 
 class ServerState(Model):
@@ -71,7 +82,10 @@ class ServerState(Model):
 
 
 class HubDirectory:
-    """The directory of one hub. Its methods raise ValueError with a message for the organizer, and OSError if a write fails."""
+    """The directory of one hub.
+
+    Its methods raise ValueError with a message for the organizer, and OSError if a write fails.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -81,20 +95,38 @@ class HubDirectory:
         self.authority, self.certificate = path / "ca.pem", path / "tls.pem"
 
     def create(self, address: str, sites: Sequence[str], file: Path) -> Invitation:
-        """Create the hub, and write the invitation to ``file``. Nothing is written if an argument is invalid."""
+        """Create the hub, and write the invitation to ``file``.
+
+        Nothing is written if an argument is invalid.
+        """
         parts = urlsplit(address := check_address(address))
-        if parts.port == 0 or parts.username or parts.query or parts.fragment or parts.path or not (parts.hostname or "").isascii():
-            raise ValueError(f'invalid address "{address}"; use https://HOST:PORT, with the host name in ASCII')
+        if (
+            parts.port == 0
+            or parts.username
+            or parts.query
+            or parts.fragment
+            or parts.path
+            or not (parts.hostname or "").isascii()
+        ):
+            raise ValueError(
+                f'invalid address "{address}"; use https://HOST:PORT, with the host name in ASCII'
+            )
         _check_names(sites)
         if self.record.exists():
-            raise ValueError(f"{self.path} already contains a hub; add sites with fedcore hub invite, or choose another --hub-dir")
+            raise ValueError(
+                f"{self.path} already contains a hub; add sites with fedcore hub invite, or "
+                "choose another --hub-dir"
+            )
         if self.path.exists() and (not self.path.is_dir() or any(self.path.iterdir())):
-            raise ValueError(f"{self.path} exists and is not a hub directory; choose another --hub-dir")
+            raise ValueError(
+                f"{self.path} exists and is not a hub directory; choose another --hub-dir"
+            )
         federation = Federation(address=address)
         self._check_replaceable(file, federation)
         for folder in self.path, self.keys, self.jobs:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        (self.path / COORDINATOR_LOCK).touch()  # keeps the directory out of the archive of a project around it
+        # Keeps the directory out of the archive of a project around it.
+        (self.path / COORDINATOR_LOCK).touch()
         self._create_keys(parts.hostname or "")
         self._write(federation)
         return self.invite(sites, file)
@@ -104,7 +136,10 @@ class HubDirectory:
         try:
             return Federation.model_validate_json(self.record.read_bytes())
         except OSError as error:
-            raise ValueError(f"{self.record}: {error.strerror}; run fedcore hub init first, or pass its --hub-dir") from None
+            raise ValueError(
+                f"{self.record}: {error.strerror}; run fedcore hub init first, or pass its "
+                "--hub-dir"
+            ) from None
         except ValidationError:
             raise ValueError(f"{self.record} is damaged; restore it from a backup") from None
 
@@ -117,7 +152,10 @@ class HubDirectory:
         return ServerState()
 
     def invite(self, sites: Sequence[str], file: Path) -> Invitation:
-        """Let these sites reply too, and write a new invitation to ``file``. Earlier invitations stay valid."""
+        """Let these sites reply too, and write a new invitation to ``file``.
+
+        Earlier invitations stay valid.
+        """
         _check_names(sites)
         with self._editing() as federation:
             self._check_replaceable(file, federation)
@@ -128,7 +166,9 @@ class HubDirectory:
                 address=federation.address,
                 hub_key=public_text(coordinator_key(read_key(self.token_key))),
                 certificate_authority=self.authority.read_text("ascii"),
-                sites=tuple(name for name, site in federation.sites.items() if site.state != "removed"),
+                sites=tuple(
+                    name for name, site in federation.sites.items() if site.state != "removed"
+                ),
             )
             if invitation.fingerprint not in federation.invitations:
                 federation.invitations.append(invitation.fingerprint)
@@ -136,25 +176,51 @@ class HubDirectory:
         return invitation
 
     def admit(self, replies: Sequence[Path], *, replace: bool = False) -> None:
-        """Accept the keys in these replies, either all or none. ``replace`` lets a site change its key."""
+        """Accept the keys in these replies, either all or none.
+
+        ``replace`` lets a site change its key.
+        """
         given: dict[str, str] = {}
         with self._editing() as federation:
             for path in replies:
                 reply = Reply.read(path)
                 name, key = reply.site, reply.public_key
                 if reply.invitation not in federation.invitations:
-                    raise ValueError(f"{path} answers an invitation that is not from {self.path}; send {name} yours again")
+                    raise ValueError(
+                        f"{path} answers an invitation that is not from {self.path}; send {name} "
+                        "yours again"
+                    )
                 if name not in federation.sites or federation.sites[name].state == "removed":
-                    raise ValueError(f"{path} is from {name}, which is not a site of this hub; add it with fedcore hub invite {name}")
+                    raise ValueError(
+                        f"{path} is from {name}, which is not a site of this hub; add it with "
+                        f"fedcore hub invite {name}"
+                    )
                 if given.setdefault(name, key) != key:
-                    raise ValueError(f"{path} and another reply have different keys for {name}; ask the site which one is its own")
+                    raise ValueError(
+                        f"{path} and another reply have different keys for {name}; ask the site "
+                        "which one is its own"
+                    )
                 if key in federation.replaced_keys:
-                    raise ValueError(f"{path} has a key that was replaced; ask {name} to join with a new key")
-                if twin := next((other for other, known in federation.keys.items() if other != name and known == key), None):
-                    raise ValueError(f"{name} and {twin} have the same key; each site needs its own")
+                    raise ValueError(
+                        f"{path} has a key that was replaced; ask {name} to join with a new key"
+                    )
+                if twin := next(
+                    (
+                        other
+                        for other, known in federation.keys.items()
+                        if other != name and known == key
+                    ),
+                    None,
+                ):
+                    raise ValueError(
+                        f"{name} and {twin} have the same key; each site needs its own"
+                    )
                 if (before := federation.sites[name].key) is not None and before != key:
                     if not replace:
-                        advice = f"verify its fingerprint by phone, then run fedcore hub admit --replace {path}"
+                        advice = (
+                            "verify its fingerprint by phone, then run fedcore hub admit "
+                            f"--replace {path}"
+                        )
                         raise ValueError(f"{path} has a new key for {name}; {advice}")
                     federation.replaced_keys.append(before)
                 federation.sites[name] = HubSite(state="joined", key=key)
@@ -163,7 +229,9 @@ class HubDirectory:
         """Lock a site out of the hub and all its jobs."""
         with self._editing() as federation:
             if name not in federation.sites:
-                raise ValueError(f"{name} is not a site of this hub; its sites are {', '.join(federation.sites)}")
+                raise ValueError(
+                    f"{name} is not a site of this hub; its sites are {', '.join(federation.sites)}"
+                )
             federation.sites[name] = HubSite(state="removed", key=federation.sites[name].key)
 
     @contextmanager
@@ -191,10 +259,16 @@ class HubDirectory:
         with suppress(ValueError):
             if not file.exists() or Invitation.read(file).fingerprint in federation.invitations:
                 return
-        raise ValueError(f"{file} exists and is not from {self.path}; move it away, or pass the --hub-dir that it is from")
+        raise ValueError(
+            f"{file} exists and is not from {self.path}; move it away, or pass the --hub-dir that "
+            "it is from"
+        )
 
     def _create_keys(self, host: str) -> None:
-        """Create the hub's key and certificate. The key of the certificate authority is dropped, so it can never sign another."""
+        """Create the hub's key and certificate.
+
+        The key of the certificate authority is dropped, so it can never sign another.
+        """
         try:
             names, addresses = [], [str(ip_address(host))]
         except ValueError:
@@ -215,6 +289,9 @@ def _check_names(sites: Sequence[str]) -> None:
         try:
             Site(name=name, indexes="0")
         except ValidationError:
-            raise ValueError(f'invalid site name "{name}"; use up to 45 lowercase letters, digits and hyphens, like hospital-a') from None
+            raise ValueError(
+                f'invalid site name "{name}"; use up to 45 lowercase letters, digits and hyphens, '
+                "like hospital-a"
+            ) from None
         if sites.count(name) > 1:
             raise ValueError(f'two sites have the name "{name}"')

@@ -1,6 +1,9 @@
-"""A hub's job on disk: a run directory with two more files. Commands write the request, and only the server writes the status.
+"""A hub's job on disk: a run directory with two more files.
 
-Whether a job has ended is decided by its event log, so a lost or outdated status cannot make it run again.
+Commands write the request, and only the server writes the status.
+
+Whether a job has ended is decided by its event log, so a lost or outdated status cannot make it run
+again.
 """
 
 from __future__ import annotations
@@ -70,7 +73,10 @@ class HubJobRequest(Model):
 
 
 class SiteAnswer(Model):
-    """What a site has last said about a job. The text is untrusted, but has no control characters."""
+    """What a site has last said about a job.
+
+    The text is untrusted, but has no control characters.
+    """
 
     state: SiteState
     reason: str = ""
@@ -101,7 +107,10 @@ class HubJobStatus(BaseModel):
 
 
 class HubJob:
-    """The folder of one job. Its methods raise ValueError with a message for the organizer, and OSError if a write fails."""
+    """The folder of one job.
+
+    Its methods raise ValueError with a message for the organizer, and OSError if a write fails.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path, self.id = path, path.resolve().name
@@ -119,23 +128,32 @@ class HubJob:
         try:
             return HubJobRequest.model_validate_json(self.request_file.read_bytes())
         except (FileNotFoundError, ValidationError):
-            raise ValueError(f"{self.request_file} is missing or damaged; restore it, or submit the job again") from None
+            raise ValueError(
+                f"{self.request_file} is missing or damaged; restore it, or submit the job again"
+            ) from None
 
     def write_request(self, request: HubJobRequest) -> None:
         """Replace the request."""
         write_atomically(self.request_file, request.model_dump_json(by_alias=True, indent=2))
 
     def read_status(self) -> HubJobStatus:
-        """Return the status. If there is none, the hub rebuilds it from the event log and the sites' reports."""
+        """Return the status.
+
+        If there is none, the hub rebuilds it from the event log and the sites' reports.
+        """
         try:
             return HubJobStatus.model_validate_json(self._status_file.read_bytes())
         except (FileNotFoundError, ValidationError):
             return HubJobStatus()
 
     def current_status(self) -> HubJobStatus:
-        """Return the status, or that of a new job if the hub has not yet noticed that it was resumed."""
+        """Return the status, or that of a new job if the hub has not yet noticed that it was
+        resumed.
+        """
         status = self.read_status()
-        return status if status.continuations == self.read_request().continuations else HubJobStatus()
+        return (
+            status if status.continuations == self.read_request().continuations else HubJobStatus()
+        )
 
     def write_status(self, status: HubJobStatus) -> None:
         """Replace the status."""
@@ -147,31 +165,47 @@ class HubJob:
             self.write_request(self.read_request().model_copy(update={"stopped": True}))
 
     def resume(self, rounds: int | None = None) -> None:
-        """Queue a job that has ended again, to continue from its latest checkpoint until it has ``rounds`` rounds."""
+        """Queue a job that has ended again, to continue from its latest checkpoint until it has
+        ``rounds`` rounds.
+        """
         with self.hub.locked():
             request = self.read_request()
             if not (request.stopped or self.current_status().has_ended):
-                raise ValueError(f"{self.id} has not ended; `fedcore why {self.id}` shows what it is waiting for")
+                raise ValueError(
+                    f"{self.id} has not ended; `fedcore why {self.id}` shows what it is waiting for"
+                )
             job = copy.deepcopy(request.job)
             job["spec"] |= {"rounds": rounds} if rounds else {}
-            request = request.model_copy(update={"job": job, "stopped": False, "continuations": request.continuations + 1})
+            request = request.model_copy(
+                update={"job": job, "stopped": False, "continuations": request.continuations + 1}
+            )
             try:
                 check_same_run(request.parse(), self.path)
             except RunMismatchError as error:
                 problem = str(error).rpartition("; ")[0] or str(error)
-                advice = "pass a higher --rounds, or submit a new job" if "spec.rounds" in str(error) else "submit a new job"
+                advice = (
+                    "pass a higher --rounds, or submit a new job"
+                    if "spec.rounds" in str(error)
+                    else "submit a new job"
+                )
                 raise ValueError(f"{problem}; {advice}") from None
             self.write_request(request)
 
     def reopen(self, continuations: int) -> None:
-        """Remove the end of the run. Raise `RunDirectoryLockedError` while a coordinator is using it."""
+        """Remove the end of the run.
+
+        Raise `RunDirectoryLockedError` while a coordinator is using it.
+        """
         with self._locked():
             reopen_run(self.path, continuations)
 
     def conclude(self, name: str, end: End | None) -> RunState:
-        """Write the final files and the sites' results, and return the run's state. It is safe to repeat this after a crash.
+        """Write the final files and the sites' results, and return the run's state.
 
-        ``end`` applies unless the run has ended by itself. Raise `RunDirectoryLockedError` while a coordinator is using the run.
+        It is safe to repeat this after a crash.
+
+        ``end`` applies unless the run has ended by itself. Raise `RunDirectoryLockedError` while a
+        coordinator is using the run.
         """
         from fedcore.federation.site_results import pack_results  # slow to import
 
@@ -197,16 +231,27 @@ class HubJob:
         return state
 
     def record_delivery(self, name: str, site: Site) -> None:
-        """Add to the event log and the summary that a site has confirmed the final model. Errors are only logged."""
+        """Add to the event log and the summary that a site has confirmed the final model.
+
+        Errors are only logged.
+        """
         try:
             with self._locked():
-                if site.name not in find_undelivered(self.path):  # the job has been resumed meanwhile
+                # The job has been resumed meanwhile.
+                if site.name not in find_undelivered(self.path):
                     return
                 with closing(EventLog(self.path)) as event_log:
-                    event_log.append(ModelDelivered(site=site.name, workers=[worker_name(index) for index in sorted(site.slots)]))
+                    event_log.append(
+                        ModelDelivered(
+                            site=site.name,
+                            workers=[worker_name(index) for index in sorted(site.slots)],
+                        )
+                    )
                 write_json(self.path / SUMMARY, read_summary(self.path) | {"job": name})
         except (OSError, RunDirectoryLockedError) as error:
-            log_event("delivery_not_recorded", at="warning", job=self.id, site=site.name, error=str(error))
+            log_event(
+                "delivery_not_recorded", at="warning", job=self.id, site=site.name, error=str(error)
+            )
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

@@ -43,27 +43,48 @@ class JobOverview:
     @property
     def lines(self) -> list[str]:
         """A line for each site and each note, and `waiting`."""
-        return [*(f"{site.name} {site.standing}" for site in self.sites), *self.notes, *filter(None, [self.waiting])]
+        return [
+            *(f"{site.name} {site.standing}" for site in self.sites),
+            *self.notes,
+            *filter(None, [self.waiting]),
+        ]
 
 
 def read_overview(job: HubJob, federation: Federation, server: ServerState | None) -> JobOverview:
-    """Describe a job. ``server`` is None if the hub is not running. Raise ValueError if the job's request is damaged."""
+    """Describe a job.
+
+    ``server`` is None if the hub is not running. Raise ValueError if the job's request is damaged.
+    """
     request, status = job.read_request(), job.current_status()
-    readiness = Readiness.of(request.parse().spec, status, federation.keys, () if server is None else server.connected)
+    readiness = Readiness.of(
+        request.parse().spec, status, federation.keys, () if server is None else server.connected
+    )
     sites = []
     for name, standing in readiness.sites.items():
         answer, text = status.answers.get(name), str(standing)
         if status.has_ended and standing is not Standing.REMOVED:
             text = _describe_delivery(name, status)
-        elif answer is not None and answer.reason and standing in {Standing.READY, Standing.PAUSED, Standing.REFUSED}:
+        elif (
+            answer is not None
+            and answer.reason
+            and standing in {Standing.READY, Standing.PAUSED, Standing.REFUSED}
+        ):
             text += f": {answer.reason}"
-        sites.append(SiteLine(f"{name} (validation)" if name in readiness.validators else name, text, answer.note if answer else ""))
+        sites.append(
+            SiteLine(
+                f"{name} (validation)" if name in readiness.validators else name,
+                text,
+                answer.note if answer else "",
+            )
+        )
     if status.has_ended:
         waiting = ""
     elif server is None:
         waiting = "The hub is not running; start it with `fedcore hub serve`"
     else:
-        waiting = "The job is being stopped" if request.stopped else _describe_wait(readiness, status)
+        waiting = (
+            "The job is being stopped" if request.stopped else _describe_wait(readiness, status)
+        )
     return JobOverview(job.id, readiness.spec, status, waiting, sites)
 
 
@@ -72,13 +93,27 @@ def _describe_delivery(name: str, status: HubJobStatus) -> str:
         return "did not take part"
     if name in status.undelivered:
         return "gets the model and the results when it returns"
-    return "has the results" if name in status.answers and status.answers[name].state == "done" else "has yet to fetch the results"
+    return (
+        "has the results"
+        if name in status.answers and status.answers[name].state == "done"
+        else "has yet to fetch the results"
+    )
 
 
 def _describe_wait(readiness: Readiness, status: HubJobStatus) -> str:
     if readiness.obstacle:
-        advice = "It will wait in case that changes; you can also stop it, and submit it with other --sites"
-        return f"The job cannot run without {first_names(readiness.out, _NAMED)}: {readiness.obstacle}. {advice}"
-    if not (readiness.can_continue if status.phase == "Running" or status.yields else readiness.can_start):
+        advice = (
+            "It will wait in case that changes; you can also stop it, and submit it with other "
+            "--sites"
+        )
+        return (
+            f"The job cannot run without {first_names(readiness.out, _NAMED)}: "
+            f"{readiness.obstacle}. {advice}"
+        )
+    if not (
+        readiness.can_continue
+        if status.phase == "Running" or status.yields
+        else readiness.can_start
+    ):
         return f"Waiting for {first_names(readiness.pending, _NAMED)}"
     return "" if status.phase == "Running" else "Approved; waiting for its turn"

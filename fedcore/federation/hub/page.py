@@ -1,4 +1,7 @@
-"""The hub's live page: its sites and jobs, with a link to each job's own live page or report. It is read-only, and for this machine."""
+"""The hub's live page: its sites and jobs, with a link to each job's own live page or report.
+
+It is read-only, and for this machine.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ if TYPE_CHECKING:
 
 _SHOWN_JOBS = 50
 _HEADERS = {
-    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'; frame-ancestors 'none'",
+    "Content-Security-Policy": (
+        "default-src 'none'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'; "
+        "frame-ancestors 'none'"
+    ),
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
 }
@@ -37,7 +43,10 @@ class HubPage:
     def __init__(self, runner: HubRunner, session: ClientSession) -> None:
         self._runner, self._session = runner, session
         environment = Environment(
-            loader=PackageLoader("fedcore.federation.hub"), autoescape=True, undefined=StrictUndefined, trim_blocks=True
+            loader=PackageLoader("fedcore.federation.hub"),
+            autoescape=True,
+            undefined=StrictUndefined,
+            trim_blocks=True,
         )
         self._template = environment.get_template("page.html.j2")
 
@@ -47,17 +56,31 @@ class HubPage:
 
     async def _overview(self, _request: web.Request) -> web.Response:
         jobs = sorted(
-            self._runner.jobs.values(), key=lambda job: (job.status.phase != "Running", job.status.has_ended, -job.request.submitted)
+            self._runner.jobs.values(),
+            key=lambda job: (
+                job.status.phase != "Running",
+                job.status.has_ended,
+                -job.request.submitted,
+            ),
         )
-        text = await asyncio.to_thread(self._render, [job.folder for job in jobs], self._runner.state)
-        return web.Response(text=text, content_type="text/html", headers=_HEADERS | {"Refresh": "5"})
+        text = await asyncio.to_thread(
+            self._render, [job.folder for job in jobs], self._runner.state
+        )
+        return web.Response(
+            text=text, content_type="text/html", headers=_HEADERS | {"Refresh": "5"}
+        )
 
     def _render(self, jobs: list[HubJob], server: ServerState) -> str:
         federation, shown = self._runner.federation, []
         for job in jobs[:_SHOWN_JOBS]:
             with suppress(ValueError):  # the runner logs it
                 shown.append((read_overview(job, federation, server), (job.path / REPORT).exists()))
-        return self._template.render(federation=federation, connected=server.connected, jobs=shown, more=len(jobs) - len(shown))
+        return self._template.render(
+            federation=federation,
+            connected=server.connected,
+            jobs=shown,
+            more=len(jobs) - len(shown),
+        )
 
     async def _job(self, request: web.Request) -> web.StreamResponse:
         job, rest = self._runner.jobs.get(request.match_info["job"]), request.match_info["rest"]
@@ -66,13 +89,20 @@ class HubPage:
         if job.status.has_ended and not rest:
             return web.FileResponse(job.folder.path / REPORT, headers=_HEADERS)
         listening = job.process and job.process.listening
-        return await forward(self._session, request, f"{listening.metrics}/{rest}" if listening else None)
+        return await forward(
+            self._session, request, f"{listening.metrics}/{rest}" if listening else None
+        )
 
 
 @web.middleware
 async def only_local(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Refuse requests from other machines."""
     if not is_local(request):
-        raise web.HTTPForbidden(text="Open this page on the hub's machine, or through an SSH tunnel, as http://127.0.0.1:PORT/.\n")
+        raise web.HTTPForbidden(
+            text=(
+                "Open this page on the hub's machine, or through an SSH tunnel, as "
+                "http://127.0.0.1:PORT/.\n"
+            )
+        )
     connection_of(request).authenticate()
     return await handler(request)

@@ -1,4 +1,7 @@
-"""Stream a request to a coordinator on loopback, and its response back. The coordinator authenticates it."""
+"""Stream a request to a coordinator on loopback, and its response back.
+
+The coordinator authenticates it.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +17,16 @@ from fedcore.http_server.server import AUTHENTICATED_HEADER
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping
 
-_NOT_FORWARDED = frozenset({"connection", "expect", "host", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"})
+_NOT_FORWARDED = frozenset(
+    {"connection", "expect", "host", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
+)
 
 
 def open_session() -> ClientSession:
-    """Return a client for `forward`. It reuses no connection, because a streamed body could not be repeated if one were stale."""
+    """Return a client for `forward`.
+
+    It reuses no connection, because a streamed body could not be repeated if one were stale.
+    """
     return ClientSession(
         connector=TCPConnector(limit=0, force_close=True),
         timeout=ClientTimeout(),  # none: long polls and large models
@@ -28,9 +36,16 @@ def open_session() -> ClientSession:
     )
 
 
-async def forward(session: ClientSession, request: web.Request, url: str | None) -> web.StreamResponse:
-    """Answer a request with the response from ``url``. If that is None or unreachable, answer 503, after which workers try again."""
-    unavailable = web.Response(status=HTTPStatus.SERVICE_UNAVAILABLE, text="This job is not running at the moment.\n")
+async def forward(
+    session: ClientSession, request: web.Request, url: str | None
+) -> web.StreamResponse:
+    """Answer a request with the response from ``url``.
+
+    If that is None or unreachable, answer 503, after which workers try again.
+    """
+    unavailable = web.Response(
+        status=HTTPStatus.SERVICE_UNAVAILABLE, text="This job is not running at the moment.\n"
+    )
     if url is None:
         return unavailable
     connection = connection_of(request)
@@ -38,10 +53,16 @@ async def forward(session: ClientSession, request: web.Request, url: str | None)
     headers = _end_to_end(request.headers)
     response = web.StreamResponse()
     try:
-        # If the client disconnects, so does the hub. The coordinator then keeps a partial upload, or ends a long poll.
+        # If the client disconnects, so does the hub. The coordinator then keeps a partial upload,
+        # or ends a long poll.
         with connection.watched():
             async with session.request(
-                request.method, url, params=request.query, headers=headers, data=body, allow_redirects=False
+                request.method,
+                url,
+                params=request.query,
+                headers=headers,
+                data=body,
+                allow_redirects=False,
             ) as upstream:
                 if AUTHENTICATED_HEADER in upstream.headers:
                     connection.authenticate()
@@ -58,7 +79,9 @@ async def forward(session: ClientSession, request: web.Request, url: str | None)
 
 
 async def _stream(body: RequestBody) -> AsyncIterator[bytes | memoryview]:
-    yield b""  # aiohttp holds the headers back until the first chunk, but the coordinator may refuse the request without its body
+    # Aiohttp holds the headers back until the first chunk, but the coordinator may refuse the
+    # request without its body.
+    yield b""
     async for chunk in body.chunks():
         yield chunk
 

@@ -1,7 +1,7 @@
 """Run a hub's approved jobs one after another, each with a coordinator process on loopback.
 
-`HubRunner.step` compares the directory, the sites' reports and the processes, and acts on the difference. Whatever must survive a crash is
-on disk, so starting is the same as recovering.
+`HubRunner.step` compares the directory, the sites' reports and the processes, and acts on the
+difference. Whatever must survive a crash is on disk, so starting is the same as recovering.
 """
 
 from __future__ import annotations
@@ -34,7 +34,13 @@ from fedcore.protocol.events import Listening
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import JOB_INPUT, LOGS, worker_name
-from fedcore.runs.directory import RunDirectoryLockedError, count_continuations, find_undelivered, read_end, write_json
+from fedcore.runs.directory import (
+    RunDirectoryLockedError,
+    count_continuations,
+    find_undelivered,
+    read_end,
+    write_json,
+)
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
@@ -55,9 +61,11 @@ if TYPE_CHECKING:
 AWAY_SECONDS = 30.0
 """A site counts as not connected after six missed polls."""
 BLOCKED_SECONDS = 60.0
-"""How long a job keeps its turn while the sites that it needs are not ready. This outlasts the restart of a site."""
+"""How long a job keeps its turn while the sites that it needs are not ready. This outlasts the
+restart of a site."""
 STALLED_SECONDS = 600.0
-"""Likewise if they are ready, but their workers are missing. It doubles each time, because they may be loading a large dataset."""
+"""Likewise if they are ready, but their workers are missing. It doubles each time, because they may
+be loading a large dataset."""
 _NOTES_SECONDS = 7 * 86_400.0
 """How long a failed job stays on offer, so that stewards can release their errors."""
 _RETRY_SECONDS = 5.0
@@ -103,7 +111,14 @@ class ServedJob:
     @property
     def is_open(self) -> bool:
         """Whether it still has to train."""
-        return not (self.status.has_ended or self.is_over or self.request.stopped or self.failure or self.conclusion or self.is_resumed)
+        return not (
+            self.status.has_ended
+            or self.is_over
+            or self.request.stopped
+            or self.failure
+            or self.conclusion
+            or self.is_resumed
+        )
 
     @property
     def is_resumed(self) -> bool:
@@ -121,7 +136,9 @@ class HubRunner:
         Returns monotonic seconds.
     """
 
-    def __init__(self, directory: HubDirectory, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, directory: HubDirectory, clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self.directory, self._clock = HubDirectory(directory.path.absolute()), clock
         self.federation = directory.read()
         self.jobs: dict[str, ServedJob] = {}
@@ -132,15 +149,21 @@ class HubRunner:
         self._published = ServerState()
         self._problems: dict[str, str] = {}
         self._monitor = ProcessMonitor()
-        self._writer = ThreadPoolExecutor(1, "results")  # one thread, because matplotlib is not thread-safe
+        # One thread, because matplotlib is not thread-safe.
+        self._writer = ThreadPoolExecutor(1, "results")
 
     @property
     def state(self) -> ServerState:
         """The address of the live page, and the sites that are connected."""
         since = self._clock() - AWAY_SECONDS
-        return ServerState(page=self.page, connected=tuple(name for name in self.federation.keys if self._heard.get(name, since) > since))
+        return ServerState(
+            page=self.page,
+            connected=tuple(
+                name for name in self.federation.keys if self._heard.get(name, since) > since
+            ),
+        )
 
-    # -- sites -----------------------------------------------------------------------------------------------------------------------------
+    # -- sites -------------------------------------------------------------------------------------
 
     def answer(self, site: str, report: SiteReport) -> list[Offer]:
         """Take the report of an authenticated site, and return its offers."""
@@ -150,9 +173,15 @@ class HubRunner:
             if any(one.name == site for one in job.parsed.spec.workers.sites):
                 self._take_report(job, site, report)
                 status = job.status
-                is_done = status.has_ended and site in status.answers and status.answers[site].state == "done"
+                is_done = (
+                    status.has_ended
+                    and site in status.answers
+                    and status.answers[site].state == "done"
+                )
                 if not is_done or (
-                    status.phase == "Failed" and site in status.participants and time.time() < status.since + _NOTES_SECONDS
+                    status.phase == "Failed"
+                    and site in status.participants
+                    and time.time() < status.since + _NOTES_SECONDS
                 ):
                     offers.append(self._offer(job, site, report))
         return offers[:MAX_JOBS]
@@ -161,27 +190,51 @@ class HubRunner:
         uid, status = job.request.uid, job.status
         if (state := report.states.get(uid)) is None:
             return
-        state = "waiting" if state == "done" and not status.has_ended else state  # it does not know yet that the job was resumed
+        # It does not know yet that the job was resumed.
+        state = "waiting" if state == "done" and not status.has_ended else state
         before, note = status.answers.get(site), one_line(report.notes.get(uid, ""))
         if status.has_ended and before is not None:
             note = note or before.note
-        answer = status.answers[site] = SiteAnswer(state=state, reason=one_line(report.refused.get(uid, "")), note=note)
+        answer = status.answers[site] = SiteAnswer(
+            state=state, reason=one_line(report.refused.get(uid, "")), note=note
+        )
         if answer != before:
-            log_event("site", name=site, job=job.folder.id, state=state, why=answer.reason or None, note=note or None)
+            log_event(
+                "site",
+                name=site,
+                job=job.folder.id,
+                state=state,
+                why=answer.reason or None,
+                note=note or None,
+            )
         if site in status.undelivered and state in {"done", "declined"}:
             status.undelivered.remove(site)
             if state == "done":
-                self._writer.submit(job.folder.record_delivery, job.parsed.name, self._find_site(job, site))
+                self._writer.submit(
+                    job.folder.record_delivery, job.parsed.name, self._find_site(job, site)
+                )
 
-    def sign_model(self, job: ServedJob, site: str, token: str, index: int, part: int) -> dict[str, Any]:
-        """Return a signed part of the final model to an authenticated site that is owed it. Raise `RpcFaultError` or OSError otherwise."""
+    def sign_model(
+        self, job: ServedJob, site: str, token: str, index: int, part: int
+    ) -> dict[str, Any]:
+        """Return a signed part of the final model to an authenticated site that is owed it.
+
+        Raise `RpcFaultError` or OSError otherwise.
+        """
         if site not in job.status.undelivered or job.is_resumed:
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site is not owed the final model")
         try:
             job.final_model = job.final_model or FinalModel(job.folder.path)
         except ValueError as error:
             raise OSError(str(error)) from None
-        return job.final_model.sign_part(job.challenger, token, self._spec(job), self._find_site(job, site), index=index, part=part)
+        return job.final_model.sign_part(
+            job.challenger,
+            token,
+            self._spec(job),
+            self._find_site(job, site),
+            index=index,
+            part=part,
+        )
 
     def _find_site(self, job: ServedJob, name: str) -> Site:
         return next(site for site in job.parsed.spec.workers.sites if site.name == name)
@@ -196,7 +249,9 @@ class HubRunner:
             path=f"/jobs/{job.folder.id}",
             coordinator_key=job.challenger.public,
             project=request.project,
-            code=None if request.project else job.code.answer(spec, site, report.code.get(request.uid, "")),
+            code=None
+            if request.project
+            else job.code.answer(spec, site, report.code.get(request.uid, "")),
             submitted=request.submitted,
             pending=() if status.has_ended else tuple(self._readiness(job).pending),
             phase=DELIVERING if site in status.undelivered else status.phase,
@@ -209,16 +264,28 @@ class HubRunner:
         spec, sites = job.parsed.spec, []
         for site in spec.workers.sites:
             member = self.federation.sites.get(site.name, HubSite())
-            sites.append(site.model_copy(update={"public_key": member.key, "suspended": member.state != "joined" or site.name in skipped}))
-        return spec.model_copy(update={"workers": spec.workers.model_copy(update={"sites": tuple(sites)})})
+            sites.append(
+                site.model_copy(
+                    update={
+                        "public_key": member.key,
+                        "suspended": member.state != "joined" or site.name in skipped,
+                    }
+                )
+            )
+        return spec.model_copy(
+            update={"workers": spec.workers.model_copy(update={"sites": tuple(sites)})}
+        )
 
     def _readiness(self, job: ServedJob) -> Readiness:
         return Readiness.of(job.parsed.spec, job.status, self.federation.keys, self.state.connected)
 
-    # -- the loop --------------------------------------------------------------------------------------------------------------------------
+    # -- the loop ----------------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Act on whatever has changed. A problem with one job is logged, and does not affect the others."""
+        """Act on whatever has changed.
+
+        A problem with one job is logged, and does not affect the others.
+        """
         self._read_directory()
         for name, exited in self._monitor.wait(0).exits:
             if name in self.jobs:
@@ -241,13 +308,23 @@ class HubRunner:
 
     def take_progress(self, job: ServedJob, progress: Progress) -> None:
         """Note whether a job's coordinator has the workers that it needs."""
-        present = [site.name for site in job.parsed.spec.workers.sites if not site.slots.isdisjoint(progress.sites)]
-        if job.process is not None and progress.quorum_met and self._readiness(job).are_enough(present):
+        present = [
+            site.name
+            for site in job.parsed.spec.workers.sites
+            if not site.slots.isdisjoint(progress.sites)
+        ]
+        if (
+            job.process is not None
+            and progress.quorum_met
+            and self._readiness(job).are_enough(present)
+        ):
             job.process.working_at = self._clock()
 
     def close(self) -> None:
         """Stop the coordinators. Their jobs continue when the hub is started again."""
-        running = {name for name in self.jobs if self._monitor.send(COORDINATOR, signal.SIGTERM, name)}
+        running = {
+            name for name in self.jobs if self._monitor.send(COORDINATOR, signal.SIGTERM, name)
+        }
         deadline = time.monotonic() + _KILL_SECONDS
         while running and time.monotonic() < deadline:
             running -= {name for name, _ in self._monitor.wait(0.05).exits}
@@ -283,7 +360,9 @@ class HubRunner:
                 del self.jobs[name]
             for folder in folders:
                 with self._surviving(folder.id):
-                    if (now := fingerprint(folder.request_file)) != self._seen.get(folder.path) or folder.id not in self.jobs:
+                    if (now := fingerprint(folder.request_file)) != self._seen.get(
+                        folder.path
+                    ) or folder.id not in self.jobs:
                         self._read_job(folder)
                         self._seen[folder.path] = now
 
@@ -292,9 +371,17 @@ class HubRunner:
         if (job := self.jobs.get(folder.id)) is not None:
             job.request, job.parsed, job.not_before = request, request.parse(), -math.inf
             return
-        status, challenger = folder.read_status(), Challenger(read_or_create_key(self._key_file(request)))
-        written, is_over = status.model_copy(deep=True), status.has_ended or read_end(folder.path) is not None
-        self.jobs[folder.id] = ServedJob(folder, request, request.parse(), status, challenger, is_over, written)
+        status, challenger = (
+            folder.read_status(),
+            Challenger(read_or_create_key(self._key_file(request))),
+        )
+        written, is_over = (
+            status.model_copy(deep=True),
+            status.has_ended or read_end(folder.path) is not None,
+        )
+        self.jobs[folder.id] = ServedJob(
+            folder, request, request.parse(), status, challenger, is_over, written
+        )
         if not status.has_ended:
             log_event("job_queued", job=folder.id)
 
@@ -302,21 +389,35 @@ class HubRunner:
         return self.directory.keys / f"{request.uid}.key"
 
     def _schedule(self) -> None:
-        """Give the turn to the oldest job that can run, and take it from one that is stuck while another could run."""
+        """Give the turn to the oldest job that can run, and take it from one that is stuck while
+        another could run.
+        """
         now, jobs = self._clock(), [job for job in self.jobs.values() if job.is_open]
-        ready = [job for job in jobs if job.status.phase == "Queued" and now >= job.not_before and self._can_run(job)]
+        ready = [
+            job
+            for job in jobs
+            if job.status.phase == "Queued" and now >= job.not_before and self._can_run(job)
+        ]
         for job in [job for job in jobs if job.status.phase == "Running"]:
             if (process := job.process) is None:
                 is_stuck = now < job.not_before
             else:
                 process.ready_at = now if self._readiness(job).can_continue else process.ready_at
                 patience = STALLED_SECONDS * 2 ** min(job.status.yields, 8)
-                is_stuck = now > min(max(process.ready_at, process.working_at) + BLOCKED_SECONDS, process.working_at + patience)
+                is_stuck = now > min(
+                    max(process.ready_at, process.working_at) + BLOCKED_SECONDS,
+                    process.working_at + patience,
+                )
             if not (is_stuck and ready):
                 return
             job.status.phase, job.status.since = "Queued", time.time()
             job.status.yields += 1
-            log_event("job_set_aside", at="warning", job=job.folder.id, message="it is stuck, and will continue from its last round")
+            log_event(
+                "job_set_aside",
+                at="warning",
+                job=job.folder.id,
+                message="it is stuck, and will continue from its last round",
+            )
         if ready and not any(job.process for job in self.jobs.values() if not job.status.has_ended):
             first = min(ready, key=lambda job: job.status.since or job.request.submitted)
             first.status.phase = "Running"
@@ -340,20 +441,39 @@ class HubRunner:
             job.final_model = None
             job.status = HubJobStatus(continuations=job.request.continuations, since=time.time())
         elif not job.is_open and not job.status.has_ended:
-            job.conclusion = self._writer.submit(job.folder.conclude, job.parsed.name, _STOPPED if job.request.stopped else job.failure)
+            job.conclusion = self._writer.submit(
+                job.folder.conclude,
+                job.parsed.name,
+                _STOPPED if job.request.stopped else job.failure,
+            )
         elif self._needs_coordinator(job):
             self._start(job)
 
     def _end(self, job: ServedJob, run: RunState) -> None:
         assert run.finished is not None
         status, sites = job.status, job.parsed.spec.workers.sites
-        present = {site.name for site in sites if any(worker_name(index) in run.attempts for index in site.slots)}
-        status.undelivered = sorted(find_undelivered(job.folder.path) - (set(self._readiness(job).out) - present))
+        present = {
+            site.name
+            for site in sites
+            if any(worker_name(index) in run.attempts for index in site.slots)
+        }
+        status.undelivered = sorted(
+            find_undelivered(job.folder.path) - (set(self._readiness(job).out) - present)
+        )
         status.participants = sorted({*present, *status.undelivered})
-        status.phase, status.since = "Succeeded" if run.finished.phase is Phase.SUCCEEDED else "Failed", time.time()
-        log_event("job_ended", job=job.folder.id, phase=status.phase, reason=run.finished.reason, folder=str(job.folder.path))
+        status.phase, status.since = (
+            "Succeeded" if run.finished.phase is Phase.SUCCEEDED else "Failed",
+            time.time(),
+        )
+        log_event(
+            "job_ended",
+            job=job.folder.id,
+            phase=status.phase,
+            reason=run.finished.reason,
+            folder=str(job.folder.path),
+        )
 
-    # -- coordinators ----------------------------------------------------------------------------------------------------------------------
+    # -- coordinators ------------------------------------------------------------------------------
 
     def _needs_coordinator(self, job: ServedJob) -> bool:
         return job.is_open and job.status.phase == "Running"
@@ -373,7 +493,12 @@ class HubRunner:
         path, job_input, now = job.folder.path, self._job_input(job), self._clock()
         write_json(path / JOB_INPUT, job_input)
         (path / LOGS).mkdir(exist_ok=True)
-        options = {"job": path / JOB_INPUT, "run-dir": path, "token-key": self._key_file(job.request), "host": LOOPBACK}
+        options = {
+            "job": path / JOB_INPUT,
+            "run-dir": path,
+            "token-key": self._key_file(job.request),
+            "host": LOOPBACK,
+        }
         options |= {"port": 0, "metrics-port": 0, "results-seconds": 0, "delivery-seconds": 0}
         process = CoordinatorProcess(EventTail(path), job_input, now, now)
         self._monitor.start(
@@ -404,13 +529,27 @@ class HubRunner:
         job.process = None
         spec = job.parsed.spec
         job.is_over = read_end(job.folder.path) is not None
-        was_stopped = process is None or process.kill_at < math.inf or exited.exit_code == EXIT_TERMINATED
+        was_stopped = (
+            process is None or process.kill_at < math.inf or exited.exit_code == EXIT_TERMINATED
+        )
         if was_stopped or exited.reason == "RunDirectoryLocked" or job.is_over:
             return
-        policy = RestartPolicy(spec.coordinator.max_restarts, spec.failure_policy.restart_backoff_seconds)
+        policy = RestartPolicy(
+            spec.coordinator.max_restarts, spec.failure_policy.restart_backoff_seconds
+        )
         job.crashes += 1
-        log_event("coordinator_exited", at="warning", job=job.folder.id, exit_code=exited.exit_code, message=exited.message or None)
+        log_event(
+            "coordinator_exited",
+            at="warning",
+            job=job.folder.id,
+            exit_code=exited.exit_code,
+            message=exited.message or None,
+        )
         if exited.exit_code == EXIT_USAGE or job.crashes > policy.max_restarts:
-            job.failure = End(Phase.FAILED, EndReason.COORDINATOR_FAILED, exited.message or f"exit code {exited.exit_code}")
+            job.failure = End(
+                Phase.FAILED,
+                EndReason.COORDINATOR_FAILED,
+                exited.message or f"exit code {exited.exit_code}",
+            )
         else:
             job.not_before = self._clock() + policy.backoff(job.crashes)

@@ -1,4 +1,7 @@
-"""Decide whether a job can run, and say what it is waiting for. There is no I/O and no clock here."""
+"""Decide whether a job can run, and say what it is waiting for.
+
+There is no I/O and no clock here.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,12 @@ class Standing(StrEnum):
 
 
 _OUT = (Standing.DECLINED, Standing.REFUSED, Standing.REMOVED)
-_IF_AWAY = {"ready": Standing.AWAY, "paused": Standing.AWAY, "declined": Standing.DECLINED, "refused": Standing.REFUSED}
+_IF_AWAY = {
+    "ready": Standing.AWAY,
+    "paused": Standing.AWAY,
+    "declined": Standing.DECLINED,
+    "refused": Standing.REFUSED,
+}
 _IF_CONNECTED = _IF_AWAY | {"ready": Standing.READY, "paused": Standing.PAUSED}
 
 
@@ -44,14 +52,22 @@ class Readiness:
     sites: dict[str, Standing]
 
     @classmethod
-    def of(cls, spec: Spec, status: HubJobStatus, members: Collection[str], connected: Collection[str]) -> Self:
-        """Return the readiness of a job, given the sites of the federation and those that are connected."""
+    def of(
+        cls, spec: Spec, status: HubJobStatus, members: Collection[str], connected: Collection[str]
+    ) -> Self:
+        """Return the readiness of a job, given the sites of the federation and those that are
+        connected.
+        """
 
         def find_standing(name: str) -> Standing:
             state = status.answers[name].state if name in status.answers else ""
             if name not in members:
                 return Standing.REMOVED
-            return _IF_CONNECTED.get(state, Standing.WAITING) if name in connected else _IF_AWAY.get(state, Standing.UNREACHED)
+            return (
+                _IF_CONNECTED.get(state, Standing.WAITING)
+                if name in connected
+                else _IF_AWAY.get(state, Standing.UNREACHED)
+            )
 
         return cls(spec, {site.name: find_standing(site.name) for site in spec.workers.sites})
 
@@ -67,12 +83,18 @@ class Readiness:
     @property
     def pending(self) -> list[str]:
         """The sites that are neither ready nor out."""
-        return [name for name, standing in self.sites.items() if standing not in {Standing.READY, *_OUT}]
+        return [
+            name for name, standing in self.sites.items() if standing not in {Standing.READY, *_OUT}
+        ]
 
     @property
     def validators(self) -> set[str]:
         """The validation sites."""
-        return {site.name for site in self.spec.workers.sites if min(site.slots) >= self.spec.workers.trainers}
+        return {
+            site.name
+            for site in self.spec.workers.sites
+            if min(site.slots) >= self.spec.workers.trainers
+        }
 
     @property
     def obstacle(self) -> str:
@@ -96,19 +118,39 @@ class Readiness:
 
     def are_enough(self, present: Collection[str]) -> bool:
         """Return whether these sites can complete a round."""
-        return not self._find_shortage(present) and (self.validators - self.skipped).issubset(present)
+        return not self._find_shortage(present) and (self.validators - self.skipped).issubset(
+            present
+        )
 
     def _find_shortage(self, present: Collection[str]) -> str:
         spec, trainers = self.spec, self.sites.keys() - self.validators
-        slots = {index for site in spec.workers.sites if site.name in present for index in site.slots if index < spec.workers.trainers}
-        if spec.masking is not None and len(trainers) <= FEW_SITES and not trainers.issubset(present):
+        slots = {
+            index
+            for site in spec.workers.sites
+            if site.name in present
+            for index in site.slots
+            if index < spec.workers.trainers
+        }
+        if (
+            spec.masking is not None
+            and len(trainers) <= FEW_SITES
+            and not trainers.issubset(present)
+        ):
             return f"with up to {FEW_SITES} sites, secure aggregation needs all of them"
         if len(slots) < (needed := required(spec.quorum, spec.workers.trainers)):
             return f"a round needs {needed} of {count(spec.workers.trainers, 'worker')}"
-        if spec.masking is not None and spec.masking.per_round is None and not all(group.members(slots) for group in spec.groups(1)):
+        if (
+            spec.masking is not None
+            and spec.masking.per_round is None
+            and not all(group.members(slots) for group in spec.groups(1))
+        ):
             return "too few organizations are left for secure aggregation"
         if spec.only_evaluates and not present:
             return "no site is left to evaluate the model"
-        if self.validators and self.validators.isdisjoint(present) and (spec.evaluation.metric or "").startswith(TEST_PREFIX):
+        if (
+            self.validators
+            and self.validators.isdisjoint(present)
+            and (spec.evaluation.metric or "").startswith(TEST_PREFIX)
+        ):
             return f"{spec.evaluation.metric} needs a validation site"
         return ""

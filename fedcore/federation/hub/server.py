@@ -37,8 +37,13 @@ _STEP_SECONDS = 0.25
 _PROGRESS_SECONDS = 5.0
 
 
-def serve(path: Path, host: str | None = None, port: int | None = None, page_port: int | None = None) -> None:
-    """Serve the hub in a directory until SIGINT or SIGTERM. Arguments and errors are those of `open_hub`."""
+def serve(
+    path: Path, host: str | None = None, port: int | None = None, page_port: int | None = None
+) -> None:
+    """Serve the hub in a directory until SIGINT or SIGTERM.
+
+    Arguments and errors are those of `open_hub`.
+    """
 
     async def run() -> None:
         stopped = asyncio.Event()
@@ -56,10 +61,15 @@ def serve(path: Path, host: str | None = None, port: int | None = None, page_por
 
 
 @asynccontextmanager
-async def open_hub(path: Path, host: str | None = None, port: int | None = None, page_port: int | None = None) -> AsyncIterator[HubRunner]:
-    """Lock a hub's directory, and listen for sites and browsers. The caller has to call `HubRunner.step` regularly.
+async def open_hub(
+    path: Path, host: str | None = None, port: int | None = None, page_port: int | None = None
+) -> AsyncIterator[HubRunner]:
+    """Lock a hub's directory, and listen for sites and browsers.
 
-    ``port`` defaults to that of the hub's address, and ``host`` to all interfaces unless that address is on loopback.
+    The caller has to call `HubRunner.step` regularly.
+
+    ``port`` defaults to that of the hub's address, and ``host`` to all interfaces unless that
+    address is on loopback.
 
     Raises
     ------
@@ -86,8 +96,16 @@ async def open_hub(path: Path, host: str | None = None, port: int | None = None,
         runner.step()  # first, because a site takes a job that is not offered as withdrawn
         session = await stack.enter_async_context(open_session())
         site_routes = SitePort(runner, session).routes()
-        await _start(stack, HttpServer(host or ALL_INTERFACES, port or address.port or 443, site_routes, tls=tls))
-        await _start(stack, HttpServer(LOOPBACK, page.port, HubPage(runner, session).routes(), middlewares=[only_local]))
+        await _start(
+            stack,
+            HttpServer(host or ALL_INTERFACES, port or address.port or 443, site_routes, tls=tls),
+        )
+        await _start(
+            stack,
+            HttpServer(
+                LOOPBACK, page.port, HubPage(runner, session).routes(), middlewares=[only_local]
+            ),
+        )
         stack.callback(asyncio.create_task(_read_progress(runner, session)).cancel)
         name_process(directory.path)
         yield runner
@@ -98,15 +116,29 @@ async def _start(stack: AsyncExitStack, server: HttpServer) -> None:
     try:
         await server.start()
     except OSError as error:
-        advice = "free that port, or pass the --host and --port to which the hub's address is forwarded"
-        raise ValueError(f"cannot listen on {host_port(server.host, server.port)}: {error.strerror or error}; {advice}") from None
+        advice = (
+            "free that port, or pass the --host and --port to which the hub's address is forwarded"
+        )
+        raise ValueError(
+            f"cannot listen on {host_port(server.host, server.port)}: {error.strerror or error}; "
+            f"{advice}"
+        ) from None
 
 
 async def _read_progress(runner: HubRunner, session: ClientSession) -> None:
     while True:
         await asyncio.sleep(_PROGRESS_SECONDS)
         for job in list(runner.jobs.values()):
-            if job.is_open and job.process is not None and (listening := job.process.listening) is not None:
+            if (
+                job.is_open
+                and job.process is not None
+                and (listening := job.process.listening) is not None
+            ):
                 with suppress(ClientError, OSError, ValueError):
-                    async with session.get(f"{listening.metrics}/progress", timeout=ClientTimeout(4 * _PROGRESS_SECONDS)) as response:
-                        runner.take_progress(job, Progress.model_validate_json(await response.read()))
+                    async with session.get(
+                        f"{listening.metrics}/progress",
+                        timeout=ClientTimeout(4 * _PROGRESS_SECONDS),
+                    ) as response:
+                        runner.take_progress(
+                            job, Progress.model_validate_json(await response.read())
+                        )

@@ -1,6 +1,7 @@
 """The hub's port for sites.
 
-It serves offers, code and results (`fedcore.federation.offers`), and passes workers on to their coordinator.
+It serves offers, code and results (`fedcore.federation.offers`), and passes workers on to their
+coordinator.
 """
 
 from __future__ import annotations
@@ -51,7 +52,11 @@ class SitePort:
     async def _forward(self, request: web.Request) -> web.StreamResponse:
         job = self._runner.jobs.get(request.match_info["job"])
         listening = job and job.process and job.process.listening
-        return await forward(self._session, request, f"{listening.url}/{request.match_info['rest']}" if listening else None)
+        return await forward(
+            self._session,
+            request,
+            f"{listening.url}/{request.match_info['rest']}" if listening else None,
+        )
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         job = self._runner.jobs.get(request.match_info.get("job", ""))
@@ -76,30 +81,50 @@ class SitePort:
                 return asdict(challenger.challenge(question))
             case "fedcore.jobs", [str(token), dict(report)] if job is None:
                 site = self._identify(challenger, token, connection)
-                return sign_offers(challenger, token, self._runner.answer(site, SiteReport.model_validate(report)))
+                return sign_offers(
+                    challenger, token, self._runner.answer(site, SiteReport.model_validate(report))
+                )
             case "fedcore.project", [str(token)] if job is not None:
-                if self._identify(challenger, token, connection) not in {site.name for site in job.parsed.spec.workers.sites}:
+                if self._identify(challenger, token, connection) not in {
+                    site.name for site in job.parsed.spec.workers.sites
+                }:
                     raise RpcFaultError(FaultCode.UNAUTHORIZED, "the job does not name this site")
                 if job.request.project is None:
-                    raise RpcFaultError(FaultCode.BAD_REQUEST, "this job offers no code to its sites")
+                    raise RpcFaultError(
+                        FaultCode.BAD_REQUEST, "this job offers no code to its sites"
+                    )
                 return job.folder.archive.read_bytes()
             case "fedcore.results", [str(token)] if job is not None:
                 site = self._identify(challenger, token, connection)
                 if not job.status.has_ended:
                     raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
                 if site not in job.status.participants:
-                    raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")
+                    raise RpcFaultError(
+                        FaultCode.UNAUTHORIZED, "this site has not taken part in the job"
+                    )
                 return sign_results(challenger, token, job.folder.site_results.read_bytes())
             case "fedcore.model", [str(token), int(index), int(part)] if job is not None:
-                return self._runner.sign_model(job, self._identify(challenger, token, connection), token, index, part)
+                return self._runner.sign_model(
+                    job, self._identify(challenger, token, connection), token, index, part
+                )
             case _:
-                raise RpcFaultError(FaultCode.BAD_REQUEST, "this is a hub: a site can only fetch its offers, their code and their results")
+                raise RpcFaultError(
+                    FaultCode.BAD_REQUEST,
+                    "this is a hub: a site can only fetch its offers, their code and their results",
+                )
 
     def _identify(self, challenger: Challenger, token: str, connection: ClientConnection) -> str:
         name = token.partition("/")[2].partition("/")[0]
         if not challenger.asks(token, name, self._runner.federation.keys.get(name)):
-            log_repeated("site_refused", name if name in self._runner.federation.sites else "unknown", address=connection.address)
-            raise RpcFaultError(FaultCode.UNAUTHORIZED, "no site with this name and key is known here; ask the organizer")
+            log_repeated(
+                "site_refused",
+                name if name in self._runner.federation.sites else "unknown",
+                address=connection.address,
+            )
+            raise RpcFaultError(
+                FaultCode.UNAUTHORIZED,
+                "no site with this name and key is known here; ask the organizer",
+            )
         challenger.accept(token)
         connection.authenticate()
         return name

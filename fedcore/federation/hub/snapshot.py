@@ -1,4 +1,6 @@
-"""Add a job to a hub: check it, and copy everything that it needs, so that later edits of the project do not affect it."""
+"""Add a job to a hub: check it, and copy everything that it needs, so that later edits of the
+project do not affect it.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +54,10 @@ def add_job(
 ) -> HubJob:
     """Queue the job in a file, and return it. After an error, nothing has been added.
 
-    ``announce`` gets the archive for the sites, if there is one, before they can fetch it. It may raise an error to cancel.
-    The project's task is not imported, because its packages and data may exist only at the sites. A strategy is, since it runs here.
+    ``announce`` gets the archive for the sites, if there is one, before they can fetch it. It may
+    raise an error to cancel.
+    The project's task is not imported, because its packages and data may exist only at the sites. A
+    strategy is, since it runs here.
 
     Raises
     ------
@@ -63,13 +67,28 @@ def add_job(
         The project or the hub's directory cannot be used.
     """
     federation, draft, folder = hub.read(), read_job(file, overrides), file.parent.resolve()
-    assign_sites(draft, [name for name, site in federation.sites.items() if site.state != "removed"], sites, validation_sites)
+    assign_sites(
+        draft,
+        [name for name, site in federation.sites.items() if site.state != "removed"],
+        sites,
+        validation_sites,
+    )
     spec = check_draft(draft).spec
     has_strategy = spec.strategy is not None and not spec.strategy.entrypoint.startswith(ANALYSES)
-    left_out = {(folder / name).resolve() for name in (file.name, JOB, spec.task.initial_weights or JOB)}
+    left_out = {
+        (folder / name).resolve() for name in (file.name, JOB, spec.task.initial_weights or JOB)
+    }
     is_built_in = spec.task.worker_entrypoint.startswith(ANALYSES)
-    files = [path for path in project_files(folder) if path.resolve() not in left_out] if has_strategy or not is_built_in else []
-    archive = pack(folder, files) if has_task(spec, [path.relative_to(folder).as_posix() for path in files]) else None
+    files = (
+        [path for path in project_files(folder) if path.resolve() not in left_out]
+        if has_strategy or not is_built_in
+        else []
+    )
+    archive = (
+        pack(folder, files)
+        if has_task(spec, [path.relative_to(folder).as_posix() for path in files])
+        else None
+    )
     shipped = () if archive is None else archive.names
     check_for_sites(draft, shipped)
     _raise_problems(draft, _find_unsupported(spec, federation))
@@ -81,15 +100,23 @@ def add_job(
         if archive is not None:
             check_reviewable(archive.data)
             write_atomically(job.archive, archive.data)
-            project = OfferedProject(sha256=archive.sha256, requirements=tuple(read_requirements(folder)))
+            project = OfferedProject(
+                sha256=archive.sha256, requirements=tuple(read_requirements(folder))
+            )
         for path in files if has_strategy else ():
-            (copy := job.project / path.relative_to(folder)).parent.mkdir(parents=True, exist_ok=True)
+            (copy := job.project / path.relative_to(folder)).parent.mkdir(
+                parents=True, exist_ok=True
+            )
             copy_atomically(path, copy)
             shutil.copymode(path, copy)
         _raise_problems(draft, _try_entrypoints(spec, job.project))
         if spec.task.initial_weights:
-            draft.data["spec"]["task"] |= _pin_start(folder / spec.task.initial_weights, spec.task.initial_weights_sha256, job.path)
-        request = HubJobRequest(uid=str(uuid.uuid4()), submitted=time.time(), job=draft.data, project=project)
+            draft.data["spec"]["task"] |= _pin_start(
+                folder / spec.task.initial_weights, spec.task.initial_weights_sha256, job.path
+            )
+        request = HubJobRequest(
+            uid=str(uuid.uuid4()), submitted=time.time(), job=draft.data, project=project
+        )
         write_atomically(job.path / JOB, dump_job(parsed := request.parse()))
         (job.path / EVENTS).touch()
         job.write_request(request)
@@ -107,11 +134,29 @@ def _raise_problems(draft: Draft, problems: Iterator[tuple[str, str]]) -> None:
 def _find_unsupported(spec: Spec, federation: Federation) -> Iterator[tuple[str, str]]:
     for site in spec.workers.sites:
         if site.name not in federation.keys:
-            yield "workers.sites", f"{site.name} has not joined; pass its reply to fedcore hub admit, or name the others with --sites"
+            yield (
+                "workers.sites",
+                (
+                    f"{site.name} has not joined; pass its reply to fedcore hub admit, or name "
+                    "the others with --sites"
+                ),
+            )
         elif site.suspended or site.public_key not in {None, federation.keys[site.name]}:
-            yield "workers.sites", f"remove publicKey and suspended from {site.name}; fedcore hub admit and remove manage them"
+            yield (
+                "workers.sites",
+                (
+                    f"remove publicKey and suspended from {site.name}; fedcore hub admit and "
+                    "remove manage them"
+                ),
+            )
     if spec.workers.own_slots:
-        yield "workers.replicas", f"worker-{spec.workers.own_slots[0]} belongs to no site, and a hub runs no workers; give it to a site"
+        yield (
+            "workers.replicas",
+            (
+                f"worker-{spec.workers.own_slots[0]} belongs to no site, and a hub runs no "
+                "workers; give it to a site"
+            ),
+        )
     if spec.coordinator.checkpoint.url is not None:
         yield "coordinator.checkpoint.url", "a hub keeps its jobs in its own directory; remove this"
     if not spec.security.tls:
@@ -122,7 +167,10 @@ def _find_unsupported(spec: Spec, federation: Federation) -> Iterator[tuple[str,
 
 
 def _try_entrypoints(spec: Spec, project: Path) -> Iterator[tuple[str, str]]:
-    entrypoint, context = spec.task.worker_entrypoint, Context(0, spec.clients, spec.seed, spec.task.parameters, None)
+    entrypoint, context = (
+        spec.task.worker_entrypoint,
+        Context(0, spec.clients, spec.seed, spec.task.parameters, None),
+    )
     if entrypoint.startswith(ANALYSES) and (wrong := check_entrypoint(entrypoint, context=context)):
         yield "task", wrong.removeprefix("spec.task.")
     elif spec.strategy is not None and (wrong := check_strategy(spec.step_order, project, None)):
@@ -142,7 +190,10 @@ def _pin_start(source: Path, sha256: str | None, run_dir: Path) -> dict[str, str
 
 
 def _publish(hub: HubDirectory, job: HubJob, name: str) -> HubJob:
-    """Move a complete job to where the server finds it. No two jobs share a second, so that their IDs sort by submission."""
+    """Move a complete job to where the server finds it.
+
+    No two jobs share a second, so that their IDs sort by submission.
+    """
     with hub.locked():
         now = datetime.now(UTC)
         while any(hub.jobs.glob(f"{now:%Y%m%d-%H%M%S}-*")):

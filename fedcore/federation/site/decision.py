@@ -1,4 +1,7 @@
-"""Decide on an offer, from the policy and from what people at the site have said. Nothing here reads the site's data."""
+"""Decide on an offer, from the policy and from what people at the site have said.
+
+Nothing here reads the site's data.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +25,21 @@ if TYPE_CHECKING:
     from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.federation.offers import CohortTerms, Offer
     from fedcore.federation.site.policy import Grant, Reveal, SitePolicy
-    from fedcore.federation.site.records import Approval, CodeSource, Decisions, Entry, JobRecord, PooledData, Step
+    from fedcore.federation.site.records import (
+        Approval,
+        CodeSource,
+        Decisions,
+        Entry,
+        JobRecord,
+        PooledData,
+        Step,
+    )
 
 NO_HUB_CODE = "this site accepts no code from the hub"
-_OFFERED_AGAIN = "a job with this name was approved automatically before, and another run or other slots would get all answers again"
+_OFFERED_AGAIN = (
+    "a job with this name was approved automatically before, and another run or other slots would "
+    "get all answers again"
+)
 
 WITHHELD = "This site will not share"
 """The beginning of `describe_withheld`."""
@@ -43,28 +57,60 @@ class SiteDecision(NamedTuple):
 
 def find_source(offer: Offer) -> CodeSource:
     """Return where a job's code comes from. The archive of a built-in analysis is ignored."""
-    return "built-in" if is_built_in(offer.entrypoint) else "installed" if offer.project is None else "hub"
+    return (
+        "built-in"
+        if is_built_in(offer.entrypoint)
+        else "installed"
+        if offer.project is None
+        else "hub"
+    )
 
 
 def names_entrypoint(policy: SitePolicy, offer: Offer) -> bool:
-    """Return whether a rule names the job's entrypoint. Without one, a hub could call any installed function, or probe for packages."""
-    return (rule := policy.rule(offer.name)) is not None and rule.entrypoint == offer.entrypoint != ""
+    """Return whether a rule names the job's entrypoint.
+
+    Without one, a hub could call any installed function, or probe for packages.
+    """
+    return (
+        rule := policy.rule(offer.name)
+    ) is not None and rule.entrypoint == offer.entrypoint != ""
 
 
 def admit(policy: SitePolicy, job: JobRecord) -> Grant:
-    """Return what the policy allows a job. Raise ValueError with all violations if no approval could help."""
+    """Return what the policy allows a job.
+
+    Raise ValueError with all violations if no approval could help.
+    """
     offer, rule = job.offer, policy.rule_for(job.offer)
-    if job.source == "built-in" and any(len(value) > MAX_PARAMETER_CHARS for value in offer.parameters.values()):  # they are parsed here
+    # They are parsed here.
+    if job.source == "built-in" and any(
+        len(value) > MAX_PARAMETER_CHARS for value in offer.parameters.values()
+    ):
         raise ValueError(f"one of its parameters has more than {MAX_PARAMETER_CHARS} characters")
     problems = rule.check(offer, job.code_sha256)
     if job.source == "hub" and not policy.code_reviewers:
-        problems.append(f"{NO_HUB_CODE}; its administrator can allow reviewed code with fedcore site allow-code NAME")
+        problems.append(
+            f"{NO_HUB_CODE}; its administrator can allow reviewed code with fedcore site "
+            "allow-code NAME"
+        )
     elif job.source == "hub" and job.files and not has_entrypoint(job.files, offer.entrypoint):
-        problems.append(f"{offer.entrypoint} is not in its archive, so the code that runs would differ from what a reviewer sees")
-    elif job.source == "installed" and offer.entrypoint.startswith(ANALYSES) and not names_entrypoint(policy, offer):
-        problems.append(f"this installation lacks {offer.entrypoint}; install the organizer's version of FedCore with the tables extra")
+        problems.append(
+            f"{offer.entrypoint} is not in its archive, so the code that runs would differ from "
+            "what a reviewer sees"
+        )
+    elif (
+        job.source == "installed"
+        and offer.entrypoint.startswith(ANALYSES)
+        and not names_entrypoint(policy, offer)
+    ):
+        problems.append(
+            f"this installation lacks {offer.entrypoint}; install the organizer's version of "
+            "FedCore with the tables extra"
+        )
     elif job.source == "installed" and not names_entrypoint(policy, offer):
-        problems.append(f"it brings no code, and no rule of the policy allows the installed {offer.entrypoint}")
+        problems.append(
+            f"it brings no code, and no rule of the policy allows the installed {offer.entrypoint}"
+        )
     elif not job.code_sha256:
         problems.append(f"{offer.entrypoint} is not installed")
     try:
@@ -84,7 +130,14 @@ def is_automatic(grant: Grant, job: JobRecord) -> bool:
     return rule.approval == "none" and job.source != "hub"
 
 
-def decide(grant: Grant, job: JobRecord, decisions: Decisions, *, started: float = 0.0, repeated: bool = False) -> SiteDecision:
+def decide(
+    grant: Grant,
+    job: JobRecord,
+    decisions: Decisions,
+    *,
+    started: float = 0.0,
+    repeated: bool = False,
+) -> SiteDecision:
     """Decide whether the site consents to a job that its policy allows.
 
     Parameters
@@ -100,11 +153,16 @@ def decide(grant: Grant, job: JobRecord, decisions: Decisions, *, started: float
     if automatic and not (job.held_at or repeated or job.warnings):
         return SiteDecision("approved", grant=grant)
     if approval is None:
-        found = {"nobody has approved it yet": not automatic, _OFFERED_AGAIN: automatic and repeated}
+        found = {
+            "nobody has approved it yet": not automatic,
+            _OFFERED_AGAIN: automatic and repeated,
+        }
         found |= {one.problem: automatic for one in job.warnings}
     else:
         found = dict.fromkeys(_find_changes(approval, grant, job), True)
-        found["it was approved before the last start"] = grant.rule.approval == "each" and approval.at < started
+        found["it was approved before the last start"] = (
+            grant.rule.approval == "each" and approval.at < started
+        )
     found[job.held] = job.held_at > (0.0 if approval is None else approval.at)
     needs: dict[Step, str] = {}
     if job.source == "hub" and not job.files:
@@ -113,16 +171,28 @@ def decide(grant: Grant, job: JobRecord, decisions: Decisions, *, started: float
         needs["review"] = "no reviewer has approved this code"
     if reasons := [reason for reason, applies in found.items() if applies]:
         needs["approval"] = "; ".join(reasons)  # one approval covers them all
-    return SiteDecision("waiting" if needs else "approved", "; ".join(needs.values()), grant, tuple(needs))
+    return SiteDecision(
+        "waiting" if needs else "approved", "; ".join(needs.values()), grant, tuple(needs)
+    )
 
 
 def _find_changes(approval: Approval, grant: Grant, job: JobRecord) -> Iterator[str]:
     approved = approval.offer.terms
     if changed := [name for name, value in job.offer.terms.items() if approved[name] != value]:
-        yield f"its terms differ from those that were approved: {', '.join(changed).replace('cohort', 'partners')}"
+        yield (
+            "its terms differ from those that were approved: "
+            f"{', '.join(changed).replace('cohort', 'partners')}"
+        )
     if approval.code_sha256 != job.code_sha256:
-        files = f": {describe_changes(approval.files, job.files)}" if approval.files and job.files else ""
-        yield f"the {'' if job.source == 'hub' else 'installed '}code has changed since it was approved{files}"
+        files = (
+            f": {describe_changes(approval.files, job.files)}"
+            if approval.files and job.files
+            else ""
+        )
+        yield (
+            f"the {'' if job.source == 'hub' else 'installed '}code has changed since it was "
+            f"approved{files}"
+        )
     if approval.dataset != grant.name:
         yield f"it was approved for the dataset {approval.dataset}"
     if job.started_at is None and not set(job.risks) <= set(approval.accepted_risks):
@@ -139,15 +209,23 @@ def describe_use(grant: Grant, offer: Offer) -> DataUse:
         level=disclosure.level,
         columns=disclosure.columns,
         warning=disclosure.warning,
-        smallest_sum="" if cohort is None else cohort.members(grant.rule.members).describe(cohort.smallest, cohort.organizations),
+        smallest_sum=""
+        if cohort is None
+        else cohort.members(grant.rule.members).describe(cohort.smallest, cohort.organizations),
     )
 
 
 def fixed_sharing(policy: SitePolicy, grant: Grant) -> Sharing:
-    """Return what is not the steward's choice: whatever the policy sets, and everything if the analysis has no metrics."""
+    """Return what is not the steward's choice: whatever the policy sets, and everything if the
+    analysis has no metrics.
+    """
     if not grant.disclosure.has_metrics:
         return Sharing(metrics=(), comparison=False)
-    return Sharing(**policy.reveal.model_dump(include={"metrics", "comparison"}, exclude_unset=True, by_alias=False))
+    return Sharing(
+        **policy.reveal.model_dump(
+            include={"metrics", "comparison"}, exclude_unset=True, by_alias=False
+        )
+    )
 
 
 def find_reveal(policy: SitePolicy, job: JobRecord, approval: Approval | None) -> Reveal:
@@ -157,20 +235,32 @@ def find_reveal(policy: SitePolicy, job: JobRecord, approval: Approval | None) -
 
 
 def describe_withheld(offer: Offer, reveal: Reveal) -> str:
-    """Return a sentence on what the organizer has asked for and will not get, or an empty string."""
+    """Return a sentence on what the organizer has asked for and will not get, or an
+    empty string.
+    """
     withheld = [name for name in offer.metrics if name not in reveal.metrics]
     effect = ""
     if withheld and offer.cohort is not None:
         effect = " With secure aggregation, that removes these metrics for all sites"
-        effect += "." if offer.cohort.organizations <= 3 else ", unless enough others share them and accept sums without this site."
-    withheld += ["its comparison with training alone"] if offer.has_baselines and not reveal.comparison else []
+        effect += (
+            "."
+            if offer.cohort.organizations <= 3
+            else ", unless enough others share them and accept sums without this site."
+        )
+    withheld += (
+        ["its comparison with training alone"]
+        if offer.has_baselines and not reveal.comparison
+        else []
+    )
     return f"{WITHHELD} {', '.join(withheld)[:400]}.{effect}" if withheld else ""
 
 
 def find_repeats(job: JobRecord, others: Iterable[JobRecord]) -> tuple[Finding, ...]:
-    """Warn about earlier jobs on the same data with other partners: the difference of two sums is the share of those who differ.
+    """Warn about earlier jobs on the same data with other partners: the difference of two sums is
+    the share of those who differ.
 
-    Names, parameters and code are not compared, because changing them slightly would avoid the warning.
+    Names, parameters and code are not compared, because changing them slightly would avoid the
+    warning.
     """
     if (own := job.contribution) is None or (job.offer.evaluate_only and not own.partners):
         return ()
@@ -180,39 +270,66 @@ def find_repeats(job: JobRecord, others: Iterable[JobRecord]) -> tuple[Finding, 
         since = job.approved_at or since
     found: list[tuple[PooledData, str]] = []
     for other in others:
-        for earlier in () if other.state == "ended" and other.started_at is None else other.contributions:
+        for earlier in (
+            () if other.state == "ended" and other.started_at is None else other.contributions
+        ):
             if other is job and set(earlier.partners) <= set(job.offer.partners):
                 continue
-            is_disjoint = earlier.columns is not None and own.columns is not None and set(earlier.columns).isdisjoint(own.columns)
+            is_disjoint = (
+                earlier.columns is not None
+                and own.columns is not None
+                and set(earlier.columns).isdisjoint(own.columns)
+            )
             if earlier.at < since and earlier.dataset == own.dataset and not is_disjoint:
                 found.append((earlier, other.offer.name))
     by_similarity = sorted(found, key=lambda one: (one[0].columns == own.columns, -one[0].at))
     names = {_compare_partners(earlier, own): name for earlier, name in by_similarity}
-    return tuple(_describe_repeat(name, before, now) for (before, now), name in names.items() if before != now)
+    return tuple(
+        _describe_repeat(name, before, now)
+        for (before, now), name in names.items()
+        if before != now
+    )
 
 
-def _compare_partners(earlier: PooledData, later: PooledData) -> tuple[frozenset[str], frozenset[str]]:
-    """Return the partners of both jobs. A suspension is only the hub's claim, so it can add a difference but not remove one."""
+def _compare_partners(
+    earlier: PooledData, later: PooledData
+) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the partners of both jobs.
+
+    A suspension is only the hub's claim, so it can add a difference but not remove one.
+    """
     before, now = (frozenset(one.partners).difference(one.suspended) for one in (earlier, later))
-    return (before, now) if before != now else (frozenset(earlier.partners), frozenset(later.partners))
+    return (
+        (before, now) if before != now else (frozenset(earlier.partners), frozenset(later.partners))
+    )
 
 
 def _describe_repeat(name: str, before: frozenset[str], now: frozenset[str]) -> Finding:
     changes = " and ".join(
-        f"{word} {', '.join(sorted(sites))}" for word, sites in (("without", before - now), ("with", now - before)) if sites
+        f"{word} {', '.join(sorted(sites))}"
+        for word, sites in (("without", before - now), ("with", now - before))
+        if sites
     )
     return Finding(
-        problem=f"This job uses the same data as the earlier job {name}, but {changes}. By comparing the two results, the organizer may "
-        f"work out the figures of {', '.join(sorted(before ^ now))}.",
-        remedy="Ask the organizer why the partners have changed, and approve only if those sites agree.",
+        problem=(
+            f"This job uses the same data as the earlier job {name}, but {changes}. By comparing "
+            "the two results, the organizer may work out the figures of "
+            f"{', '.join(sorted(before ^ now))}."
+        ),
+        remedy=(
+            "Ask the organizer why the partners have changed, and approve only if those sites "
+            "agree."
+        ),
     )
 
 
 def find_accepted_keys(histories: Iterable[Sequence[Entry]]) -> dict[str, str]:
-    """Return the key that currently counts as checked for each partner, given the histories of one hub's jobs.
+    """Return the key that currently counts as checked for each partner, given the histories of one
+    hub's jobs.
 
-    An approval replaces a partner's earlier key. A withdrawal rejects every key that was accepted for its job, even if the approval of
-    another job has it too: the reason may be a fingerprint that did not match.
+    An approval replaces a partner's earlier key. A withdrawal rejects every key that was accepted
+    for its job, even if the approval of another job has it too: the reason may be a fingerprint
+    that did not match.
     """
     entries = [(entry, job) for job, history in enumerate(histories) for entry in history]
     accepted: dict[str, str] = {}
@@ -222,12 +339,18 @@ def find_accepted_keys(histories: Iterable[Sequence[Entry]]) -> dict[str, str]:
             accepted.update(entry.partner_keys)
             accepted_for_job[job].update(entry.partner_keys.items())
         elif entry.action == "withdrew":
-            accepted = {name: key for name, key in accepted.items() if (name, key) not in accepted_for_job[job]}
+            accepted = {
+                name: key
+                for name, key in accepted.items()
+                if (name, key) not in accepted_for_job[job]
+            }
     return accepted
 
 
 def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: GuardedPath) -> SitePolicy:
-    """Return the policy for the workers of one job. It allows exactly what was offered, so a coordinator cannot ask for more.
+    """Return the policy for the workers of one job.
+
+    It allows exactly what was offered, so a coordinator cannot ask for more.
 
     With secure aggregation it names a roster in ``folder``, which the caller has to write.
     """
@@ -241,7 +364,11 @@ def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: GuardedPath
         "secure_aggregation": "required" if offer.masked else None,
         "evaluate_only": offer.evaluate_only,
         "dataset": grant.name,
-        "methods": {name: limits for name, limits in rule.methods.items() if name in {"train", *offer.methods}},
+        "methods": {
+            name: limits
+            for name, limits in rule.methods.items()
+            if name in {"train", *offer.methods}
+        },
         "approved": ApprovedTerms(
             privacy=offer.privacy,
             slots=max(len(set(offer.indexes)), 1),
@@ -256,10 +383,22 @@ def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: GuardedPath
         exact |= {"members": "all"} if cohort.members(rule.members).everyone else {}
     datasets = {grant.name: grant.dataset.model_copy(update={"allow": grant.disclosure.level})}
     return policy.model_copy(
-        update={"hubs": (), "code_reviewers": (), "max_jobs": None, "datasets": datasets, "jobs": (rule.model_copy(update=exact),)}
+        update={
+            "hubs": (),
+            "code_reviewers": (),
+            "max_jobs": None,
+            "datasets": datasets,
+            "jobs": (rule.model_copy(update=exact),),
+        }
     )
 
 
 def roster_file(folder: GuardedPath, cohort: CohortTerms) -> GuardedPath:
-    """Return the roster's path. It contains a hash of the keys, so that a change of partners also changes the policy."""
-    return folder / f"roster-{hashlib.sha256(json.dumps(cohort.roster).encode()).hexdigest()[:16]}.json"
+    """Return the roster's path.
+
+    It contains a hash of the keys, so that a change of partners also changes the policy.
+    """
+    return (
+        folder
+        / f"roster-{hashlib.sha256(json.dumps(cohort.roster).encode()).hexdigest()[:16]}.json"
+    )

@@ -16,7 +16,9 @@ if TYPE_CHECKING:
     from fedcore.client.transport.http import HttpClient
 
 
-def prove_identity(client: HttpClient, key: Path, site: str, index: int, attempt: int, public_key: str) -> str:
+def prove_identity(
+    client: HttpClient, key: Path, site: str, index: int, attempt: int, public_key: str
+) -> str:
     """Request a challenge and return the token that answers it. ``public_key`` is the peer's key.
 
     Raises
@@ -27,9 +29,15 @@ def prove_identity(client: HttpClient, key: Path, site: str, index: int, attempt
     private = read_site_key(key)
     question = secrets.token_hex(16)
     answer: Any = client.call("fedcore.challenge", (question,))
-    nonce, signature = (str(answer.get(name, "")) if isinstance(answer, dict) else "" for name in ("nonce", "signature"))
+    nonce, signature = (
+        str(answer.get(name, "")) if isinstance(answer, dict) else ""
+        for name in ("nonce", "signature")
+    )
     if not check_challenge(public_key, question, nonce, signature):
-        raise ValueError(f"the server does not have the key {public_key}; ask the organizer for the right key and address")
+        raise ValueError(
+            f"the server does not have the key {public_key}; ask the organizer for the right key "
+            "and address"
+        )
     return prove(private, site, index, attempt, nonce, public_key)
 
 
@@ -44,7 +52,14 @@ def prove_site(options: WorkerOptions, client: HttpClient) -> str:
     assert options.site_key is not None
     assert options.index is not None
     try:
-        return prove_identity(client, options.site_key, options.site, options.index, options.attempt, options.coordinator_key)
+        return prove_identity(
+            client,
+            options.site_key,
+            options.site,
+            options.index,
+            options.attempt,
+            options.coordinator_key,
+        )
     except ValueError as error:
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from None
 
@@ -52,6 +67,7 @@ def prove_site(options: WorkerOptions, client: HttpClient) -> str:
 def refused_site(options: WorkerOptions) -> str:
     """Return the error to report when the coordinator rejects the token."""
     return (
-        f"the job does not let {options.site} take part as worker {options.index}: the site may be suspended, or the job file may list a "
-        "different public key or different indexes for it; ask the job's organizer"
+        f"the job does not let {options.site} take part as worker {options.index}: the site may "
+        "be suspended, or the job file may list a different public key or different indexes for "
+        "it; ask the job's organizer"
     )

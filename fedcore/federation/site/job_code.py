@@ -1,4 +1,7 @@
-"""Identify the code of a site's jobs, and keep the archives that hubs have sent. Nothing here imports or unpacks any of it."""
+"""Identify the code of a site's jobs, and keep the archives that hubs have sent.
+
+Nothing here imports or unpacks any of it.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,8 @@ if TYPE_CHECKING:
     from fedcore.federation.site.records import JobRecord, SiteStore
 
 _SCAN_SHARE = 0.05
-"""Maximum fraction of the time that is spent scanning a project for changes. A project may contain a million data files."""
+"""Maximum fraction of the time that is spent scanning a project for changes. A project may contain
+a million data files."""
 
 
 class JobCode:
@@ -35,27 +39,55 @@ class JobCode:
     def __init__(self, store: SiteStore) -> None:
         self._store = store
         self._scans: dict[tuple[str, tuple[Path, ...]], tuple[ApprovedFiles, float]] = {}
-        """By entrypoint and the site's own files: the project, and the monotonic time before which it is not scanned again."""
+        """By entrypoint and the site's own files: the project, and the monotonic time before which
+        it is not scanned again."""
         self._archives: dict[str, tuple[object, dict[str, str]]] = {}
-        """By digest: the fingerprint of the archive's file when it was verified, and the digests of the files in it."""
+        """By digest: the fingerprint of the archive's file when it was verified, and the digests of
+        the files in it."""
 
     def expire(self, *, force: bool = False) -> None:
         """Have installed projects scanned again, unless that would take too much of the time."""
-        self._scans = {key: scan for key, scan in self._scans.items() if not force and time.monotonic() < scan[1]}
+        self._scans = {
+            key: scan
+            for key, scan in self._scans.items()
+            if not force and time.monotonic() < scan[1]
+        }
 
     def identify(self, job: JobRecord, policy: SitePolicy) -> None:
-        """Set the fields of a job that describe its code. Raise ValueError if installed code cannot be read."""
+        """Set the fields of a job that describe its code.
+
+        Raise ValueError if installed code cannot be read.
+        """
         offer = job.offer
-        job.source, job.code_sha256, job.folder, job.files, job.left_out = find_source(offer), "", "", {}, {}
+        job.source, job.code_sha256, job.folder, job.files, job.left_out = (
+            find_source(offer),
+            "",
+            "",
+            {},
+            {},
+        )
         if job.source == "hub" and offer.project is not None:
-            job.code_sha256, job.files = offer.project.sha256, self._read_archive(offer.project.sha256)
+            job.code_sha256, job.files = (
+                offer.project.sha256,
+                self._read_archive(offer.project.sha256),
+            )
         elif job.source == "built-in":
             job.code_sha256 = self._scan("fedcore:", ()).sha256
         elif names_entrypoint(policy, offer):
             found = self._scan(offer.entrypoint, policy.own_files)
-            if found.folder is not None and found.folder.resolve() == self._store.folder.parent.resolve():
-                raise ValueError("--state-dir is the project's folder; choose another, which may be inside it")
-            job.code_sha256, job.folder, job.files, job.left_out = found.sha256, str(found.folder or ""), found.digests, found.left_out
+            if (
+                found.folder is not None
+                and found.folder.resolve() == self._store.folder.parent.resolve()
+            ):
+                raise ValueError(
+                    "--state-dir is the project's folder; choose another, which may be inside it"
+                )
+            job.code_sha256, job.folder, job.files, job.left_out = (
+                found.sha256,
+                str(found.folder or ""),
+                found.digests,
+                found.left_out,
+            )
 
     def keep(self, data: bytes, sha256: str) -> None:
         """Store an archive. Raise `ProjectError` without writing anything if it is invalid."""
@@ -91,7 +123,8 @@ def check_reviewable(data: bytes, sha256: str | None = None) -> dict[str, str]:
     Raises
     ------
     ProjectError
-        The archive is invalid or empty, or Python would run something other than the text that a reviewer is shown.
+        The archive is invalid or empty, or Python would run something other than the text that a
+        reviewer is shown.
     """
     if not (files := read_archive(data, sha256)):
         raise ProjectError("the archive is empty")
@@ -105,7 +138,9 @@ def check_reviewable(data: bytes, sha256: str | None = None) -> dict[str, str]:
 
 def _is_utf8(source: bytes) -> bool:
     try:
-        encoding, _ = tokenize.detect_encoding(io.BytesIO(b"\n".join(source.splitlines()[:2])).readline)
+        encoding, _ = tokenize.detect_encoding(
+            io.BytesIO(b"\n".join(source.splitlines()[:2])).readline
+        )
     except SyntaxError:
         return False
     return encoding.lower() in {"utf-8", "utf8", "utf-8-sig", "ascii"}

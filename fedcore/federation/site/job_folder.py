@@ -1,4 +1,6 @@
-"""What a job leaves in its folder at a site: the model, the results, and a report of what was sent."""
+"""What a job leaves in its folder at a site: the model, the results, and a report of what
+was sent.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,8 @@ RECEIPT = "receipt.html"
 VALIDATION = "validation.csv"
 """A validation site's own result."""
 EARLIER = "earlier"
-"""Has a numbered folder with the model, the results and the report from before each continuation."""
+"""Has a numbered folder with the model, the results and the report from before each
+continuation."""
 
 
 def read_restarts(folder: GuardedPath) -> int | None:
@@ -39,15 +42,23 @@ def read_restarts(folder: GuardedPath) -> int | None:
         return None
     try:
         return int(json.loads((folder / SITE_REPORT).read_bytes())["coordinatorRestarts"])
-    except (OSError, ValueError, LookupError, TypeError, OverflowError):  # workers can write anything there
+    except (OSError, ValueError, LookupError, TypeError, OverflowError):
+        # Workers can write anything there.
         return 0
 
 
 def reopen_folder(folder: GuardedPath) -> None:
-    """Set aside what a job that has ended has produced. If this is interrupted, the next call completes it."""
+    """Set aside what a job that has ended has produced.
+
+    If this is interrupted, the next call completes it.
+    """
     if not (folder / SITE_REPORT).exists():
         return
-    target = next(path for path in (folder / EARLIER / str(number) for number in count(1)) if not (path / SITE_REPORT).exists())
+    target = next(
+        path
+        for path in (folder / EARLIER / str(number) for number in count(1))
+        if not (path / SITE_REPORT).exists()
+    )
     target.mkdir()
     for name in MODEL, RESULTS, VALIDATION, SITE_REPORT:
         with suppress(FileNotFoundError):
@@ -55,7 +66,10 @@ def reopen_folder(folder: GuardedPath) -> None:
 
 
 def store_results(folder: GuardedPath, archive: bytes) -> None:
-    """Unpack a job's results durably, either all or none. Raise `ProjectError` if they are invalid, or OSError."""
+    """Unpack a job's results durably, either all or none.
+
+    Raise `ProjectError` if they are invalid, or OSError.
+    """
     files = read_archive(archive, None, MAX_RESULTS_BYTES)
     partial = folder / f".{RESULTS}"
     partial.discard()
@@ -73,8 +87,13 @@ def store_results(folder: GuardedPath, archive: bytes) -> None:
         partial.discard()
 
 
-def write_report(folder: GuardedPath, job: JobRecord, audit: Path | GuardedPath, result: str, restarts: int) -> str:
-    """Write what this site did in a job that has ended. Return why its last request failed, or an empty string."""
+def write_report(
+    folder: GuardedPath, job: JobRecord, audit: Path | GuardedPath, result: str, restarts: int
+) -> str:
+    """Write what this site did in a job that has ended.
+
+    Return why its last request failed, or an empty string.
+    """
     offer, model = job.runs[-1], folder / MODEL
     updates: list[dict[str, Any]] = []
     joined: dict[str, Any] = {}
@@ -91,7 +110,11 @@ def write_report(folder: GuardedPath, job: JobRecord, audit: Path | GuardedPath,
                 failure = line.get("problem", "")
     folder.mkdir()
     model_bytes = folder.list_files().get(MODEL)
-    kept = None if model_bytes is None else {"file": MODEL, "bytes": model_bytes, "sha256": hash_file(model)}
+    kept = (
+        None
+        if model_bytes is None
+        else {"file": MODEL, "bytes": model_bytes, "sha256": hash_file(model)}
+    )
     report = {
         "job": offer.name,
         "hub": job.hub.url,
@@ -106,11 +129,18 @@ def write_report(folder: GuardedPath, job: JobRecord, audit: Path | GuardedPath,
         "coordinatorRestarts": restarts,
         "rounds": len({line["round"] for line in updates if line.get("round")}),
         "model": kept,
-        "updates": [{name: value for name, value in line.items() if name not in {"event", "job", "id"}} for line in updates],
+        "updates": [
+            {name: value for name, value in line.items() if name not in {"event", "job", "id"}}
+            for line in updates
+        ],
     }
-    if offer.evaluate_only and (sent := [line["report"] for line in updates if line.get("report", {}).get("metrics")]):
+    if offer.evaluate_only and (
+        sent := [line["report"] for line in updates if line.get("report", {}).get("metrics")]
+    ):
         with suppress(ValueError):  # workers write the audit log
-            (folder / VALIDATION).write(_format_validation(UpdateReport.model_validate({"base": "", **sent[-1]})).encode())
+            (folder / VALIDATION).write(
+                _format_validation(UpdateReport.model_validate({"base": "", **sent[-1]})).encode()
+            )
     (folder / SITE_REPORT).write(f"{json.dumps(report, indent=1, ensure_ascii=False)}\n".encode())
     return failure
 
@@ -119,7 +149,13 @@ def _format_validation(report: UpdateReport) -> str:
     """Return the metrics of an evaluation and their 95% confidence intervals as CSV."""
     writer = csv.writer(text := io.StringIO(), lineterminator="\n")
     writer.writerow(["metric", "value", "ci_low", "ci_high", "interval", "samples"])
-    for name, interval in ClientMetrics.of_evaluation(report).find_intervals(report.metrics).items():
-        limits = (interval.low, interval.high) if isinstance(interval, ConfidenceInterval) else ("", "")
-        writer.writerow([name, report.metrics[name], *limits, name_method(interval), report.eval_samples])
+    for name, interval in (
+        ClientMetrics.of_evaluation(report).find_intervals(report.metrics).items()
+    ):
+        limits = (
+            (interval.low, interval.high) if isinstance(interval, ConfidenceInterval) else ("", "")
+        )
+        writer.writerow(
+            [name, report.metrics[name], *limits, name_method(interval), report.eval_samples]
+        )
     return text.getvalue()

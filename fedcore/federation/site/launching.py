@@ -1,4 +1,6 @@
-"""Start a site's workers and trials: from a fresh copy of the approved archive, and through the policy's launcher."""
+"""Start a site's workers and trials: from a fresh copy of the approved archive, and through the
+policy's launcher.
+"""
 
 from __future__ import annotations
 
@@ -24,22 +26,52 @@ class SiteProcesses:
         self.monitor, self._store = monitor, store
 
     def start(
-        self, job: JobRecord, name: str, arguments: Sequence[str], folder: GuardedPath, launcher: Sequence[str], *, tether: bool = False
+        self,
+        job: JobRecord,
+        name: str,
+        arguments: Sequence[str],
+        folder: GuardedPath,
+        launcher: Sequence[str],
+        *,
+        tether: bool = False,
     ) -> None:
-        """Start ``fedcore ARGUMENTS`` with its files in ``folder``, or raise OSError. Set ``tether`` unless it watches the lifeline."""
+        """Start ``fedcore ARGUMENTS`` with its files in ``folder``, or raise OSError.
+
+        Set ``tether`` unless it watches the lifeline.
+        """
         termination = folder / f"{name}.end"
         variables = {"FEDCORE_JOB_ID": job.id, "FEDCORE_SITE_DIR": str(self._store.folder.parent)}
         if data := os.environ.get("FEDCORE_DATA"):
             variables["FEDCORE_DATA"] = str(Path(data).absolute())
-        if job.source == "hub":  # `fedcore unpack` verifies the digest, and changes into the new folder
+        # `fedcore unpack` verifies the digest, and changes into the new folder
+        if job.source == "hub":
             parts = folder / "archive"
             parts.mkdir()
             (parts / "part-0").write(self._store.archive(job.code_sha256).read_bytes())
-            arguments = ["unpack", f"--parts={parts}", f"--sha256={job.code_sha256}", f"--into={folder / name}", "--", *arguments]
+            arguments = [
+                "unpack",
+                f"--parts={parts}",
+                f"--sha256={job.code_sha256}",
+                f"--into={folder / name}",
+                "--",
+                *arguments,
+            ]
         if launcher:  # it may drop the environment, and its Python may be another than this one
-            settings = [f"{key}={value}" for key, value in {**variables, "FEDCORE_TERMINATION_FILE": termination}.items()]
+            settings = [
+                f"{key}={value}"
+                for key, value in {**variables, "FEDCORE_TERMINATION_FILE": termination}.items()
+            ]
             arguments = ["site", "tether", "--", *launcher, "env", *settings, "fedcore", *arguments]
-            variables["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
+            variables["PATH"] = (
+                f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
+            )
         elif tether:
             arguments = ["site", "tether", "--", *COMMAND, *arguments]
-        self.monitor.start(name, arguments, variables, log=folder / f"{name}.log", termination=termination, job=job.id)
+        self.monitor.start(
+            name,
+            arguments,
+            variables,
+            log=folder / f"{name}.log",
+            termination=termination,
+            job=job.id,
+        )

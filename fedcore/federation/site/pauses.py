@@ -1,4 +1,6 @@
-"""Why a site cannot take part in a job that it has approved, and how much of that the organizer is told."""
+"""Why a site cannot take part in a job that it has approved, and how much of that the organizer is
+told.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +26,13 @@ class PauseReason(NamedTuple):
 
     @classmethod
     def of_write(cls, error: OSError, path: Path | GuardedPath, cause: PublicCause) -> PauseReason:
-        """Return the reason for a file that cannot be written. ``cause`` applies unless the disk is full."""
+        """Return the reason for a file that cannot be written.
+
+        ``cause`` applies unless the disk is full.
+        """
         return cls(
-            PublicCause.DISK_FULL if error.errno in NO_SPACE else cause, f"cannot write to {error.filename or path}: {error.strerror}"
+            PublicCause.DISK_FULL if error.errno in NO_SPACE else cause,
+            f"cannot write to {error.filename or path}: {error.strerror}",
         )
 
     @classmethod

@@ -1,6 +1,7 @@
 """A site's policy: its datasets, and the jobs that may use them.
 
-`SitePolicy` is the file, and a `Grant` is what it allows one job. These only decide; `fedcore.federation.site.gate` enforces the decisions.
+`SitePolicy` is the file, and a `Grant` is what it allows one job. These only decide;
+`fedcore.federation.site.gate` enforces the decisions.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import TaskOrder, Welcome
 
 REFUSED = str(PublicCause.POLICY)
-"""The only explanation of a refusal that the coordinator gets. The details are in the site's own log and audit log."""
+"""The only explanation of a refusal that the coordinator gets. The details are in the site's own
+log and audit log."""
 DEFAULT_DATASET = "default"
 _DEFAULTS = DatasetRules()
 _TRAINS = "it wants the site to train, but the policy allows only evaluation"
@@ -57,7 +59,8 @@ class HubAddress(Model):
     key: Annotated[str, Field(min_length=1), AfterValidator(check_public)]
     """Public key of the hub."""
     ca_file: Path | None = None
-    """CA certificates to trust for this hub instead of the system's. Relative paths are resolved against the policy file."""
+    """CA certificates to trust for this hub instead of the system's. Relative paths are resolved
+    against the policy file."""
 
 
 class WorkLimits(Model):
@@ -66,7 +69,8 @@ class WorkLimits(Model):
     epochs: float = Field(gt=0)
     """Maximum number of epochs per round."""
     min_epochs: float = Field(0.0, ge=0)
-    """Minimum number of epochs per round. With secure aggregation, ``fedcore site run`` raises it to what was approved."""
+    """Minimum number of epochs per round. With secure aggregation, ``fedcore site run`` raises it
+    to what was approved."""
     rounds: int = Field(ge=0)
     """Maximum number of rounds."""
 
@@ -84,7 +88,8 @@ class PrivacyCeiling(Model):
     """The total privacy budget of a dataset, across all jobs."""
 
     ledger: Path | None = None
-    """File that records the budget spent. By default, it is in the site's directory and is named after the dataset."""
+    """File that records the budget spent. By default, it is in the site's directory and is named
+    after the dataset."""
     epsilon: float = Field(gt=0)
     """Maximum total epsilon of all jobs in the ledger."""
     delta: float = Field(DEFAULT_DELTA, ge=MIN_DELTA, le=MAX_DELTA)
@@ -94,42 +99,69 @@ class PrivacyCeiling(Model):
 
 
 class SiteDataset(Model):
-    """Data of the site, and the rules for every job that uses it. Relative paths are resolved against the policy file."""
+    """Data of the site, and the rules for every job that uses it.
+
+    Relative paths are resolved against the policy file.
+    """
 
     path: Path | None = None
-    """File or folder that is passed to the task. If the site has only one dataset, the default is ``FEDCORE_DATA``."""
+    """File or folder that is passed to the task. If the site has only one dataset, the default is
+    ``FEDCORE_DATA``."""
     person: str | None = Field(None, min_length=1)
-    """Column that identifies a person. Thresholds count its distinct values, and it is never sent. If unset, each row is one person."""
+    """Column that identifies a person. Thresholds count its distinct values, and it is never sent.
+    If unset, each row is one person."""
     columns: tuple[str, ...] | None = Field(None, min_length=1)
     """Columns that jobs may use. If unset, all but ``person``."""
     allow: Level | None = None
-    """The highest disclosure level of a job. If unset, ``noisy`` with ``privacy``, and otherwise ``aggregate``."""
+    """The highest disclosure level of a job. If unset, ``noisy`` with ``privacy``, and otherwise
+    ``aggregate``."""
     min_count: int = Field(_DEFAULTS.min_count, ge=1)
-    """Minimum number of people behind a statistic, and of samples behind a metric or a model update."""
+    """Minimum number of people behind a statistic, and of samples behind a metric or a model
+    update."""
     min_samples: int | None = Field(None, ge=1)
     """Minimum number of samples to take part in a job at all, and behind each reply."""
     min_category_count: int = Field(_DEFAULTS.min_category_count, ge=1)
-    """Decline a regression if one of the site's categories has fewer people (docs/reference/analyses.md)."""
+    """Decline a regression if one of the site's categories has fewer people
+    (docs/reference/analyses.md)."""
     max_parameter_ratio: float = Field(_DEFAULTS.max_parameter_ratio, gt=0)
     """Decline a regression that has more parameters per person."""
     privacy: PrivacyCeiling | None = None
-    """Allow only jobs with differential privacy, and only up to this total (docs/guides/differential-privacy.md)."""
+    """Allow only jobs with differential privacy, and only up to this total
+    (docs/guides/differential-privacy.md)."""
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
         if self.person in (self.columns or ()):
-            raise ValueError(f"{self.person} identifies a person, so it cannot be among the columns")
-        if self.person is not None and self.privacy is not None and "unit" not in self.privacy.model_fields_set:
-            raise ValueError("a person may have several records, so set privacy.unit to patient, or to record if that is enough")
+            raise ValueError(
+                f"{self.person} identifies a person, so it cannot be among the columns"
+            )
+        if (
+            self.person is not None
+            and self.privacy is not None
+            and "unit" not in self.privacy.model_fields_set
+        ):
+            raise ValueError(
+                "a person may have several records, so set privacy.unit to patient, or to record "
+                "if that is enough"
+            )
         if self.privacy is not None and self.allow not in {None, "noisy"}:
-            raise ValueError(f"a privacy budget bounds nothing with allow: {self.allow}; remove one of the two")
+            raise ValueError(
+                f"a privacy budget bounds nothing with allow: {self.allow}; remove one of the two"
+            )
         return self
 
     @property
     def rules(self) -> DatasetRules:
         """The rules as a task gets them, at the highest level that is allowed."""
         level = self.allow or ("aggregate" if self.privacy is None else "noisy")
-        return DatasetRules(self.person, self.columns, level, self.min_count, self.min_category_count, self.max_parameter_ratio)
+        return DatasetRules(
+            self.person,
+            self.columns,
+            level,
+            self.min_count,
+            self.min_category_count,
+            self.max_parameter_ratio,
+        )
 
 
 class ApprovedTerms(Model):
@@ -141,57 +173,77 @@ class ApprovedTerms(Model):
     replicas: int = Field(ge=0)
     settings: dict[str, str]
     from_hub: bool = False
-    """Whether ``codeSha256`` is the digest of an archive, which ``fedcore unpack`` verifies before each start of a worker."""
+    """Whether ``codeSha256`` is the digest of an archive, which ``fedcore unpack`` verifies before
+    each start of a worker."""
 
     def check(self, welcome: Welcome) -> list[str]:
         """Return how the terms that a coordinator announces differ from these."""
         given, plan = list_settings(welcome), welcome.privacy
-        changed = [name for name in sorted(given | self.settings) if given.get(name) != self.settings.get(name)]
-        # Extra rounds cost no extra budget, and the hub and the coordinator learn about them at different times.
-        if self.privacy is not None and (plan is None or plan.model_copy(update={"rounds": self.privacy.rounds}) != self.privacy):
+        changed = [
+            name
+            for name in sorted(given | self.settings)
+            if given.get(name) != self.settings.get(name)
+        ]
+        # Extra rounds cost no extra budget, and the hub and the coordinator learn about them at
+        # different times.
+        if self.privacy is not None and (
+            plan is None or plan.model_copy(update={"rounds": self.privacy.rounds}) != self.privacy
+        ):
             changed.append("privacy budget")
         return [f"its {name} is not the one that was offered" for name in changed]
 
 
 class JobRule(Model):
-    """Ceilings for the jobs that match a name. With an entrypoint, it also allows installed code, and may approve automatically."""
+    """Ceilings for the jobs that match a name.
+
+    With an entrypoint, it also allows installed code, and may approve automatically.
+    """
 
     name: str = Field(min_length=1)
     """Name of the job; ``*`` matches any characters."""
     approval: Literal["none", "once", "each"] = "once"
-    """When a job needs manual approval: never, once, or again after each start of ``fedcore site run``."""
+    """When a job needs manual approval: never, once, or again after each start of
+    ``fedcore site run``."""
     hub: Annotated[str, AfterValidator(check_url)] | None = None
-    """With ``approval: none``: the address of the only hub whose jobs are approved automatically. Required if the site has several."""
+    """With ``approval: none``: the address of the only hub whose jobs are approved automatically.
+    Required if the site has several."""
     entrypoint: str = ""
-    """Function that creates the task, as ``module:function``. If unset, jobs may have parameters and methods that are not listed."""
+    """Function that creates the task, as ``module:function``. If unset, jobs may have parameters
+    and methods that are not listed."""
     code_sha256: str | None = Field(None, pattern="^[0-9a-f]{64}$")
-    """Checksum of the project's files, as printed by ``fedcore site check``. If unset, the approved checksum is enforced."""
+    """Checksum of the project's files, as printed by ``fedcore site check``. If unset, the approved
+    checksum is enforced."""
     parameters: dict[str, str | tuple[str, ...]] = Field({})
-    """Allowed values of the job's parameters: a single value, a list, or ``any``. Unlisted parameters are rejected, and only those
-    with ``any`` may be left out.
+    """Allowed values of the job's parameters: a single value, a list, or ``any``. Unlisted
+    parameters are rejected, and only those with ``any`` may be left out.
     """
     limits: WorkLimits = WorkLimits(epochs=sys.float_info.max, rounds=2**53)
     """Work that a job may request."""
     methods: dict[str, MethodLimits] = Field({})
-    """Methods of the task that a strategy may call, with their limits. ``train`` and the methods of built-in analyses are always
-    allowed, and limited only if they are listed.
+    """Methods of the task that a strategy may call, with their limits. ``train`` and the methods of
+    built-in analyses are always allowed, and limited only if they are listed.
     """
     dataset: str | None = None
-    """The only dataset that these jobs may use. If unset, the one that a job names, or the site's only one."""
+    """The only dataset that these jobs may use. If unset, the one that a job names, or the site's
+    only one."""
     secure_aggregation: Literal["required"] | None = None
-    """``required``: send updates only with secure aggregation, which hides individual ones (docs/explanation/secure-aggregation.md)."""
+    """``required``: send updates only with secure aggregation, which hides individual ones
+    (docs/explanation/secure-aggregation.md)."""
     roster: Path | None = None
-    """For secure aggregation: YAML file with the public keys of all accepted peers. Relative paths are resolved against the policy file. If
-    unset, ``fedcore site run`` accepts the partners that were approved with the job.
+    """For secure aggregation: YAML file with the public keys of all accepted peers. Relative paths
+    are resolved against the policy file. If unset, ``fedcore site run`` accepts the partners that
+    were approved with the job.
     """
     minimum_cohort: int = Field(3, ge=3)
-    """For secure aggregation: minimum number of organizations in a sum. ``fedcore site run`` raises it to what was approved."""
+    """For secure aggregation: minimum number of organizations in a sum. ``fedcore site run`` raises
+    it to what was approved."""
     members: Literal["all", "quorum"] | None = None
-    """For secure aggregation: whether a sum must include all workers, or a quorum is enough. If unset, ``all`` with up to four sites.
-    With ``all``, jobs that sample their workers are refused.
+    """For secure aggregation: whether a sum must include all workers, or a quorum is enough. If
+    unset, ``all`` with up to four sites. With ``all``, jobs that sample their workers are refused.
     """
     clip_norm: float | None = Field(None, gt=0)
-    """Clip the delta between an update and the global model to this L2 norm (docs/guides/unreliable-workers.md)."""
+    """Clip the delta between an update and the global model to this L2 norm
+    (docs/guides/unreliable-workers.md)."""
     evaluate_only: bool = False
     """Take part only as an external validation site (``workers.evaluators``), and never train."""
     approved: ApprovedTerms | None = None
@@ -208,59 +260,86 @@ class JobRule(Model):
         return self
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:
-        """Return the policy violations in the job's parameters. Leaving one out would give it the task's default value."""
+        """Return the policy violations in the job's parameters.
+
+        Leaving one out would give it the task's default value.
+        """
         missing = [
-            f"parameter {name} is missing" for name, allowed in self.parameters.items() if allowed != "any" and name not in parameters
+            f"parameter {name} is missing"
+            for name, allowed in self.parameters.items()
+            if allowed != "any" and name not in parameters
         ]
         return missing + [
             f'parameter {name} is "{value}"'
             for name, value in parameters.items()
-            if (allowed := self.parameters.get(name, ())) != "any" and value not in ({allowed} if isinstance(allowed, str) else allowed)
+            if (allowed := self.parameters.get(name, ())) != "any"
+            and value not in ({allowed} if isinstance(allowed, str) else allowed)
         ]
 
     def pin(self, welcome: Welcome) -> Welcome:
         """Return a welcome with the approved values of the terms that may change while a job runs.
 
-        With a schedule of its choice, a coordinator could shrink all updates but one, and with a number of workers, a task's share of rows.
+        With a schedule of its choice, a coordinator could shrink all updates but one, and with a
+        number of workers, a task's share of rows.
         """
         if self.approved is None:
             return welcome
         planned = self.limits.rounds * self.limits.epochs if is_script(self.entrypoint) else None
         is_scalable = welcome.masking is None and welcome.evaluator is None
         return welcome.model_copy(
-            update={"planned_epochs": planned, "replicas": self.approved.replicas if is_scalable else welcome.replicas}
+            update={
+                "planned_epochs": planned,
+                "replicas": self.approved.replicas if is_scalable else welcome.replicas,
+            }
         )
 
     def check_reply(self, method: str, size_bytes: int) -> list[str]:
         """Return the policy violations in the size of a reply."""
         if (limits := self.methods.get(method)) is None or size_bytes <= limits.reply_bytes:
             return []
-        return [f"a reply of {size_bytes} bytes to {method}(), at most {limits.reply_bytes} are allowed (replyBytes)"]
+        return [
+            f"a reply of {size_bytes} bytes to {method}(), at most {limits.reply_bytes} are "
+            "allowed (replyBytes)"
+        ]
 
     def check_work(self, epochs: float, last_round: int) -> list[str]:
         """Return the policy violations in the amount of work."""
         limits = self.limits
         problems = (
-            [f"{count(epochs, 'epoch')} in one round, at most {count(limits.epochs, 'is', 'are')} allowed"]
+            [
+                f"{count(epochs, 'epoch')} in one round, at most "
+                f"{count(limits.epochs, 'is', 'are')} allowed"
+            ]
             if epochs > limits.epochs
             else []
         )
         problems += (
-            [f"{count(epochs, 'epoch')} in one round, at least {count(limits.min_epochs, 'is', 'are')} required"]
+            [
+                f"{count(epochs, 'epoch')} in one round, at least "
+                f"{count(limits.min_epochs, 'is', 'are')} required"
+            ]
             if epochs < limits.min_epochs
             else []
         )
         return problems + (
-            [f"round {last_round}, at most {count(limits.rounds, 'is', 'are')} allowed"] if last_round > limits.rounds else []
+            [f"round {last_round}, at most {count(limits.rounds, 'is', 'are')} allowed"]
+            if last_round > limits.rounds
+            else []
         )
 
     def check_code(self, entrypoint: str, installed: str) -> list[str]:
-        """Return the policy violations in the job's code. ``installed`` is the checksum of the project's files."""
+        """Return the policy violations in the job's code.
+
+        ``installed`` is the checksum of the project's files.
+        """
         if entrypoint != self.entrypoint:
             return [f"the entrypoint is {entrypoint}, but the policy requires {self.entrypoint}"]
         changed = self.code_sha256 not in {None, installed}
         return (
-            [f"the installed code of {entrypoint} has the checksum {installed}, but the policy requires {self.code_sha256}"]
+            [
+                f"the installed code of {entrypoint} has the checksum {installed}, but the policy "
+                f"requires {self.code_sha256}"
+            ]
             if changed
             else []
         )
@@ -290,23 +369,38 @@ class JobRule(Model):
         if problem := offer.cohort.members(self.members).problem:
             return [problem]
         smallest = offer.cohort.smallest
-        too_few = f"a sum may have only {count(smallest, 'organization')}, at least {self.minimum_cohort} are required"
-        too_little = self.check_work(offer.cohort.min_epochs, 0) if offer.cohort.min_epochs < self.limits.min_epochs <= offer.epochs else []
+        too_few = (
+            f"a sum may have only {count(smallest, 'organization')}, at least "
+            f"{self.minimum_cohort} are required"
+        )
+        too_little = (
+            self.check_work(offer.cohort.min_epochs, 0)
+            if offer.cohort.min_epochs < self.limits.min_epochs <= offer.epochs
+            else []
+        )
         return too_little + ([too_few] if smallest < self.minimum_cohort else [])
 
     def check(self, offer: Offer, installed: str) -> list[str]:
         """Return how an offer violates this rule. `SitePolicy.admit_offer` checks the rest."""
-        return self.check_code(offer.entrypoint, installed) + self.check_work(offer.epochs, offer.rounds) + self._check_cohort(offer)
+        return (
+            self.check_code(offer.entrypoint, installed)
+            + self.check_work(offer.epochs, offer.rounds)
+            + self._check_cohort(offer)
+        )
 
 
 class Reveal(Model):
-    """What workers may reveal besides weights. Unless the policy sets ``metrics`` or ``comparison``, a steward chooses for each job."""
+    """What workers may reveal besides weights.
+
+    Unless the policy sets ``metrics`` or ``comparison``, a steward chooses for each job.
+    """
 
     metrics: tuple[str, ...] = ()
-    """Names of metrics that may leave the site; ``loss`` includes the training loss. A pooled metric leaves as its counts or sums."""
+    """Names of metrics that may leave the site; ``loss`` includes the training loss. A pooled
+    metric leaves as its counts or sums."""
     comparison: bool = False
-    """Show the organizer how the global model and the site's own model perform on the site's data (``evaluation.baselines``). These
-    metrics are sent unmasked, even with secure aggregation.
+    """Show the organizer how the global model and the site's own model perform on the site's data
+    (``evaluation.baselines``). These metrics are sent unmasked, even with secure aggregation.
     """
     round_samples_to: int = Field(1, ge=1)
     """Round reported sample counts to a multiple of this value, but never to zero."""
@@ -322,35 +416,63 @@ class Grant:
     disclosure: Disclosure
 
     def min_samples(self, method: str) -> int:
-        """Return the minimum number of samples behind a reply. A built-in analysis applies the dataset's thresholds itself."""
-        is_update = method == "train" and self.disclosure.level != "detailed" and not self.disclosure.is_built_in
+        """Return the minimum number of samples behind a reply.
+
+        A built-in analysis applies the dataset's thresholds itself.
+        """
+        is_update = (
+            method == "train"
+            and self.disclosure.level != "detailed"
+            and not self.disclosure.is_built_in
+        )
         return self.dataset.min_samples or (self.dataset.min_count if is_update else 1)
 
-    def check_request(self, order: TaskOrder, request: RequestFile | None, model_bytes: int) -> list[str]:
+    def check_request(
+        self, order: TaskOrder, request: RequestFile | None, model_bytes: int
+    ) -> list[str]:
         """Return the policy violations in a single request."""
         rule, trains = self.rule, order.kind is TaskKind.TRAIN
         if order.round < trains or (trains and order.work is None):
             return [f"a malformed request to {order.kind}"]
-        problems = rule.check_work(order.work.epochs if trains and order.work is not None else rule.limits.epochs, order.round)
-        problems += [] if order.baseline is None else rule.check_work(order.baseline.epochs, order.baseline.rounds)
+        problems = rule.check_work(
+            order.work.epochs if trains and order.work is not None else rule.limits.epochs,
+            order.round,
+        )
+        problems += (
+            []
+            if order.baseline is None
+            else rule.check_work(order.baseline.epochs, order.baseline.rounds)
+        )
         if request is None:
             return problems + (rule.check_reply("train", model_bytes) if trains else [])
-        # Together with their sum, a weighted mean of the same statistics would reveal more about each site than the totals do.
+        # Together with their sum, a weighted mean of the same statistics would reveal more about
+        # each site than the totals do.
         allowed = {"sum"} if self.disclosure.is_built_in else {"sum", "mean"}
         if self.disclosure.level != "detailed":
-            problems += [f"replies that are reduced with {name} need the level detailed" for name in request.call.reductions - allowed]
+            problems += [
+                f"replies that are reduced with {name} need the level detailed"
+                for name in request.call.reductions - allowed
+            ]
         return problems + rule.check_reply(request.call.method, request.reply_layout.data_bytes)
 
     def ledger(self, site_dir: Path | None) -> Path | None:
-        """Return the dataset's privacy ledger, if it has a budget. Raise ValueError if there is nowhere to keep it."""
+        """Return the dataset's privacy ledger, if it has a budget.
+
+        Raise ValueError if there is nowhere to keep it.
+        """
         if (privacy := self.dataset.privacy) is None or privacy.ledger is not None:
             return None if privacy is None else privacy.ledger
         if site_dir is None:
-            raise ValueError(f"the privacy budget of the dataset {self.name} needs privacy.ledger, or --site-dir")
+            raise ValueError(
+                f"the privacy budget of the dataset {self.name} needs privacy.ledger, or --site-dir"
+            )
         return site_dir / f"{self.name}.ledger"
 
     def apply(self, given: WorkerOptions) -> WorkerOptions:
-        """Return a worker's options with these settings. Raise ValueError if they contradict each other."""
+        """Return a worker's options with these settings.
+
+        Raise ValueError if they contradict each other.
+        """
         rule, privacy = self.rule, self.dataset.privacy
         changes: dict[str, Any] = {
             "data_dir": self.dataset.path or given.data_dir,
@@ -363,8 +485,14 @@ class Grant:
         }
         if privacy is not None:
             if given.privacy_ledger is not None:
-                raise ValueError("both the policy and --privacy-ledger set a privacy budget; use only one")
-            ceiling = {"epsilon_ceiling": privacy.epsilon, "ceiling_delta": privacy.delta, "ceiling_unit": privacy.unit}
+                raise ValueError(
+                    "both the policy and --privacy-ledger set a privacy budget; use only one"
+                )
+            ceiling = {
+                "epsilon_ceiling": privacy.epsilon,
+                "ceiling_delta": privacy.delta,
+                "ceiling_unit": privacy.unit,
+            }
             changes |= {"privacy_ledger": self.ledger(given.site_dir), **ceiling}
         releases = given.site_dir and given.site_dir / "releases" / self.name
         rules = replace(self.dataset.rules, disclosure=self.disclosure.level, releases=releases)
@@ -375,35 +503,50 @@ class SitePolicy(Model):
     """The policy file. Within its limits, a data steward decides on each job."""
 
     hubs: tuple[HubAddress, ...] = ()
-    """Organizers whose jobs ``fedcore site run`` considers. If unset, ``--hub`` and ``--hub-key`` are used."""
-    datasets: dict[Annotated[str, Field(max_length=63, pattern=DATASET_NAME)], SiteDataset] = Field({})
-    """The site's data, by the names that jobs use. If there is none, tasks find their data themselves, and the default rules apply."""
+    """Organizers whose jobs ``fedcore site run`` considers. If unset, ``--hub`` and ``--hub-key``
+    are used."""
+    datasets: dict[Annotated[str, Field(max_length=63, pattern=DATASET_NAME)], SiteDataset] = Field(
+        {}
+    )
+    """The site's data, by the names that jobs use. If there is none, tasks find their data
+    themselves, and the default rules apply."""
     jobs: tuple[JobRule, ...] = ()
     """Ceilings and automatic approvals. The first entry that matches a job's name applies."""
     code_reviewers: tuple[Annotated[str, Field(min_length=1, max_length=200)], ...] = ()
-    """Names of the people who may approve code from a hub. If there are none, such code is refused."""
+    """Names of the people who may approve code from a hub. If there are none, such code is
+    refused."""
     launcher: tuple[Annotated[str, Field(min_length=1)], ...] = ()
-    """Command that is put before that of each worker and trial, such as ``[apptainer, exec, fedcore.sif]``."""
+    """Command that is put before that of each worker and trial, such as
+    ``[apptainer, exec, fedcore.sif]``."""
     max_jobs: int | None = Field(None, ge=1)
     """Maximum number of jobs that run at once. If unset, there is no limit."""
     reveal: Reveal = Reveal()
     """What workers may reveal besides weights."""
     audit: Path | None = None
-    """The audit log, by default in the state directory. Relative paths are resolved against the policy file."""
+    """The audit log, by default in the state directory. Relative paths are resolved against the
+    policy file."""
     own_files: tuple[Path, ...] = ()
-    """Files and folders in a project that belong to the site, so that an approval covers only the code in them. Relative paths are resolved
-    against the policy file. That file and those that it names need not be listed.
+    """Files and folders in a project that belong to the site, so that an approval covers only the
+    code in them. Relative paths are resolved against the policy file. That file and those that it
+    names need not be listed.
     """
 
     @model_validator(mode="after")
     def _datasets_are_clear(self) -> Self:
-        if len(self.datasets) > 1 and (unplaced := [name for name, one in self.datasets.items() if one.path is None]):
+        if len(self.datasets) > 1 and (
+            unplaced := [name for name, one in self.datasets.items() if one.path is None]
+        ):
             raise ValueError(f"the dataset {unplaced[0]} needs a path, because there are several")
         for rule in self.jobs:
             if rule.dataset not in {None, *self.datasets}:
-                raise ValueError(f"the rule for {rule.name} names the dataset {rule.dataset}, which is not under datasets")
+                raise ValueError(
+                    f"the rule for {rule.name} names the dataset {rule.dataset}, which is not "
+                    "under datasets"
+                )
             if rule.dataset is None and rule.approval == "none" and len(self.datasets) > 1:
-                raise ValueError(f"the rule for {rule.name} has approval: none, so it must name its dataset")
+                raise ValueError(
+                    f"the rule for {rule.name} has approval: none, so it must name its dataset"
+                )
         return self
 
     @model_validator(mode="after")
@@ -411,60 +554,112 @@ class SitePolicy(Model):
         addresses = {hub.url for hub in self.hubs}
         for rule in self.jobs:
             if rule.hub is None and rule.approval == "none" and len(self.hubs) > 1:
-                raise ValueError(f"the rule for {rule.name} has approval: none, so it must name its hub")
+                raise ValueError(
+                    f"the rule for {rule.name} has approval: none, so it must name its hub"
+                )
             if rule.hub is not None and addresses and rule.hub not in addresses:
-                raise ValueError(f"the rule for {rule.name} names the hub {rule.hub}, which is not under hubs")
+                raise ValueError(
+                    f"the rule for {rule.name} names the hub {rule.hub}, which is not under hubs"
+                )
         return self
 
     def admit_offer(self, rule: JobRule, offer: Offer) -> Grant:
-        """Return what an offered job may do with the site's data. Raise ValueError with all violations if it may not use it."""
+        """Return what an offered job may do with the site's data.
+
+        Raise ValueError with all violations if it may not use it.
+        """
         grant = self._admit(rule, offer, offer.settings, trains=not offer.evaluate_only)
-        if grant.disclosure.is_built_in and len(offer.indexes) > 1 and "{index}" not in offer.parameters.get("table", ""):
-            raise ValueError("it has several worker slots for the site, whose table would count more than once")
+        if (
+            grant.disclosure.is_built_in
+            and len(offer.indexes) > 1
+            and "{index}" not in offer.parameters.get("table", "")
+        ):
+            raise ValueError(
+                "it has several worker slots for the site, whose table would count more than once"
+            )
         return grant
 
     def admit_welcome(self, rule: JobRule, welcome: Welcome) -> Grant:
         """Do the same for the terms that a coordinator announces to a worker."""
         grant = self._admit(rule, welcome, list_settings(welcome), trains=welcome.evaluator is None)
         problems = [] if rule.approved is None else rule.approved.check(welcome)
-        if rule.approved is not None and not rule.evaluate_only and (welcome.evaluator is not None or welcome.index >= welcome.replicas):
-            problems.append("it was approved for training, but would make this site a validation site")
+        if (
+            rule.approved is not None
+            and not rule.evaluate_only
+            and (welcome.evaluator is not None or welcome.index >= welcome.replicas)
+        ):
+            problems.append(
+                "it was approved for training, but would make this site a validation site"
+            )
         if grant.disclosure.needs_masks and welcome.replicas >= 3 and welcome.masking is None:
-            problems.append("statistics of three or more sites need security.secureAggregation.mode: required")
+            problems.append(
+                "statistics of three or more sites need security.secureAggregation.mode: required"
+            )
         if problems:
             raise ValueError("; ".join(problems))
         return grant
 
-    def _admit(self, rule: JobRule, job: Offer | Welcome, settings: Mapping[str, str], *, trains: bool) -> Grant:
-        (name, dataset), methods, plan = self._find_dataset(rule, job.dataset), (job.methods or ()) if trains else (), job.privacy
-        problems = rule.check_parameters(job.parameters) + ([_TRAINS] if rule.evaluate_only and trains else [])
+    def _admit(
+        self, rule: JobRule, job: Offer | Welcome, settings: Mapping[str, str], *, trains: bool
+    ) -> Grant:
+        (name, dataset), methods, plan = (
+            self._find_dataset(rule, job.dataset),
+            (job.methods or ()) if trains else (),
+            job.privacy,
+        )
+        problems = rule.check_parameters(job.parameters) + (
+            [_TRAINS] if rule.evaluate_only and trains else []
+        )
         try:
-            disclosure = find_disclosure(rule.entrypoint, job.parameters, methods, job.disclosure, private=trains and plan is not None)
+            disclosure = find_disclosure(
+                rule.entrypoint,
+                job.parameters,
+                methods,
+                job.disclosure,
+                private=trains and plan is not None,
+            )
         except InvalidParameterError as error:
             raise ValueError("; ".join([*problems, str(error)])) from None
         disclosure = replace(disclosure, has_metrics=disclosure.has_metrics or not trains)
-        problems += [f"dataset {name}: {problem}" for problem in disclosure.violations(dataset.rules)]
+        problems += [
+            f"dataset {name}: {problem}" for problem in disclosure.violations(dataset.rules)
+        ]
         if dataset.privacy is not None and plan is not None and plan.unit != dataset.privacy.unit:
-            problems.append(f"it protects each {plan.unit}, but the privacy budget is for each {dataset.privacy.unit}")
+            problems.append(
+                f"it protects each {plan.unit}, but the privacy budget is for each "
+                f"{dataset.privacy.unit}"
+            )
         if not disclosure.is_built_in:
             problems += [
-                f"it may call {one}(), which is not listed under methods" for one in methods if one not in {"train", *rule.methods}
+                f"it may call {one}(), which is not listed under methods"
+                for one in methods
+                if one not in {"train", *rule.methods}
             ]
         if "encoding.max_norm" in settings:
-            leak = "aggregation.maxNorm would reveal the size of this site's update despite the masks"
+            leak = (
+                "aggregation.maxNorm would reveal the size of this site's update despite the masks"
+            )
             problems.append(f"{leak}; the job can use aggregation.clipNorm instead")
         if problems:
             raise ValueError("; ".join(problems))
         return Grant(rule, name, dataset, disclosure)
 
     def _find_dataset(self, rule: JobRule, wanted: str | None) -> tuple[str, SiteDataset]:
-        allowed = {rule.dataset: self.datasets[rule.dataset]} if rule.dataset else self.datasets or {DEFAULT_DATASET: SiteDataset()}
+        allowed = (
+            {rule.dataset: self.datasets[rule.dataset]}
+            if rule.dataset
+            else self.datasets or {DEFAULT_DATASET: SiteDataset()}
+        )
         if wanted is None and len(allowed) > 1:
-            raise ValueError(f"it names no dataset (task.dataset), and the site has several: {', '.join(allowed)}")
+            raise ValueError(
+                "it names no dataset (task.dataset), and the site has several: "
+                f"{', '.join(allowed)}"
+            )
         if (name := wanted or next(iter(allowed))) not in allowed:
             advice = "add it with fedcore site add-dataset"
             raise ValueError(
-                f"it asks for the dataset {name}" + (f", but may use only {', '.join(allowed)}" if self.datasets else f"; {advice}")
+                f"it asks for the dataset {name}"
+                + (f", but may use only {', '.join(allowed)}" if self.datasets else f"; {advice}")
             )
         return name, allowed[name]
 
@@ -473,14 +668,26 @@ class SitePolicy(Model):
         return next((rule for rule in self.jobs if fnmatchcase(job, rule.name)), None)
 
     def rule_for(self, offer: Offer) -> JobRule:
-        """Return the entry for an offer. Whatever the policy leaves to the steward is filled in from the offer."""
+        """Return the entry for an offer.
+
+        Whatever the policy leaves to the steward is filled in from the offer.
+        """
         rule = self.rule(offer.name) or JobRule(name=offer.name)
         if rule.entrypoint:
             return rule
-        # The size of a method's replies is unknown until it is called, and a built-in analysis may need more than the default.
-        methods = {name: MethodLimits(reply_bytes=2**53) for name in offer.methods if name != "train"}
+        # The size of a method's replies is unknown until it is called, and a built-in analysis may
+        # need more than the default.
+        methods = {
+            name: MethodLimits(reply_bytes=2**53) for name in offer.methods if name != "train"
+        }
         parameters = dict.fromkeys(offer.parameters, "any") | rule.parameters
-        return rule.model_copy(update={"entrypoint": offer.entrypoint, "parameters": parameters, "methods": methods | rule.methods})
+        return rule.model_copy(
+            update={
+                "entrypoint": offer.entrypoint,
+                "parameters": parameters,
+                "methods": methods | rule.methods,
+            }
+        )
 
 
 def read_policy(path: Path) -> SitePolicy:
@@ -491,13 +698,15 @@ def read_policy(path: Path) -> SitePolicy:
     ValueError
         It cannot be read, or has a field that this version cannot enforce.
     """
-    from fedcore.spec.loading import load_settings  # slow to import, and most workers have no policy
+    # Slow to import, and most workers have no policy.
+    from fedcore.spec.loading import load_settings
 
     return locate_policy(load_settings(path, SitePolicy), path.absolute())
 
 
 def locate_policy(policy: SitePolicy, file: Path) -> SitePolicy:
-    """Return the policy with absolute paths, and with all files of the site that are known in ``own_files``.
+    """Return the policy with absolute paths, and with all files of the site that are known in
+    ``own_files``.
 
     Raises
     ------
@@ -515,19 +724,34 @@ def locate_policy(policy: SitePolicy, file: Path) -> SitePolicy:
         return folder / path
 
     def located_dataset(dataset: SiteDataset) -> SiteDataset:
-        privacy = dataset.privacy and dataset.privacy.model_copy(update={"ledger": located(dataset.privacy.ledger)})
+        privacy = dataset.privacy and dataset.privacy.model_copy(
+            update={"ledger": located(dataset.privacy.ledger)}
+        )
         return dataset.model_copy(update={"path": located(dataset.path), "privacy": privacy})
 
     def located_rule(rule: JobRule) -> JobRule:
         return rule.model_copy(update={"roster": located(rule.roster)})
 
     datasets = {name: located_dataset(dataset) for name, dataset in policy.datasets.items()}
-    paths = {name: dataset.path.resolve() for name, dataset in datasets.items() if dataset.path is not None}
+    paths = {
+        name: dataset.path.resolve()
+        for name, dataset in datasets.items()
+        if dataset.path is not None
+    }
     for inner, outer in permutations(paths, 2):
         if paths[inner].is_relative_to(paths[outer]):
-            raise ValueError(f"{file}: the datasets {inner} and {outer} share {paths[inner]}; the same data must have one set of rules")
+            raise ValueError(
+                f"{file}: the datasets {inner} and {outer} share {paths[inner]}; the same data "
+                "must have one set of rules"
+            )
     jobs = tuple(map(located_rule, policy.jobs))
     hubs = tuple(hub.model_copy(update={"ca_file": located(hub.ca_file)}) for hub in policy.hubs)
     return policy.model_copy(
-        update={"hubs": hubs, "datasets": datasets, "jobs": jobs, "audit": located(policy.audit), "own_files": tuple(own)}
+        update={
+            "hubs": hubs,
+            "datasets": datasets,
+            "jobs": jobs,
+            "audit": located(policy.audit),
+            "own_files": tuple(own),
+        }
     )

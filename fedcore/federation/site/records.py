@@ -1,6 +1,9 @@
-"""What a site keeps about its jobs. ``fedcore site run`` writes a `JobRecord` for each, and people add their `Decisions`.
+"""What a site keeps about its jobs.
 
-Both are in the folder `PRIVATE` of the state directory, which no worker needs to see. Times are seconds since 1970.
+``fedcore site run`` writes a `JobRecord` for each, and people add their `Decisions`.
+
+Both are in the folder `PRIVATE` of the state directory, which no worker needs to see. Times are
+seconds since 1970.
 """
 
 from __future__ import annotations
@@ -73,15 +76,20 @@ class DataUse(_Record):
     dataset: SiteDataset
     level: Level
     columns: tuple[str, ...] | None = None
-    """The columns that a built-in analysis reads. None for other code, which can read all, and whose level its author declares."""
+    """The columns that a built-in analysis reads. None for other code, which can read all, and
+    whose level its author declares."""
     warning: str = ""
     """What leaves the site regardless of its thresholds."""
     smallest_sum: str = ""
-    """With secure aggregation, the fewest organizations in a sum that the site would join, in words."""
+    """With secure aggregation, the fewest organizations in a sum that the site would join, in
+    words."""
 
 
 class Sharing(_Record):
-    """What leaves the site besides updates. In a `JobRecord`, None marks what the policy leaves to the steward."""
+    """What leaves the site besides updates.
+
+    In a `JobRecord`, None marks what the policy leaves to the steward.
+    """
 
     metrics: tuple[str, ...] | None = None
     comparison: bool | None = None
@@ -118,7 +126,10 @@ class Entry(_Record):
 
 
 class JobRecord(_Record):
-    """A job that is or was offered to the site. All text in ``offer`` is untrusted, and other fields may quote it."""
+    """A job that is or was offered to the site.
+
+    All text in ``offer`` is untrusted, and other fields may quote it.
+    """
 
     id: str
     hub: HubAddress
@@ -134,9 +145,11 @@ class JobRecord(_Record):
     sharing: Sharing = Sharing()
     """What the policy has fixed."""
     warnings: tuple[Finding, ...] = ()
-    """What the steward should know before deciding, for example that the job repeats another one with other partners."""
+    """What the steward should know before deciding, for example that the job repeats another one
+    with other partners."""
     new_partners: bool = False
-    """Whether a partner's key is not the one that a steward has accepted last, so that the fingerprint has to be compared."""
+    """Whether a partner's key is not the one that a steward has accepted last, so that the
+    fingerprint has to be compared."""
     terms: tuple[tuple[str, str], ...] = ()
     """The technical terms as (label, text)."""
     source: CodeSource = "installed"
@@ -151,12 +164,14 @@ class JobRecord(_Record):
     trial_refused_at: float = 0.0
     """Time of the last request for a trial that could not be met."""
     error: str = ""
-    """The latest error of a trial or a worker, which a steward may pass on to the organizer. It may quote the data."""
+    """The latest error of a trial or a worker, which a steward may pass on to the organizer. It may
+    quote the data."""
     held: str = ""
     """Why a job that was running needs a new approval."""
     held_at: float = 0.0
     rollbacks: dict[int, str] = {}
-    """The rollback that each worker has refused, by index. It restarts only after a new approval, which then covers that rollback."""
+    """The rollback that each worker has refused, by index. It restarts only after a new approval,
+    which then covers that rollback."""
     failed_requests: dict[int, str] = {}
     """Likewise, the number of failed requests after which each worker has stopped."""
     offered_at: float = 0.0
@@ -166,9 +181,11 @@ class JobRecord(_Record):
     """When its first worker was started. If None, nothing has left the site."""
     ended_at: float | None = None
     runs: tuple[Offer, ...] = ()
-    """The terms under which its workers have run, oldest first. Reports and receipts describe these, whatever the hub offers later."""
+    """The terms under which its workers have run, oldest first. Reports and receipts describe
+    these, whatever the hub offers later."""
     continued: bool = False
-    """Whether it was reopened after its end, and no worker has started since. Its folder still has the earlier results."""
+    """Whether it was reopened after its end, and no worker has started since. Its folder still has
+    the earlier results."""
     contributions: tuple[PooledData, ...] = ()
     """What the site has agreed to. A hub cannot erase that by changing the offer."""
     audited_entry: Entry | None = None
@@ -181,12 +198,18 @@ class JobRecord(_Record):
             return None
         partners = tuple(sorted(set(self.offer.partners)))
         suspended = tuple(sorted(set(partners) & set(self.offer.suspended)))
-        return PooledData(dataset=self.use.name, columns=self.use.columns, partners=partners, suspended=suspended)
+        return PooledData(
+            dataset=self.use.name, columns=self.use.columns, partners=partners, suspended=suspended
+        )
 
     def note_consent(self, now: float) -> None:
         """Remember that the site agrees to the present offer."""
         self.approved_at, own = self.approved_at or now, self.contribution
-        if own is not None and not self.offer.evaluate_only and not any(own.is_like(one) for one in self.contributions):
+        if (
+            own is not None
+            and not self.offer.evaluate_only
+            and not any(own.is_like(one) for one in self.contributions)
+        ):
             self.contributions += (own.model_copy(update={"at": now}),)
 
     @property
@@ -198,7 +221,14 @@ class JobRecord(_Record):
     def version(self) -> str:
         """Checksum of what a person decides on. A decision on an earlier version is refused."""
         use = self.use and self.use.model_dump(mode="json")
-        shown = [self.offer.spec_sha256, self.code_sha256, self.held_at, use, [one.problem for one in self.warnings], self.risks]
+        shown = [
+            self.offer.spec_sha256,
+            self.code_sha256,
+            self.held_at,
+            use,
+            [one.problem for one in self.warnings],
+            self.risks,
+        ]
         return hashlib.sha256(json.dumps(shown).encode()).hexdigest()[:32]
 
     @property
@@ -251,7 +281,11 @@ class Review(_Record):
 
     def covers(self, job: JobRecord) -> bool:
         """Return whether the job would run what was reviewed."""
-        return (self.code_sha256, self.entrypoint, self.parameters) == (job.code_sha256, job.offer.entrypoint, job.offer.parameters)
+        return (self.code_sha256, self.entrypoint, self.parameters) == (
+            job.code_sha256,
+            job.offer.entrypoint,
+            job.offer.parameters,
+        )
 
 
 class Decisions(_Record):
@@ -272,7 +306,10 @@ _SITE, _DECISIONS = TypeAdapter(SiteRecord), TypeAdapter(dict[str, Decisions])
 
 
 class SiteStore:
-    """The files in `PRIVATE`. Reading one that is damaged raises ValueError, so that it is never overwritten."""
+    """The files in `PRIVATE`.
+
+    Reading one that is damaged raises ValueError, so that it is never overwritten.
+    """
 
     def __init__(self, state_dir: Path) -> None:
         self.folder = state_dir / PRIVATE
@@ -280,7 +317,8 @@ class SiteStore:
         self.run_lock = self.folder / ".run.lock"
         """Held by ``fedcore site run``."""
         self._stale = self.folder / "jobs.stale"
-        """Exists while the jobs cannot be updated. It is empty, so it can be created on a full disk."""
+        """Exists while the jobs cannot be updated. It is empty, so it can be created on a full
+        disk."""
 
     def read_site(self) -> SiteRecord | None:
         """Return the jobs, or None if the site has never run."""
@@ -312,19 +350,26 @@ class SiteStore:
 
     @contextmanager
     def deciding(self, job_id: str) -> Iterator[Decisions]:
-        """Yield a job's decisions under a lock, and store the changes durably. Raise ValueError if that fails."""
+        """Yield a job's decisions under a lock, and store the changes durably.
+
+        Raise ValueError if that fails.
+        """
         try:
             if (lock := lock_file(self.folder / ".decisions.lock", _LOCK_SECONDS)) is None:
                 raise ValueError(f"another process has not released {self._decisions}")
             try:
                 decisions = self.read_decisions()
                 yield decisions.setdefault(job_id, Decisions())
-                write_atomically(self._decisions, _DECISIONS.dump_json(decisions, by_alias=True), 0o600)
+                write_atomically(
+                    self._decisions, _DECISIONS.dump_json(decisions, by_alias=True), 0o600
+                )
                 sync_directory(self.folder)
             finally:
                 os.close(lock)
         except OSError as error:
-            raise ValueError(f"cannot record the decision in {self.folder}: {error.strerror}") from None
+            raise ValueError(
+                f"cannot record the decision in {self.folder}: {error.strerror}"
+            ) from None
 
     def archive(self, sha256: str) -> Path:
         """Return where the archive with this digest is kept."""

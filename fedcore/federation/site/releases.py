@@ -1,4 +1,7 @@
-"""Releases that wait for a person's approval. The console and ``fedcore site release`` both use this module."""
+"""Releases that wait for a person's approval.
+
+The console and ``fedcore site release`` both use this module.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class PendingRelease:
-    """Statistics or a regression that a worker holds back, and the earlier releases of its dataset."""
+    """Statistics or a regression that a worker holds back, and the earlier releases of
+    its dataset.
+    """
 
     state_dir: Path
     log: ReleaseLog
@@ -31,35 +36,61 @@ class PendingRelease:
         return self.release.risks(self.earlier)
 
     def approve(self, by: str, *, force: bool = False) -> None:
-        """Let it leave the site. Raise ValueError if ``by`` is not a name, or if there are risks and ``force`` is not set."""
+        """Let it leave the site.
+
+        Raise ValueError if ``by`` is not a name, or if there are risks and ``force`` is not set.
+        """
         by = check_name(by)
         if self.risks and not force:
-            raise ValueError("the difference between the releases could reveal people's values; wait for more data, or accept that risk")
+            raise ValueError(
+                "the difference between the releases could reveal people's values; wait for more "
+                "data, or accept that risk"
+            )
         if (site := SiteStore(self.state_dir).read_site()) is not None and site.audit:
             audit = guard_audit(Path(site.audit), self.state_dir)
-            write_audit(audit, "approved", release=self.release.id, dataset=self.log.dataset, by=by, risks=self.risks)
+            write_audit(
+                audit,
+                "approved",
+                release=self.release.id,
+                dataset=self.log.dataset,
+                by=by,
+                risks=self.risks,
+            )
         self.log.approve(self.release)
 
 
 def release_approved(state_dir: Path, approval: Approval) -> None:
-    """Let out the releases that the steward's trial has shown, unless they have a risk that the steward has not accepted."""
-    from fedcore.analyses.statistics.releases import ReleaseLog  # slow to import, and many sites have no tables
+    """Let out the releases that the steward's trial has shown, unless they have a risk that the
+    steward has not accepted.
+    """
+    # Slow to import, and many sites have no tables.
+    from fedcore.analyses.statistics.releases import ReleaseLog
 
     log = ReleaseLog(state_dir / "releases" / approval.dataset)
     with suppress(ValueError, OSError):  # `fedcore site release` explains it
         for release in log.pending():
-            if release.id in approval.releases and set(release.risks(log.released())) <= set(approval.accepted_risks):
+            if release.id in approval.releases and set(release.risks(log.released())) <= set(
+                approval.accepted_risks
+            ):
                 log.approve(release)
 
 
 def pending_releases(state_dir: Path) -> list[PendingRelease]:
-    """Return what the site's running workers wait for. Raise ValueError if a release log is damaged or cannot be read."""
+    """Return what the site's running workers wait for.
+
+    Raise ValueError if a release log is damaged or cannot be read.
+    """
     if not (state_dir / "releases").is_dir():
         return []
-    from fedcore.analyses.statistics.releases import ReleaseLog  # slow to import, and many sites have no tables
+    # Slow to import, and many sites have no tables.
+    from fedcore.analyses.statistics.releases import ReleaseLog
 
     try:
         released = {log: log.released() for log in ReleaseLog.of_site(state_dir)}
-        return [PendingRelease(state_dir, log, one, earlier) for log, earlier in released.items() for one in log.pending()]
+        return [
+            PendingRelease(state_dir, log, one, earlier)
+            for log, earlier in released.items()
+            for one in log.pending()
+        ]
     except OSError as error:
         raise ValueError(f"cannot read the releases: {error}") from None

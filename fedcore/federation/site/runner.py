@@ -1,7 +1,9 @@
-"""``fedcore site run``: put the jobs that include a site to its steward, and run a worker for each slot in those that are approved.
+"""``fedcore site run``: put the jobs that include a site to its steward, and run a worker for each
+slot in those that are approved.
 
-The state directory has one folder per job (`fedcore.federation.site.job_folder`), the site's own records
-(`fedcore.federation.site.records`), and the audit log, unless the policy puts that elsewhere.
+The state directory has one folder per job (`fedcore.federation.site.job_folder`), the site's own
+records (`fedcore.federation.site.records`), and the audit log, unless the policy puts that
+elsewhere.
 """
 
 from __future__ import annotations
@@ -24,7 +26,14 @@ from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.text import printable
 from fedcore.client.exit_status import ExitReason, PublicCause, after_stop
 from fedcore.engine.restart_policy import RestartPolicy
-from fedcore.federation.offers import DELIVERING, MAX_JOBS, MAX_NOTE_CHARS, MAX_REASON_CHARS, QUEUED, SiteReport
+from fedcore.federation.offers import (
+    DELIVERING,
+    MAX_JOBS,
+    MAX_NOTE_CHARS,
+    MAX_REASON_CHARS,
+    QUEUED,
+    SiteReport,
+)
 from fedcore.federation.site.decision import (
     NO_HUB_CODE,
     SiteDecision,
@@ -41,10 +50,22 @@ from fedcore.federation.site.decision import (
     narrow,
     roster_file,
 )
-from fedcore.federation.site.gate.audit import AUDIT, audit_time, guard_audit, read_audit, write_audit
+from fedcore.federation.site.gate.audit import (
+    AUDIT,
+    audit_time,
+    guard_audit,
+    read_audit,
+    write_audit,
+)
 from fedcore.federation.site.gate.hub import POLL_SECONDS, HubWatcher, WantedFile
 from fedcore.federation.site.job_code import JobCode
-from fedcore.federation.site.job_folder import RECEIPT, read_restarts, reopen_folder, store_results, write_report
+from fedcore.federation.site.job_folder import (
+    RECEIPT,
+    read_restarts,
+    reopen_folder,
+    store_results,
+    write_report,
+)
 from fedcore.federation.site.launching import SiteProcesses
 from fedcore.federation.site.pauses import PauseReason
 from fedcore.federation.site.policy import REFUSED, read_policy
@@ -60,7 +81,15 @@ from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT, STATE
 from fedcore.shipping.errors import ProjectError
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.processes import last_line
-from fedcore.supervision.supervisor import Exited, SendSignal, StartProcess, StartsPaused, StopRequested, Supervisor, WorkersWanted
+from fedcore.supervision.supervisor import (
+    Exited,
+    SendSignal,
+    StartProcess,
+    StartsPaused,
+    StopRequested,
+    Supervisor,
+    WorkersWanted,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -78,7 +107,8 @@ _AUTOMATIC = "automatic.jsonl"
 _LOOK_SECONDS = 1.0
 """Interval between checks of the site's files."""
 _RESULTS_SECONDS = 30.0
-"""For this long after a job's end, its results are asked for every second, even if it is no longer offered."""
+"""For this long after a job's end, its results are asked for every second, even if it is no longer
+offered."""
 _DOWNLOAD_AGAIN_SECONDS = 60.0
 """Pause after an archive that could not be used."""
 _ENDED = {Phase.SUCCEEDED, Phase.FAILED}
@@ -86,8 +116,9 @@ _WITHDRAWN = "the hub no longer offers it"
 _DEVIATED = "its worker has refused what the coordinator asked for; see the audit log"
 _ROLLED_BACK = "the coordinator says that it has to repeat rounds"
 _FAILED = (
-    "three times, this site could not answer the organizer as expected. Even that can reveal something about the data, so the job is on "
-    "hold. Before you approve it again, ask your administrator to look up the causes in the audit log"
+    "three times, this site could not answer the organizer as expected. Even that can reveal "
+    "something about the data, so the job is on hold. Before you approve it again, ask your "
+    "administrator to look up the causes in the audit log"
 )
 _REASONS_FOR_HUB = {
     "refused": "the site's policy does not allow it",
@@ -97,14 +128,18 @@ _REASONS_FOR_HUB = {
 """The reason that is reported to the hub, by the state of a job."""
 _BUSY = "it is waiting for the site's other jobs to end"
 _KILL_SECONDS = 25.0
-"""How long workers have to stop before they are killed. It exceeds their drain time, but not the 30 s that Kubernetes and systemd grant."""
-_RESTARTS = RestartPolicy(max_restarts=sys.maxsize, backoff_seconds=5, max_backoff_seconds=60, stable_seconds=60)
-"""A worker is restarted as long as the job is offered, because the cause may be on the organizer's side, or be fixed at the site."""
+"""How long workers have to stop before they are killed. It exceeds their drain time, but not the 30
+s that Kubernetes and systemd grant."""
+_RESTARTS = RestartPolicy(
+    max_restarts=sys.maxsize, backoff_seconds=5, max_backoff_seconds=60, stable_seconds=60
+)
+"""A worker is restarted as long as the job is offered, because the cause may be on the organizer's
+side, or be fixed at the site."""
 _RECOVERED_SECONDS = 30.0
 """A job counts as paused until its restarted worker has run for this long."""
 _PRIVATE_ATTEMPTS = 3
-"""How many times a worker with differential privacy may train for the same round before the job needs a new approval. Each attempt spends
-budget.
+"""How many times a worker with differential privacy may train for the same round before the job
+needs a new approval. Each attempt spends budget.
 """
 _UNRECORDED = 1000
 """Maximum number of decisions that are kept in memory until the audit log can be written again."""
@@ -115,7 +150,8 @@ class SiteSettings:
     """Options of ``fedcore site run``."""
 
     key: Path
-    """Private key of the site. The file is named after the site, as created by ``fedcore site init``."""
+    """Private key of the site. The file is named after the site, as created by
+    ``fedcore site init``."""
     policy: Path
     state_dir: Path
     hub: HubAddress | None = None
@@ -154,7 +190,8 @@ class _Job:
     withdrawn: bool = False
     """Whether the hub's last answer lacked the job."""
     code: str = ""
-    """What the hub is told about installed code, as JSON; empty unless the policy allows the job."""
+    """What the hub is told about installed code, as JSON; empty unless the policy allows the
+    job."""
     compared: bool = False
     """Whether the site's code is known to match the code that the job expects."""
     bad_archive: tuple[str, str] = ("", "")
@@ -183,12 +220,13 @@ class _Job:
     just_ended: bool = False
     """Whether the job ended so recently that the hub's next answer may not reflect it yet."""
     reopened: bool = False
-    """Whether the job was reopened only to fetch its final model. That is tried once each time that the delivery is offered."""
+    """Whether the job was reopened only to fetch its final model. That is tried once each time that
+    the delivery is offered."""
     only_finishes: bool = False
     """Whether its workers were started just to download the final model."""
     restarts: int = 0
-    """The value of `Offer.restarts` when a worker was last started, or when the hub reported the end. A higher value in an offer means that
-    the job was continued.
+    """The value of `Offer.restarts` when a worker was last started, or when the hub reported the
+    end. A higher value in an offer means that the job was continued.
     """
     grant: Grant | None = None
     policy: str = ""
@@ -214,7 +252,9 @@ class _Job:
     def state_for_hub(self) -> SiteState:
         match self.record.state:
             case "ended":
-                is_delivered = self.offer.phase in _ENDED or self.reopened or (self.folder / MODEL).exists()
+                is_delivered = (
+                    self.offer.phase in _ENDED or self.reopened or (self.folder / MODEL).exists()
+                )
                 return "done" if is_delivered and not self.lacks_results else "ready"
             case "approved":
                 return "ready" if self.compared else "waiting"
@@ -223,13 +263,28 @@ class _Job:
 
     @property
     def is_reported(self) -> bool:
-        """Whether the hub is told its state. Even before the first answer, it has to know that the site still needs the results."""
-        return self.offered or (not self.withdrawn and self.record.started_at is not None and self.state_for_hub != "done")
+        """Whether the hub is told its state.
+
+        Even before the first answer, it has to know that the site still needs the results.
+        """
+        return self.offered or (
+            not self.withdrawn
+            and self.record.started_at is not None
+            and self.state_for_hub != "done"
+        )
 
     @property
     def rank(self) -> tuple[bool, bool, float, str]:
-        """Its place under ``maxJobs``. All sites must agree on it, or each could hold a job that waits for another."""
-        return bool(self.offer.pending), self.offer.phase not in {Phase.RUNNING, DELIVERING}, self.offer.submitted, self.offer.uid
+        """Its place under ``maxJobs``.
+
+        All sites must agree on it, or each could hold a job that waits for another.
+        """
+        return (
+            bool(self.offer.pending),
+            self.offer.phase not in {Phase.RUNNING, DELIVERING},
+            self.offer.submitted,
+            self.offer.uid,
+        )
 
 
 class SiteRunner:
@@ -247,11 +302,14 @@ class SiteRunner:
         The settings or the state directory cannot be used; the message says why.
     """
 
-    def __init__(self, settings: SiteSettings, write_receipt: Callable[[Path, str], object]) -> None:
+    def __init__(
+        self, settings: SiteSettings, write_receipt: Callable[[Path, str], object]
+    ) -> None:
         self._settings, self._write_receipt = settings, write_receipt
         self._directory = settings.state_dir.absolute()
         self._shared = GuardedPath(self._directory)
-        """The state directory, to which the code of jobs can write. Only the store's folder can be hidden from it."""
+        """The state directory, to which the code of jobs can write. Only the store's folder can be
+        hidden from it."""
         self._store = SiteStore(self._directory)
         self._policy_seen: Fingerprint = None
         self._policy: SitePolicy | None = None
@@ -267,17 +325,26 @@ class SiteRunner:
         self._watchers: dict[HubAddress, HubWatcher] = {}
         self._answers: dict[HubAddress, tuple[tuple[Offer, ...] | None, str]] = {}
         known = self._store.read_site() or SiteRecord(site=settings.site)
-        self._jobs = {one.id: _Job(one, self._shared / one.id, one.offer, restarts=one.offer.restarts) for one in known.jobs}
+        self._jobs = {
+            one.id: _Job(one, self._shared / one.id, one.offer, restarts=one.offer.restarts)
+            for one in known.jobs
+        }
         self._decisions: dict[str, Decisions] | None = self._store.read_decisions()
         self._decisions_seen: object = None
-        self._automatic = {(line["hub"], line["name"]): line for line in read_audit(self._store.folder / _AUTOMATIC)}
+        self._automatic = {
+            (line["hub"], line["name"]): line
+            for line in read_audit(self._store.folder / _AUTOMATIC)
+        }
         self._written = ""
         self._unrecorded: deque[tuple[AuditEvent, dict[str, Any]]] = deque(maxlen=_UNRECORDED)
         self._audit_failure: PauseReason | None = None
         self._problems: dict[str, str] = {}
         """The last error of each kind that was logged."""
         self._monitor = ProcessMonitor()
-        self._code, self._processes = JobCode(self._store), SiteProcesses(self._monitor, self._store)
+        self._code, self._processes = (
+            JobCode(self._store),
+            SiteProcesses(self._monitor, self._store),
+        )
         self._trials = Trials(self._processes, self._shared / "trials")
         for record in known.jobs:
             self._trials.cancel(record)
@@ -285,16 +352,21 @@ class SiteRunner:
         with suppress(OSError):  # `_look` tries again
             self._write_jobs()
 
-    # -- the loop --------------------------------------------------------------------------------------------------------------------------
+    # -- the loop ----------------------------------------------------------------------------------
 
     def run(self) -> None:
         """Run until a signal arrives and all workers have stopped. A second signal kills them."""
         stopping = False
         with closing(self._monitor), self._monitor:
-            while not stopping or self._trials.running or any(job.running for job in self._jobs.values()):
+            while (
+                not stopping
+                or self._trials.running
+                or any(job.running for job in self._jobs.values())
+            ):
                 stop_requests, exits = self._monitor.wait(_LOOK_SECONDS)
                 for job in self._jobs.values():
-                    self._supervise(job, StartsPaused())  # nothing starts until the job has been judged again
+                    # Nothing starts until the job has been judged again.
+                    self._supervise(job, StartsPaused())
                 for _ in range(stop_requests):
                     log_event("stopping")
                     for job in self._jobs.values():
@@ -308,7 +380,8 @@ class SiteRunner:
                 if not stopping:
                     try:
                         self._look()
-                    except OSError as error:  # the disk may be full, which must not affect running workers
+                    except OSError as error:
+                        # The disk may be full, which must not affect running workers.
                         self._log_problem("site_stuck", str(error))
                     else:
                         self._log_problem("site_stuck", "")
@@ -316,7 +389,10 @@ class SiteRunner:
             self._write_jobs()
 
     def _log_problem(self, event: str, error: str, **more: Any) -> None:
-        """Log an error unless it is the same as last time. An empty ``error`` marks the problem as resolved."""
+        """Log an error unless it is the same as last time.
+
+        An empty ``error`` marks the problem as resolved.
+        """
         if error and error != self._problems.get(event):
             log_event(event, at="error", error=error, **more)
         self._problems[event] = error
@@ -331,7 +407,9 @@ class SiteRunner:
                 try:
                     self._start(job, action.name)
                 except OSError as error:
-                    job.failures[_index(action.name)] = PauseReason.of_write(error, job.folder, PublicCause.STATE)
+                    job.failures[_index(action.name)] = PauseReason.of_write(
+                        error, job.folder, PublicCause.STATE
+                    )
                     failed.append(Exited(action.name, 1))
         for exited in failed:
             self._supervise(job, exited)
@@ -340,7 +418,13 @@ class SiteRunner:
         """Check for changes, and start and stop workers accordingly."""
         self._read_policy()
         self._flush_audit()
-        hubs = [self._settings.hub] if self._settings.hub is not None else self._policy.hubs if self._policy is not None else ()
+        hubs = (
+            [self._settings.hub]
+            if self._settings.hub is not None
+            else self._policy.hubs
+            if self._policy is not None
+            else ()
+        )
         for hub in [hub for hub in hubs if hub not in self._watchers]:
             self._watchers[hub] = HubWatcher(hub, self._settings.key, self._settings.ca_file)
             self._watchers[hub].start()
@@ -351,7 +435,8 @@ class SiteRunner:
                 self._take_download(*watcher.downloaded.popleft())
         self._read_decisions()
         for job in list(self._jobs.values()):
-            if self._store.decisions_version() != self._decisions_seen:  # a long list of offers must not delay a withdrawal
+            # A long list of offers must not delay a withdrawal.
+            if self._store.decisions_version() != self._decisions_seen:
                 self._read_decisions()
             self._audit_actions(job)
             if job.withdrawn:
@@ -362,11 +447,18 @@ class SiteRunner:
         self._dispatch()
         for watcher in self._watchers.values():
             jobs = [job for job in self._jobs.values() if job.record.hub == watcher.hub]
-            watcher.update(_report([job for job in jobs if not job.withdrawn][-MAX_JOBS:]), [*_list_downloads(jobs)])
+            watcher.update(
+                _report([job for job in jobs if not job.withdrawn][-MAX_JOBS:]),
+                [*_list_downloads(jobs)],
+            )
         self._write_jobs()
         for job in self._jobs.values():
             self._complete_folder(job)
-        reviewed = [one.review.code_sha256 for one in (self._decisions or {}).values() if one.review is not None]
+        reviewed = [
+            one.review.code_sha256
+            for one in (self._decisions or {}).values()
+            if one.review is not None
+        ]
         self._code.prune([*reviewed, *(job.record.code_sha256 for job in self._jobs.values())])
 
     def _read_policy(self) -> None:
@@ -378,10 +470,15 @@ class SiteRunner:
             policy = read_policy(self._settings.policy)
         except ValueError as error:
             self._policy = None
-            self._log_problem("policy_unusable", str(error), message="nothing is allowed until it is corrected")
+            self._log_problem(
+                "policy_unusable", str(error), message="nothing is allowed until it is corrected"
+            )
         else:
             own = (self._directory, self._settings.key, self._settings.ca_file, *policy.own_files)
-            files = {"own_files": tuple(path.absolute() for path in own if path), "audit": policy.audit or self._directory / AUDIT}
+            files = {
+                "own_files": tuple(path.absolute() for path in own if path),
+                "audit": policy.audit or self._directory / AUDIT,
+            }
             self._policy = policy.model_copy(update=files)
             self._log_problem("policy_unusable", "")
 
@@ -392,7 +489,9 @@ class SiteRunner:
             self._decisions = self._store.read_decisions()
         except ValueError as error:
             self._decisions = None
-            self._log_problem("decisions_unusable", str(error), message="nothing is allowed until it is corrected")
+            self._log_problem(
+                "decisions_unusable", str(error), message="nothing is allowed until it is corrected"
+            )
         else:
             self._log_problem("decisions_unusable", "")
         for job in self._jobs.values():
@@ -402,7 +501,7 @@ class SiteRunner:
     def _decisions_on(self, job: _Job) -> Decisions:
         return (self._decisions or {}).get(job.id) or Decisions()
 
-    # -- hubs ------------------------------------------------------------------------------------------------------------------------------
+    # -- hubs --------------------------------------------------------------------------------------
 
     def _take_answer(self, hub: HubAddress, answer: tuple[tuple[Offer, ...] | None, str]) -> None:
         offers, problem = answer
@@ -416,14 +515,20 @@ class SiteRunner:
         self._code.expire()
         for name, offer in offered.items():
             if (job := self._jobs.get(name)) is None:
-                job = self._jobs[name] = _Job(JobRecord(id=name, hub=hub, offer=offer, offered_at=time.time()), self._shared / name, offer)
+                job = self._jobs[name] = _Job(
+                    JobRecord(id=name, hub=hub, offer=offer, offered_at=time.time()),
+                    self._shared / name,
+                    offer,
+                )
             self._check_contested(job, offer)
             job.offer, job.record.hub = offer, hub
             self._reopen(job)
             is_open = job.record.state != "ended" or job.record.why == _WITHDRAWN
-            if is_open and not job.record.continued and (job.folder / SITE_REPORT).exists():  # killed before it had updated its records
+            # Killed before it had updated its records.
+            if is_open and not job.record.continued and (job.folder / SITE_REPORT).exists():
                 self._end(job, _describe_end(offer))
-            elif is_open and offer.phase in _ENDED and not job.running:  # no worker has learned of the end
+            elif is_open and offer.phase in _ENDED and not job.running:
+                # No worker has learned of the end.
                 job.result, job.restarts = job.result or _describe_end(offer), offer.restarts
                 self._conclude(job)
         for job in [job for job in self._jobs.values() if job.record.hub == hub]:
@@ -443,7 +548,13 @@ class SiteRunner:
                 log_event("results", job=job.offer.name, folder=str(job.folder / RESULTS))
         except (ProjectError, OSError) as error:
             job.next_download = time.monotonic() + _DOWNLOAD_AGAIN_SECONDS
-            log_event("download_unusable", at="warning", job=job.offer.name, file=download.kind, error=str(error))
+            log_event(
+                "download_unusable",
+                at="warning",
+                job=job.offer.name,
+                file=download.kind,
+                error=str(error),
+            )
 
     def _take_archive(self, job: _Job, data: bytes | None, sha256: str) -> None:
         try:
@@ -454,22 +565,40 @@ class SiteRunner:
         job.bad_archive = "", ""
 
     def _reopen(self, job: _Job) -> None:
-        """Take part again in a job that is offered again, is continued after its end, or whose final model is still to be delivered."""
+        """Take part again in a job that is offered again, is continued after its end, or whose
+        final model is still to be delivered.
+        """
         record, is_fresh, job.just_ended = job.record, not job.just_ended, False
         if not is_fresh or job.running or record.continued or job.offer.phase in _ENDED:
             return
-        if (restarts := read_restarts(job.folder)) is None and (record.state == "ended" or job.result):
+        if (restarts := read_restarts(job.folder)) is None and (
+            record.state == "ended" or job.result
+        ):
             restarts = -1 if record.why == _WITHDRAWN else job.restarts
         has_restarted = restarts is not None and job.offer.restarts > restarts
-        may_have_model = (job.folder / MODEL).exists() and not has_restarted  # the site may have missed a whole continuation
+        # The site may have missed a whole continuation.
+        may_have_model = (job.folder / MODEL).exists() and not has_restarted
         lacks_model = job.offer.phase == DELIVERING and not job.reopened and not may_have_model
         is_continued = has_restarted and job.offer.phase != DELIVERING
         if is_continued or (restarts is not None and (lacks_model or record.why == _WITHDRAWN)):
-            job.reopened, job.has_no_results, job.result, job.policy = job.offer.phase == DELIVERING, False, "", ""
-            record.state, record.why, record.ended_at, record.continued = "waiting", "", None, (job.folder / SITE_REPORT).exists()
+            job.reopened, job.has_no_results, job.result, job.policy = (
+                job.offer.phase == DELIVERING,
+                False,
+                "",
+                "",
+            )
+            record.state, record.why, record.ended_at, record.continued = (
+                "waiting",
+                "",
+                None,
+                (job.folder / SITE_REPORT).exists(),
+            )
 
     def _retire(self, job: _Job) -> None:
-        """Stop a job that is no longer offered. It stays in the history if the site has decided on it."""
+        """Stop a job that is no longer offered.
+
+        It stays in the history if the site has decided on it.
+        """
         self._stop(job)
         self._trials.cancel(job.record)
         if job.running or job.id in self._trials.running or self._decisions is None:
@@ -482,17 +611,23 @@ class SiteRunner:
     def _check_contested(self, job: _Job, offer: Offer) -> None:
         """Warn the site if someone else uses its key.
 
-        Refusals count only while all its own workers have been running for a while, since those can be refused right after a restart.
+        Refusals count only while all its own workers have been running for a while, since those can
+        be refused right after a restart.
         """
         steady = time.monotonic() - 2 * POLL_SECONDS
         running = job.supervisor.running_workers
-        own = job.running and all(running.get(index, steady) < steady for index in job.offer.indexes)
+        own = job.running and all(
+            running.get(index, steady) < steady for index in job.offer.indexes
+        )
         if own and offer.contested > job.offer.contested:
-            message = f"another process with the key of {self._settings.site} was refused; if it was not yours, create a new key"
+            message = (
+                f"another process with the key of {self._settings.site} was refused; if it was "
+                "not yours, create a new key"
+            )
             log_event("key_used_elsewhere", at="warning", job=offer.name, message=message)
             self._record(job, "contested", problem=message)
 
-    # -- jobs ------------------------------------------------------------------------------------------------------------------------------
+    # -- jobs --------------------------------------------------------------------------------------
 
     def _judge(self, job: _Job) -> None:
         """Decide on a job, and stop its workers if they may not go on as they are."""
@@ -501,33 +636,54 @@ class SiteRunner:
         try:
             grant = job.grant = self._admit(job)
         except Exception as error:  # noqa: BLE001 - the offer is untrusted, and must not stop the site's other jobs
-            job.grant, record.warnings, record.use = None, (), None if record.started_at is None else record.use
+            job.grant, record.warnings, record.use = (
+                None,
+                (),
+                None if record.started_at is None else record.use,
+            )
             record.trial_refused_at = decisions.trial_requested_at
             self._trials.cancel(record)
             if decisions.declined:
                 self._set_state(job, SiteDecision("declined", decisions.note))
             else:
-                self._set_state(job, SiteDecision("refused", str(error)), error.public if isinstance(error, _RefusedError) else "")
+                self._set_state(
+                    job,
+                    SiteDecision("refused", str(error)),
+                    error.public if isinstance(error, _RefusedError) else "",
+                )
         else:
             assert policy is not None
-            record.use, record.sharing = describe_use(grant, job.offer), fixed_sharing(policy, grant)
+            record.use, record.sharing = (
+                describe_use(grant, job.offer),
+                fixed_sharing(policy, grant),
+            )
             record.warnings = find_repeats(record, (other.record for other in self._jobs.values()))
             record.new_partners = self._has_new_partners(job)
-            decision = decide(grant, record, decisions, started=self._started, repeated=self._is_repeated(job))
+            decision = decide(
+                grant, record, decisions, started=self._started, repeated=self._is_repeated(job)
+            )
             decision = self._try(job, policy, decision)
             self._set_state(job, decision)
             if decision.state == "approved":
-                record.note_consent(time.time())  # only after the trial, or another job's warning would reveal that it has failed
+                # Only after the trial, or another job's warning would reveal that it has failed.
+                record.note_consent(time.time())
                 reveal = find_reveal(policy, record, decisions.approval)
-                job.withheld = describe_withheld(job.offer, reveal) if grant.disclosure.has_metrics else ""
+                job.withheld = (
+                    describe_withheld(job.offer, reveal) if grant.disclosure.has_metrics else ""
+                )
                 policy = policy.model_copy(update={"reveal": reveal})
-                wanted = narrow(policy, grant, record, job.folder).model_dump_json(by_alias=True, exclude_none=True)
+                wanted = narrow(policy, grant, record, job.folder).model_dump_json(
+                    by_alias=True, exclude_none=True
+                )
                 if job.running and decisions.approval is not None and decisions.approval.releases:
                     release_approved(self._directory, decisions.approval)
         record.terms = tuple(describe_terms(job.offer, policy, job.grant, decided=bool(wanted)))
-        is_gone = job.offer.path and job.offer.phase in _ENDED  # behind a hub, no coordinator is left to tell its workers
+        # Behind a hub, no coordinator is left to tell its workers.
+        is_gone = job.offer.path and job.offer.phase in _ENDED
         has_other_purpose = job.only_finishes != (job.offer.phase == DELIVERING)
-        if job.running and (wanted != job.policy or job.offer.phase == QUEUED or is_gone or has_other_purpose):
+        if job.running and (
+            wanted != job.policy or job.offer.phase == QUEUED or is_gone or has_other_purpose
+        ):
             self._stop(job)
         elif not job.running and (wanted != job.policy or job.offer.phase == QUEUED):
             job.policy, job.supervisor, job.failures = wanted, _supervisor(), {}
@@ -535,12 +691,16 @@ class SiteRunner:
             job.supervisor = _supervisor()
 
     def _admit(self, job: _Job) -> Grant:
-        """Identify a job's code, and return what the policy allows it. Raise ValueError if the job is refused."""
+        """Identify a job's code, and return what the policy allows it.
+
+        Raise ValueError if the job is refused.
+        """
         policy, record, offer = self._policy, job.record, job.offer
         reported, job.code, job.compared = job.code, "", False
         if policy is None or self._decisions is None:
             raise _RefusedError(
-                f"the {'policy' if policy is None else 'record of approvals'} cannot be used", "its policy file cannot be used"
+                f"the {'policy' if policy is None else 'record of approvals'} cannot be used",
+                "its policy file cannot be used",
             )
         if record.hub not in (policy.hubs or [self._settings.hub]):
             raise ValueError(f"the policy does not name the hub {record.hub.url} with this key")
@@ -549,20 +709,35 @@ class SiteRunner:
             grant = admit(policy, record)
         except ValueError as error:
             is_missing = not record.code_sha256 and names_entrypoint(policy, offer)
-            public = NO_HUB_CODE if record.source == "hub" and not policy.code_reviewers else str(PublicCause.IMPORT) if is_missing else ""
+            public = (
+                NO_HUB_CODE
+                if record.source == "hub" and not policy.code_reviewers
+                else str(PublicCause.IMPORT)
+                if is_missing
+                else ""
+            )
             raise _RefusedError(str(error), public) from None
-        if offer.cohort is not None and not offer.lists(self._settings.site, public_text(read_site_key(self._settings.key))):
-            raise ValueError("its list of partners has a different key or different slots for this site")
+        if offer.cohort is not None and not offer.lists(
+            self._settings.site, public_text(read_site_key(self._settings.key))
+        ):
+            raise ValueError(
+                "its list of partners has a different key or different slots for this site"
+            )
         if record.source == "hub" and not record.files and job.bad_archive[0] == record.code_sha256:
             raise _RefusedError(*[f"its code is refused: {job.bad_archive[1]}"] * 2)
         if record.source == "hub" or offer.code is None:
             job.compared = True
             return grant
         code = read_code(offer.entrypoint, may_differ=offer.code.may_differ)
-        if reported not in {"", json.dumps(code)}:  # the grant rests on an old scan, and a person would approve the wrong checksum
+        # The grant rests on an old scan, and a person would approve the wrong checksum.
+        if reported not in {"", json.dumps(code)}:
             self._code.expire(force=True)
             return self._admit(job)
-        if (difference := find_difference(offer.code, code)) is None and record.state == "refused" and record.why.startswith(DIFFERS):
+        if (
+            (difference := find_difference(offer.code, code)) is None
+            and record.state == "refused"
+            and record.why.startswith(DIFFERS)
+        ):
             difference = record.why
         job.code, job.compared = json.dumps(code), difference == ""
         if difference:
@@ -570,8 +745,15 @@ class SiteRunner:
         return grant
 
     def _try(self, job: _Job, policy: SitePolicy, decision: SiteDecision) -> SiteDecision:
-        """Run a job's trial if it is due, and keep the job waiting until it has passed. To the hub, that is a missing approval."""
-        record, grant, requested = job.record, decision.grant, self._decisions_on(job).trial_requested_at
+        """Run a job's trial if it is due, and keep the job waiting until it has passed.
+
+        To the hub, that is a missing approval.
+        """
+        record, grant, requested = (
+            job.record,
+            decision.grant,
+            self._decisions_on(job).trial_requested_at,
+        )
         assert grant is not None
         may_run = decision.state == "approved" or record.source == "built-in"
         is_needed = record.started_at is None and not is_automatic(grant, record)
@@ -584,27 +766,51 @@ class SiteRunner:
             return decision
         if may_run and record.trial is not None and record.trial.state == "passed":
             return decision
-        why = "its trial has failed" if record.trial is not None and record.trial.state == "failed" else "its trial is running"
+        why = (
+            "its trial has failed"
+            if record.trial is not None and record.trial.state == "failed"
+            else "its trial is running"
+        )
         return SiteDecision("waiting", decision.why or why, grant, (*decision.needs, "trial"))
 
     def _has_new_partners(self, job: _Job) -> bool:
-        """Return whether a partner's key differs from the one that a steward has accepted for this hub."""
+        """Return whether a partner's key differs from the one that a steward has accepted for this
+        hub.
+        """
         if job.offer.cohort is None:
             return False
-        jobs_of_hub = [other for other in self._jobs.values() if other.record.hub.key == job.record.hub.key]
+        jobs_of_hub = [
+            other for other in self._jobs.values() if other.record.hub.key == job.record.hub.key
+        ]
         accepted = find_accepted_keys(self._decisions_on(other).history for other in jobs_of_hub)
-        return any(accepted.get(partner.name) != (partner.public_key or "") for partner in job.offer.cohort.sites)
+        return any(
+            accepted.get(partner.name) != (partner.public_key or "")
+            for partner in job.offer.cohort.sites
+        )
 
     def _is_repeated(self, job: _Job) -> bool:
-        """Return whether a job would get new counts under a name that was already approved automatically."""
+        """Return whether a job would get new counts under a name that was already approved
+        automatically.
+        """
         first = self._automatic.get((job.record.hub.key, job.offer.name))
-        return first is not None and not (first["id"] == job.id and set(job.offer.indexes) <= set(first["slots"]))
+        return first is not None and not (
+            first["id"] == job.id and set(job.offer.indexes) <= set(first["slots"])
+        )
 
     def _set_state(self, job: _Job, decision: SiteDecision, public: str = "") -> None:
-        """Log and record a job's state if it has changed. A job that is approved is paused while the site has a problem."""
+        """Log and record a job's state if it has changed.
+
+        A job that is approved is paused while the site has a problem.
+        """
         running, steady = job.supervisor.running_workers, time.monotonic() - _RECOVERED_SECONDS
-        job.failures = {i: one for i, one in job.failures.items() if i in job.offer.indexes and running.get(i, math.inf) > steady}
-        pause_reason = self._audit_failure or job.unwritable or next(iter(job.failures.values()), None)
+        job.failures = {
+            i: one
+            for i, one in job.failures.items()
+            if i in job.offer.indexes and running.get(i, math.inf) > steady
+        }
+        pause_reason = (
+            self._audit_failure or job.unwritable or next(iter(job.failures.values()), None)
+        )
         state: JobState = decision.state
         why, job.public = decision.why, public or _REASONS_FOR_HUB.get(state, "")
         if state == "approved" and pause_reason is not None:
@@ -615,11 +821,29 @@ class SiteRunner:
         record.state, record.why, record.needs = state, why, decision.needs
         if (state, why) != job.logged:
             job.logged = state, why
-            log_event("job", at="warning" if state == "paused" else "info", name=job.offer.name, state=state, why=why or None)
+            log_event(
+                "job",
+                at="warning" if state == "paused" else "info",
+                name=job.offer.name,
+                state=state,
+                why=why or None,
+            )
             people = {entry.action: entry.by for entry in decisions.history}
             checksums = {"spec_sha256": job.offer.spec_sha256, "code_sha256": record.code_sha256}
-            risks = decisions.approval.accepted_risks if decisions.approval is not None and state == "approved" else ()
-            self._record(job, state, problem=why or None, told=job.public or None, by=people or None, risks=risks or None, **checksums)
+            risks = (
+                decisions.approval.accepted_risks
+                if decisions.approval is not None and state == "approved"
+                else ()
+            )
+            self._record(
+                job,
+                state,
+                problem=why or None,
+                told=job.public or None,
+                by=people or None,
+                risks=risks or None,
+                **checksums,
+            )
 
     def _update_note(self, job: _Job) -> None:
         """Pass on what the organizer is to be told, once the audit log has it."""
@@ -634,14 +858,28 @@ class SiteRunner:
         ready = []
         for job in self._jobs.values():
             job.busy, job.unwritable = False, None
-            is_approved = job.record.state in {"approved", "paused"} and job.policy and not job.result
-            if is_approved and job.compared and job.offered and job.offer.phase not in {QUEUED, *_ENDED} and self._audit_failure is None:
+            is_approved = (
+                job.record.state in {"approved", "paused"} and job.policy and not job.result
+            )
+            if (
+                is_approved
+                and job.compared
+                and job.offered
+                and job.offer.phase not in {QUEUED, *_ENDED}
+                and self._audit_failure is None
+            ):
                 ready.append(job)
         for place, job in enumerate(sorted(ready, key=lambda job: job.rank)):
-            job.busy = place >= limit or (not job.running and sum(other.running for other in self._jobs.values()) >= limit)
+            job.busy = place >= limit or (
+                not job.running and sum(other.running for other in self._jobs.values()) >= limit
+            )
             if job.busy and job.running:
                 self._stop(job)
-            elif not job.busy and not job.supervisor.interrupted and self._watchers[job.record.hub].has_reached(job.offer):
+            elif (
+                not job.busy
+                and not job.supervisor.interrupted
+                and self._watchers[job.record.hub].has_reached(job.offer)
+            ):
                 try:
                     self._prepare(job)
                 except OSError as error:
@@ -654,8 +892,17 @@ class SiteRunner:
         """Write the files that the workers of a job read, unless they are up to date."""
         folder, cohort = job.folder, job.offer.cohort
         folder.mkdir()
-        if job.grant is not None and is_automatic(job.grant, job.record) and (job.record.hub.key, job.offer.name) not in self._automatic:
-            line = {"hub": job.record.hub.key, "name": job.offer.name, "id": job.id, "slots": job.offer.indexes}
+        if (
+            job.grant is not None
+            and is_automatic(job.grant, job.record)
+            and (job.record.hub.key, job.offer.name) not in self._automatic
+        ):
+            line = {
+                "hub": job.record.hub.key,
+                "name": job.offer.name,
+                "id": job.id,
+                "slots": job.offer.indexes,
+            }
             append_durably(self._store.folder / _AUTOMATIC, f"\n{json.dumps(line)}")
             self._automatic[job.record.hub.key, job.offer.name] = line
         if cohort is not None and not roster_file(folder, cohort).exists():
@@ -676,15 +923,47 @@ class SiteRunner:
         assert self._policy is not None
         settings, offer, folder = self._settings, job.offer, job.folder
         index = _index(worker)
-        arguments = ["worker", "--coordinator", job.record.hub.url + offer.path, "--coordinator-key", offer.coordinator_key]
-        arguments += ["--site", settings.site, "--site-key", str(settings.key.absolute()), "--index", str(index)]
-        arguments += ["--job", offer.name, f"--entrypoint={offer.entrypoint}", "--policy", str(folder / "policy.json")]
+        arguments = [
+            "worker",
+            "--coordinator",
+            job.record.hub.url + offer.path,
+            "--coordinator-key",
+            offer.coordinator_key,
+        ]
+        arguments += [
+            "--site",
+            settings.site,
+            "--site-key",
+            str(settings.key.absolute()),
+            "--index",
+            str(index),
+        ]
+        arguments += [
+            "--job",
+            offer.name,
+            f"--entrypoint={offer.entrypoint}",
+            "--policy",
+            str(folder / "policy.json"),
+        ]
         arguments += ["--state-dir", str(folder / STATE)]
-        arguments += [] if (ca_file := settings.ca_file or job.record.hub.ca_file) is None else ["--ca-file", str(ca_file.absolute())]
+        arguments += (
+            []
+            if (ca_file := settings.ca_file or job.record.hub.ca_file) is None
+            else ["--ca-file", str(ca_file.absolute())]
+        )
         arguments += ["--insecure"] if settings.insecure else []
-        arguments += ["--model-file", str(folder / MODEL)] if index == min(offer.indexes) else []  # one copy is enough
-        arguments += ["--approve-rollback", job.record.rollbacks[index]] if index in job.record.rollbacks else []
-        arguments += ["--approve-failures", job.record.failed_requests[index]] if index in job.record.failed_requests else []
+        # One copy is enough.
+        arguments += ["--model-file", str(folder / MODEL)] if index == min(offer.indexes) else []
+        arguments += (
+            ["--approve-rollback", job.record.rollbacks[index]]
+            if index in job.record.rollbacks
+            else []
+        )
+        arguments += (
+            ["--approve-failures", job.record.failed_requests[index]]
+            if index in job.record.failed_requests
+            else []
+        )
         job.only_finishes = offer.phase == DELIVERING
         arguments += ["--finish-only"] if job.only_finishes else []
         job.restarts = offer.restarts
@@ -701,7 +980,13 @@ class SiteRunner:
             self._trials.take_exit(job.record, exited)
             return
         self._supervise(job, exited)
-        log_event("worker_ended", job=job.offer.name, worker=exited.name, reason=exited.reason or None, message=exited.message or None)
+        log_event(
+            "worker_ended",
+            job=job.offer.name,
+            worker=exited.name,
+            reason=exited.reason or None,
+            message=exited.message or None,
+        )
         if exited.reason == ExitReason.STOPPED:
             job.result, job.just_ended = exited.message, True
         if job.result:
@@ -712,24 +997,45 @@ class SiteRunner:
             job.record.rollbacks, job.record.failed_requests = {}, {}
             self._hold(job, _DEVIATED)
         elif exited.cause in {PublicCause.ROLLBACK.name, PublicCause.FAILURES.name}:
-            needed = job.record.rollbacks if exited.cause == PublicCause.ROLLBACK.name else job.record.failed_requests
+            needed = (
+                job.record.rollbacks
+                if exited.cause == PublicCause.ROLLBACK.name
+                else job.record.failed_requests
+            )
             needed[_index(exited.name)] = exited.message.rpartition(" ")[2]
             why = _FAILED
             if needed is job.record.rollbacks:
-                why = f"{_ROLLED_BACK}, from round {exited.message.rpartition(':')[2]} on; a second answer may reveal more than one"
+                why = (
+                    f"{_ROLLED_BACK}, from round {exited.message.rpartition(':')[2]} on; a second "
+                    "answer may reveal more than one"
+                )
             held = job.record.held
-            self._hold(job, held if why in held else f"{held}; {why}".removeprefix("; "))  # one approval covers all slots
+            # One approval covers all slots.
+            self._hold(job, held if why in held else f"{held}; {why}".removeprefix("; "))
         elif exited.exit_code and not job.supervisor.interrupted:
-            index, pause_reason = _index(exited.name), PauseReason.of_exit(exited, job.folder / f"{exited.name}.log")
+            index, pause_reason = (
+                _index(exited.name),
+                PauseReason.of_exit(exited, job.folder / f"{exited.name}.log"),
+            )
             # NAME_IN_USE follows every crash, and would hide its cause.
             if exited.reason != ExitReason.NAME_IN_USE or index not in job.failures:
                 job.failures[index] = pause_reason
                 job.record.error = _read_error(job.folder / f"{exited.name}.log", exited)
-            if (attempts := self._count_attempts(job, index)) >= _PRIVATE_ATTEMPTS and exited.reason != ExitReason.NAME_IN_USE:
-                self._hold(job, f"{attempts} attempts at one round have each spent privacy budget, and {pause_reason}")
+            if (
+                attempts := self._count_attempts(job, index)
+            ) >= _PRIVATE_ATTEMPTS and exited.reason != ExitReason.NAME_IN_USE:
+                self._hold(
+                    job,
+                    (
+                        f"{attempts} attempts at one round have each spent privacy budget, and "
+                        f"{pause_reason}"
+                    ),
+                )
 
     def _hold(self, job: _Job, why: str) -> None:
-        """Make a job wait for a person, even if the site restarts, or the hub withdraws the offer and makes it again."""
+        """Make a job wait for a person, even if the site restarts, or the hub withdraws the offer
+        and makes it again.
+        """
         job.record.held_at, job.record.held = time.time(), why
         with suppress(OSError):  # it still holds in this process
             self._write_jobs()
@@ -746,12 +1052,16 @@ class SiteRunner:
         else:
             path = GuardedPath.locate(ledger, self._directory)
         try:
-            rounds = [one.round for one in read_ledger(path) if (one.job, one.index, one.model) == (job.id, index, None)]
+            rounds = [
+                one.round
+                for one in read_ledger(path)
+                if (one.job, one.index, one.model) == (job.id, index, None)
+            ]
         except AccountingError:
             return 0
         return rounds.count(rounds[-1]) if rounds else 0
 
-    # -- what the site keeps ---------------------------------------------------------------------------------------------------------------
+    # -- what the site keeps -----------------------------------------------------------------------
 
     @property
     def _audit(self) -> Path | GuardedPath:
@@ -760,22 +1070,48 @@ class SiteRunner:
         return guard_audit(self._policy.audit, self._directory)
 
     def _record(self, job: _Job, event: AuditEvent, **more: Any) -> None:
-        self._unrecorded.append((event, {"at": audit_time(), "job": job.offer.name, "id": job.id, "hub": job.record.hub.url, **more}))
+        self._unrecorded.append(
+            (
+                event,
+                {
+                    "at": audit_time(),
+                    "job": job.offer.name,
+                    "id": job.id,
+                    "hub": job.record.hub.url,
+                    **more,
+                },
+            )
+        )
         self._flush_audit()
 
     def _audit_actions(self, job: _Job) -> None:
-        """Record what people have done, even if it does not change the job's state or happened while the site was stopped."""
+        """Record what people have done, even if it does not change the job's state or happened
+        while the site was stopped.
+        """
         if self._policy is None:  # the path of the audit log comes from the policy
             return
-        history, last = self._decisions_on(job).history, job.queued_entry or job.record.audited_entry
+        history, last = (
+            self._decisions_on(job).history,
+            job.queued_entry or job.record.audited_entry,
+        )
         for entry in history[history.index(last) + 1 :] if last in history else history:
-            self._record(job, "decided", at=audit_time(entry.at), action=entry.action, by=entry.by, note=entry.note)
+            self._record(
+                job,
+                "decided",
+                at=audit_time(entry.at),
+                action=entry.action,
+                by=entry.by,
+                note=entry.note,
+            )
             job.queued_entry = entry
         if job.queued_entry is not None and not self._unrecorded:
             job.record.audited_entry = job.queued_entry
 
     def _flush_audit(self) -> None:
-        """Write the decisions that the audit log still lacks. No worker starts until it has them all."""
+        """Write the decisions that the audit log still lacks.
+
+        No worker starts until it has them all.
+        """
         try:
             while self._unrecorded:
                 event, fields = self._unrecorded[0]
@@ -785,7 +1121,9 @@ class SiteRunner:
             self._audit_failure = PauseReason.of_write(error, self._audit, PublicCause.AUDIT_LOG)
         else:
             self._audit_failure = None
-        self._log_problem("audit_failed", "" if self._audit_failure is None else self._audit_failure.detail)
+        self._log_problem(
+            "audit_failed", "" if self._audit_failure is None else self._audit_failure.detail
+        )
 
     def _conclude(self, job: _Job) -> None:
         """End a job, with a report if the site has taken part."""
@@ -800,14 +1138,25 @@ class SiteRunner:
         (job.folder / RECEIPT).unlink(missing_ok=True)
         record.state, record.why, record.needs, record.ended_at = "ended", why, (), time.time()
         record.continued, job.logged, job.public = False, ("ended", why), ""
-        log_event("job", name=job.offer.name, state="ended", why=why, folder=record.started_at and str(job.folder))
+        log_event(
+            "job",
+            name=job.offer.name,
+            state="ended",
+            why=why,
+            folder=record.started_at and str(job.folder),
+        )
         self._record(job, "ended", result=why)
 
     def _complete_folder(self, job: _Job) -> None:
         if job.record.state != "ended":
             if job.result and not job.running:
                 self._conclude(job)  # there was no room for its report when the job ended
-        elif job.record.started_at is not None and job.folder.exists() and not job.receipt_failed and not (job.folder / RECEIPT).exists():
+        elif (
+            job.record.started_at is not None
+            and job.folder.exists()
+            and not job.receipt_failed
+            and not (job.folder / RECEIPT).exists()
+        ):
             try:
                 self._write_receipt(self._directory, job.id)
             except Exception as error:  # noqa: BLE001 - it shows files from the hub, which must not stop the site
@@ -833,7 +1182,9 @@ def _report(jobs: list[_Job]) -> SiteReport:
     return SiteReport(
         states={job.offer.uid: job.state_for_hub for job in jobs if job.is_reported},
         notes={job.offer.uid: job.note for job in jobs if job.note},
-        refused={job.offer.uid: printable(job.public)[:MAX_REASON_CHARS] for job in jobs if job.public},
+        refused={
+            job.offer.uid: printable(job.public)[:MAX_REASON_CHARS] for job in jobs if job.public
+        },
         code={job.offer.uid: job.code for job in jobs if job.code},
     )
 
@@ -844,7 +1195,10 @@ def _list_downloads(jobs: list[_Job]) -> Iterator[WantedFile]:
         is_recent = time.time() < (record.ended_at or 0.0) + _RESULTS_SECONDS
         if (job.offered or is_recent) and job.lacks_results:
             yield WantedFile(job.id, "results", job.offer, urgent=is_recent)
-        elif job.offered and ("archive" in record.needs or (record.state == "refused" and job.bad_archive[0] == record.code_sha256 != "")):
+        elif job.offered and (
+            "archive" in record.needs
+            or (record.state == "refused" and job.bad_archive[0] == record.code_sha256 != "")
+        ):
             yield WantedFile(job.id, "project", job.offer)
 
 

@@ -1,7 +1,10 @@
-"""Check that all sites of a job have installed the same code. Code from the hub needs no such check.
+"""Check that all sites of a job have installed the same code.
 
-Each site reports checksums of its task's Python files to the hub. The hub answers with those that most sites have, and the site
-trains only if its own are equal. This finds mistakes; it does not stop a site that lies.
+Code from the hub needs no such check.
+
+Each site reports checksums of its task's Python files to the hub. The hub answers with those that
+most sites have, and the site trains only if its own are equal. This finds mistakes; it does not
+stop a site that lies.
 """
 
 from __future__ import annotations
@@ -22,20 +25,30 @@ if TYPE_CHECKING:
 DIFFERS = "its code differs from"
 
 
-def read_code(entrypoint: str, search_dir: Path | None = None, may_differ: Collection[str] = ()) -> dict[str, str]:
-    """Return the result of `fedcore.tasks.digest.hash_code`, shortened to what a site may report to the hub."""
+def read_code(
+    entrypoint: str, search_dir: Path | None = None, may_differ: Collection[str] = ()
+) -> dict[str, str]:
+    """Return the result of `fedcore.tasks.digest.hash_code`, shortened to what a site may report to
+    the hub.
+    """
     digests = hash_code(entrypoint, search_dir, may_differ)
-    listed = sorted(name for name in digests if len(name) <= MAX_NAME_CHARS and name.isprintable())[:MAX_FILES]
+    listed = sorted(name for name in digests if len(name) <= MAX_NAME_CHARS and name.isprintable())[
+        :MAX_FILES
+    ]
     code = {name: digests.pop(name) for name in listed}
     return code | ({"(other files)": code_digest(digests)} if digests else {})
 
 
 def find_difference(expected: ExpectedCode, code: Mapping[str, str]) -> str | None:
-    """Return how a site's code differs, an empty string if it does not, or None if the hub has yet to compare it."""
+    """Return how a site's code differs, an empty string if it does not, or None if the hub has yet
+    to compare it.
+    """
     if "*" in expected.may_differ:
         return ""
     if expected.reported != code_digest(code):
         return None
     if expected.files == code:
         return ""
-    return printable(f"{DIFFERS} that of {expected.site}: {describe_changes(expected.files, code)}")[:MAX_REASON_CHARS]
+    return printable(
+        f"{DIFFERS} that of {expected.site}: {describe_changes(expected.files, code)}"
+    )[:MAX_REASON_CHARS]

@@ -1,4 +1,7 @@
-"""What a data steward or a code reviewer can see and do. The console and the commands both use this module."""
+"""What a data steward or a code reviewer can see and do.
+
+The console and the commands both use this module.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ _MAX_DIFF_LINES = 5000
 
 
 class CodeFile(NamedTuple):
-    """A file of the code from a hub, and the same file in the last version that was approved. None stands for a missing file."""
+    """A file of the code from a hub, and the same file in the last version that was approved.
+
+    None stands for a missing file.
+    """
 
     name: str
     content: bytes | None
@@ -43,7 +49,10 @@ class CodeFile(NamedTuple):
 
     @property
     def diff(self) -> list[str]:
-        """A unified diff without a header. It is empty unless both versions are text of moderate length."""
+        """A unified diff without a header.
+
+        It is empty unless both versions are text of moderate length.
+        """
         before, after = _lines(self.previous), self.lines
         if before is None or after is None or max(len(before), len(after)) > _MAX_DIFF_LINES:
             return []
@@ -53,15 +62,23 @@ class CodeFile(NamedTuple):
 def _lines(content: bytes | None) -> list[str] | None:
     if content is None or b"\0" in content:
         return None
-    lines = (line.decode(errors="backslashreplace") for line in content.splitlines())  # where Python ends a line, unlike `str.splitlines`
-    return [line if line.isprintable() else "".join(c if c.isprintable() or c == "\t" else ascii(c)[1:-1] for c in line) for line in lines]
+    # Where Python ends a line, unlike `str.splitlines`.
+    lines = (line.decode(errors="backslashreplace") for line in content.splitlines())
+    return [
+        line
+        if line.isprintable()
+        else "".join(c if c.isprintable() or c == "\t" else ascii(c)[1:-1] for c in line)
+        for line in lines
+    ]
 
 
 class Steward:
-    """Reads a site's jobs, and records people's decisions. ``fedcore site run`` acts on them within a second.
+    """Reads a site's jobs, and records people's decisions.
 
-    ``by`` is the name of the person who acts, and ``version`` is the `JobRecord.version` that this person was shown. All methods raise
-    ValueError with a message for that person.
+    ``fedcore site run`` acts on them within a second.
+
+    ``by`` is the name of the person who acts, and ``version`` is the `JobRecord.version` that this
+    person was shown. All methods raise ValueError with a message for that person.
     """
 
     def __init__(self, state_dir: Path) -> None:
@@ -71,15 +88,30 @@ class Steward:
     def site(self) -> SiteRecord:
         """Return all jobs."""
         if (record := self.store.read_site()) is None:
-            raise ValueError(f"no site has run in {self.state_dir}; start fedcore site run, or pass its --state-dir")
+            raise ValueError(
+                f"no site has run in {self.state_dir}; start fedcore site run, or pass its "
+                "--state-dir"
+            )
         return record
 
     def job(self, name: str) -> JobRecord:
-        """Return the job with this ID or name. Among several with one name, those that have ended do not count."""
-        named = [job for job in self.site().jobs if name in {job.offer.name, job.qualified_name, job.id}]
-        found = [job for job in named if job.id == name] or [job for job in named if job.state != "ended"] or named
+        """Return the job with this ID or name.
+
+        Among several with one name, those that have ended do not count.
+        """
+        named = [
+            job for job in self.site().jobs if name in {job.offer.name, job.qualified_name, job.id}
+        ]
+        found = (
+            [job for job in named if job.id == name]
+            or [job for job in named if job.state != "ended"]
+            or named
+        )
         if len(found) != 1:
-            raise ValueError(f"{len(found) or 'no'} jobs are named {name}; fedcore site jobs lists all jobs with their IDs")
+            raise ValueError(
+                f"{len(found) or 'no'} jobs are named {name}; fedcore site jobs lists all jobs "
+                "with their IDs"
+            )
         return found[0]
 
     def decisions(self, job_id: str) -> Decisions:
@@ -95,14 +127,26 @@ class Steward:
         if job.source != "hub" or not job.files:
             return []
         reviews = [
-            (name == job.id, one.review.at, one.review.code_sha256) for name, one in self.store.read_decisions().items() if one.review
+            (name == job.id, one.review.at, one.review.code_sha256)
+            for name, one in self.store.read_decisions().items()
+            if one.review
         ]
-        earlier = [one for one in reviews if (one[0], one[2]) != (True, job.code_sha256) and self.store.archive(one[2]).exists()]
-        now, before = self._read_code(job.code_sha256), self._read_code(max(earlier)[2]) if earlier else {}
+        earlier = [
+            one
+            for one in reviews
+            if (one[0], one[2]) != (True, job.code_sha256) and self.store.archive(one[2]).exists()
+        ]
+        now, before = (
+            self._read_code(job.code_sha256),
+            self._read_code(max(earlier)[2]) if earlier else {},
+        )
         return [CodeFile(name, now.get(name), before.get(name)) for name in sorted(now | before)]
 
     def request_trial(self, job_id: str) -> None:
-        """Ask for a trial, or for another one. Code that is not built in is tried only after its approval."""
+        """Ask for a trial, or for another one.
+
+        Code that is not built in is tried only after its approval.
+        """
         with self.store.deciding(self._open(job_id).id) as decisions:
             decisions.trial_requested_at = time.time()
 
@@ -112,23 +156,45 @@ class Steward:
         if job.source != "hub" or not job.files:
             raise ValueError(f"{job.offer.name} has no code to review{job.why and f': {job.why}'}")
         if (by := check_name(by)) not in reviewers:
-            raise ValueError(f"{by} is not one of this site's code reviewers: {', '.join(reviewers)}")
+            raise ValueError(
+                f"{by} is not one of this site's code reviewers: {', '.join(reviewers)}"
+            )
         with self.store.deciding(job.id) as decisions:
             decisions.review = Review(
-                by=by, at=time.time(), code_sha256=job.code_sha256, entrypoint=job.offer.entrypoint, parameters=job.offer.parameters
+                by=by,
+                at=time.time(),
+                code_sha256=job.code_sha256,
+                entrypoint=job.offer.entrypoint,
+                parameters=job.offer.parameters,
             )
             decisions.history.append(Entry(action="reviewed", by=by, at=decisions.review.at))
 
-    def approve(self, job_id: str, version: str, by: str, *, metrics: bool = True, comparison: bool = False, force: bool = False) -> None:
+    def approve(
+        self,
+        job_id: str,
+        version: str,
+        by: str,
+        *,
+        metrics: bool = True,
+        comparison: bool = False,
+        force: bool = False,
+    ) -> None:
         """Consent to a job, also after declining it.
 
-        ``metrics`` and ``comparison`` choose what else is shared, where the policy leaves that open. ``force`` accepts `JobRecord.risks`.
+        ``metrics`` and ``comparison`` choose what else is shared, where the policy leaves that
+        open. ``force`` accepts `JobRecord.risks`.
         """
         job, by = self._open(job_id, version), check_name(by)
         if job.use is None or job.state not in {"waiting", "declined"}:
-            raise ValueError(f"{job.offer.name} is not waiting for approval: it is {job.state}{job.why and f' ({job.why})'}")
+            raise ValueError(
+                f"{job.offer.name} is not waiting for approval: it is "
+                f"{job.state}{job.why and f' ({job.why})'}"
+            )
         if job.risks and not force:
-            raise ValueError("together with earlier results, this job could reveal individuals; accept that risk explicitly, or decline")
+            raise ValueError(
+                "together with earlier results, this job could reveal individuals; accept that "
+                "risk explicitly, or decline"
+            )
         with self.store.deciding(job.id) as decisions:
             decisions.approval = Approval(
                 by=by,
@@ -138,7 +204,9 @@ class Steward:
                 dataset=job.use.name,
                 use=job.use,
                 files=job.files,
-                sharing=Sharing(metrics=job.offer.metrics if metrics else (), comparison=comparison),
+                sharing=Sharing(
+                    metrics=job.offer.metrics if metrics else (), comparison=comparison
+                ),
                 releases=() if job.trial is None else job.trial.releases,
                 accepted_risks=job.risks,
                 warnings=job.warnings,
@@ -146,20 +214,45 @@ class Steward:
             decisions.declined, decisions.note = False, ""
             partners = () if job.offer.cohort is None else job.offer.cohort.sites
             keys = {partner.name: partner.public_key or "" for partner in partners}
-            note = "Accepted the risk that comparing it with earlier results reveals individuals." if job.risks else ""
-            decisions.history.append(Entry(action="approved", by=by, at=decisions.approval.at, note=note, partner_keys=keys))
+            note = (
+                "Accepted the risk that comparing it with earlier results reveals individuals."
+                if job.risks
+                else ""
+            )
+            decisions.history.append(
+                Entry(
+                    action="approved", by=by, at=decisions.approval.at, note=note, partner_keys=keys
+                )
+            )
 
     def decline(self, job_id: str, by: str, note: str = "") -> None:
-        """Decline a job, or withdraw from it, which stops its workers and any continuation after its end. The organizer gets the note."""
+        """Decline a job, or withdraw from it, which stops its workers and any continuation after
+        its end.
+
+        The organizer gets the note.
+        """
         job, by, note = self.job(job_id), check_name(by), _check_message(note)
         with self.store.deciding(job.id) as decisions:
-            had_agreed = not decisions.declined and (decisions.approval or job.approved_at) is not None
+            had_agreed = (
+                not decisions.declined and (decisions.approval or job.approved_at) is not None
+            )
             decisions.declined, decisions.note = True, note
             decisions.review = None
-            decisions.history.append(Entry(action="withdrew" if had_agreed else "declined", by=by, at=time.time(), note=note))
+            decisions.history.append(
+                Entry(
+                    action="withdrew" if had_agreed else "declined",
+                    by=by,
+                    at=time.time(),
+                    note=note,
+                )
+            )
 
     def tell(self, job_id: str, by: str, text: str) -> None:
-        """Send the organizer exactly this text, such as `JobRecord.error` once the steward has read it. It replaces an earlier note."""
+        """Send the organizer exactly this text, such as `JobRecord.error` once the steward has read
+        it.
+
+        It replaces an earlier note.
+        """
         job, by = self.job(job_id), check_name(by)
         if not (text := _check_message(text)):
             raise ValueError("the message is empty")
@@ -177,7 +270,12 @@ class Steward:
 
     def _read_code(self, sha256: str) -> dict[str, bytes]:
         try:
-            return {name: file.content for name, file in read_archive(self.store.archive(sha256).read_bytes(), sha256).items()}
+            return {
+                name: file.content
+                for name, file in read_archive(
+                    self.store.archive(sha256).read_bytes(), sha256
+                ).items()
+            }
         except (OSError, ProjectError) as error:
             raise ValueError(f"cannot read the code: {error}") from None
 
@@ -191,6 +289,11 @@ def check_name(name: str) -> str:
 
 def _check_message(text: str) -> str:
     """Return the text as one line that XML-RPC can carry."""
-    if len(text := " ".join("".join(c if c.isprintable() else " " for c in text).split())) > MAX_MESSAGE_CHARS:
-        raise ValueError(f"the message has {len(text)} characters; shorten it to {MAX_MESSAGE_CHARS}")
+    if (
+        len(text := " ".join("".join(c if c.isprintable() else " " for c in text).split()))
+        > MAX_MESSAGE_CHARS
+    ):
+        raise ValueError(
+            f"the message has {len(text)} characters; shorten it to {MAX_MESSAGE_CHARS}"
+        )
     return text

@@ -1,4 +1,6 @@
-"""The systemd unit that starts a site at boot, with the settings of the shell in which it was made (systemd.exec(5), systemd.syntax(7))."""
+"""The systemd unit that starts a site at boot, with the settings of the shell in which it was made
+(systemd.exec(5), systemd.syntax(7)).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 SECRETS = "fedcore-site.env"
-"""File with the variables that contain a password. It is in the private folder, because whoever writes it controls the service."""
+"""File with the variables that contain a password. It is in the private folder, because whoever
+writes it controls the service."""
 _PATH_LISTS = frozenset({"PATH", "PYTHONPATH", "LD_LIBRARY_PATH"})
 _KEPT = re.compile(
     r"(?i:(https?|all|no)_proxy)|FEDCORE_[A-Z0-9_]+|PATH|PYTHON(PATH|HOME|USERBASE|NOUSERSITE)|LD_LIBRARY_PATH|VIRTUAL_ENV|CONDA_PREFIX"
@@ -25,30 +28,45 @@ _KEPT = re.compile(
 _SECRET_NAME = re.compile(r"(PASSWORD|SECRET|TOKEN|_KEY)$")
 
 
-def make_unit(site: str, command: Sequence[str], environment: Mapping[str, str], state_dir: Path) -> tuple[str, Path | None]:
-    """Return the text of a unit that runs a command in the current directory, and the file with its secrets if one was written.
+def make_unit(
+    site: str, command: Sequence[str], environment: Mapping[str, str], state_dir: Path
+) -> tuple[str, Path | None]:
+    """Return the text of a unit that runs a command in the current directory, and the file with its
+    secrets if one was written.
 
-    Every user can read a unit's ``Environment=``, also with ``systemctl show``. So values with credentials go into `SECRETS`.
+    Every user can read a unit's ``Environment=``, also with ``systemctl show``. So values with
+    credentials go into `SECRETS`.
 
     Raises
     ------
     ValueError
         That file cannot be written.
     """
-    kept = {name: _absolute(name, value) for name, value in sorted(environment.items()) if _KEPT.fullmatch(name)}
+    kept = {
+        name: _absolute(name, value)
+        for name, value in sorted(environment.items())
+        if _KEPT.fullmatch(name)
+    }
     secret = {name: value for name, value in kept.items() if _is_secret(name, value)}
-    lines = [f"Environment={_quoted(f'{name}={value}')}" for name, value in kept.items() if name not in secret]
+    lines = [
+        f"Environment={_quoted(f'{name}={value}')}"
+        for name, value in kept.items()
+        if name not in secret
+    ]
     file = state_dir / PRIVATE / SECRETS if secret else None
     if file is not None:
         escaped = {name: re.sub(r'["\\$`]', r"\\\g<0>", value) for name, value in secret.items()}
         try:
             for folder in state_dir, file.parent:
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_atomically(file, "".join(f'{name}="{value}"\n' for name, value in escaped.items()), 0o600)
+            write_atomically(
+                file, "".join(f'{name}="{value}"\n' for name, value in escaped.items()), 0o600
+            )
         except OSError as error:
             raise ValueError(f"--state-dir: cannot write {file}: {error.strerror}") from None
         lines.append(f"EnvironmentFile={str(file).replace('%', '%%')}")
-    start = " ".join(_quoted(argument.replace("$", "$$")) for argument in command)  # only here are variables expanded
+    # Only here are variables expanded.
+    start = " ".join(_quoted(argument.replace("$", "$$")) for argument in command)
     settings = "".join(f"{line}\n" for line in lines)
     text = f"""\
 [Unit]
@@ -73,7 +91,9 @@ WantedBy=multi-user.target"""
 
 
 def _is_secret(name: str, value: str) -> bool:
-    return bool(_SECRET_NAME.search(name)) or ("@" in value and (name.lower().endswith("_proxy") or "://" in value))
+    return bool(_SECRET_NAME.search(name)) or (
+        "@" in value and (name.lower().endswith("_proxy") or "://" in value)
+    )
 
 
 def _absolute(name: str, value: str) -> str:

@@ -20,15 +20,26 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 
-def inspect_server_app(project: FlowerProject, run_config: Mapping[str, Any], nodes: int) -> ServerSettings:
+def inspect_server_app(
+    project: FlowerProject, run_config: Mapping[str, Any], nodes: int
+) -> ServerSettings:
     """Return the settings with which the app starts its strategy, or raise `FlowerAppError`."""
     with tempfile.TemporaryDirectory(prefix="fedcore-flower-") as folder:
         file = Path(folder) / "settings.json"
         command = [sys.executable, "-P", "-m", __name__, str(project.folder), str(nodes), str(file)]
-        done = subprocess.run(command, input=json.dumps(run_config), capture_output=True, text=True, errors="replace", check=False)
+        done = subprocess.run(
+            command,
+            input=json.dumps(run_config),
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+        )
         if not file.exists():
             last = (done.stderr.strip().splitlines() or ["it printed nothing"])[-1]
-            raise FlowerAppError(f"the ServerApp's process ended with exit code {done.returncode}: {last}")
+            raise FlowerAppError(
+                f"the ServerApp's process ended with exit code {done.returncode}: {last}"
+            )
         found = json.loads(file.read_bytes())
     if "error" in found:
         raise FlowerAppError(found["error"])
@@ -36,7 +47,9 @@ def inspect_server_app(project: FlowerProject, run_config: Mapping[str, Any], no
 
 
 def main() -> None:
-    """Inspect the app in the folder of the first argument, and write the result to the file of the last one."""
+    """Inspect the app in the folder of the first argument, and write the result to the file of the
+    last one.
+    """
     from fedcore.integrations.flower.server_app import ServerRun
 
     folder, nodes, file = sys.argv[1:]

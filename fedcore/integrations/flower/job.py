@@ -10,9 +10,21 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import count
 from fedcore.integrations.flower.errors import FlowerAppError
 from fedcore.integrations.flower.inspection import inspect_server_app
-from fedcore.integrations.flower.project import DEFAULT_WEIGHT_KEYS, EVALUATING_NODES, INITIAL_ARRAYS, WEIGHT_KEY, FlowerProject
+from fedcore.integrations.flower.project import (
+    DEFAULT_WEIGHT_KEYS,
+    EVALUATING_NODES,
+    INITIAL_ARRAYS,
+    WEIGHT_KEY,
+    FlowerProject,
+)
 from fedcore.integrations.flower.versions import check_flwr_version
-from fedcore.protocol.conflicts import EACH_REPLY, FLOWER_APP, SECURE_AGGREGATION, SIMULATION, find_conflicts
+from fedcore.protocol.conflicts import (
+    EACH_REPLY,
+    FLOWER_APP,
+    SECURE_AGGREGATION,
+    SIMULATION,
+    find_conflicts,
+)
 from fedcore.protocol.messages import MAX_SAMPLES
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.compatibility import JOB_OPTIONS
@@ -31,7 +43,10 @@ _SUPERNODES = "options.num-supernodes"
 _WEEK = 604_800
 _SAMPLES = "the app's strategy samples the nodes"
 _DECIDED_BY_THE_APP = {
-    "rounds": "the app sets its rounds; override its run config, for example with --set spec.task.parameters.num-server-rounds=5",
+    "rounds": (
+        "the app sets its rounds; override its run config, for example with --set "
+        "spec.task.parameters.num-server-rounds=5"
+    ),
     "workload": "a ClientApp decides how much it trains",
     "task.entrypoint": "the app's pyproject.toml names its code",
     "task.script": "the app's pyproject.toml names its code",
@@ -40,19 +55,28 @@ _DECIDED_BY_THE_APP = {
     "strategy.parameters": "the ServerApp has the strategy",
     "strategy.methods": "the ServerApp has the strategy",
     "quorum.workersPerRound": _SAMPLES,
-    "simulation.batched": "a ClientApp has its own training loop, and only a TorchTask can train in batches",
+    "simulation.batched": (
+        "a ClientApp has its own training loop, and only a TorchTask can train in batches"
+    ),
     "simulation": f"{_SAMPLES}; use --simulate and --workers",
     "workers.evaluators": "the app's strategy selects the nodes that evaluate",
     "evaluation.everyRounds": "the app's strategy decides when to evaluate",
 }
-_RULED_OUT = {one.option.path: one.reason for one in find_conflicts([FLOWER_APP, *JOB_OPTIONS]) if one.other is FLOWER_APP}
+_RULED_OUT = {
+    one.option.path: one.reason
+    for one in find_conflicts([FLOWER_APP, *JOB_OPTIONS])
+    if one.other is FLOWER_APP
+}
 
 
-def read_flower_app(path: Path, overrides: Sequence[tuple[str, str]] = (), *, simulated: bool = False) -> Draft:
-    """Return the job for the ``pyproject.toml`` of a Flower app, and print what its user has to know.
+def read_flower_app(
+    path: Path, overrides: Sequence[tuple[str, str]] = (), *, simulated: bool = False
+) -> Draft:
+    """Return the job for the ``pyproject.toml`` of a Flower app, and print what its user has to
+    know.
 
-    The ServerApp runs until it starts its strategy. ``overrides`` are those of `fedcore.spec.loading.read_job`; the task's parameters
-    override the run config.
+    The ServerApp runs until it starts its strategy. ``overrides`` are those of
+    `fedcore.spec.loading.read_job`; the task's parameters override the run config.
 
     Raises
     ------
@@ -62,8 +86,14 @@ def read_flower_app(path: Path, overrides: Sequence[tuple[str, str]] = (), *, si
     try:
         check_flwr_version()
         project = FlowerProject.read(path.resolve().parent)
-        name = re.sub(r"[^a-z0-9]+", "-", project.name.lower()).lstrip("0123456789-")[:40].rstrip("-") or "flower"
-        draft = Draft(str(path), {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": {}})
+        name = (
+            re.sub(r"[^a-z0-9]+", "-", project.name.lower()).lstrip("0123456789-")[:40].rstrip("-")
+            or "flower"
+        )
+        draft = Draft(
+            str(path),
+            {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": {}},
+        )
         apply(draft, [(_quote_parameter(field), text) for field, text in overrides])
         _complete(draft, project, simulated=simulated)
     except (FlowerAppError, InvalidParameterError) as error:
@@ -74,7 +104,11 @@ def read_flower_app(path: Path, overrides: Sequence[tuple[str, str]] = (), *, si
 def _quote_parameter(field: str) -> str:
     """Let the name of a parameter have dots, as those of a run config do."""
     match = _PARAMETER.fullmatch(field)
-    return field if match is None else show_field(("spec", "task", "parameters", match["plain"] or match["quoted"]))
+    return (
+        field
+        if match is None
+        else show_field(("spec", "task", "parameters", match["plain"] or match["quoted"]))
+    )
 
 
 def _complete(draft: Draft, project: FlowerProject, *, simulated: bool) -> None:
@@ -86,28 +120,45 @@ def _complete(draft: Draft, project: FlowerProject, *, simulated: bool) -> None:
     if draft.problems:
         raise InvalidJobError(draft.problems)
     given = _get(spec, "task.parameters") or {}
-    parameters = {name: str(text) for name, text in given.items()} if isinstance(given, dict) else {}
+    parameters = (
+        {name: str(text) for name, text in given.items()} if isinstance(given, dict) else {}
+    )
     nodes = _get(spec, "workers.replicas")
     nodes = project.federation.get(_SUPERNODES) if nodes is None else nodes
     if nodes is not None and not (type(nodes) is int and 1 <= nodes <= 100_000):
-        raise FlowerAppError(f"the number of nodes must be a whole number from 1 to 100000, not {nodes}")
+        raise FlowerAppError(
+            f"the number of nodes must be a whole number from 1 to 100000, not {nodes}"
+        )
     settings = inspect_server_app(project, project.run_config(parameters), nodes or 2)
-    notes = [] if nodes else [f"the app does not say how many nodes it has, so it gets {max(settings.min_nodes, 2)}; set --workers"]
+    notes = (
+        []
+        if nodes
+        else [
+            "the app does not say how many nodes it has, so it gets "
+            f"{max(settings.min_nodes, 2)}; set --workers"
+        ]
+    )
     nodes = nodes or max(settings.min_nodes, 2)
     if problem := next(_find_conflicts(spec, settings, nodes, simulated=simulated), None):
         raise FlowerAppError(problem)
     for field, value in _derive_fields(settings, nodes).items():
         _set_default(spec, field.split(":"), value)
     if unused := sorted(project.federation.keys() - {_SUPERNODES}):
-        notes.append(f"these settings of the app's federation are for Flower's runtime, and do not apply: {', '.join(unused)}")
+        notes.append(
+            "these settings of the app's federation are for Flower's runtime, and do not apply: "
+            f"{', '.join(unused)}"
+        )
     if settings.needs_each_reply:
-        notes.append(f"{settings.needs_each_reply}, so the ServerApp sees each update, and the run cannot resume after a restart")
+        notes.append(
+            f"{settings.needs_each_reply}, so the ServerApp sees each update, and the run cannot "
+            "resume after a restart"
+        )
     if settings.own_functions and (simulated or _is_secure(spec)):
         notes.append(settings.hidden_replies_note)
     if spec["rounds"] > settings.rounds:
         notes.append(
-            "evaluation by the nodes is a round of its own, "
-            f"so the app's {count(settings.rounds, 'round takes', 'rounds take')} up to {spec['rounds']}"
+            "evaluation by the nodes is a round of its own, so the app's "
+            f"{count(settings.rounds, 'round takes', 'rounds take')} up to {spec['rounds']}"
         )
     for note in notes:
         print(f"note: {note}", file=sys.stderr)
@@ -121,15 +172,20 @@ def _derive_fields(settings: ServerSettings, nodes: int) -> dict[str, Any]:
         "task:entrypoint": "fedcore.integrations.flower.task:client_app",
         f"task:parameters:{EVALUATING_NODES}": str(evaluate) if 0 < evaluate < nodes else None,
         f"task:parameters:{INITIAL_ARRAYS}": "node" if settings.node_initializes else None,
-        f"task:parameters:{WEIGHT_KEY}": None if settings.weight_key in DEFAULT_WEIGHT_KEYS else settings.weight_key,
+        f"task:parameters:{WEIGHT_KEY}": None
+        if settings.weight_key in DEFAULT_WEIGHT_KEYS
+        else settings.weight_key,
         "task:disclosure": "aggregate" if is_stock else "detailed",
-        "strategy:entrypoint": f"fedcore.integrations.flower.strategy:{'StockFedAvg' if is_stock else 'AnyStrategy'}",
+        "strategy:entrypoint": (
+            f"fedcore.integrations.flower.strategy:{'StockFedAvg' if is_stock else 'AnyStrategy'}"
+        ),
         "strategy:parameters:settings": settings.summarize(nodes, needs_each_reply=not is_stock),
         "strategy:methods": ["train", "evaluate"] if evaluate else ["train"],
         "strategy:timeoutSeconds": _WEEK,  # Flower does not limit the time of a ServerApp
         "rounds": settings.rounds * (2 if evaluate else 1),
         "workers:replicas": nodes,
-        "workers:maxSamples": None if is_stock else MAX_SAMPLES,  # the app weights the updates itself, so no count is out of proportion
+        # The app weights the updates itself, so no count is out of proportion.
+        "workers:maxSamples": None if is_stock else MAX_SAMPLES,
         "workload:policy": "fixed",
         "quorum:percent": 100,
         "quorum:workersPerRound": train if train < nodes else None,
@@ -138,33 +194,62 @@ def _derive_fields(settings: ServerSettings, nodes: int) -> dict[str, Any]:
     return {field: value for field, value in fields.items() if value is not None}
 
 
-def _find_conflicts(spec: Mapping[str, Any], settings: ServerSettings, nodes: int, *, simulated: bool) -> Iterator[str]:
+def _find_conflicts(
+    spec: Mapping[str, Any], settings: ServerSettings, nodes: int, *, simulated: bool
+) -> Iterator[str]:
     """Yield the reasons why the app cannot run with these options."""
     train, evaluate = settings.sample_sizes(nodes)
     is_secure = _is_secure(spec)
-    has_quorum = _get(spec, "quorum.percent") not in (None, 100) or _get(spec, "quorum.minWorkers") is not None
+    has_quorum = (
+        _get(spec, "quorum.percent") not in (None, 100)
+        or _get(spec, "quorum.minWorkers") is not None
+    )
     if settings.rounds < 1:
         yield f"the app has {settings.rounds} rounds; it needs at least 1"
     if nodes < (needed := max(settings.min_nodes, train, evaluate)):
-        yield f"the app's strategy needs {count(needed, 'node')}, but the job has {nodes}; set --workers {needed}"
+        yield (
+            f"the app's strategy needs {count(needed, 'node')}, but the job has {nodes}; set "
+            f"--workers {needed}"
+        )
     if why := settings.needs_each_reply:
-        options = [EACH_REPLY, *([SECURE_AGGREGATION] if is_secure else []), *([SIMULATION] if simulated else [])]
-        yield from (f"{why}, and {conflict.message}" for conflict in find_conflicts(options) if conflict.option is EACH_REPLY)
+        options = [
+            EACH_REPLY,
+            *([SECURE_AGGREGATION] if is_secure else []),
+            *([SIMULATION] if simulated else []),
+        ]
+        yield from (
+            f"{why}, and {conflict.message}"
+            for conflict in find_conflicts(options)
+            if conflict.option is EACH_REPLY
+        )
         if _get(spec, "workers.maxSamples") not in (None, MAX_SAMPLES):
-            yield f"{why}, so the app weights the updates itself, and spec.workers.maxSamples would not limit that; remove it"
+            yield (
+                f"{why}, so the app weights the updates itself, and spec.workers.maxSamples would "
+                "not limit that; remove it"
+            )
         if _get(spec, "task.disclosure") == "aggregate":
-            yield f"{why}, so it sees each reply, and its disclosure level is detailed; remove task.disclosure"
+            yield (
+                f"{why}, so it sees each reply, and its disclosure level is detailed; remove "
+                "task.disclosure"
+            )
         if has_quorum:
-            yield f"{why}, so every node that it selects must reply; remove quorum.percent and quorum.minWorkers"
+            yield (
+                f"{why}, so every node that it selects must reply; remove quorum.percent and "
+                "quorum.minWorkers"
+            )
         return
     if not train:
         yield f"the app's FedAvg samples none of the {nodes} nodes for training"
     if has_quorum and not settings.accepts_failures:
-        yield "the app's FedAvg has accept_failures=False, so every node must reply; remove quorum.percent and quorum.minWorkers"
+        yield (
+            "the app's FedAvg has accept_failures=False, so every node must reply; remove "
+            "quorum.percent and quorum.minWorkers"
+        )
     if is_secure and evaluate not in {0, train}:
         yield (
-            f"with secure aggregation, all rounds need the same number of nodes, but {train} train and {evaluate} evaluate; "
-            "set fraction_evaluate to 0, or to the fraction that trains"
+            f"with secure aggregation, all rounds need the same number of nodes, but {train} "
+            f"train and {evaluate} evaluate; set fraction_evaluate to 0, or to the fraction that "
+            "trains"
         )
 
 

@@ -51,13 +51,16 @@ _TTL_SECONDS = 7 * 86_400.0
 class FlowerNode:
     """One node of a Flower app.
 
-    A request for FedCore's mean has one ``message`` for all nodes, and the reply is the model. Any other has ``messages`` by index, and
-    the reply is their encoded answers. A site cannot filter those, so it sends them only in a job that it has admitted as ``detailed``.
+    A request for FedCore's mean has one ``message`` for all nodes, and the reply is the model. Any
+    other has ``messages`` by index, and the reply is their encoded answers. A site cannot filter
+    those, so it sends them only in a job that it has admitted as ``detailed``.
     """
 
     def __init__(self, app: Any, run_config: Mapping[str, Any], context: Context) -> None:
         self._app, self._run_config, self._context = app, run_config, context
-        self._node_config = node_config(context.parameters, context.index, context.replicas, context.data_dir)
+        self._node_config = node_config(
+            context.parameters, context.index, context.replicas, context.data_dir
+        )
 
     def samples(self) -> None:
         """Return None, because a ClientApp reports its samples only with each reply."""
@@ -70,29 +73,45 @@ class FlowerNode:
         if not samples:
             raise DeclinedError("the ClientApp trained on 0 examples")
         if len(content.array_records) != 1:
-            raise TaskSetupError(f"FedAvg needs one ArrayRecord in a reply, but the ClientApp returned {len(content.array_records)}")
+            raise TaskSetupError(
+                "FedAvg needs one ArrayRecord in a reply, but the ClientApp returned "
+                f"{len(content.array_records)}"
+            )
         [record] = content.array_records.values()
         return Trained(to_weights(record), samples, metrics=report_training(metrics))
 
     @client_method
     def evaluate(self, weights: Weights, work: Work) -> Trained:
-        """Let the ClientApp evaluate arrays of any shape and dtype, if this node is in the sample."""
+        """Let the ClientApp evaluate arrays of any shape and dtype, if this node is in
+        the sample.
+        """
         if "messages" in work.config:
             return self._answer_each("evaluate", weights, work)
         context, samples = self._context, 0
         metrics: dict[str, Any] = {}
         size = context.parameters.get(EVALUATING_NODES)
-        if size is None or context.index in _sample(context.seed, work.round, context.replicas, int(size)):
+        if size is None or context.index in _sample(
+            context.seed, work.round, context.replicas, int(size)
+        ):
             _, samples, metrics = self._answer("evaluate", weights, work)
         reported = flatten_metrics(metrics, EVALUATION_PREFIX) if samples else {}
         return Trained({"samples": np.array([samples])}, max(samples, 1), metrics=reported)
 
-    def _answer(self, method: str, weights: Weights, work: Work) -> tuple[RecordDict, int, dict[str, Any]]:
-        """Return the content of the reply to the one message of a request, its number of examples, and its other metrics."""
+    def _answer(
+        self, method: str, weights: Weights, work: Work
+    ) -> tuple[RecordDict, int, dict[str, Any]]:
+        """Return the content of the reply to the one message of a request, its number of examples,
+        and its other metrics.
+        """
         key, approved = work.config["weighted_by"], self._context.parameters.get(WEIGHT_KEY)
-        if self._context.dataset is not None and key not in ((approved,) if approved else DEFAULT_WEIGHT_KEYS):
+        if self._context.dataset is not None and key not in (
+            (approved,) if approved else DEFAULT_WEIGHT_KEYS
+        ):
             # The weight leaves as the number of samples, whichever metrics the site reveals.
-            raise DeclinedError(f"the request weights the reply by a different metric than the job does (task parameter {WEIGHT_KEY})")
+            raise DeclinedError(
+                "the request weights the reply by a different metric than the job does (task "
+                f"parameter {WEIGHT_KEY})"
+            )
         reply = self._deliver(method, json.loads(work.config["message"]), weights, work)
         if reply.has_error():
             raise DeclinedError(f"the ClientApp replied with an error: {reply.error.reason}")
@@ -102,12 +121,18 @@ class FlowerNode:
         metrics = _metrics(reply.content)
         samples = metrics.pop(key, None)
         if not isinstance(samples, int | float) or samples < 0 or not float(samples).is_integer():
-            raise TaskSetupError(f'FedAvg needs "{key}" among the metrics of a reply, as a whole number that is not negative')
+            raise TaskSetupError(
+                f'FedAvg needs "{key}" among the metrics of a reply, as a whole number that is '
+                "not negative"
+            )
         return reply.content, int(samples), metrics
 
     def _answer_each(self, method: str, weights: Weights, work: Work) -> Trained:
         if (rules := self._context.dataset) is not None and rules.disclosure != "detailed":
-            raise DeclinedError(f"whole replies need the disclosure level detailed, but the site admitted this job as {rules.disclosure}")
+            raise DeclinedError(
+                "whole replies need the disclosure level detailed, but the site admitted this "
+                f"job as {rules.disclosure}"
+            )
         packer, answers, metrics = RecordPacker(), [], {}
         for message in json.loads(work.config["messages"])[str(self._context.index)]:
             reply = self._deliver(method, message, weights, work)
@@ -118,20 +143,33 @@ class FlowerNode:
                 metrics = numbers(_metrics(reply.content))
         encoded = encode_packed(answers, packer.blobs)
         framed = np.concatenate([np.array([encoded.size], "<u8").view(np.uint8), encoded])
-        samples = metrics.get("num-examples", metrics.get("num_examples", 1))  # only for the run's report
+        # Only for the run's report.
+        samples = metrics.get("num-examples", metrics.get("num_examples", 1))
         loss = report_training(metrics).get("loss") if method == "train" else None
-        return Trained({"replies": framed}, int(samples) if 1 <= samples <= MAX_SAMPLES else 1, loss)
+        return Trained(
+            {"replies": framed}, int(samples) if 1 <= samples <= MAX_SAMPLES else 1, loss
+        )
 
-    def _deliver(self, method: str, packed: Mapping[str, Any], weights: Weights, work: Work) -> Message:
+    def _deliver(
+        self, method: str, packed: Mapping[str, Any], weights: Weights, work: Work
+    ) -> Message:
         if packed["type"].partition(".")[0] != method:  # a site approves methods
             raise DeclinedError(f"{method}() does not take a message of this type")
-        return self._call(packed["type"], unpack_records(packed["content"], work.extra, weights), packed["group"])
+        return self._call(
+            packed["type"], unpack_records(packed["content"], work.extra, weights), packed["group"]
+        )
 
     def _call(self, message_type: str, content: RecordDict, group: str = "") -> Message:
         stored, node_id = self._context.state, FIRST_NODE_ID + self._context.index
-        state = unpack_records(*decode_packed(stored[_STATE]), {}) if _STATE in stored else RecordDict()
-        context = FlowerContext(RUN_ID, node_id, dict(self._node_config), state, dict(self._run_config))
-        metadata = Metadata(RUN_ID, "", SERVER_ID, node_id, "", group, time.time(), _TTL_SECONDS, message_type)
+        state = (
+            unpack_records(*decode_packed(stored[_STATE]), {}) if _STATE in stored else RecordDict()
+        )
+        context = FlowerContext(
+            RUN_ID, node_id, dict(self._node_config), state, dict(self._run_config)
+        )
+        metadata = Metadata(
+            RUN_ID, "", SERVER_ID, node_id, "", group, time.time(), _TTL_SECONDS, message_type
+        )
         reply = self._app(Message(content=content, metadata=metadata), context)
         if not isinstance(reply, Message):
             raise TaskSetupError(f"the ClientApp returned a {type(reply).__name__}, not a Message")
@@ -146,23 +184,41 @@ class InitializingNode(FlowerNode):
 
     def initial_weights(self, seed: int) -> Weights:  # noqa: ARG002 - the global generators are seeded from it
         """Return the arrays of the client's ``get_parameters``, of any shape and dtype."""
-        reply = self._call("get_parameters", RecordDict({"getparametersins.config": ConfigRecord()}))
-        weights = {} if reply.has_error() else to_weights(reply.content["getparametersres.parameters"])
+        reply = self._call(
+            "get_parameters", RecordDict({"getparametersins.config": ConfigRecord()})
+        )
+        weights = (
+            {} if reply.has_error() else to_weights(reply.content["getparametersres.parameters"])
+        )
         if not weights:
-            raise TaskSetupError("the strategy has no initial_parameters, and the client's get_parameters() returned none")
+            raise TaskSetupError(
+                "the strategy has no initial_parameters, and the client's get_parameters() "
+                "returned none"
+            )
         return weights
 
 
 def _metrics(content: RecordDict) -> dict[str, Any]:
     """Return the metrics of a reply. Those of a ``NumPyClient`` are spread over several records."""
-    own = [record for name, record in content.config_records.items() if name in {"fitres.metrics", "evaluateres.metrics"}]
-    metrics = {name: value for record in (*own, *content.metric_records.values()) for name, value in record.items()}
-    if "loss" in (evaluation := content.config_records.get("evaluateres.metrics", {})):  # beside the loss that ``evaluate`` returns first
+    own = [
+        record
+        for name, record in content.config_records.items()
+        if name in {"fitres.metrics", "evaluateres.metrics"}
+    ]
+    metrics = {
+        name: value
+        for record in (*own, *content.metric_records.values())
+        for name, value in record.items()
+    }
+    # Beside the loss that ``evaluate`` returns first.
+    if "loss" in (evaluation := content.config_records.get("evaluateres.metrics", {})):
         metrics[OWN_LOSS] = evaluation["loss"]
     return metrics
 
 
 @lru_cache(maxsize=1)
 def _sample(seed: int, round_number: int, nodes: int, size: int) -> frozenset[int]:
-    """Return the first nodes in the order in which the coordinator samples them, so that all of them are asked."""
+    """Return the first nodes in the order in which the coordinator samples them, so that all of
+    them are asked.
+    """
     return frozenset(islice(shuffled_indexes(seed, round_number, nodes), size))

@@ -1,4 +1,6 @@
-"""Read the ``pyproject.toml`` of a Flower app, and derive its run config and node config from the parameters of a job."""
+"""Read the ``pyproject.toml`` of a Flower app, and derive its run config and node config from the
+parameters of a job.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +21,11 @@ if TYPE_CHECKING:
 NODE_CONFIG = "node-config."
 """Prefix of the task parameters that go into ``node_config``."""
 EVALUATING_NODES, INITIAL_ARRAYS = "flower.evaluating-nodes", "flower.initial-arrays"
-"""Task parameters that are derived from the ServerApp: the size of the sample that evaluates, and ``node`` if a node provides the model."""
+"""Task parameters that are derived from the ServerApp: the size of the sample that evaluates, and
+``node`` if a node provides the model."""
 WEIGHT_KEY = "flower.weighted-by"
-"""Task parameter with the ``weighted_by_key`` of stock FedAvg, unless it is one of `DEFAULT_WEIGHT_KEYS`. Sites approve it with the job."""
+"""Task parameter with the ``weighted_by_key`` of stock FedAvg, unless it is one of
+`DEFAULT_WEIGHT_KEYS`. Sites approve it with the job."""
 DEFAULT_WEIGHT_KEYS = ("num-examples", "num_examples")
 RUN_ID, SERVER_ID, FIRST_NODE_ID = 1, 1, 2
 """A node's ID is its index plus `FIRST_NODE_ID`, because Flower reserves 1 for the server."""
@@ -56,21 +60,37 @@ class FlowerProject:
         defaults = _flatten(_table(content, "tool", "flwr", "app", "config"))
         for name, value in defaults.items():
             if not isinstance(value, bool | int | float | str):
-                raise FlowerAppError(f"tool.flwr.app.config.{name} must be a number, a string, true or false")
+                raise FlowerAppError(
+                    f"tool.flwr.app.config.{name} must be a number, a string, true or false"
+                )
         federations = _table(content, "tool", "flwr", "federations")
         federation = _flatten(_table(federations, str(federations.get("default"))))
-        return cls(folder, str(_table(content, "project").get("name", folder.name)), components, defaults, federation)
+        return cls(
+            folder,
+            str(_table(content, "project").get("name", folder.name)),
+            components,
+            defaults,
+            federation,
+        )
 
     @classmethod
     def find(cls, job_dir: Path | None = None) -> Self:
-        """Read the app in the job's folder or, without one, the first app on the Python path. Raise `FlowerAppError` if there is none."""
+        """Read the app in the job's folder or, without one, the first app on the Python path.
+
+        Raise `FlowerAppError` if there is none.
+        """
         for folder in map(Path, sys.path) if job_dir is None else [job_dir]:
             if is_flower_app(folder / PYPROJECT):
                 return cls.read(folder)
-        raise FlowerAppError(f"there is no {PYPROJECT} with [tool.flwr.app]; set FEDCORE_JOB_DIR to the folder of the Flower app")
+        raise FlowerAppError(
+            f"there is no {PYPROJECT} with [tool.flwr.app]; set FEDCORE_JOB_DIR to the folder of "
+            "the Flower app"
+        )
 
     def load(self, component: str) -> Any:
-        """Import ``serverapp`` or ``clientapp``, or raise `fedcore.tasks.errors.EntrypointError`."""
+        """Import ``serverapp`` or ``clientapp``, or
+        raise `fedcore.tasks.errors.EntrypointError`.
+        """
         return load_entrypoint(self.components[component], self.folder)
 
     def run_config(self, parameters: Mapping[str, str]) -> dict[str, Any]:
@@ -83,10 +103,16 @@ class FlowerProject:
         """
         config = dict(self.defaults)
         for name, text in parameters.items():
-            if name.startswith(NODE_CONFIG) or name in {EVALUATING_NODES, INITIAL_ARRAYS, WEIGHT_KEY}:
+            if name.startswith(NODE_CONFIG) or name in {
+                EVALUATING_NODES,
+                INITIAL_ARRAYS,
+                WEIGHT_KEY,
+            }:
                 continue
             if name not in config:
-                raise InvalidParameterError(name, text, ", ".join(config) or "none", "it is not in tool.flwr.app.config")
+                raise InvalidParameterError(
+                    name, text, ", ".join(config) or "none", "it is not in tool.flwr.app.config"
+                )
             value, default = _parse(text), config[name]
             if isinstance(default, str):
                 value = value if isinstance(value, str) else text
@@ -96,8 +122,11 @@ class FlowerProject:
         return config
 
 
-def node_config(parameters: Mapping[str, str], index: int, nodes: int, data_dir: Path | None) -> dict[str, Any]:
-    """Return a node's config: its partition, as in Flower's simulation, and the task parameters that begin with `NODE_CONFIG`.
+def node_config(
+    parameters: Mapping[str, str], index: int, nodes: int, data_dir: Path | None
+) -> dict[str, Any]:
+    """Return a node's config: its partition, as in Flower's simulation, and the task parameters
+    that begin with `NODE_CONFIG`.
 
     Raises
     ------
@@ -109,7 +138,9 @@ def node_config(parameters: Mapping[str, str], index: int, nodes: int, data_dir:
         if name.startswith(NODE_CONFIG):
             if "{data}" in text and data_dir is None:
                 raise InvalidParameterError(name, text, "{data} only where FEDCORE_DATA is set")
-            config[name.removeprefix(NODE_CONFIG)] = _parse(text.replace("{index}", str(index)).replace("{data}", str(data_dir)))
+            config[name.removeprefix(NODE_CONFIG)] = _parse(
+                text.replace("{index}", str(index)).replace("{data}", str(data_dir))
+            )
     return config
 
 
@@ -131,5 +162,9 @@ def _table(content: Any, *path: str) -> dict[str, Any]:
 def _flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     flat: dict[str, Any] = {}
     for name, value in table.items():
-        flat |= _flatten(value, f"{prefix}{name}.") if isinstance(value, dict) else {prefix + name: value}
+        flat |= (
+            _flatten(value, f"{prefix}{name}.")
+            if isinstance(value, dict)
+            else {prefix + name: value}
+        )
     return flat

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
 EVALUATION_PREFIX = "eval."
-"""Prefix of a node's evaluation metrics, which are reported in the same way as those of its training."""
+"""Prefix of a node's evaluation metrics, which are reported in the same way as those of its
+training."""
 OWN_LOSS = "app_loss"
 """Name for a metric that the app calls ``loss``, where that name is taken."""
 _LIST_ITEM = re.compile(r"(.+)\[([0-9]{1,3})\]")
@@ -34,8 +35,15 @@ _KINDS = {"arrays": ArrayRecord, "metrics": MetricRecord, "config": ConfigRecord
 
 
 def to_weights(record: ArrayRecord) -> Weights:
-    """Return the arrays of a record with their shapes and dtypes. One that is no array of numbers becomes its bytes, as uint8."""
-    return {name: _as_bytes(array.data) if (decoded := _decode(array)) is None else decoded for name, array in record.items() if array.data}
+    """Return the arrays of a record with their shapes and dtypes.
+
+    One that is no array of numbers becomes its bytes, as uint8.
+    """
+    return {
+        name: _as_bytes(array.data) if (decoded := _decode(array)) is None else decoded
+        for name, array in record.items()
+        if array.data
+    }
 
 
 def to_record(weights: Weights) -> ArrayRecord:
@@ -43,23 +51,35 @@ def to_record(weights: Weights) -> ArrayRecord:
     return ArrayRecord({name: _encode(np.asarray(array)) for name, array in weights.items()})
 
 
-# Flower keeps an array in numpy's file format. For a small model, writing and parsing its header takes longer than all the rest.
+# Flower keeps an array in numpy's file format. For a small model, writing and parsing its header
+# takes longer than all the rest.
 
 
 @lru_cache(maxsize=4096)
 def _header(dtype: str, shape: tuple[int, ...]) -> bytes:
     header = io.BytesIO()
-    np.lib.format.write_array_header_1_0(header, {"descr": np.dtype(dtype).str, "fortran_order": False, "shape": shape})
+    np.lib.format.write_array_header_1_0(
+        header, {"descr": np.dtype(dtype).str, "fortran_order": False, "shape": shape}
+    )
     return header.getvalue()
 
 
 def _encode(array: NDArray[Any]) -> Array:
-    return Array(dtype := array.dtype.name, array.shape, _NUMPY, _header(dtype, array.shape) + array.tobytes())
+    return Array(
+        dtype := array.dtype.name,
+        array.shape,
+        _NUMPY,
+        _header(dtype, array.shape) + array.tobytes(),
+    )
 
 
 def _decode(array: Array) -> NDArray[Any] | None:
     with suppress(TypeError, ValueError, EOFError):
-        if array.stype == _NUMPY and array.dtype in _DTYPES and array.data.startswith(header := _header(array.dtype, array.shape)):
+        if (
+            array.stype == _NUMPY
+            and array.dtype in _DTYPES
+            and array.data.startswith(header := _header(array.dtype, array.shape))
+        ):
             return np.frombuffer(array.data, array.dtype, offset=len(header)).reshape(array.shape)
         decoded: NDArray[Any] = array.numpy()
         return decoded if decoded.dtype in CODES else None
@@ -71,7 +91,9 @@ def _as_bytes(data: bytes) -> NDArray[np.uint8]:
 
 
 class RecordPacker:
-    """Describes records as JSON values, and collects their binary data in `blobs`. Equal data is stored once.
+    """Describes records as JSON values, and collects their binary data in `blobs`.
+
+    Equal data is stored once.
 
     Parameters
     ----------
@@ -81,20 +103,41 @@ class RecordPacker:
 
     def __init__(self, model: ArrayRecord | None = None) -> None:
         self.blobs: Weights = {}
-        self._known = {array.data: {"model": name} for name, array in (model or {}).items() if _decode(array) is not None}
+        self._known = {
+            array.data: {"model": name}
+            for name, array in (model or {}).items()
+            if _decode(array) is not None
+        }
 
     def pack(self, content: RecordDict, *, by_name: bool = False) -> list[Any]:
-        """Return the description of some records, in their order. ``by_name`` replaces each array with the receiver's of that name."""
+        """Return the description of some records, in their order.
+
+        ``by_name`` replaces each array with the receiver's of that name.
+        """
         packed = []
         for name, record in content.items():
             kind = next(kind for kind, base in _KINDS.items() if isinstance(record, base))
             is_named = by_name and kind == "arrays"
-            packed.append([name, kind, {key: {"array": key} if is_named else self._pack(value) for key, value in record.items()}])
+            packed.append(
+                [
+                    name,
+                    kind,
+                    {
+                        key: {"array": key} if is_named else self._pack(value)
+                        for key, value in record.items()
+                    },
+                ]
+            )
         return packed
 
     def _pack(self, value: Any) -> Any:
         if isinstance(value, Array):
-            return {"dtype": value.dtype, "shape": list(value.shape), "stype": value.stype, "data": self._pack(value.data)}
+            return {
+                "dtype": value.dtype,
+                "shape": list(value.shape),
+                "stype": value.stype,
+                "data": self._pack(value.data),
+            }
         if isinstance(value, bytes):
             if value not in self._known:
                 self._known[value] = {"blob": str(len(self.blobs))}
@@ -104,7 +147,9 @@ class RecordPacker:
 
 
 def unpack_records(packed: list[Any], blobs: Weights, model: Weights) -> RecordDict:
-    """Return the records that a `RecordPacker` has described, given its uint8 blobs and the model's arrays of any shape."""
+    """Return the records that a `RecordPacker` has described, given its uint8 blobs and the model's
+    arrays of any shape.
+    """
 
     def unpack(value: Any) -> Any:
         if not isinstance(value, dict):
@@ -112,19 +157,36 @@ def unpack_records(packed: list[Any], blobs: Weights, model: Weights) -> RecordD
         if "array" in value:
             return _encode(model[value["array"]])
         if "data" in value:
-            return Array(value["dtype"], tuple(value["shape"]), value["stype"], unpack(value["data"]))
-        return blobs[value["blob"]].tobytes() if "blob" in value else _encode(model[value["model"]]).data
+            return Array(
+                value["dtype"], tuple(value["shape"]), value["stype"], unpack(value["data"])
+            )
+        return (
+            blobs[value["blob"]].tobytes()
+            if "blob" in value
+            else _encode(model[value["model"]]).data
+        )
 
-    return RecordDict({name: _KINDS[kind]({key: unpack(value) for key, value in items.items()}) for name, kind, items in packed})
+    return RecordDict(
+        {
+            name: _KINDS[kind]({key: unpack(value) for key, value in items.items()})
+            for name, kind, items in packed
+        }
+    )
 
 
 def encode_packed(tree: Any, blobs: Weights) -> NDArray[np.uint8]:
-    """Return JSON values and their blobs as one uint8 array of shape (bytes,), which holds a safetensors file."""
-    return np.frombuffer(WeightsFile.encode({**blobs, _TREE: _as_bytes(json.dumps(tree).encode())}).body, np.uint8)
+    """Return JSON values and their blobs as one uint8 array of shape (bytes,), which holds a
+    safetensors file.
+    """
+    return np.frombuffer(
+        WeightsFile.encode({**blobs, _TREE: _as_bytes(json.dumps(tree).encode())}).body, np.uint8
+    )
 
 
 def decode_packed(encoded: NDArray[np.uint8]) -> tuple[Any, Weights]:
-    """Return the JSON values and the blobs in a uint8 array of shape (bytes,) from `encode_packed`."""
+    """Return the JSON values and the blobs in a uint8 array of shape (bytes,)
+    from `encode_packed`.
+    """
     blobs = WeightsFile(bytearray(encoded.tobytes())).tensors()
     return json.loads(blobs[_TREE].tobytes()), blobs
 
@@ -134,12 +196,18 @@ def flatten_metrics(metrics: Mapping[str, Any] | None, prefix: str = "") -> dict
     flat: dict[str, Any] = {}
     for name, value in (metrics or {}).items():
         is_list = isinstance(value, list)
-        flat |= {f"{prefix}{name}[{position}]": item for position, item in enumerate(value)} if is_list else {prefix + name: value}
+        flat |= (
+            {f"{prefix}{name}[{position}]": item for position, item in enumerate(value)}
+            if is_list
+            else {prefix + name: value}
+        )
     return flat
 
 
 def report_training(metrics: Mapping[str, Any]) -> dict[str, Any]:
-    """Return training metrics as FedCore names them: it puts ``train_`` in front of each, so the app's ``train_loss`` becomes ``loss``."""
+    """Return training metrics as FedCore names them: it puts ``train_`` in front of each, so the
+    app's ``train_loss`` becomes ``loss``.
+    """
     reported = flatten_metrics(metrics)
     if "loss" in reported:
         reported[OWN_LOSS] = reported["loss"]
@@ -156,7 +224,10 @@ def restore_training(reported: Mapping[str, float]) -> dict[str, float]:
 
 
 def nest_metrics(flat: Mapping[str, float]) -> dict[str, Any]:
-    """Undo `flatten_metrics`. An item that was withheld becomes NaN, so that the following ones keep their positions."""
+    """Undo `flatten_metrics`.
+
+    An item that was withheld becomes NaN, so that the following ones keep their positions.
+    """
     scalars: dict[str, Any] = {}
     lists: dict[str, dict[int, float]] = {}
     for name, value in flat.items():
@@ -164,10 +235,17 @@ def nest_metrics(flat: Mapping[str, float]) -> dict[str, Any]:
             lists.setdefault(item[1], {})[int(item[2])] = value
         else:
             scalars[name] = value
-    return scalars | {name: [items.get(position, math.nan) for position in range(max(items) + 1)] for name, items in lists.items()}
+    return scalars | {
+        name: [items.get(position, math.nan) for position in range(max(items) + 1)]
+        for name, items in lists.items()
+    }
 
 
 def numbers(metrics: object, prefix: str = "") -> dict[str, float]:
     """Return the numbers among some metrics."""
     flat = flatten_metrics(metrics if isinstance(metrics, Mapping) else None, prefix)
-    return {name: float(value) for name, value in flat.items() if isinstance(value, int | float | np.number)}
+    return {
+        name: float(value)
+        for name, value in flat.items()
+        if isinstance(value, int | float | np.number)
+    }

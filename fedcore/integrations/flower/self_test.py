@@ -1,6 +1,8 @@
-"""Check that the installed Flower works as the adapter expects: ``python -m fedcore.integrations.flower.self_test``.
+"""Check that the installed Flower works as the adapter expects: ``python -m
+fedcore.integrations.flower.self_test``.
 
-A small app of each API runs with FedCore's mean and with Flower's own aggregation. Both must give the known model and metrics.
+A small app of each API runs with FedCore's mean and with Flower's own aggregation. Both must give
+the known model and metrics.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ from fedcore.tasks.task import Context
 
 _NODES = _ROUNDS = 2
 _EXPECTED = {"model": [1.5], "mean": 2.25, "largest": 2.5}
-"""Node i has 1 + 2i examples and adds i to the model, so each round adds 0.75. Its score is the model plus i."""
+"""Node i has 1 + 2i examples and adds i to the model, so each round adds 0.75. Its score is the
+model plus i."""
 _PROJECT = """
 [tool.flwr.app.components]
 serverapp = "fedcore.integrations.flower.self_test:{api}_server"
@@ -62,19 +65,29 @@ def _answer(message: Any, context: Any) -> Any:
         arrays, examples, metrics = client.fit(arrays, {})
     else:
         _, examples, metrics = client.evaluate(arrays, {})
-    content = {"arrays": ArrayRecord(arrays), "metrics": MetricRecord(metrics | {"num-examples": examples})}
+    content = {
+        "arrays": ArrayRecord(arrays),
+        "metrics": MetricRecord(metrics | {"num-examples": examples}),
+    }
     return Message(RecordDict(content), reply_to=message)
 
 
 def _serve(grid: Any, _context: Any) -> None:
     def summarize(replies: Any, key: str) -> Any:
-        return MetricRecord(_summarize([(reply["metrics"][key], reply["metrics"]) for reply in replies]))
+        return MetricRecord(
+            _summarize([(reply["metrics"][key], reply["metrics"]) for reply in replies])
+        )
 
-    FedAvg(evaluate_metrics_aggr_fn=summarize).start(grid, ArrayRecord([np.zeros(1)]), num_rounds=_ROUNDS)
+    FedAvg(evaluate_metrics_aggr_fn=summarize).start(
+        grid, ArrayRecord([np.zeros(1)]), num_rounds=_ROUNDS
+    )
 
 
 def _components(context: Any) -> Any:  # noqa: ARG001 - Flower checks the signature
-    strategy = LegacyFedAvg(initial_parameters=ndarrays_to_parameters([np.zeros(1)]), evaluate_metrics_aggregation_fn=_summarize)
+    strategy = LegacyFedAvg(
+        initial_parameters=ndarrays_to_parameters([np.zeros(1)]),
+        evaluate_metrics_aggregation_fn=_summarize,
+    )
     return ServerAppComponents(strategy=strategy, config=ServerConfig(num_rounds=_ROUNDS))
 
 
@@ -82,18 +95,34 @@ message_client, message_server = ClientApp(), ServerApp()
 message_client.train()(_answer)
 message_client.evaluate()(_answer)
 message_server.main()(_serve)
-legacy_client, legacy_server = ClientApp(lambda context: _Client(context).to_client()), ServerApp(server_fn=_components)
+legacy_client, legacy_server = (
+    ClientApp(lambda context: _Client(context).to_client()),
+    ServerApp(server_fn=_components),
+)
 
 
 def _check(project: FlowerProject, kind: type[StockFedAvg | AnyStrategy]) -> None:
     settings = ServerRun(project, {}, _NODES).begin()
     if settings.needs_each_reply:
         raise FlowerAppError(f"FedAvg was not recognized: {settings.needs_each_reply}")
-    nodes = [FlowerNode(project.load("clientapp"), {}, Context(index, _NODES, seed=0)) for index in range(_NODES)]
-    run = run_in_process(kind, nodes, parameters={"settings": settings.summarize(_NODES, needs_each_reply=kind.needs_each_reply)})
-    found = {"model": run.weights["0"].tolist(), **{name: run.metrics[run.rounds].get(name) for name in ("mean", "largest")}}
+    nodes = [
+        FlowerNode(project.load("clientapp"), {}, Context(index, _NODES, seed=0))
+        for index in range(_NODES)
+    ]
+    run = run_in_process(
+        kind,
+        nodes,
+        parameters={"settings": settings.summarize(_NODES, needs_each_reply=kind.needs_each_reply)},
+    )
+    found = {
+        "model": run.weights["0"].tolist(),
+        **{name: run.metrics[run.rounds].get(name) for name in ("mean", "largest")},
+    }
     if found != _EXPECTED:
-        raise FlowerAppError(f"{project.components['serverapp']} with {kind.__name__} gives {found} instead of {_EXPECTED}")
+        raise FlowerAppError(
+            f"{project.components['serverapp']} with {kind.__name__} gives {found} instead of "
+            f"{_EXPECTED}"
+        )
 
 
 def main() -> None:

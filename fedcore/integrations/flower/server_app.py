@@ -1,4 +1,7 @@
-"""Run a ServerApp step by step. It has a thread of its own, which waits whenever its strategy sends messages."""
+"""Run a ServerApp step by step.
+
+It has a thread of its own, which waits whenever its strategy sends messages.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,13 @@ class ServerRun:
 
     current: ClassVar[ServerRun | None] = None
 
-    def __init__(self, project: FlowerProject, run_config: Mapping[str, Any], nodes: int, initial: Weights | None = None) -> None:
+    def __init__(
+        self,
+        project: FlowerProject,
+        run_config: Mapping[str, Any],
+        nodes: int,
+        initial: Weights | None = None,
+    ) -> None:
         if ServerRun.current is not None:
             ServerRun.current.abandon()
         ServerRun.current = self
@@ -84,19 +93,26 @@ class ServerRun:
         self.exchanges = 0
         """Number of exchanges that have been answered."""
         self.metrics: dict[str, float] = {}
-        """Results of the evaluations by the nodes and by ``evaluate_fn``, until the caller clears them."""
+        """Results of the evaluations by the nodes and by ``evaluate_fn``, until the caller clears
+        them."""
         self.tested: dict[int, dict[str, Any] | None] = {}
         """Results of ``evaluate_fn`` by round. It is not called for a round that is here."""
         self.is_in_strategy = False
         self._final: Weights = {}
-        self._events: SimpleQueue[ServerSettings | Exchange | Finished | BaseException] = SimpleQueue()
+        self._events: SimpleQueue[ServerSettings | Exchange | Finished | BaseException] = (
+            SimpleQueue()
+        )
         self._replies: SimpleQueue[Sequence[Message] | None] = SimpleQueue()
         _intercept()
         app = project.load("serverapp")
         if not isinstance(app, ServerApp):
-            raise FlowerAppError(f'"{project.components["serverapp"]}" is a {type(app).__name__}, not a ServerApp')
+            raise FlowerAppError(
+                f'"{project.components["serverapp"]}" is a {type(app).__name__}, not a ServerApp'
+            )
         context = Context(RUN_ID, SERVER_ID, {}, RecordDict(), dict(run_config))
-        self._thread = threading.Thread(target=self._run, args=(app, context), name="ServerApp", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, args=(app, context), name="ServerApp", daemon=True
+        )
 
     def begin(self) -> ServerSettings:
         """Run the app until it starts its strategy. Errors of the app pass through."""
@@ -105,7 +121,10 @@ class ServerRun:
         return settings
 
     def advance(self, replies: Sequence[Message] | None = None) -> Exchange | Finished:
-        """Continue the app after `begin`, or with the replies to its last exchange. Errors of the app pass through."""
+        """Continue the app after `begin`, or with the replies to its last exchange.
+
+        Errors of the app pass through.
+        """
         self.exchanges += replies is not None
         self._replies.put(replies or ())
         event: Exchange | Finished = self._next_event()
@@ -125,12 +144,14 @@ class ServerRun:
             raise event
         return event
 
-    # -- in the app's thread ---------------------------------------------------------------------------------------------------------------
+    # -- in the app's thread -----------------------------------------------------------------------
 
     def _run(self, app: ServerApp, context: Context) -> None:
         try:
             app(_StrategyGrid(self), context)
-            missing = FlowerAppError(f"the ServerApp ended without starting a strategy; {_SUPPORTED}")
+            missing = FlowerAppError(
+                f"the ServerApp ended without starting a strategy; {_SUPPORTED}"
+            )
             self._events.put(missing if self.strategy is None else Finished(self._final))
         except BaseException as error:  # noqa: BLE001 - raised again in the caller's thread
             self._events.put(error)
@@ -153,27 +174,43 @@ class ServerRun:
             return []
         methods = sorted({message.metadata.message_type.partition(".")[0] for message in messages})
         if methods not in (["train"], ["evaluate"]):
-            self.refuse(f"a strategy can send either train or evaluate messages at a time, not {' and '.join(methods)}")
-        if unknown := [message.metadata.dst_node_id for message in messages if message.metadata.dst_node_id not in self.node_ids]:
+            self.refuse(
+                "a strategy can send either train or evaluate messages at a time, not "
+                f"{' and '.join(methods)}"
+            )
+        if unknown := [
+            message.metadata.dst_node_id
+            for message in messages
+            if message.metadata.dst_node_id not in self.node_ids
+        ]:
             self.refuse(f"the strategy sent a message to node {unknown[0]}, which does not exist")
         return list(self._wait(Exchange(methods[0], messages)))
 
     def announce(self, strategy: Any, rounds: int, timeout: float | None, **changes: Any) -> None:
-        """Report that the app starts a strategy, and wait until it may. ``changes`` are fields of `ServerSettings`."""
+        """Report that the app starts a strategy, and wait until it may.
+
+        ``changes`` are fields of `ServerSettings`.
+        """
         if self.strategy is not None:
             self.refuse(f"the ServerApp started a second strategy; {_SUPPORTED}")
         self.strategy = strategy
         self._wait(replace(describe_strategy(strategy, rounds, timeout), **changes))
 
-    def test(self, server_round: int, evaluate: Callable[[], Mapping[str, Any] | None]) -> dict[str, Any] | None:
-        """Return and record the server's own evaluation of a round, unless it is known from before a restart."""
+    def test(
+        self, server_round: int, evaluate: Callable[[], Mapping[str, Any] | None]
+    ) -> dict[str, Any] | None:
+        """Return and record the server's own evaluation of a round, unless it is known from before
+        a restart.
+        """
         if server_round not in self.tested:
             result = evaluate()
             self.tested[server_round] = None if result is None else dict(result)
         self.metrics |= numbers(self.tested[server_round], TEST_PREFIX)
         return self.tested[server_round]
 
-    def start_strategy(self, start: Callable[..., Any], strategy: Any, *arguments: Any, **keywords: Any) -> Any:
+    def start_strategy(
+        self, start: Callable[..., Any], strategy: Any, *arguments: Any, **keywords: Any
+    ) -> Any:
         """Call the ``start`` method of a strategy, with the grid open."""
         if self.is_in_strategy:  # an overriding method calls the inherited one
             return start(strategy, *arguments, **keywords)
@@ -199,11 +236,16 @@ class ServerRun:
             del strategy.aggregate_evaluate
             self.is_in_strategy = False
         if not isinstance(getattr(result, "arrays", None), ArrayRecord):
-            self.refuse(f"{type(strategy).__name__}.start() must return a Result, whose arrays are the final model")
+            self.refuse(
+                f"{type(strategy).__name__}.start() must return a Result, whose arrays are the "
+                "final model"
+            )
         self._final = to_weights(result.arrays or given.get("initial_arrays") or ArrayRecord())
         return result
 
-    def _recording_tests(self, evaluate_fn: Callable[[int, ArrayRecord], Any]) -> Callable[[int, ArrayRecord], Any]:
+    def _recording_tests(
+        self, evaluate_fn: Callable[[int, ArrayRecord], Any]
+    ) -> Callable[[int, ArrayRecord], Any]:
         earlier = set(self.tested)
 
         def evaluate(server_round: int, arrays: ArrayRecord) -> Any:
@@ -216,11 +258,15 @@ class ServerRun:
 
     def start_legacy_strategy(self, **components: Any) -> None:
         """Run what a ``server_fn`` has returned."""
-        self._final = run_legacy_strategy(self, **{name: value for name, value in components.items() if name != "grid"})
+        self._final = run_legacy_strategy(
+            self, **{name: value for name, value in components.items() if name != "grid"}
+        )
 
 
 class _StrategyGrid(Grid):  # type: ignore[misc]  # Flower is not installed where types are checked
-    """A grid that only a running strategy can use, and only to list nodes and to send and receive."""
+    """A grid that only a running strategy can use, and only to list nodes and to send
+    and receive.
+    """
 
     def __init__(self, run: ServerRun) -> None:
         self._server = run
@@ -230,7 +276,12 @@ class _StrategyGrid(Grid):  # type: ignore[misc]  # Flower is not installed wher
             self._refuse("get_node_ids()")
         return list(self._server.node_ids)
 
-    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:  # noqa: ARG002 - that of start()
+    def send_and_receive(
+        self,
+        messages: Iterable[Message],
+        *,
+        timeout: float | None = None,  # noqa: ARG002 - that of start()
+    ) -> list[Message]:
         if not self._server.is_in_strategy:
             self._refuse("send_and_receive()")
         return self._server.exchange(messages)
@@ -254,7 +305,9 @@ class _StrategyGrid(Grid):  # type: ignore[misc]  # Flower is not installed wher
     def _refuse(self, used: str) -> NoReturn:
         frame = locate_frame(traceback.extract_stack())
         where = "" if frame is None else f" at {Path(frame.filename).name}:{frame.lineno}"
-        self._server.refuse(f"the ServerApp uses Grid.{used} directly{where}; {_SUPPORTED}; {_STRATEGY_INSTEAD}")
+        self._server.refuse(
+            f"the ServerApp uses Grid.{used} directly{where}; {_SUPPORTED}; {_STRATEGY_INSTEAD}"
+        )
 
 
 def _current() -> ServerRun:
@@ -265,15 +318,21 @@ def _current() -> ServerRun:
 
 def _intercept_start(kind: type[Any], /, **_: Any) -> None:
     if (start := vars(kind).get("start")) is not None:
-        kind.start = wraps(start)(lambda *arguments, **keywords: _current().start_strategy(start, *arguments, **keywords))
+        kind.start = wraps(start)(
+            lambda *arguments, **keywords: _current().start_strategy(start, *arguments, **keywords)
+        )
     for subclass in kind.__subclasses__():
         _intercept_start(subclass)
 
 
 @cache
 def _intercept() -> None:
-    """Route the two ways in which Flower starts a strategy to the current run, and set the identity that its messages need."""
+    """Route the two ways in which Flower starts a strategy to the current run, and set the identity
+    that its messages need.
+    """
     _intercept_start(FlowerStrategy)
     FlowerStrategy.__init_subclass__ = classmethod(_intercept_start)
-    vars(sys.modules[ServerApp.__module__])["start_grid"] = lambda **components: _current().start_legacy_strategy(**components)
+    vars(sys.modules[ServerApp.__module__])["start_grid"] = lambda **components: (
+        _current().start_legacy_strategy(**components)
+    )
     TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, RUN_ID, SERVER_ID

@@ -30,7 +30,9 @@ def _load(job_dir: Path | None) -> tuple[FlowerProject, Any]:
 
     app = project.load("clientapp")
     if not isinstance(app, ClientApp):
-        raise EntrypointError(f'"{project.components["clientapp"]}" is a {type(app).__name__}, not a ClientApp')
+        raise EntrypointError(
+            f'"{project.components["clientapp"]}" is a {type(app).__name__}, not a ClientApp'
+        )
     return project, app
 
 

@@ -1,10 +1,13 @@
-"""The safetensors files through which weights and large client state pass between a worker and its script.
+"""The safetensors files through which weights and large client state pass between a worker and its
+script.
 
-They are written from the arrays' own memory, and mapped or read straight into the model, so neither process makes a copy. A file is never
-modified: it is replaced or deleted, which leaves the arrays that map it intact.
+They are written from the arrays' own memory, and mapped or read straight into the model, so neither
+process makes a copy. A file is never modified: it is replaced or deleted, which leaves the arrays
+that map it intact.
 
-Weights are in a file only until the other process has opened it. A file with client state is named after its checksum, and the worker's
-snapshots (`fedcore.client.state`) hold that name. So rolling back a snapshot rolls back the file too.
+Weights are in a file only until the other process has opened it. A file with client state is named
+after its checksum, and the worker's snapshots (`fedcore.client.state`) hold that name. So rolling
+back a snapshot rolls back the file too.
 """
 
 from __future__ import annotations
@@ -51,19 +54,26 @@ class ScriptFiles:
     def read_weights(self, targets: Weights) -> Weights:
         """Return the arrays of `weights`, with the shapes and dtypes that were written.
 
-        Those for which ``targets`` has a contiguous array of the same name, shape and dtype are read into it. The others are mapped.
+        Those for which ``targets`` has a contiguous array of the same name, shape and dtype are
+        read into it. The others are mapped.
         """
         with self.weights.open("rb") as file:
             arrays, layout = map_arrays(file), _layout(file)
             for name, target in targets.items():
-                if name in arrays and (target.shape, target.dtype) == (arrays[name].shape, arrays[name].dtype) and target.flags.carray:
+                if (
+                    name in arrays
+                    and (target.shape, target.dtype) == (arrays[name].shape, arrays[name].dtype)
+                    and target.flags.carray
+                ):
                     file.seek(layout.header_bytes + layout.tensor(name).offset)
                     file.readinto(_bytes(target))
                     arrays[name] = target
         return arrays
 
     def write_state(self, arrays: Weights) -> str:
-        """Store arrays of any shape and supported dtype durably, and return the name of their file."""
+        """Store arrays of any shape and supported dtype durably, and return the name of
+        their file.
+        """
         part, checksum = self.folder / f"{os.getpid()}{_SUFFIX}", xxh3_128()
         with part.open("wb") as file:
             for piece in _pieces(arrays):
@@ -76,7 +86,8 @@ class ScriptFiles:
         return path.name
 
     def map_state(self, name: str) -> Weights:
-        """Return the arrays that `write_state` has stored under a name, with their shapes and dtypes.
+        """Return the arrays that `write_state` has stored under a name, with their shapes and
+        dtypes.
 
         Raises
         ------
@@ -88,7 +99,10 @@ class ScriptFiles:
             with path.open("rb") as file:
                 if hashlib.file_digest(file, xxh3_128).hexdigest() == path.stem:
                     return map_arrays(file)
-        raise TaskSetupError("the script's client state is missing or damaged; restore the state directory", str(path))
+        raise TaskSetupError(
+            "the script's client state is missing or damaged; restore the state directory",
+            str(path),
+        )
 
     def keep_only(self, names: Collection[str]) -> None:
         """Delete all other files."""
@@ -98,10 +112,15 @@ class ScriptFiles:
 
 
 def map_arrays(file: BinaryIO) -> Weights:
-    """Return the arrays of an open file, with the stored shapes and dtypes. Writing to them does not change the file."""
+    """Return the arrays of an open file, with the stored shapes and dtypes.
+
+    Writing to them does not change the file.
+    """
     memory, layout = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), _layout(file)
     return {
-        tensor.name: np.ndarray(tensor.shape, DTYPES[tensor.dtype].numpy, memory, layout.header_bytes + tensor.offset)
+        tensor.name: np.ndarray(
+            tensor.shape, DTYPES[tensor.dtype].numpy, memory, layout.header_bytes + tensor.offset
+        )
         for tensor in map(layout.tensor, layout.names)
     }
 

@@ -16,7 +16,9 @@ def is_loader(value: object) -> bool:
     return _is(value, "DataLoader")
 
 
-def loader_samples(loader: Any, batches: int | None = None, *, all_ranks: bool = False) -> int | None:
+def loader_samples(
+    loader: Any, batches: int | None = None, *, all_ranks: bool = False
+) -> int | None:
     """Return the number of samples in one epoch of a ``DataLoader``, or None if it has no length.
 
     Parameters
@@ -28,24 +30,38 @@ def loader_samples(loader: Any, batches: int | None = None, *, all_ranks: bool =
         Whether to include the samples that a ``DistributedSampler`` gives to other processes.
     """
     data, samplers = getattr(loader, "dataset", loader), _samplers(loader)
-    size = next((one.batch_size for one in (loader, *samplers) if getattr(one, "batch_size", None)), None)
+    size = next(
+        (one.batch_size for one in (loader, *samplers) if getattr(one, "batch_size", None)), None
+    )
     if _is(data, "IterableDataset") or not samplers or not hasattr(samplers[-1], "__len__"):
         source = data
-    elif (own := getattr(loader, "batch_sampler", None)) is not None and not any(_is(one, "BatchSampler") for one in samplers):
+    elif (own := getattr(loader, "batch_sampler", None)) is not None and not any(
+        _is(one, "BatchSampler") for one in samplers
+    ):
         return _count_indices(own, data, batches)
     else:
-        source = samplers[-1].dataset if all_ranks and _is(samplers[-1], "DistributedSampler") else samplers[-1]
+        source = (
+            samplers[-1].dataset
+            if all_ranks and _is(samplers[-1], "DistributedSampler")
+            else samplers[-1]
+        )
     if not hasattr(source, "__len__"):
         return None
     return min(len(source), batches * size) if size and batches is not None else len(source)
 
 
 def loader_objects(loader: Any) -> list[Any]:
-    """Return the objects, other than the global generators, on whose state the order of a loader's next epoch depends."""
+    """Return the objects, other than the global generators, on whose state the order of a loader's
+    next epoch depends.
+    """
     samplers = _samplers(loader)
     generators = [getattr(one, "generator", None) for one in (loader, *samplers)]
     stateful = [one for one in samplers if hasattr(one, "load_state_dict")]
-    return [*(one for one in generators if one is not None), *stateful, *([_Iteration(loader)] if hasattr(loader, "iteration") else [])]
+    return [
+        *(one for one in generators if one is not None),
+        *stateful,
+        *([_Iteration(loader)] if hasattr(loader, "iteration") else []),
+    ]
 
 
 class _Iteration:
@@ -62,7 +78,9 @@ class _Iteration:
 
 
 def _is(value: object, name: str) -> bool:
-    return "torch.utils.data" in sys.modules and isinstance(value, getattr(sys.modules["torch.utils.data"], name))
+    return "torch.utils.data" in sys.modules and isinstance(
+        value, getattr(sys.modules["torch.utils.data"], name)
+    )
 
 
 def _samplers(outer: Any) -> list[Any]:
@@ -74,12 +92,23 @@ def _samplers(outer: Any) -> list[Any]:
 
 
 def _count_indices(batch_sampler: Any, data: Any, batches: int | None) -> int | None:
-    """Iterate over a copy of a custom batch sampler, whose batches may have any sizes. The global generators keep their state."""
+    """Iterate over a copy of a custom batch sampler, whose batches may have any sizes.
+
+    The global generators keep their state.
+    """
     if not hasattr(batch_sampler, "__len__"):
         return None
     states = random.getstate(), np.random.get_state()  # noqa: NPY002 - a sampler may draw from it
     with sys.modules["torch"].random.fork_rng(devices=[]):
-        count = sum(map(len, islice(deepcopy(batch_sampler, {id(data): data}), len(batch_sampler) if batches is None else batches)))
+        count = sum(
+            map(
+                len,
+                islice(
+                    deepcopy(batch_sampler, {id(data): data}),
+                    len(batch_sampler) if batches is None else batches,
+                ),
+            )
+        )
     random.setstate(states[0])
     np.random.set_state(states[1])  # noqa: NPY002 - as above
     return count

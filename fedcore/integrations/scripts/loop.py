@@ -21,7 +21,13 @@ from xxhash import xxh3_128
 from fedcore._util.text import count as pluralize
 from fedcore.integrations.scripts.files import ScriptFiles
 from fedcore.integrations.scripts.loaders import is_loader, loader_samples
-from fedcore.integrations.scripts.messages import Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
+from fedcore.integrations.scripts.messages import (
+    Description,
+    ScriptCommand,
+    ScriptJob,
+    ScriptReply,
+    ScriptSnapshot,
+)
 from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
 from fedcore.integrations.scripts.state import ClientState, wrap_model
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
@@ -70,10 +76,13 @@ def epochs(
     evaluate: Callable[[], Mapping[str, Any] | Evaluated] | None = None,
     share: Share | None = None,
 ) -> Iterator[int]:
-    """Iterate over the epochs of a training script. If the script runs alone, this is ``range(count)``.
+    """Iterate over the epochs of a training script.
 
-    In a job, the job decides how many epochs there are, and none is fractional. Between rounds, the model is sent and the global
-    model is loaded in its place. After the loop, it holds the final global model. See docs/guides/scripts.md.
+    If the script runs alone, this is ``range(count)``.
+
+    In a job, the job decides how many epochs there are, and none is fractional. Between rounds, the
+    model is sent and the global model is loaded in its place. After the loop, it holds the final
+    global model. See docs/guides/scripts.md.
 
     Parameters
     ----------
@@ -82,17 +91,19 @@ def epochs(
     model : torch.nn.Module or dict of ndarray
         Its tensors may have any shape and dtype, but these must be the same on all workers.
     *objects
-        Optimizers, schedulers and anything else with ``state_dict`` and ``load_state_dict``, and random number generators. Their state
-        survives a restart, and never leaves the worker. Also pass the ``DataLoader`` of the training data: it gives the number of samples,
-        and its generators are kept too.
+        Optimizers, schedulers and anything else with ``state_dict`` and ``load_state_dict``, and
+        random number generators. Their state survives a restart, and never leaves the worker. Also
+        pass the ``DataLoader`` of the training data: it gives the number of samples, and its
+        generators are kept too.
     samples : int, optional
         Number of training samples, if neither a ``DataLoader`` nor `log` gives it.
     evaluate : callable () -> mapping or Evaluated, optional
-        Evaluates the model, which then holds the global weights. A mapping has the number of validation samples as ``"samples"``, and
-        metrics by name. It is called only in a job.
+        Evaluates the model, which then holds the global weights. A mapping has the number of
+        validation samples as ``"samples"``, and metrics by name. It is called only in a job.
     share : "all", "trainable", patterns, or callable (name, tensor) -> bool, optional
-        Which tensors of a PyTorch model are sent, as in `fedcore.tasks.TorchTask`. Of the others, the frozen ones must not change, and
-        the rest is personal. By default, ``"trainable"`` for a model with PEFT's adapters or quantized by bitsandbytes, otherwise all.
+        Which tensors of a PyTorch model are sent, as in `fedcore.tasks.TorchTask`. Of the others,
+        the frozen ones must not change, and the rest is personal. By default, ``"trainable"`` for a
+        model with PEFT's adapters or quantized by bitsandbytes, otherwise all.
 
     Yields
     ------
@@ -102,8 +113,9 @@ def epochs(
     Raises
     ------
     TaskSetupError
-        In a job: an argument is of another kind, the script has a second such loop, the job has more epochs than ``count`` although
-        the learning rate follows a schedule, or the loop trains or evaluates objects other than those passed.
+        In a job: an argument is of another kind, the script has a second such loop, the job has
+        more epochs than ``count`` although the learning rate follows a schedule, or the loop trains
+        or evaluates objects other than those passed.
 
     Examples
     --------
@@ -128,23 +140,38 @@ def epochs(
         _check_schedule(job, count)
     if samples is None and loader is not None:
         samples = loader_samples(loader, all_ranks=job.processes > 1)
-    for epoch in Loop(model, *with_schedules(objects, count), samples=samples, evaluate=evaluate, share=share):
-        if scheduled and epoch >= count:  # the job was extended while it ran; a restart gives the script the new {epochs}
-            raise TaskSetupError(f"the job continues past epoch {count}, the end of the learning rate schedule; {_SCHEDULE_ADVICE}")
-        before = {name: array.copy() for name, array in model.items()} if isinstance(model, Mapping) and not epoch else {}
+    for epoch in Loop(
+        model, *with_schedules(objects, count), samples=samples, evaluate=evaluate, share=share
+    ):
+        # The job was extended while it ran; a restart gives the script the new {epochs}.
+        if scheduled and epoch >= count:
+            raise TaskSetupError(
+                f"the job continues past epoch {count}, the end of the learning rate schedule; "
+                f"{_SCHEDULE_ADVICE}"
+            )
+        before = (
+            {name: array.copy() for name, array in model.items()}
+            if isinstance(model, Mapping) and not epoch
+            else {}
+        )
         rates = rates_set_by_hand(objects)
         yield epoch
-        if rates_set_by_hand(objects)[: len(rates)] != rates:  # a group that was added is no schedule
+        # A group that was added is no schedule.
+        if rates_set_by_hand(objects)[: len(rates)] != rates:
             scheduled = True
             _check_schedule(job, count)
         if before and all(np.array_equal(model.get(name), array) for name, array in before.items()):
-            raise TaskRefusedError("the first epoch did not change the model; update the dict in place instead of creating a new one")
+            raise TaskRefusedError(
+                "the first epoch did not change the model; update the dict in place instead of "
+                "creating a new one"
+            )
 
 
 def _check_schedule(job: ScriptJob, count: int) -> None:
     if job.epochs is not None and job.epochs > count + ROUNDING:
         raise TaskRefusedError(
-            f"the job has {pluralize(job.epochs, 'epoch')}, but the learning rate schedule covers only {count}; {_SCHEDULE_ADVICE}"
+            f"the job has {pluralize(job.epochs, 'epoch')}, but the learning rate schedule covers "
+            f"only {count}; {_SCHEDULE_ADVICE}"
         )
 
 
@@ -154,8 +181,8 @@ def log(*, samples: int | None = None, **metrics: Any) -> None:
     Parameters
     ----------
     samples : int, optional
-        Number of this worker's training samples, regardless of epochs. It is the update's weight in the mean. Log it at most once in an
-        epoch.
+        Number of this worker's training samples, regardless of epochs. It is the update's weight in
+        the mean. Log it at most once in an epoch.
     **metrics : float or tensor with one element
         For example ``loss``. Values that are logged several times in a round are averaged.
 
@@ -171,7 +198,9 @@ def log(*, samples: int | None = None, **metrics: Any) -> None:
 
 
 class Loop:
-    """Carries out the worker's commands. Iterating yields the number of completed epochs whenever the script is to train.
+    """Carries out the worker's commands.
+
+    Iterating yields the number of completed epochs whenever the script is to train.
 
     It takes the arguments of `epochs`. Without ``whole_epochs``, the script must heed `fraction`.
     """
@@ -207,7 +236,13 @@ class Loop:
 
     def __iter__(self) -> Iterator[int]:
         model, self.running = self._model, True
-        reply: object = Description(self._snapshot(), model.roles, model.fingerprint, self._evaluate is not None, self._whole_epochs)
+        reply: object = Description(
+            self._snapshot(),
+            model.roles,
+            model.fingerprint,
+            self._evaluate is not None,
+            self._whole_epochs,
+        )
         while True:
             self._connection.send((ScriptReply.DONE, reply))
             command, reply = ScriptCommand.STOP, None
@@ -232,7 +267,9 @@ class Loop:
                     return
 
     def report(self, done: float) -> bool:
-        """Report the fraction of the current epoch that is done, 0 to 1, and return whether its result is still wanted."""
+        """Report the fraction of the current epoch that is done, 0 to 1, and return whether its
+        result is still wanted.
+        """
         self._connection.send((ScriptReply.PROGRESS, done))
         if self._wanted and self._connection.poll():
             self._wanted = self._connection.recv()[0] is not ScriptCommand.STOP
@@ -241,16 +278,26 @@ class Loop:
     def _report_alive(self) -> None:
         """Pass progress on to the worker. Only the loop's own thread may use the connection."""
         now = time.monotonic()
-        if self.running and now - self._reported_at >= _REPORT_SECONDS and self._owner == (os.getpid(), threading.get_ident()):
+        if (
+            self.running
+            and now - self._reported_at >= _REPORT_SECONDS
+            and self._owner == (os.getpid(), threading.get_ident())
+        ):
             self._reported_at = now
             self._connection.send((ScriptReply.PROGRESS, None))
 
     def log(self, *, samples: int | None = None, **metrics: Any) -> None:
-        """Record the number of training samples, and metrics that are not None. This counts as progress."""
+        """Record the number of training samples, and metrics that are not None.
+
+        This counts as progress.
+        """
         self._report_alive()
         if samples is not None:
             if self._has_logged_samples:
-                raise TaskRefusedError("samples is the size of the whole training data, not of a batch; log it at most once in an epoch")
+                raise TaskRefusedError(
+                    "samples is the size of the whole training data, not of a batch; log it at "
+                    "most once in an epoch"
+                )
             self._samples, self._has_logged_samples = int(samples), True
         for name, value in metrics.items():
             if value is not None:
@@ -271,7 +318,8 @@ class Loop:
         weights = self._files.read_weights(self._model.memory())
         self._model.load(weights)
         self._logged.clear()
-        if draws_privacy_noise():  # the restored generators would repeat their noise, or follow the script's public seed
+        # The restored generators would repeat their noise, or follow the script's public seed.
+        if draws_privacy_noise():
             reseed("round", self._index, os.environ.get("RANK"), inputs=[weights, state])
 
     def _snapshot(self) -> ScriptSnapshot:
@@ -281,19 +329,35 @@ class Loop:
         for name, array in weights.items():
             if self._compares and name not in self._model.roles:
                 digest.update(array.tobytes())
-        metrics = {name: fmean(values) if all(map(math.isfinite, values)) else math.nan for name, values in self._logged.items()}
-        return ScriptSnapshot(self._state.save(), digest.hexdigest(), self._samples, metrics, self._model.has_trained_other)
+        metrics = {
+            name: fmean(values) if all(map(math.isfinite, values)) else math.nan
+            for name, values in self._logged.items()
+        }
+        return ScriptSnapshot(
+            self._state.save(),
+            digest.hexdigest(),
+            self._samples,
+            metrics,
+            self._model.has_trained_other,
+        )
 
     def _evaluation(self) -> Evaluated:
         assert self._evaluate is not None
         with self._model.evaluating():
             result = self._evaluate()
         if isinstance(result, Mapping) and "samples" in result:
-            result = Evaluated(result["samples"], {name: value for name, value in result.items() if name != "samples"})
+            result = Evaluated(
+                result["samples"],
+                {name: value for name, value in result.items() if name != "samples"},
+            )
         if not isinstance(result, Evaluated):
-            raise TaskSetupError('evaluate must return a dict of metrics that includes the number of validation samples as "samples"')
+            raise TaskSetupError(
+                "evaluate must return a dict of metrics that includes the number of validation "
+                'samples as "samples"'
+            )
         metrics = dict(result.metrics)
-        for name, value in result.metrics.items():  # the worker cannot unpickle the types of a framework
+        # The worker cannot unpickle the types of a framework.
+        for name, value in result.metrics.items():
             metrics[name] = None
             with suppress(TypeError, ValueError, RuntimeError):
                 metrics[name] = float(value)

@@ -1,4 +1,6 @@
-"""Run a script as ``python train.py`` would, but connected to the worker that has started this process."""
+"""Run a script as ``python train.py`` would, but connected to the worker that has started this
+process.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +40,17 @@ def main() -> None:
         if not isinstance(error, SystemExit) or error.code:
             traceback.print_exc()
             message = describe_error(error) + (explain_denial(error) if job.writable else "")
-            reply = ScriptReply.REFUSED if isinstance(error, TaskRefusedError) else ScriptReply.FAILED
-            connection.send((reply, (error.message, error.detail) if isinstance(error, TaskSetupError) else (message, str(error))))
+            reply = (
+                ScriptReply.REFUSED if isinstance(error, TaskRefusedError) else ScriptReply.FAILED
+            )
+            connection.send(
+                (
+                    reply,
+                    (error.message, error.detail)
+                    if isinstance(error, TaskSetupError)
+                    else (message, str(error)),
+                )
+            )
             sys.exit(1)
     connection.send((ScriptReply.ENDED, None))
 

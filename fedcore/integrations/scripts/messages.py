@@ -1,7 +1,8 @@
 """What a worker and its script tell each other.
 
-Both are processes of one user, connected by a socket in a private folder, so the messages are pickled. Nothing from the network is.
-Weights are not part of any message; see `fedcore.integrations.scripts.files`.
+Both are processes of one user, connected by a socket in a private folder, so the messages are
+pickled. Nothing from the network is. Weights are not part of any message; see
+`fedcore.integrations.scripts.files`.
 """
 
 from __future__ import annotations
@@ -31,16 +32,21 @@ class ScriptJob:
     always_secret: bool = False
     """The fields of the worker's `fedcore.tasks.seeds.SeedSecret`."""
     writable: list[str] = field(default_factory=list)
-    """For a baseline, the only folders that the script may write to, starting with its own. Otherwise empty."""
+    """For a baseline, the only folders that the script may write to, starting with its own.
+    Otherwise empty."""
 
 
 class ScriptCommand(Enum):
-    """From the worker, with one argument. The script answers each but ``STOP`` with a `ScriptReply`."""
+    """From the worker, with one argument.
+
+    The script answers each but ``STOP`` with a `ScriptReply`.
+    """
 
     LOAD = auto()  # the client state; the global model is in the file of weights
     EPOCH = auto()  # the fraction of an epoch to train
     STOP = auto()  # the current epoch is no longer needed
-    COLLECT = auto()  # answered with a `ScriptSnapshot`; the first process writes the file of weights
+    # Answered with a `ScriptSnapshot`; the first process writes the file of weights.
+    COLLECT = auto()
     EVALUATE = auto()
     FINISH = auto()  # leave the loop
 

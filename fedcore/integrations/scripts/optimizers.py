@@ -1,4 +1,6 @@
-"""The state of a PyTorch training that is in no ``state_dict``: accumulated gradients, and parameter groups that were added later."""
+"""The state of a PyTorch training that is in no ``state_dict``: accumulated gradients, and
+parameter groups that were added later.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +21,9 @@ _VERSION_AT_STEP = "_fedcore_version_at_step"
 class PendingGradients:
     """The gradients of a module that have been written since the last step of an optimizer.
 
-    A loop that steps after every few batches carries those of an epoch's last batches into the next epoch. Gradients that a step has used
-    are not kept: the loop clears them before it needs new ones, and they are as large as the model.
+    A loop that steps after every few batches carries those of an epoch's last batches into the next
+    epoch. Gradients that a step has used are not kept: the loop clears them before it needs new
+    ones, and they are as large as the model.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -30,7 +33,12 @@ class PendingGradients:
     def state_dict(self) -> list[Tensor | None]:
         """Return a gradient or None for each parameter, with its shape and dtype."""
         gradients = [parameter.grad for parameter in self._module.parameters()]
-        return [None if one is None or getattr(one, _VERSION_AT_STEP, None) == _version(one) else one.detach() for one in gradients]
+        return [
+            None
+            if one is None or getattr(one, _VERSION_AT_STEP, None) == _version(one)
+            else one.detach()
+            for one in gradients
+        ]
 
     def load_state_dict(self, state: list[Tensor | None]) -> None:
         """Restore what `state_dict` has returned."""
@@ -39,10 +47,17 @@ class PendingGradients:
 
 
 class AddedGroups:
-    """The parameters that an optimizer gets from ``add_param_group`` during the loop. Restore them before the optimizer's own state."""
+    """The parameters that an optimizer gets from ``add_param_group`` during the loop.
+
+    Restore them before the optimizer's own state.
+    """
 
     def __init__(self, module: nn.Module, optimizer: Optimizer) -> None:
-        self._module, self._optimizer, self._initial_count = module, optimizer, len(optimizer.param_groups)
+        self._module, self._optimizer, self._initial_count = (
+            module,
+            optimizer,
+            len(optimizer.param_groups),
+        )
 
     def state_dict(self) -> list[list[int]]:
         """Return, for each added group, the positions of its parameters in the module.
@@ -52,16 +67,23 @@ class AddedGroups:
         TaskRefusedError
             A group has a parameter that is not the module's.
         """
-        positions = {id(parameter): position for position, parameter in enumerate(self._module.parameters())}
+        positions = {
+            id(parameter): position for position, parameter in enumerate(self._module.parameters())
+        }
         groups = [group["params"] for group in self._optimizer.param_groups[self._initial_count :]]
         if any(id(parameter) not in positions for group in groups for parameter in group):
-            raise TaskRefusedError("the loop has given its optimizer a parameter that is not the model's; add that group before the loop")
+            raise TaskRefusedError(
+                "the loop has given its optimizer a parameter that is not the model's; add that "
+                "group before the loop"
+            )
         return [[positions[id(parameter)] for parameter in group] for group in groups]
 
     def load_state_dict(self, state: list[list[int]]) -> None:
         """Restore what `state_dict` has returned."""
         parameters = list(self._module.parameters())
-        self._optimizer.param_groups[self._initial_count :] = [{"params": [parameters[position] for position in group]} for group in state]
+        self._optimizer.param_groups[self._initial_count :] = [
+            {"params": [parameters[position] for position in group]} for group in state
+        ]
 
 
 @cache

@@ -1,4 +1,6 @@
-"""Pickle a script's client state, but keep its large arrays and tensors in a file, because a pickle would copy them several times."""
+"""Pickle a script's client state, but keep its large arrays and tensors in a file, because a pickle
+would copy them several times.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +18,35 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
 _MIN_BYTES = 16 << 10
-"""Smaller arrays stay in the pickle. The states of the random number generators do, so many scripts need no file."""
+"""Smaller arrays stay in the pickle. The states of the random number generators do, so many scripts
+need no file."""
 
 
 def dump_state(state: object, files: ScriptFiles) -> bytes:
-    """Return a line with the name of the file that has the large arrays, or an empty line, and then the pickle."""
+    """Return a line with the name of the file that has the large arrays, or an empty line, and then
+    the pickle.
+    """
     pickler = _StatePickler(stream := io.BytesIO())
     pickler.dump(state)
-    return (files.write_state(pickler.arrays) if pickler.arrays else "").encode() + b"\n" + stream.getvalue()
+    return (
+        (files.write_state(pickler.arrays) if pickler.arrays else "").encode()
+        + b"\n"
+        + stream.getvalue()
+    )
 
 
 def load_state(saved: bytes, files: ScriptFiles) -> Any:
     """Return the state that `dump_state` has saved. Raises like `ScriptFiles.map_state`."""
     name = state_file(saved)
-    return _StateUnpickler(io.BytesIO(saved[len(name) + 1 :]), files.map_state(name) if name else {}).load()
+    return _StateUnpickler(
+        io.BytesIO(saved[len(name) + 1 :]), files.map_state(name) if name else {}
+    ).load()
 
 
 def state_file(saved: bytes) -> str:
-    """Return the name of the file that a result of `dump_state` refers to; an empty string if there is none."""
+    """Return the name of the file that a result of `dump_state` refers to; an empty string if there
+    is none.
+    """
     return saved[: saved.index(b"\n")].decode()
 
 
@@ -54,7 +67,10 @@ class _StatePickler(pickle.Pickler):
         """By the ID of a value, which stays valid because the value is kept too."""
 
     def reducer_override(self, value: Any) -> Any:
-        """Leave sparse tensors to ``torch.save``. PyTorch would keep each one that ``pickle`` loads until the next ``torch.load``."""
+        """Leave sparse tensors to ``torch.save``.
+
+        PyTorch would keep each one that ``pickle`` loads until the next ``torch.load``.
+        """
         torch = sys.modules.get("torch")
         if torch is None or not isinstance(value, torch.Tensor) or value.layout is torch.strided:
             return NotImplemented
@@ -67,7 +83,8 @@ class _StatePickler(pickle.Pickler):
                 return None
             device = None if isinstance(value, np.ndarray) else str(value.device)
             stored = _Stored(str(len(self.arrays)), value.dtype, tuple(value.shape), device)
-            self.arrays[stored.name] = data.view(f"u{min(value.itemsize, 8)}")  # so that it is aligned in the file
+            # So that it is aligned in the file.
+            self.arrays[stored.name] = data.view(f"u{min(value.itemsize, 8)}")
             self._seen[id(value)] = stored, value
         return self._seen[id(value)][0]
 
@@ -81,23 +98,41 @@ class _StateUnpickler(pickle.Unpickler):
     def persistent_load(self, stored: _Stored) -> Any:
         if stored.name not in self._loaded:
             data = self._arrays[stored.name].view(np.uint8)
-            value = (data if stored.device is None else sys.modules["torch"].from_numpy(data)).view(stored.dtype).reshape(stored.shape)
+            value = (
+                (data if stored.device is None else sys.modules["torch"].from_numpy(data))
+                .view(stored.dtype)
+                .reshape(stored.shape)
+            )
             self._loaded[stored.name] = value if stored.device is None else value.to(stored.device)
         return self._loaded[stored.name]
 
 
 def _load_tensor(saved: bytes) -> Any:
-    return sys.modules["torch"].load(io.BytesIO(saved), weights_only=False)  # the script's own state
+    # The script's own state.
+    return sys.modules["torch"].load(io.BytesIO(saved), weights_only=False)
 
 
 def _large_bytes(value: Any) -> NDArray[np.uint8] | None:
-    """Return the memory of a large, contiguous array or tensor, or None for a value that these bytes would not describe."""
-    if type(value) is np.ndarray and value.nbytes >= _MIN_BYTES and value.dtype.kind in "biufc" and value.flags.c_contiguous:
+    """Return the memory of a large, contiguous array or tensor, or None for a value that these
+    bytes would not describe.
+    """
+    if (
+        type(value) is np.ndarray
+        and value.nbytes >= _MIN_BYTES
+        and value.dtype.kind in "biufc"
+        and value.flags.c_contiguous
+    ):
         return value.reshape(-1).view(np.uint8)
     torch = sys.modules.get("torch")
     if torch is None or type(value) is not torch.Tensor or value.layout is not torch.strided:
         return None
-    if value.nbytes < _MIN_BYTES or not value.is_contiguous() or value.requires_grad or value.is_quantized or vars(value):
+    if (
+        value.nbytes < _MIN_BYTES
+        or not value.is_contiguous()
+        or value.requires_grad
+        or value.is_quantized
+        or vars(value)
+    ):
         return None
     data: NDArray[np.uint8] = value.cpu().reshape(-1).view(torch.uint8).numpy()
     return data

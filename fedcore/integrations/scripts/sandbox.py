@@ -1,8 +1,8 @@
 """Run a script a second time, for a baseline, without touching the files of its first run.
 
-The second run starts in a copy of the project, so relative paths and those built from ``__file__`` work as before. An absolute path cannot
-be redirected without privileges, so the kernel denies writes outside the copy. The script is ended inside its loop, so the code after the
-loop never runs.
+The second run starts in a copy of the project, so relative paths and those built from ``__file__``
+work as before. An absolute path cannot be redirected without privileges, so the kernel denies
+writes outside the copy. The script is ended inside its loop, so the code after the loop never runs.
 """
 
 from __future__ import annotations
@@ -25,13 +25,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 _SHARE_OF_DISK = 0.2
-"""Of the free space, the most that a copy may take. Several workers and the coordinator may share the disk."""
+"""Of the free space, the most that a copy may take. Several workers and the coordinator may share
+the disk."""
 
 
 def copy_project(project: Path, sandbox: Path, data: Path | None) -> Path:
     """Copy a project into the folder ``sandbox``, and return the copy.
 
-    The site's ``data``, environments, run directories and everything outside the project are linked instead, so ``../data`` can be read.
+    The site's ``data``, environments, run directories and everything outside the project are linked
+    instead, so ``../data`` can be read.
 
     Raises
     ------
@@ -39,28 +41,55 @@ def copy_project(project: Path, sandbox: Path, data: Path | None) -> Path:
         This system cannot confine a script, or the project is too large or cannot be copied.
     """
     if not landlock_version():
-        raise TaskSetupError("the baseline of a script needs Linux 5.13 or newer with Landlock, to protect the files of the federated run")
+        raise TaskSetupError(
+            "the baseline of a script needs Linux 5.13 or newer with Landlock, to protect the "
+            "files of the federated run"
+        )
     project, root = project.resolve(), sandbox / "copy"
     try:
         root.mkdir()
-        # Keeps the copy out of other copies, and its code out of the checksum that a site has approved.
+        # Keeps the copy out of other copies, and its code out of the checksum that a site has
+        # approved.
         (root / "CACHEDIR.TAG").write_text("Signature: 8a477f597d28d172789f06886806bc55\n", "ascii")
-        copied = {} if Project(project, ()).is_installed else dict(_list_copied(project, data and data.resolve()))
+        copied = (
+            {}
+            if Project(project, ()).is_installed
+            else dict(_list_copied(project, data and data.resolve()))
+        )
         if (size := sum(copied.values())) > _SHARE_OF_DISK * shutil.disk_usage(root).free:
             advice = "move the data out of it, and leave a symbolic link"
-            raise TaskSetupError(f"a baseline needs a copy of the project, whose {size / 1e9:.1f} GB are too much for the disk; {advice}")
+            raise TaskSetupError(
+                f"a baseline needs a copy of the project, whose {size / 1e9:.1f} GB are too much "
+                f"for the disk; {advice}"
+            )
         _copy(Path(project.anchor), root / "root", {project, *project.parents, *copied})
     except OSError as error:
-        raise TaskSetupError(f"cannot copy the project for a baseline: {error.strerror}", str(error)) from error
+        raise TaskSetupError(
+            f"cannot copy the project for a baseline: {error.strerror}", str(error)
+        ) from error
     return root / "root" / project.relative_to(project.anchor)
 
 
 def writable_folders(project: Path, sandbox: Path) -> list[str]:
-    """Return where a baseline may write: ``sandbox``, a new temporary folder, devices, and the caches that libraries lock or fill."""
-    caches = [os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), os.environ.get("HF_HOME")]  # noqa: PTH111 - never raises
-    shared = [Path(folder).resolve() for folder in ("/dev", "/proc", *caches) if folder and Path(folder).is_dir()]
-    # The temporary folder is not in the sandbox, whose path may be too long for the sockets of a DataLoader.
-    folders = [sandbox.resolve(), temporary_state_dir(), *(folder for folder in shared if not project.resolve().is_relative_to(folder))]
+    """Return where a baseline may write: ``sandbox``, a new temporary folder, devices, and the
+    caches that libraries lock or fill.
+    """
+    caches = [
+        os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"),  # noqa: PTH111 - never raises
+        os.environ.get("HF_HOME"),
+    ]
+    shared = [
+        Path(folder).resolve()
+        for folder in ("/dev", "/proc", *caches)
+        if folder and Path(folder).is_dir()
+    ]
+    # The temporary folder is not in the sandbox, whose path may be too long for the sockets of a
+    # DataLoader.
+    folders = [
+        sandbox.resolve(),
+        temporary_state_dir(),
+        *(folder for folder in shared if not project.resolve().is_relative_to(folder)),
+    ]
     return list(map(str, folders))
 
 
@@ -71,9 +100,18 @@ def confine(writable: Sequence[str]) -> None:
 
 
 def explain_denial(error: BaseException) -> str:
-    """Return advice to append to the description of a confined script's error, if it may come from the confinement."""
-    denied = isinstance(error, PermissionError) or any(text in str(error) for text in ("Permission denied", "cannot be opened"))
-    return "; a baseline can write only to its copy of the project, so use a relative path, or write after the loop" if denied else ""
+    """Return advice to append to the description of a confined script's error, if it may come from
+    the confinement.
+    """
+    denied = isinstance(error, PermissionError) or any(
+        text in str(error) for text in ("Permission denied", "cannot be opened")
+    )
+    return (
+        "; a baseline can write only to its copy of the project, so use a relative path, or write "
+        "after the loop"
+        if denied
+        else ""
+    )
 
 
 def _list_copied(folder: Path, data: Path | None) -> Iterator[tuple[Path, int]]:
@@ -96,7 +134,11 @@ def _copy(source: Path, target: Path, copied: set[Path]) -> None:
     elif source.is_dir():
         target.mkdir()
         # A folder above the project may not be listable.
-        for path in source.iterdir() if os.access(source, os.R_OK) else [one for one in copied if one.parent == source != one]:
+        for path in (
+            source.iterdir()
+            if os.access(source, os.R_OK)
+            else [one for one in copied if one.parent == source != one]
+        ):
             with suppress(FileNotFoundError):
                 _copy(path, target / path.name, copied)
     else:

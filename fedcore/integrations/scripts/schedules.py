@@ -1,7 +1,8 @@
 """Keep the state of learning rate schedulers, also when a run is continued with more epochs.
 
-A scheduler's state includes its length, and most schedulers derive each rate from the previous one. Restoring that state would leave a
-linear decay at 0, and let a cosine climb again. So a scheduler whose length has changed is stepped from its start to the saved position.
+A scheduler's state includes its length, and most schedulers derive each rate from the previous one.
+Restoring that state would leave a linear decay at 0, and let a cosine climb again. So a scheduler
+whose length has changed is stepped from its start to the saved position.
 """
 
 from __future__ import annotations
@@ -23,36 +24,51 @@ def has_length(value: object) -> bool:
 
 
 def scheduled_optimizers(objects: Sequence[Any]) -> list[Any]:
-    """Return the optimizer of each scheduler among the objects, or among the result of `with_schedules`."""
+    """Return the optimizer of each scheduler among the objects, or among the result of
+    `with_schedules`.
+    """
     schedulers = [one.scheduler if isinstance(one, _Schedule) else one for one in objects]
     return [_unwrap(one).optimizer for one in schedulers if _is_scheduler(one)]
 
 
 def rates_set_by_hand(objects: Sequence[Any]) -> list[float]:
-    """Return the learning rates of the optimizers among the objects, unless there is also a scheduler."""
-    groups = [] if scheduled_optimizers(objects) else [group for one in objects for group in getattr(one, "param_groups", ())]
+    """Return the learning rates of the optimizers among the objects, unless there is also a
+    scheduler.
+    """
+    groups = (
+        []
+        if scheduled_optimizers(objects)
+        else [group for one in objects for group in getattr(one, "param_groups", ())]
+    )
     return [float(group["lr"]) for group in groups if group.get("lr") is not None]
 
 
 def with_schedules(objects: Sequence[Any], epochs: float | None) -> list[Any]:
-    """Return the objects whose state is kept, with the schedulers wrapped for a script of ``epochs`` epochs.
+    """Return the objects whose state is kept, with the schedulers wrapped for a script of
+    ``epochs`` epochs.
 
     The schedulers come last, because they correct the rates that their optimizers restore.
     """
     optimizers = scheduled_optimizers(objects)
     schedulers = [_unwrap(one) for one in objects if has_length(one)]
-    schedules = [_Schedule(one, epochs, is_alone=optimizers.count(one.optimizer) == 1) for one in schedulers]
+    schedules = [
+        _Schedule(one, epochs, is_alone=optimizers.count(one.optimizer) == 1) for one in schedulers
+    ]
     return [*(one for one in objects if not has_length(one)), *schedules]
 
 
 class _Schedule:
-    """Saves a scheduler together with the plan that it follows. It must be created before the first epoch."""
+    """Saves a scheduler together with the plan that it follows.
+
+    It must be created before the first epoch.
+    """
 
     def __init__(self, scheduler: Any, epochs: float | None, *, is_alone: bool) -> None:
         self.scheduler, self._is_alone = scheduler, is_alone
         self._start = deepcopy(scheduler.state_dict())
         self._start_rates = [deepcopy(group["lr"]) for group in scheduler.optimizer.param_groups]
-        # The state of a LambdaLR does not show its length. Other objects in a state may have their address in their repr.
+        # The state of a LambdaLR does not show its length. Other objects in a state may have their
+        # address in their repr.
         self._plan = repr((None if epochs is None else float(epochs), _numbers(self._start)))
 
     def state_dict(self) -> tuple[str, Any]:
@@ -67,24 +83,32 @@ class _Schedule:
 
     def _replay(self, saved: Any) -> None:
         scheduler = self.scheduler
-        if not self._is_alone or not isinstance(scheduler, sys.modules["torch"].optim.lr_scheduler.LRScheduler):
+        if not self._is_alone or not isinstance(
+            scheduler, sys.modules["torch"].optim.lr_scheduler.LRScheduler
+        ):
             raise TaskRefusedError(
-                f"the learning rate schedule has a different length than in earlier rounds, and its {type(scheduler).__name__} cannot be "
-                "continued; that needs one PyTorch scheduler for each optimizer, such as a SequentialLR. Start a new run from the "
+                "the learning rate schedule has a different length than in earlier rounds, and "
+                f"its {type(scheduler).__name__} cannot be continued; that needs one PyTorch "
+                "scheduler for each optimizer, such as a SequentialLR. Start a new run from the "
                 "last model with spec.task.initialWeights"
             )
         for group, rate in zip(scheduler.optimizer.param_groups, self._start_rates, strict=True):
             group["lr"] = deepcopy(rate)
         scheduler.load_state_dict(deepcopy(self._start))
         with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "Detected call of")  # a step of the scheduler before one of the optimizer
+            # A step of the scheduler before one of the optimizer.
+            warnings.filterwarnings("ignore", "Detected call of")
             for _ in range(_position(saved) - _position(self._start)):
                 scheduler.step()
 
 
 def _is_scheduler(value: object) -> bool:
     inner = _unwrap(value)
-    return hasattr(getattr(inner, "optimizer", None), "param_groups") and hasattr(inner, "step") and not hasattr(inner, "param_groups")
+    return (
+        hasattr(getattr(inner, "optimizer", None), "param_groups")
+        and hasattr(inner, "step")
+        and not hasattr(inner, "param_groups")
+    )
 
 
 def _unwrap(value: Any) -> Any:
@@ -93,12 +117,19 @@ def _unwrap(value: Any) -> Any:
 
 
 def _position(state: Any) -> int:
-    """Return the number of steps in a scheduler's state. A ``ChainedScheduler`` does not count them itself."""
+    """Return the number of steps in a scheduler's state.
+
+    A ``ChainedScheduler`` does not count them itself.
+    """
     return int(state["last_epoch"]) if "last_epoch" in state else _position(state["_schedulers"][0])
 
 
 def _numbers(value: object) -> list[float]:
     """Return the numbers in nested dicts, lists and tuples."""
     if isinstance(value, dict | list | tuple):
-        return [number for item in (value.values() if isinstance(value, dict) else value) for number in _numbers(item)]
+        return [
+            number
+            for item in (value.values() if isinstance(value, dict) else value)
+            for number in _numbers(item)
+        ]
     return [value] if isinstance(value, int | float) else []

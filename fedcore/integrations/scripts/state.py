@@ -1,4 +1,7 @@
-"""Read and restore the objects that a script hands to its loop. PyTorch is used only if the script has imported it."""
+"""Read and restore the objects that a script hands to its loop.
+
+PyTorch is used only if the script has imported it.
+"""
 
 from __future__ import annotations
 
@@ -37,22 +40,33 @@ class ScriptModel:
 
     @property
     def has_trained_other(self) -> bool:
-        """Whether, since `load`, an optimizer has stepped parameters that the script has not passed to its loop."""
+        """Whether, since `load`, an optimizer has stepped parameters that the script has not passed
+        to its loop.
+        """
         return False
 
     def weights(self) -> Weights:
         """Return the arrays that are sent, with the model's own shapes and dtypes."""
-        arrays = self._model if isinstance(self._model, MutableMapping) else self._model.state_dict()
+        arrays = (
+            self._model if isinstance(self._model, MutableMapping) else self._model.state_dict()
+        )
         if wrong := [name for name, array in arrays.items() if not isinstance(array, np.ndarray)]:
-            raise TaskSetupError(f"the model's {wrong[0]!r} is not a numpy array; pass a torch.nn.Module itself, or a dict of numpy arrays")
+            raise TaskSetupError(
+                f"the model's {wrong[0]!r} is not a numpy array; pass a torch.nn.Module itself, "
+                "or a dict of numpy arrays"
+            )
         return dict(arrays)
 
     def load(self, weights: Weights) -> None:
         """Copy arrays with the names, shapes and dtypes of `weights` into the model."""
         own = self.weights()
-        shapes = {(name, array.shape) for name, array in own.items()} ^ {(name, array.shape) for name, array in weights.items()}
+        shapes = {(name, array.shape) for name, array in own.items()} ^ {
+            (name, array.shape) for name, array in weights.items()
+        }
         if shapes:
-            raise TaskSetupError(f"the script's model and the global model differ in the tensor {min(shapes)[0]!r}")
+            raise TaskSetupError(
+                f"the script's model and the global model differ in the tensor {min(shapes)[0]!r}"
+            )
         if isinstance(self._model, MutableMapping):
             for name, array in weights.items():
                 own[name][...] = array
@@ -60,7 +74,9 @@ class ScriptModel:
             self._model.load_state_dict(weights)
 
     def memory(self) -> Weights:
-        """Return the arrays that may be overwritten with the values for `load`, with the shapes and dtypes of `weights`."""
+        """Return the arrays that may be overwritten with the values for `load`, with the shapes and
+        dtypes of `weights`.
+        """
         return {}
 
     def drop_gradients(self) -> None:
@@ -82,7 +98,9 @@ class ScriptModel:
 
 
 def wrap_model(model: Any, share: Share | None, objects: Sequence[Any]) -> ScriptModel:
-    """Return the `ScriptModel` of what a script has passed as its model, or raise `TaskSetupError`."""
+    """Return the `ScriptModel` of what a script has passed as its model, or
+    raise `TaskSetupError`.
+    """
     if is_torch(model, "Module", "torch.nn"):
         from fedcore.integrations.scripts.torch_model import TorchModel
 
@@ -91,7 +109,9 @@ def wrap_model(model: Any, share: Share | None, objects: Sequence[Any]) -> Scrip
         raise TaskSetupError("share needs a PyTorch model; all arrays of other models are sent")
     if isinstance(model, MutableMapping) or hasattr(model, "load_state_dict"):
         return ScriptModel(model)
-    raise TaskSetupError(f"the model must be a torch.nn.Module or a dict of numpy arrays, not {type(model).__name__}")
+    raise TaskSetupError(
+        f"the model must be a torch.nn.Module or a dict of numpy arrays, not {type(model).__name__}"
+    )
 
 
 class _Part(NamedTuple):
@@ -111,7 +131,10 @@ class ClientState:
     def __init__(self, objects: Sequence[Any], files: ScriptFiles) -> None:
         self._files = files
         self._parts = [part for one in objects for part in _parts(one)]
-        self._parts += [_Part(random.getstate, random.setstate), _Part(np.random.get_state, np.random.set_state)]
+        self._parts += [
+            _Part(random.getstate, random.setstate),
+            _Part(np.random.get_state, np.random.set_state),
+        ]
         if (torch := sys.modules.get("torch")) is not None:
             self._parts.append(_Part(torch.get_rng_state, torch.set_rng_state))
             if torch.cuda.is_initialized():
@@ -125,7 +148,10 @@ class ClientState:
         """Restore what `save` has returned."""
         values = load_state(saved, self._files)
         if len(values) != len(self._parts):
-            raise TaskSetupError("the script passes different objects to its loop than in earlier rounds; undo that, or start a new run")
+            raise TaskSetupError(
+                "the script passes different objects to its loop than in earlier rounds; undo "
+                "that, or start a new run"
+            )
         for part, value in zip(self._parts, values, strict=True):
             part.set(value)
 
@@ -138,10 +164,15 @@ def _parts(one: Any) -> list[_Part]:
     if hasattr(one, "get_state") and hasattr(one, "set_state"):
         return [_Part(one.get_state, one.set_state)]
     if isinstance(one, np.random.Generator):
-        return [_Part(lambda: one.bit_generator.state, lambda state: setattr(one.bit_generator, "state", state))]
+        return [
+            _Part(
+                lambda: one.bit_generator.state,
+                lambda state: setattr(one.bit_generator, "state", state),
+            )
+        ]
     if isinstance(one, random.Random):
         return [_Part(one.getstate, one.setstate)]
     raise TaskSetupError(
-        f"cannot keep the state of a {type(one).__name__}; pass objects with state_dict and load_state_dict, random number generators, "
-        "and the DataLoader of the training data"
+        f"cannot keep the state of a {type(one).__name__}; pass objects with state_dict and "
+        "load_state_dict, random number generators, and the DataLoader of the training data"
     )

@@ -1,4 +1,6 @@
-"""The task of a worker whose job has ``task.script``: it starts the script's processes and commands their loop."""
+"""The task of a worker whose job has ``task.script``: it starts the script's processes and commands
+their loop.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,14 @@ import numpy as np
 
 from fedcore._util.text import count
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
-from fedcore.integrations.scripts.messages import JOB_VARIABLE, Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
+from fedcore.integrations.scripts.messages import (
+    JOB_VARIABLE,
+    Description,
+    ScriptCommand,
+    ScriptJob,
+    ScriptReply,
+    ScriptSnapshot,
+)
 from fedcore.integrations.scripts.pickling import state_file
 from fedcore.integrations.scripts.sandbox import copy_project, writable_folders
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError, TaskSetupError
@@ -41,11 +50,15 @@ _EXIT_SECONDS = 5
 _MAX_PROCESSES = 64
 _ROUNDING = 1e-9
 _PREVIOUS_FILES = "previous-files"
-"""Key of the client state: the files of the state that it was trained from. A restarted coordinator may go back to that one."""
+"""Key of the client state: the files of the state that it was trained from. A restarted coordinator
+may go back to that one."""
 
 
 def load_script(path: str, search_dir: Path | None) -> Callable[[Context], ScriptTask]:
-    """Return the entrypoint of a script. Takes and raises what `fedcore.tasks.project.find_script` does."""
+    """Return the entrypoint of a script.
+
+    Takes and raises what `fedcore.tasks.project.find_script` does.
+    """
     folder = find_script(path, search_dir)
     return lambda context: ScriptTask(folder, path, context)
 
@@ -61,13 +74,25 @@ class ScriptTask:
 
     def __init__(self, folder: Path, path: str, context: Context) -> None:
         self._folder, self._state, self._context = folder, context.state, context
-        argv = [path, *(_substitute(one, context) for one in shlex.split(context.parameters.get("args", "")))]
+        argv = [
+            path,
+            *(_substitute(one, context) for one in shlex.split(context.parameters.get("args", ""))),
+        ]
         seed = random.getrandbits(63)  # the worker has seeded this generator
         files = context.state_dir.absolute() / ".fedcore" / "script"
         files.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         files.mkdir(mode=0o700, exist_ok=True)
         self._files = ScriptFiles(files)
-        self._job = ScriptJob("", argv, seed, context.index, context.replicas, _processes(context), context.planned_epochs, str(files))
+        self._job = ScriptJob(
+            "",
+            argv,
+            seed,
+            context.index,
+            context.replicas,
+            _processes(context),
+            context.planned_epochs,
+            str(files),
+        )
         if (secret := current_secret()) is not None:
             self._job = replace(self._job, seed_secret=secret.read(), always_secret=secret.always)
         if context.is_baseline:
@@ -77,7 +102,8 @@ class ScriptTask:
         self._description = self._script.descriptions[0]
         self._keep([one.snapshot for one in self._script.descriptions])
         self._initial_files = self._state_files()
-        self._initial_weights = self._files.weights.open("rb")  # a mapping would stay in memory once it has been read
+        # A mapping would stay in memory once it has been read.
+        self._initial_weights = self._files.weights.open("rb")
         weakref.finalize(self, self._initial_weights.close)
         self.whole_epochs = self._description.whole_epochs
         """Whether the script cannot train a fraction of an epoch."""
@@ -103,7 +129,10 @@ class ScriptTask:
         return self._description.fingerprint
 
     def train(self, weights: Weights, work: Work) -> Trained:
-        """Run the loop for the epochs of ``work``. ``weights`` and the result have the shapes and dtypes of `initial_weights`."""
+        """Run the loop for the epochs of ``work``.
+
+        ``weights`` and the result have the shapes and dtypes of `initial_weights`.
+        """
         fractions, script = self._fractions(work.epochs), self._load(weights)
         self._files.keep_only({*self._initial_files, *self._state_files(), *self._previous_files()})
         for position, fraction in enumerate(fractions):
@@ -111,7 +140,9 @@ class ScriptTask:
             def report(done: float, start: int = position, part: float = fraction) -> None:
                 work.report((start + done * part) / sum(fractions))
 
-            script.ask(ScriptCommand.EPOCH, [fraction] * self._job.processes, report, work.superseded)
+            script.ask(
+                ScriptCommand.EPOCH, [fraction] * self._job.processes, report, work.superseded
+            )
             report(1)
             if work.superseded():
                 return Trained(weights, 1)
@@ -120,30 +151,51 @@ class ScriptTask:
         self._files.weights.unlink()
         first = snapshots[0]
         if any(one.digest != first.digest for one in snapshots):
-            raise TaskSetupError("the script's processes trained different models; wrap the model in DistributedDataParallel")
-        if first.has_trained_other and all(np.array_equal(array, weights.get(name, ())) for name, array in trained.items()):
+            raise TaskSetupError(
+                "the script's processes trained different models; wrap the model in "
+                "DistributedDataParallel"
+            )
+        if first.has_trained_other and all(
+            np.array_equal(array, weights.get(name, ())) for name, array in trained.items()
+        ):
             raise TaskRefusedError(
                 "the loop trains a different model from the one it passed to fedcore.epochs; "
-                "instead of assigning a new one to the variable, change the model in place, for example with load_state_dict"
+                "instead of assigning a new one to the variable, change the model in place, for "
+                "example with load_state_dict"
             )
         if first.samples is None:
-            raise TaskSetupError("the number of samples is unknown; pass the DataLoader to fedcore.epochs, or call fedcore.log(samples=N)")
+            raise TaskSetupError(
+                "the number of samples is unknown; pass the DataLoader to fedcore.epochs, or call "
+                "fedcore.log(samples=N)"
+            )
         self._keep(snapshots)
-        metrics = {name: fmean(one.metrics[name] for one in snapshots if name in one.metrics) for name in first.metrics}
+        metrics = {
+            name: fmean(one.metrics[name] for one in snapshots if name in one.metrics)
+            for name in first.metrics
+        }
         return Trained(trained, first.samples, metrics.pop("loss", None), metrics)
 
     def evaluate(self, weights: Weights) -> Evaluated:
-        """Return the first process's evaluation of weights with the shapes and dtypes of `initial_weights`."""
+        """Return the first process's evaluation of weights with the shapes and dtypes of
+        `initial_weights`.
+        """
         evaluated: Evaluated = self._load(weights).ask(ScriptCommand.EVALUATE)[0]
         if self._context.evaluate_only and evaluated.samples < (unused := self.samples() or 0):
-            problem = f"the script evaluated {count(evaluated.samples, 'sample')}, but loaded {unused} for training"
-            self._context.log(f"warning: {problem}; to evaluate all rows, see docs/guides/validation.md")
+            problem = (
+                f"the script evaluated {count(evaluated.samples, 'sample')}, but loaded {unused} "
+                "for training"
+            )
+            self._context.log(
+                f"warning: {problem}; to evaluate all rows, see docs/guides/validation.md"
+            )
         return evaluated
 
     def finish(self, weights: Weights) -> None:
-        """Load weights with the shapes and dtypes of `initial_weights`, and let the script run to its end.
+        """Load weights with the shapes and dtypes of `initial_weights`, and let the script run to
+        its end.
 
-        An evaluator skips the code after the loop, which could overwrite the files that training has saved.
+        An evaluator skips the code after the loop, which could overwrite the files that training
+        has saved.
         """
         if self._context.evaluate_only:
             return
@@ -153,7 +205,8 @@ class ScriptTask:
     def _load(self, weights: Weights) -> _Script:
         if len(states := self._states()) != self._job.processes:
             raise TaskSetupError(
-                f"the script has {count(self._job.processes, 'process', 'processes')}, but had {len(states)} in earlier rounds"
+                f"the script has {count(self._job.processes, 'process', 'processes')}, but had "
+                f"{len(states)} in earlier rounds"
             )
         self._script = self._script or _Script(self._folder, self._job)
         self._files.write_weights(weights)
@@ -162,12 +215,22 @@ class ScriptTask:
         return self._script
 
     def _keep(self, snapshots: Sequence[ScriptSnapshot]) -> None:
-        self._state[_PREVIOUS_FILES] = np.frombuffer(json.dumps(self._state_files()).encode(), np.uint8)
-        self._state.update({f"rank-{rank}": np.frombuffer(one.state, np.uint8) for rank, one in enumerate(snapshots)})
+        self._state[_PREVIOUS_FILES] = np.frombuffer(
+            json.dumps(self._state_files()).encode(), np.uint8
+        )
+        self._state.update(
+            {
+                f"rank-{rank}": np.frombuffer(one.state, np.uint8)
+                for rank, one in enumerate(snapshots)
+            }
+        )
 
     def _states(self) -> list[bytes]:
         """Return the client state of each process."""
-        return [self._state[f"rank-{rank}"].tobytes() for rank in range(len(self._state.keys() - {_PREVIOUS_FILES}))]
+        return [
+            self._state[f"rank-{rank}"].tobytes()
+            for rank in range(len(self._state.keys() - {_PREVIOUS_FILES}))
+        ]
 
     def _state_files(self) -> list[str]:
         return [state_file(state) for state in self._states()]
@@ -182,30 +245,53 @@ class ScriptTask:
             return [1.0] * whole
         if self.whole_epochs:
             raise TaskRefusedError(
-                f"spec.workload.epochs is {epochs:g}, but this script trains whole epochs; "
-                "use a whole number, and define a shorter epoch through a sampler, such as RandomSampler(data, num_samples=1000)"
+                f"spec.workload.epochs is {epochs:g}, but this script trains whole epochs; use a "
+                "whole number, and define a shorter epoch through a sampler, such as "
+                "RandomSampler(data, num_samples=1000)"
             )
         return [1.0] * whole + [epochs - whole]
 
 
 class _Script:
-    """The processes of a script, from the start of its loop. They end when this object is dropped."""
+    """The processes of a script, from the start of its loop.
+
+    They end when this object is dropped.
+    """
 
     def __init__(self, folder: Path, job: ScriptJob) -> None:
         self._name = job.argv[0]
         private = Path(tempfile.mkdtemp(prefix="fedcore-"))
         job = replace(job, socket=str(private / "script"))
-        torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={job.processes}"] if job.processes > 1 else []
-        defaults = {"OMP_NUM_THREADS": os.environ.get("FEDCORE_TORCH_THREADS", "1"), "PYTHONUNBUFFERED": "1"}
-        environment = {**defaults, **os.environ, JOB_VARIABLE: json.dumps(asdict(job)), "FEDCORE_WORKER_INDEX": str(job.index)}
+        torchrun = (
+            ["-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={job.processes}"]
+            if job.processes > 1
+            else []
+        )
+        defaults = {
+            "OMP_NUM_THREADS": os.environ.get("FEDCORE_TORCH_THREADS", "1"),
+            "PYTHONUNBUFFERED": "1",
+        }
+        environment = {
+            **defaults,
+            **os.environ,
+            JOB_VARIABLE: json.dumps(asdict(job)),
+            "FEDCORE_WORKER_INDEX": str(job.index),
+        }
         self._connections: list[Connection] = []
         try:
             with socket.socket(socket.AF_UNIX) as listener:
                 listener.bind(job.socket)
                 listener.listen(job.processes)
                 command = [sys.executable, *torchrun, "-m", "fedcore.integrations.scripts.main"]
-                # A session of its own keeps a signal for the worker from looking like a crash of the script.
-                self._process = subprocess.Popen(command, cwd=folder, env=environment, stdin=subprocess.PIPE, start_new_session=True)
+                # A session of its own keeps a signal for the worker from looking like a crash of
+                # the script.
+                self._process = subprocess.Popen(
+                    command,
+                    cwd=folder,
+                    env=environment,
+                    stdin=subprocess.PIPE,
+                    start_new_session=True,
+                )
                 self._close = weakref.finalize(self, _end, self._process, self._connections)
                 while len(self._connections) < job.processes:
                     if wait([listener], _POLL_SECONDS):
@@ -214,9 +300,15 @@ class _Script:
                         raise self._death()
         finally:
             shutil.rmtree(private)
-        ranks = dict(zip(self._connections, [self._receive(one)[1] for one in self._connections], strict=True))
+        ranks = dict(
+            zip(
+                self._connections, [self._receive(one)[1] for one in self._connections], strict=True
+            )
+        )
         self._connections.sort(key=ranks.__getitem__)
-        self.descriptions: list[Description] = self._collect("ended without a loop over fedcore.epochs or a call to fedcore.federate")
+        self.descriptions: list[Description] = self._collect(
+            "ended without a loop over fedcore.epochs or a call to fedcore.federate"
+        )
 
     def ask(
         self,
@@ -225,9 +317,14 @@ class _Script:
         report: Callable[[float], None] = lambda _done: None,
         superseded: Callable[[], bool] = lambda: False,
     ) -> list[Any]:
-        """Send a command with one argument for each process, if it has any, and return the replies by rank."""
+        """Send a command with one argument for each process, if it has any, and return the replies
+        by rank.
+        """
         self._send(command, arguments)
-        advice = "left its loop before the end of the job; remove the break, and use spec.evaluation.patience to stop early"
+        advice = (
+            "left its loop before the end of the job; remove the break, and use "
+            "spec.evaluation.patience to stop early"
+        )
         return self._collect(advice, report, superseded)
 
     def finish(self) -> None:
@@ -238,15 +335,21 @@ class _Script:
         self._close()
 
     def _send(self, command: ScriptCommand, arguments: Sequence[object] = ()) -> None:
-        for connection, argument in zip(self._connections, arguments or [None] * len(self._connections), strict=True):
+        for connection, argument in zip(
+            self._connections, arguments or [None] * len(self._connections), strict=True
+        ):
             with suppress(OSError):  # the reply says why
                 connection.send((command, argument))
 
     def _collect(
-        self, if_ended: str | None, report: Callable[[float], None] = lambda _done: None, superseded: Callable[[], bool] = lambda: False
+        self,
+        if_ended: str | None,
+        report: Callable[[float], None] = lambda _done: None,
+        superseded: Callable[[], bool] = lambda: False,
     ) -> list[Any]:
         replies: dict[Connection, Any] = {}
-        can_stop = len(self._connections) == 1  # several processes would stop at different batches, and wait for each other
+        # Several processes would stop at different batches, and wait for each other.
+        can_stop = len(self._connections) == 1
         while waiting := [one for one in self._connections if one not in replies]:
             ready = wait(waiting, _POLL_SECONDS)
             # A process that the script has forked may keep the connection open.
@@ -283,7 +386,11 @@ class _Script:
             self._process.wait(_EXIT_SECONDS)
         self._close()
         code = self._process.returncode
-        return TaskSetupError(f"{self._name} was killed by signal {-code}" if code < 0 else f"{self._name} exited with code {code}")
+        return TaskSetupError(
+            f"{self._name} was killed by signal {-code}"
+            if code < 0
+            else f"{self._name} exited with code {code}"
+        )
 
 
 def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) -> None:
@@ -301,7 +408,9 @@ def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) ->
 def _processes(context: Context) -> int:
     text = os.environ.get("FEDCORE_SCRIPT_PROCESSES") or context.parameters.get("processes", "1")
     if not text.isdecimal() or not 1 <= int(text) <= _MAX_PROCESSES:
-        raise InvalidParameterError("processes", text, f"1 to {_MAX_PROCESSES}, also in FEDCORE_SCRIPT_PROCESSES")
+        raise InvalidParameterError(
+            "processes", text, f"1 to {_MAX_PROCESSES}, also in FEDCORE_SCRIPT_PROCESSES"
+        )
     return int(text)
 
 
@@ -310,12 +419,20 @@ def _substitute(argument: str, context: Context) -> str:
         "{index}": context.index,
         "{replicas}": context.replicas,
         "{seed}": context.seed,
-        "{epochs}": None if context.planned_epochs is None else math.ceil(context.planned_epochs - _ROUNDING),
+        "{epochs}": None
+        if context.planned_epochs is None
+        else math.ceil(context.planned_epochs - _ROUNDING),
         "{data}": None if context.data_dir is None else context.data_dir.absolute(),
     }
     for name, value in values.items():
         if name in argument and value is None:
-            why = "set FEDCORE_DATA, or the dataset's path in the site's policy" if name == "{data}" else "the coordinator has not sent it"
-            raise TaskSetupError(f"task.script.args uses {name}, but this worker has no value for it: {why}")
+            why = (
+                "set FEDCORE_DATA, or the dataset's path in the site's policy"
+                if name == "{data}"
+                else "the coordinator has not sent it"
+            )
+            raise TaskSetupError(
+                f"task.script.args uses {name}, but this worker has no value for it: {why}"
+            )
         argument = argument.replace(name, str(value))
     return argument

@@ -24,41 +24,61 @@ if TYPE_CHECKING:
 
 
 class TorchModel(ScriptModel):
-    """Sends the tensors of a module that ``share`` selects. ``objects`` are the others that the script has passed to its loop."""
+    """Sends the tensors of a module that ``share`` selects.
+
+    ``objects`` are the others that the script has passed to its loop.
+    """
 
     def __init__(self, module: nn.Module, share: Share | None, objects: Sequence[Any]) -> None:
         module = self._module = _unwrap(module)
         if any(map(nn.parameter.is_lazy, module.parameters())):
-            raise TaskRefusedError("the model has lazy layers without weights; run it on one batch before the loop")
+            raise TaskRefusedError(
+                "the model has lazy layers without weights; run it on one batch before the loop"
+            )
         self._checks, self._names = LoopChecks(module, objects), set(named_tensors(module))
-        self._sharing = TensorSharing(module, default_share(module) if share is None else share, frozen_parts_train=True)
+        self._sharing = TensorSharing(
+            module, default_share(module) if share is None else share, frozen_parts_train=True
+        )
         self._frozen = FrozenTensors(module, self._sharing.frozen)
         self.fingerprint = self._frozen.fingerprint
         self.roles = _roles(module, self._sharing.sent, objects)
         self._gradients = PendingGradients(module)
-        self._groups = [AddedGroups(module, one) for one in objects if isinstance(one, torch.optim.Optimizer)]
+        self._groups = [
+            AddedGroups(module, one) for one in objects if isinstance(one, torch.optim.Optimizer)
+        ]
         if half := half_precision_parameters(module):
             warnings.warn(
-                f"{len(half)} trained parameters, such as {next(iter(half))}, are stored in half precision, which rounds small steps "
-                "away; keep them in float32 and use mixed precision",
+                (
+                    f"{len(half)} trained parameters, such as {next(iter(half))}, are stored in "
+                    "half precision, which rounds small steps away; keep them in float32 and use "
+                    "mixed precision"
+                ),
                 stacklevel=1,
             )
 
     @property
     def has_trained_other(self) -> bool:
-        """Whether, since `load`, an optimizer has stepped parameters that the script has not passed to its loop."""
+        """Whether, since `load`, an optimizer has stepped parameters that the script has not passed
+        to its loop.
+        """
         return self._checks.has_trained_other
 
     def weights(self) -> Weights:
-        """Return the tensors that are sent, with their shapes and dtypes; bfloat16 becomes float32. They may share the module's memory.
+        """Return the tensors that are sent, with their shapes and dtypes; bfloat16 becomes float32.
+
+        They may share the module's memory.
 
         Raises
         ------
         TaskRefusedError
-            A frozen tensor has changed, or tensors were added or removed, so these tensors no longer describe the model.
+            A frozen tensor has changed, or tensors were added or removed, so these tensors no
+            longer describe the model.
         """
         if changed := self._names ^ named_tensors(self._module).keys():
-            raise TaskRefusedError(f"the loop has added or removed tensors of the model: {list_names(changed)}; do that before the loop")
+            raise TaskRefusedError(
+                f"the loop has added or removed tensors of the model: {list_names(changed)}; do "
+                "that before the loop"
+            )
         self._frozen.check()
         return self._arrays(self._sharing.sent)
 
@@ -68,8 +88,14 @@ class TorchModel(ScriptModel):
         self._checks.has_trained_other = False
 
     def memory(self) -> Weights:
-        """Return those of `weights` that share the module's memory, with their shapes and dtypes."""
-        tensors = {name: tensor for name, tensor in named_tensors(self._module).items() if tensor.is_cpu and tensor.dtype != torch.bfloat16}
+        """Return those of `weights` that share the module's memory, with their shapes
+        and dtypes.
+        """
+        tensors = {
+            name: tensor
+            for name, tensor in named_tensors(self._module).items()
+            if tensor.is_cpu and tensor.dtype != torch.bfloat16
+        }
         return {name: to_array(tensors[name]) for name in self._sharing.sent if name in tensors}
 
     def drop_gradients(self) -> None:
@@ -88,7 +114,9 @@ class TorchModel(ScriptModel):
             yield
 
     def state_dict(self) -> object:
-        """Return the mode of each submodule, which parameters are trained, their pending gradients, and the personal tensors."""
+        """Return the mode of each submodule, which parameters are trained, their pending gradients,
+        and the personal tensors.
+        """
         return {
             "training": [part.training for part in self._module.modules()],
             "requires_grad": [parameter.requires_grad for parameter in self._module.parameters()],
@@ -101,7 +129,9 @@ class TorchModel(ScriptModel):
         """Restore what `state_dict` has returned."""
         for part, training in zip(self._module.modules(), state["training"], strict=True):
             part.training = training
-        for parameter, requires_grad in zip(self._module.parameters(), state["requires_grad"], strict=True):
+        for parameter, requires_grad in zip(
+            self._module.parameters(), state["requires_grad"], strict=True
+        ):
             parameter.requires_grad = requires_grad
         for groups, saved in zip(self._groups, state["groups"], strict=True):
             groups.load_state_dict(saved)
@@ -115,16 +145,27 @@ class TorchModel(ScriptModel):
 
 
 def _roles(module: nn.Module, sent: Sequence[str], objects: Sequence[Any]) -> dict[str, str]:
-    """Return the roles of the tensors that are sent. A frozen parameter that an optimizer holds counts as trained: it may be unfrozen."""
-    trained = {id(parameter) for one in objects for group in getattr(one, "param_groups", ()) for parameter in group["params"]}
-    if not any(parameter.requires_grad for parameter in module.parameters()):  # they are updated by hand
+    """Return the roles of the tensors that are sent.
+
+    A frozen parameter that an optimizer holds counts as trained: it may be unfrozen.
+    """
+    trained = {
+        id(parameter)
+        for one in objects
+        for group in getattr(one, "param_groups", ())
+        for parameter in group["params"]
+    }
+    # They are updated by hand.
+    if not any(parameter.requires_grad for parameter in module.parameters()):
         trained = {id(parameter) for parameter in module.parameters()}
     tensors = named_tensors(module)
     return tensor_roles({name: tensors[name] for name in sent if id(tensors[name]) not in trained})
 
 
 def _unwrap(module: nn.Module) -> nn.Module:
-    """Remove the wrappers for several devices and of ``torch.compile``, whose prefixes would change the names of the tensors."""
+    """Remove the wrappers for several devices and of ``torch.compile``, whose prefixes would change
+    the names of the tensors.
+    """
     if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
         return _unwrap(module.module)
     compiled = dict(module.named_children()).get("_orig_mod")

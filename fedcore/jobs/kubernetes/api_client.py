@@ -30,7 +30,9 @@ class _SocketConnection(HTTPConnection):
 
 
 class Http:
-    """Client of the API server, given the path of the socket and the name of the kubeconfig context for error messages."""
+    """Client of the API server, given the path of the socket and the name of the kubeconfig context
+    for error messages.
+    """
 
     def __init__(self, path: Path, context: str) -> None:
         self._path = path
@@ -69,7 +71,9 @@ class Http:
         finally:
             connection.close()
 
-    def _ask(self, path: str, query: Mapping[str, str], seconds: float | None) -> tuple[HTTPConnection, HTTPResponse]:
+    def _ask(
+        self, path: str, query: Mapping[str, str], seconds: float | None
+    ) -> tuple[HTTPConnection, HTTPResponse]:
         connection = _SocketConnection(self._path, seconds)
         try:
             connection.request("GET", f"{path}?{urlencode(query)}" if query else path)
@@ -86,12 +90,21 @@ class Http:
     def _error(self, code: int, body: bytes) -> ApiError:
         try:
             status = json.loads(body)
-            message, kind = str(status["message"]), str((status.get("details") or {}).get("kind", ""))
+            message, kind = (
+                str(status["message"]),
+                str((status.get("details") or {}).get("kind", "")),
+            )
         except (ValueError, KeyError, TypeError, AttributeError):
             # An error from kubectl's proxy, such as a failed login, or from an intermediate proxy.
             message, kind = body.decode(errors="replace").strip().partition("\n")[0], ""
         if code == 401:
-            return ApiError(f"the cluster of context {self.context} rejected your login: {message}; log in again", code=code)
+            return ApiError(
+                (
+                    f"the cluster of context {self.context} rejected your login: {message}; log "
+                    "in again"
+                ),
+                code=code,
+            )
         if code == 403:
             return ApiError(f"access denied: {message}", code=code, kind=kind)
         if code == 500 and not kind:

@@ -1,4 +1,6 @@
-"""Errors of the ``kubectl fedjob`` commands, with their exit codes: `ApiError` is a `CommandError`."""
+"""Errors of the ``kubectl fedjob`` commands, with their exit codes: `ApiError` is
+a `CommandError`.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +24,11 @@ class CommandError(Exception):
 class ApiError(CommandError):
     """The API server returned the HTTP status ``code``, or could not be reached (0)."""
 
-    def __init__(self, message: str, *, code: int, kind: str = "", exit_code: int = UNREACHABLE) -> None:
+    def __init__(
+        self, message: str, *, code: int, kind: str = "", exit_code: int = UNREACHABLE
+    ) -> None:
         super().__init__(message, exit_code)
         self.code = code
         self.kind = kind
-        """Resource that was not found, for example "federatedjobs". Empty if the API server does not know the resource at all."""
+        """Resource that was not found, for example "federatedjobs". Empty if the API server does
+        not know the resource at all."""

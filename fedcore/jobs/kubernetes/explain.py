@@ -1,6 +1,8 @@
-"""``kubectl fedjob why``: explain the state of a job and what to do about it, from its conditions, events, pods and exit codes.
+"""``kubectl fedjob why``: explain the state of a job and what to do about it, from its conditions,
+events, pods and exit codes.
 
-`explain` is a pure function of a snapshot and the time. The text for each reason is in `fedcore.reporting.views.explanations`.
+`explain` is a pure function of a snapshot and the time. The text for each reason is in
+`fedcore.reporting.views.explanations`.
 """
 
 from __future__ import annotations
@@ -40,13 +42,17 @@ _MESSAGE_CHARS = 300
 _FORBIDDEN = "JobForbidden"
 _PROBES = "Unhealthy"
 _REPEATED = "Error: "
-"""Start of the kubelet's second event about an image that cannot be pulled. The first one has the reason."""
+"""Start of the kubelet's second event about an image that cannot be pulled. The first one has the
+reason."""
 _UNKNOWN = Explanation("")
 _ENDED_WAITING = {EndReason.STARTUP_DEADLINE_EXCEEDED, EndReason.QUORUM_LOST}
 
 
 def named(names: list[str]) -> str:
-    """Join names with commas and *and*. If there are many, return the first ones and the number of the others."""
+    """Join names with commas and *and*.
+
+    If there are many, return the first ones and the number of the others.
+    """
     if len(names) > _NAMED + 1:
         return first_names(names, _NAMED)
     return names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"
@@ -64,7 +70,8 @@ def waits(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
         pod = snapshot.current.get(index)
         if pod is None or (index is None and _condition_explains(snapshot)):
             continue
-        if snapshot.queue is not None and pod.waits_for == "Unschedulable":  # the condition quotes the scheduler
+        # The condition quotes the scheduler.
+        if snapshot.queue is not None and pod.waits_for == "Unschedulable":
             continue
         if pod.waits_for:
             found.setdefault(pod.waits_for, []).append((process, pod.message))
@@ -77,31 +84,54 @@ def waits(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
         one = len(ones) == 1
         what = f": {explanation.say} ({reason})" if explanation.say else f": {reason}"
         yield (
-            f"{named([process for process, _ in ones])} {'is waiting' if one else 'are waiting'}{what}{_quoted(ones[0][1])}",
+            (
+                f"{named([process for process, _ in ones])} "
+                f"{'is waiting' if one else 'are waiting'}{what}{_quoted(ones[0][1])}"
+            ),
             explanation.do,
         )
     yield from _missing(snapshot, now)
 
 
 def _warnings(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
-    """Quote the last warning of each kind about pods. Warnings outlive the pods, and show what they were waiting for."""
-    warnings = [one for one in snapshot.events if one.type == "Warning" and one.about.startswith("Pod/") and one.reason != _PROBES]
+    """Quote the last warning of each kind about pods.
+
+    Warnings outlive the pods, and show what they were waiting for.
+    """
+    warnings = [
+        one
+        for one in snapshot.events
+        if one.type == "Warning" and one.about.startswith("Pod/") and one.reason != _PROBES
+    ]
     newest = {one.reason: one for one in warnings if not one.message.startswith(_REPEATED)}
     for one in list(newest.values())[-_NAMED:]:
-        yield (f"Last warning about {one.about.removeprefix('Pod/')} ({one.reason}){_quoted(one.message)}",)
+        yield (
+            (
+                f"Last warning about {one.about.removeprefix('Pod/')} "
+                f"({one.reason}){_quoted(one.message)}"
+            ),
+        )
 
 
 def _condition_explains(snapshot: Snapshot) -> bool:
     """Return whether the coordinator's condition already explains what its pod waits for."""
     ready = snapshot.condition("CoordinatorReady")
-    return ready is not None and ready.reason in {"Unschedulable", "ImagePullFailed", "PodCreateFailed"}
+    return ready is not None and ready.reason in {
+        "Unschedulable",
+        "ImagePullFailed",
+        "PodCreateFailed",
+    }
 
 
 def _missing(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
     """Explain why pods do not exist: their restart is delayed, or the API server rejects them."""
     coordinator = snapshot.status.coordinator
     later: list[tuple[int | None, datetime | None]] = [(None, coordinator.not_before)]
-    later += [(index, one.not_before) for index, one in snapshot.entries.items() if index < snapshot.replicas and not one.gave_up]
+    later += [
+        (index, one.not_before)
+        for index, one in snapshot.entries.items()
+        if index < snapshot.replicas and not one.gave_up
+    ]
     soon: list[str] = []
     for index, at in later:
         if snapshot.current.get(index) is None and at is not None and at > now:
@@ -112,17 +142,27 @@ def _missing(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
     quorum = snapshot.condition("QuorumMet")
     _, _, refused = ("", "", "") if quorum is None else quorum.message.partition(REFUSED)
     if refused and not _condition_explains(snapshot):
-        yield f"The API server rejects pods{_quoted(refused.removesuffix(')'))}", CONDITIONS["PodCreateFailed"].do
+        yield (
+            f"The API server rejects pods{_quoted(refused.removesuffix(')'))}",
+            CONDITIONS["PodCreateFailed"].do,
+        )
 
 
 def attempts(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
     """Summarize restarts and how the last attempts ended."""
     coordinator, workers = snapshot.status.coordinator, snapshot.status.workers
-    lost = [one for one in snapshot.status.worker_indexes if one.gave_up and one.index < snapshot.replicas]
+    lost = [
+        one
+        for one in snapshot.status.worker_indexes
+        if one.gave_up and one.index < snapshot.replicas
+    ]
     if lost:
         names = named([f"worker-{one.index}" for one in lost])
         yield (
-            f"{names} {'is' if len(lost) == 1 else 'are'} not restarted again (workers.maxRestartsPerWorker: {snapshot.worker_restarts})",
+            (
+                f"{names} {'is' if len(lost) == 1 else 'are'} not restarted again "
+                f"(workers.maxRestartsPerWorker: {snapshot.worker_restarts})"
+            ),
         )
     disruptions, max_restarts, max_worker_restarts = (
         workers.disruptions + coordinator.disruptions,
@@ -130,8 +170,17 @@ def attempts(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
         snapshot.worker_restarts,
     )
     counts = [
-        (workers.restarts, f"workers were restarted {_times(workers.restarts)} (limit: {max_worker_restarts} each)"),
-        (coordinator.restarts, f"the coordinator was restarted {_times(coordinator.restarts)} (limit: {max_restarts})"),
+        (
+            workers.restarts,
+            (
+                f"workers were restarted {_times(workers.restarts)} (limit: {max_worker_restarts} "
+                "each)"
+            ),
+        ),
+        (
+            coordinator.restarts,
+            f"the coordinator was restarted {_times(coordinator.restarts)} (limit: {max_restarts})",
+        ),
         (disruptions, f"pods were disrupted {_times(disruptions)} (no limit)"),
     ]
     if any(number for number, _ in counts):
@@ -140,17 +189,27 @@ def attempts(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
     yield from _exits(snapshot, now)
     from_start = [one for one in snapshot.events if one.reason == "RestartedFromRoundOne"]
     if from_start and snapshot.end is None:
-        todo = "do not set coordinator.checkpoint.ephemeral in your next job, so that a restarted coordinator can continue"
+        todo = (
+            "do not set coordinator.checkpoint.ephemeral in your next job, so that a restarted "
+            "coordinator can continue"
+        )
         yield "The coordinator started again at round 1, because it has no volume", todo
 
 
 def _exits(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
-    """Explain how the last attempts ended, grouped by cause. A completed job needs no such explanation."""
+    """Explain how the last attempts ended, grouped by cause.
+
+    A completed job needs no such explanation.
+    """
     if snapshot.end is not None and snapshot.end.type == "Complete":
         return
     alike: dict[tuple[str, int | None], list[tuple[str, LastExit]]] = {}
     ends = [("the coordinator", snapshot.status.coordinator.last_exit)]
-    ends += [(f"worker-{one.index}", one.last_exit) for one in snapshot.status.worker_indexes if one.index < snapshot.replicas]
+    ends += [
+        (f"worker-{one.index}", one.last_exit)
+        for one in snapshot.status.worker_indexes
+        if one.index < snapshot.replicas
+    ]
     for process, last in ends:
         if last is not None:
             alike.setdefault((last.reason, last.exit_code), []).append((process, last))
@@ -158,8 +217,20 @@ def _exits(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         explanation = EXITS.get(reason, _UNKNOWN)
         newest = max((last for _, last in ones), key=lambda last: last.time)
         how = explanation.say or "ended"
-        how = how if len(ones) == 1 else how.replace("was ", "were ", 1) if how.startswith("was ") else how
-        codes = "" if code is None else f", exit code {code}: {EXIT_CODES[code]}" if code in EXIT_CODES else f", exit code {code}"
+        how = (
+            how
+            if len(ones) == 1
+            else how.replace("was ", "were ", 1)
+            if how.startswith("was ")
+            else how
+        )
+        codes = (
+            ""
+            if code is None
+            else f", exit code {code}: {EXIT_CODES[code]}"
+            if code in EXIT_CODES
+            else f", exit code {code}"
+        )
         processes = named([process for process, _ in ones]).replace("the c", "The c")
         when = span(max((now - newest.time).total_seconds(), 0))
         cause = "" if reason == "Deleted" else _quoted(newest.message)  # its log does not say why
@@ -184,17 +255,25 @@ def _times(number: int) -> str:
 
 _LOOKED_AT_SECONDS = 30
 _SILENT_SECONDS = 2 * HEARTBEAT_SECONDS
-"""After this time, a coordinator or an operator counts as silent. It allows for a change of the operator's leader."""
+"""After this time, a coordinator or an operator counts as silent. It allows for a change of the
+operator's leader."""
 _CHECK_OPERATOR = (
-    "check whether the operator is running: "
-    "`kubectl get pods -A -l app.kubernetes.io/component=operator`; it may be limited to other namespaces"
+    "check whether the operator is running: `kubectl get pods -A -l "
+    "app.kubernetes.io/component=operator`; it may be limited to other namespaces"
 )
 
 
 def explain(snapshot: Snapshot, now: datetime) -> str:
-    """Return a paragraph about the state of the job, and one about what to do, if there is anything to do."""
+    """Return a paragraph about the state of the job, and one about what to do, if there is anything
+    to do.
+    """
     text = Sentences()
-    state = (_operator(snapshot, now), _standing(snapshot, now), _client_state(snapshot), _awaited(snapshot))
+    state = (
+        _operator(snapshot, now),
+        _standing(snapshot, now),
+        _client_state(snapshot),
+        _awaited(snapshot),
+    )
     for part in (*state, waits(snapshot, now), attempts(snapshot, now), _deadlines(snapshot, now)):
         for sentence, *todo in part:
             text.add(sentence, *todo)
@@ -215,17 +294,23 @@ def _again(snapshot: Snapshot) -> str:
         return f"start over with another prefix: `{moved.command(name, namespace, '--replace')}`"
     if not (snapshot.claim or snapshot.url):
         return (
-            "delete the job and apply it again" if origin is None else f"start over with `{origin.command(name, namespace, '--replace')}`"
+            "delete the job and apply it again"
+            if origin is None
+            else f"start over with `{origin.command(name, namespace, '--replace')}`"
         )
     if origin is None:
         return f"continue the job with {resume}"
     return (
-        f"ship your changes and continue the job with `{origin.command(name, namespace, '--continue')}`; {resume} would run the old files"
+        "ship your changes and continue the job with "
+        f"`{origin.command(name, namespace, '--continue')}`; {resume} would run the old files"
     )
 
 
 def _is_prefix_in_use(snapshot: Snapshot) -> bool:
-    """Return whether the coordinator has refused the job's location in the bucket. The job cannot change it, so resuming fails again."""
+    """Return whether the coordinator has refused the job's location in the bucket.
+
+    The job cannot change it, so resuming fails again.
+    """
     last = snapshot.status.coordinator.last_exit
     return last is not None and last.reason == PREFIX_IN_USE
 
@@ -235,10 +320,16 @@ def _operator(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     if snapshot.deleting:
         return
     if silence := _operator_silence(snapshot, now):
-        sentence = f"No operator has updated the status for {span(silence)}, so it may be out of date, and no pods are created or replaced"
+        sentence = (
+            f"No operator has updated the status for {span(silence)}, so it may be out of date, "
+            "and no pods are created or replaced"
+        )
         yield sentence, _CHECK_OPERATOR
     elif 0 < snapshot.status.observed_generation < snapshot.generation:
-        yield "The operator has not processed the latest change to the job yet", f"if this persists, {_CHECK_OPERATOR}"
+        yield (
+            "The operator has not processed the latest change to the job yet",
+            f"if this persists, {_CHECK_OPERATOR}",
+        )
 
 
 def _operator_silence(snapshot: Snapshot, now: datetime) -> float:
@@ -259,13 +350,24 @@ def _standing(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     elif accepted is None:
         since = (now - snapshot.created).total_seconds()
         todo = _CHECK_OPERATOR if since > _LOOKED_AT_SECONDS else ""
-        yield f"{job} was applied {span(since)} ago, and the operator has not processed it yet", todo
+        yield (
+            f"{job} was applied {span(since)} ago, and the operator has not processed it yet",
+            todo,
+        )
     elif accepted.status != "True" and status.start_time is None:
         explanation = CONDITIONS.get(accepted.reason, _UNKNOWN)
-        yield reasoned(f"{job} is not accepted", explanation, accepted.reason, accepted.message), explanation.do
+        yield (
+            reasoned(f"{job} is not accepted", explanation, accepted.reason, accepted.message),
+            explanation.do,
+        )
     elif status.ending is not None:
         explanation = ENDS.get(status.ending.reason, _UNKNOWN)
-        yield reasoned(f"{job} is being stopped", explanation, status.ending.reason, status.ending.message), explanation.do
+        yield (
+            reasoned(
+                f"{job} is being stopped", explanation, status.ending.reason, status.ending.message
+            ),
+            explanation.do,
+        )
     elif snapshot.suspend or (suspended is not None and suspended.status == "True"):
         explanation = CONDITIONS["Suspended"]
         yield f"{job}: {explanation.say}{_reached(snapshot)}", explanation.do
@@ -281,25 +383,50 @@ def _queue(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     queue, explanation = snapshot.queue, CONDITIONS["Queued"]
     assert queue is not None
     waited = max((now - queue.last_transition_time).total_seconds(), 0)
-    yield reasoned(f"Job {snapshot.name} has been queued for {span(waited)}", explanation, queue.reason, queue.message), explanation.do
+    yield (
+        reasoned(
+            f"Job {snapshot.name} has been queued for {span(waited)}",
+            explanation,
+            queue.reason,
+            queue.message,
+        ),
+        explanation.do,
+    )
     pods = snapshot.current.values()
-    if waited > _SILENT_SECONDS and pods and not any(pod.scheduled or pod.waits_for for pod in pods):
-        yield "No scheduler has looked at its pods", f"check whether the scheduler {snapshot.status.gang_scheduler} is running"
+    if (
+        waited > _SILENT_SECONDS
+        and pods
+        and not any(pod.scheduled or pod.waits_for for pod in pods)
+    ):
+        yield (
+            "No scheduler has looked at its pods",
+            f"check whether the scheduler {snapshot.status.gang_scheduler} is running",
+        )
 
 
 def _held(snapshot: Snapshot) -> Iterable[tuple[str, ...]]:
-    """Say if some workers occupy nodes in vain, because those that are missing for a quorum do not fit."""
+    """Say if some workers occupy nodes in vain, because those that are missing for a quorum do not
+    fit.
+    """
     trainers = snapshot.replicas - snapshot.evaluators
     pods = [pod for index, pod in snapshot.current.items() if index is not None and not pod.over]
     holding = sum(pod.scheduled for pod in pods)
-    without_room = sum(pod.waits_for == "Unschedulable" and (pod.index or 0) < trainers for pod in pods)
+    without_room = sum(
+        pod.waits_for == "Unschedulable" and (pod.index or 0) < trainers for pod in pods
+    )
     if not holding or trainers - without_room >= snapshot.required:
         return
     verb = "start" if snapshot.status.quorum_first_met_time is None else "continue"
     todo = "to free these resources for other jobs, set spec.suspend: true"
     if snapshot.status.gang_scheduler is None:
         todo += "; with the chart's jobs.gangScheduler, jobs wait without holding any"
-    yield f"It holds the resources of {count(holding, 'worker')} and cannot {verb}, because there is no room for a quorum", todo
+    yield (
+        (
+            f"It holds the resources of {count(holding, 'worker')} and cannot {verb}, because "
+            "there is no room for a quorum"
+        ),
+        todo,
+    )
 
 
 def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
@@ -308,25 +435,55 @@ def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     ended = status.completion_time or end.last_transition_time
     ago = f"{span((now - ended).total_seconds())} ago"
     if end.type == "Complete":
-        began = status.start_time if status.continuation is None else None  # a continuation resets it
+        # A continuation resets it.
+        began = status.start_time if status.continuation is None else None
         took = "" if began is None else f" in {span((ended - began).total_seconds())}"
         yield (f"Job {snapshot.name} completed {ago}: {end.message}{took}",)
-        kept = f"in {snapshot.url}" if snapshot.url else snapshot.claim and f"on the claim {snapshot.claim}"
+        kept = (
+            f"in {snapshot.url}"
+            if snapshot.url
+            else snapshot.claim and f"on the claim {snapshot.claim}"
+        )
         if kept:
-            yield (f"Its model is {kept}; copy it with `kubectl fedjob report {snapshot.name} -n {snapshot.namespace} --model`",)
+            yield (
+                (
+                    f"Its model is {kept}; copy it with `kubectl fedjob report {snapshot.name} -n "
+                    f"{snapshot.namespace} --model`"
+                ),
+            )
         yield from _delivery(snapshot, now)
         resume = f"`kubectl fedjob resume {snapshot.name} -n {snapshot.namespace}"
-        further = {reason: f"change evaluation.{fields[0]}, and run {resume}`" for reason, fields in EARLY_STOPS.items()}
+        further = {
+            reason: f"change evaluation.{fields[0]}, and run {resume}`"
+            for reason, fields in EARLY_STOPS.items()
+        }
         further[EndReason.COMPLETED] = f"increase its rounds: {resume} --rounds N`"
         if kept and not snapshot.private:
-            yield from ((f"To train further, {how}",) for reason, how in further.items() if reason == end.reason)
+            yield from (
+                (f"To train further, {how}",)
+                for reason, how in further.items()
+                if reason == end.reason
+            )
     else:
-        explanation = _UNKNOWN if _is_prefix_in_use(snapshot) else ENDS.get(end.reason, _UNKNOWN)  # `_exits` explains that
-        yield reasoned(f"Job {snapshot.name} failed {ago}{_reached(snapshot)}", explanation, end.reason, end.message), explanation.do
+        # `_exits` explains that
+        explanation = _UNKNOWN if _is_prefix_in_use(snapshot) else ENDS.get(end.reason, _UNKNOWN)
+        yield (
+            reasoned(
+                f"Job {snapshot.name} failed {ago}{_reached(snapshot)}",
+                explanation,
+                end.reason,
+                end.message,
+            ),
+            explanation.do,
+        )
     accepted = snapshot.condition("Accepted")
     if accepted is not None and accepted.reason == "Finished":
         yield (f"It has been changed since: {accepted.message}",)
-    elif accepted is not None and accepted.status != "True" and accepted.observed_generation > end.observed_generation:
+    elif (
+        accepted is not None
+        and accepted.status != "True"
+        and accepted.observed_generation > end.observed_generation
+    ):
         yield (f"It does not continue ({accepted.reason}): {accepted.message}",)
 
 
@@ -340,39 +497,66 @@ def _delivery(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         yield (f"It cannot be delivered: {delivery.obstacle}",)
         return
     if delivery.serving:
-        yield (f"It is being delivered to {named(list(delivery.serving))} by {snapshot.status.coordinator.pod_name}",)
+        yield (
+            (
+                f"It is being delivered to {named(list(delivery.serving))} by "
+                f"{snapshot.status.coordinator.pod_name}"
+            ),
+        )
     else:
         left = ((delivery.not_before or now) - now).total_seconds()
         delay = f", in {span(left)} at the earliest" if left > 0 else ""
-        yield (f"A site gets it when it returns{delay}, unless the site is suspended or the job is deleted",)
+        yield (
+            (
+                f"A site gets it when it returns{delay}, unless the site is suspended or the job "
+                "is deleted"
+            ),
+        )
     if delivery.last_failure:
         yield (f"The last attempt failed{_quoted(delivery.last_failure)}",)
 
 
 def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     """Describe a job that is accepted and has not ended."""
-    status, quorum, accepted = snapshot.status, snapshot.condition("QuorumMet"), snapshot.condition("Accepted")
-    coordinator, progress = snapshot.condition("CoordinatorReady"), status.progress
-    phase = {"Running": "is running", "Degraded": "is running without a quorum", "Starting": "is starting"}.get(
-        status.phase, "has not started"
+    status, quorum, accepted = (
+        snapshot.status,
+        snapshot.condition("QuorumMet"),
+        snapshot.condition("Accepted"),
     )
+    coordinator, progress = snapshot.condition("CoordinatorReady"), status.progress
+    phase = {
+        "Running": "is running",
+        "Degraded": "is running without a quorum",
+        "Starting": "is starting",
+    }.get(status.phase, "has not started")
     present = (
-        f"{max(status.workers.ready, status.quorum.present)} of {count(snapshot.replicas, 'worker is', 'workers are')} ready, "
+        f"{max(status.workers.ready, status.quorum.present)} of "
+        f"{count(snapshot.replicas, 'worker is', 'workers are')} ready, "
         f"{count(snapshot.required, 'is', 'are')} required"
     )
     if snapshot.evaluators:
         trainers = snapshot.replicas - snapshot.evaluators
         present = (
-            f"{status.quorum.present} of the {count(trainers, 'worker that trains is', 'workers that train are')} ready, "
+            f"{status.quorum.present} of the "
+            f"{count(trainers, 'worker that trains is', 'workers that train are')} ready, "
             f"{count(snapshot.required, 'is', 'are')} required"
         )
     yield (f"Job {snapshot.name} {phase}: {present}",)
     if accepted is not None and accepted.reason == _FORBIDDEN:
-        sentence = f"The operator's settings forbid it ({accepted.reason}), so its pods keep running, but it gets no new ones"
-        todo = "ask whoever installed the operator to undo a change to the chart's values; if you have changed the job, undo that"
+        sentence = (
+            f"The operator's settings forbid it ({accepted.reason}), so its pods keep running, "
+            "but it gets no new ones"
+        )
+        todo = (
+            "ask whoever installed the operator to undo a change to the chart's values; if you "
+            "have changed the job, undo that"
+        )
         yield f"{sentence}: {accepted.message}", todo
     elif accepted is not None and accepted.status != "True":
-        sentence = f"Its latest change is not accepted ({accepted.reason}), so it continues with the previous settings: {accepted.message}"
+        sentence = (
+            f"Its latest change is not accepted ({accepted.reason}), so it continues with the "
+            f"previous settings: {accepted.message}"
+        )
         yield sentence, "undo or correct the change, and apply the job again"
     if coordinator is not None and coordinator.status != "True":
         explanation = CONDITIONS.get(coordinator.reason, _UNKNOWN)
@@ -382,7 +566,11 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
             yield reasoned("", explanation, coordinator.reason, coordinator.message), explanation.do
     if progress is not None and progress.round:
         metric = f", {progress.metric_display}" if progress.metric_display else ""
-        metric += "" if progress.best is None else f" (best: {progress.best.value} in round {progress.best.round})"
+        metric += (
+            ""
+            if progress.best is None
+            else f" (best: {progress.best.value} in round {progress.best.round})"
+        )
         updates = f"{count(progress.accepted, 'update')} ({snapshot.required} required)"
         yield (f"Round {progress.round} of {snapshot.rounds} has {updates}{metric}",)
         age = (now - (progress.observed_time or now)).total_seconds()
@@ -390,7 +578,11 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
             yield (f"The coordinator reported this {span(age)} ago and has been silent since",)
         if progress.late:
             yield (f"{count(progress.late, 'update')} arrived late",)
-    is_explained = quorum is not None and quorum.reason == "BelowQuorum" and (snapshot.pods or REFUSED in quorum.message)
+    is_explained = (
+        quorum is not None
+        and quorum.reason == "BelowQuorum"
+        and (snapshot.pods or REFUSED in quorum.message)
+    )
     is_explained = is_explained or (coordinator is not None and coordinator.reason == _FORBIDDEN)
     if quorum is not None and quorum.status != "True" and not is_explained:
         explanation = CONDITIONS.get(quorum.reason, _UNKNOWN)
@@ -401,18 +593,42 @@ def _client_state(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
     """Say if client state was lost, or if the job would have to continue without it."""
     result = snapshot.status.result
     yield (snapshot.state_loss,)
-    if result is not None and result.workers_with_state and not snapshot.keeps_state and (snapshot.claim or snapshot.url):
-        yield ("Its workers kept their client state in their pods, so continuing the job would reset that state and change the result",)
+    if (
+        result is not None
+        and result.workers_with_state
+        and not snapshot.keeps_state
+        and (snapshot.claim or snapshot.url)
+    ):
+        yield (
+            (
+                "Its workers kept their client state in their pods, so continuing the job would "
+                "reset that state and change the result"
+            ),
+        )
         yield ("To keep the state, start a new job with workers.stateClaimTemplate",)
 
 
 def _awaited(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
-    """Name who the coordinator was waiting for in its last report, unless its own final message does, and quote the sites."""
+    """Name who the coordinator was waiting for in its last report, unless its own final message
+    does, and quote the sites.
+    """
     progress, end = snapshot.status.progress, snapshot.end
-    if progress is not None and not (snapshot.suspend or snapshot.queue) and (end is None or end.reason in _ENDED_WAITING):
-        sentences = [Missing(workers=one.workers, reason=one.reason).sentence for one in progress.missing]
-        yield from ((sentence,) for sentence in sentences if end is None or sentence not in end.message)
-    yield from ((describe_note(one.site, one.note),) for one in (progress.site_reports if progress else ()) if one.note)
+    if (
+        progress is not None
+        and not (snapshot.suspend or snapshot.queue)
+        and (end is None or end.reason in _ENDED_WAITING)
+    ):
+        sentences = [
+            Missing(workers=one.workers, reason=one.reason).sentence for one in progress.missing
+        ]
+        yield from (
+            (sentence,) for sentence in sentences if end is None or sentence not in end.message
+        )
+    yield from (
+        (describe_note(one.site, one.note),)
+        for one in (progress.site_reports if progress else ())
+        if one.note
+    )
 
 
 def _reached(snapshot: Snapshot) -> str:
@@ -422,7 +638,13 @@ def _reached(snapshot: Snapshot) -> str:
 def _deadlines(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     """Describe the time limits of the job."""
     status = snapshot.status
-    if snapshot.end is not None or status.ending is not None or status.start_time is None or snapshot.suspend or snapshot.queue:
+    if (
+        snapshot.end is not None
+        or status.ending is not None
+        or status.start_time is None
+        or snapshot.suspend
+        or snapshot.queue
+    ):
         return
     ran = (now - status.start_time).total_seconds()
     if status.quorum_first_met_time is None:

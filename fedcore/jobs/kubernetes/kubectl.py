@@ -1,10 +1,12 @@
 """Connect to the cluster with ``kubectl proxy`` on a private Unix socket.
 
-kubectl supports every way to log in, including exec plugins such as ``aws eks get-token``. The proxy logs in once per command and returns
-the API server's status codes. Rejected alternatives: the Python client (126 MB, its own implementation of exec plugins), and one kubectl
-process per request (a second for each ``aws`` login, errors only as text).
+kubectl supports every way to log in, including exec plugins such as ``aws eks get-token``. The
+proxy logs in once per command and returns the API server's status codes. Rejected alternatives: the
+Python client (126 MB, its own implementation of exec plugins), and one kubectl process per request
+(a second for each ``aws`` login, errors only as text).
 
-The proxy allows only reads, and ends with this process even if that is killed. Everything else, such as creating a pod, uses `Kubectl`.
+The proxy allows only reads, and ends with this process even if that is killed. Everything else,
+such as creating a pod, uses `Kubectl`.
 """
 
 from __future__ import annotations
@@ -28,7 +30,8 @@ if TYPE_CHECKING:
 
 _SECONDS = 30
 _GUARD = 'trap "" INT; "$@" & child=$!; exec >/dev/null; read -r _; kill "$child"'
-"""Stops the child when standard input is closed, which happens when this process ends. Both ignore Ctrl-C, which this process handles."""
+"""Stops the child when standard input is closed, which happens when this process ends. Both ignore
+Ctrl-C, which this process handles."""
 _SERVING = "Starting to serve"
 
 
@@ -55,7 +58,10 @@ class Kubectl:
     namespace: str
 
     def command(self, *arguments: str) -> list[str]:
-        """Return a kubectl command. Its options come first, because ``arguments`` may contain ``--``."""
+        """Return a kubectl command.
+
+        Its options come first, because ``arguments`` may contain ``--``.
+        """
         return ["kubectl", *self.target.flags, f"--namespace={self.namespace}", *arguments]
 
     def run(self, *arguments: str, stdin: str = "", seconds: float = _SECONDS) -> str:
@@ -67,11 +73,23 @@ class Kubectl:
             It failed or took too long.
         """
         try:
-            done = subprocess.run(self.command(*arguments), input=stdin, capture_output=True, text=True, timeout=seconds, check=False)
+            done = subprocess.run(
+                self.command(*arguments),
+                input=stdin,
+                capture_output=True,
+                text=True,
+                timeout=seconds,
+                check=False,
+            )
         except subprocess.TimeoutExpired:
-            raise CommandError(f"kubectl {arguments[0]} took longer than {seconds:.0f} s", UNREACHABLE) from None
+            raise CommandError(
+                f"kubectl {arguments[0]} took longer than {seconds:.0f} s", UNREACHABLE
+            ) from None
         if done.returncode != 0:
-            raise CommandError(done.stderr.strip().removeprefix("error: ").removeprefix("Error from server "), UNREACHABLE)
+            raise CommandError(
+                done.stderr.strip().removeprefix("error: ").removeprefix("Error from server "),
+                UNREACHABLE,
+            )
         return done.stdout
 
 
@@ -88,7 +106,8 @@ def connect(target: Target) -> Iterator[tuple[Http, str]]:
     if program is None:
         raise CommandError("kubectl was not found on PATH", USAGE)
     context, namespace = _context(program, target)
-    with tempfile.TemporaryDirectory(prefix="fedjob-", ignore_cleanup_errors=True) as folder:  # mode 0700
+    # Mode 0700.
+    with tempfile.TemporaryDirectory(prefix="fedjob-", ignore_cleanup_errors=True) as folder:
         socket = Path(folder) / "api"
         with _proxy(program, target, socket):
             yield Http(socket, context), namespace
@@ -100,39 +119,57 @@ def _context(program: str, target: Target) -> tuple[str, str]:
         raise CommandError(f"--kubeconfig: file {target.kubeconfig} not found", USAGE)
     command = [program, "config", "view", "--minify", "--output=json", *target.flags]
     try:
-        view = subprocess.run(command, capture_output=True, text=True, timeout=_SECONDS, check=False)
+        view = subprocess.run(
+            command, capture_output=True, text=True, timeout=_SECONDS, check=False
+        )
     except subprocess.TimeoutExpired:
-        raise CommandError(f"kubectl took longer than {_SECONDS} s to read its configuration", USAGE) from None
+        raise CommandError(
+            f"kubectl took longer than {_SECONDS} s to read its configuration", USAGE
+        ) from None
     if view.returncode != 0:
         raise CommandError(_no_context(target, view.stderr), USAGE)
     config: dict[str, Any] = json.loads(view.stdout)
     entries = config.get("contexts") or [{}]
     entry = entries[0]
-    return str(entry.get("name", "")), target.namespace or (entry.get("context") or {}).get("namespace") or "default"
+    return str(entry.get("name", "")), target.namespace or (entry.get("context") or {}).get(
+        "namespace"
+    ) or "default"
 
 
 def _no_context(target: Target, message: str) -> str:
     where = target.kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config"
     if target.context is not None:
-        return f'--context: context "{target.context}" not found in {where}; `kubectl config get-contexts` lists them'
+        return (
+            f'--context: context "{target.context}" not found in {where}; `kubectl config '
+            "get-contexts` lists them"
+        )
     if "current-context" in message:
         return (
-            f"no cluster selected: {where} does not exist or has no current context; select one with `kubectl config use-context NAME`, "
-            "or on EKS with `aws eks update-kubeconfig --name CLUSTER`"
+            f"no cluster selected: {where} does not exist or has no current context; select one "
+            "with `kubectl config use-context NAME`, or on EKS with `aws eks update-kubeconfig "
+            "--name CLUSTER`"
         )
     return f"kubectl cannot read its configuration: {message.strip().removeprefix('error: ')}"
 
 
 @contextmanager
 def _proxy(program: str, target: Target, socket: Path) -> Iterator[None]:
-    command = [program, "proxy", f"--unix-socket={socket}", "--reject-methods=POST,PUT,PATCH,DELETE", *target.flags]
+    command = [
+        program,
+        "proxy",
+        f"--unix-socket={socket}",
+        "--reject-methods=POST,PUT,PATCH,DELETE",
+        *target.flags,
+    ]
     with serving(command, "proxy", _SERVING):
         yield
 
 
 @contextmanager
 def serving(command: Sequence[str], name: str, ready: str) -> Iterator[tuple[int, str]]:
-    """Run a kubectl command that serves until the end of the block. Return the descriptor of its output, and the first line.
+    """Run a kubectl command that serves until the end of the block.
+
+    Return the descriptor of its output, and the first line.
 
     Raises
     ------
@@ -146,7 +183,11 @@ def serving(command: Sequence[str], name: str, ready: str) -> Iterator[tuple[int
         if not first.startswith(ready):
             errors.seek(0)
             raise CommandError(
-                f"kubectl {name} does not start: {errors.read().decode(errors='replace').strip() or 'no message'}", UNREACHABLE
+                (
+                    f"kubectl {name} does not start: "
+                    f"{errors.read().decode(errors='replace').strip() or 'no message'}"
+                ),
+                UNREACHABLE,
             )
         yield guard.stdout.fileno(), first
 
@@ -154,7 +195,11 @@ def serving(command: Sequence[str], name: str, ready: str) -> Iterator[tuple[int
 @contextmanager
 def _guarded(command: Sequence[str], errors: int) -> Iterator[subprocess.Popen[bytes]]:
     guard = subprocess.Popen(
-        ["/bin/sh", "-c", _GUARD, "fedjob", *command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, bufsize=0
+        ["/bin/sh", "-c", _GUARD, "fedjob", *command],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=errors,
+        bufsize=0,
     )
     assert guard.stdin is not None
     try:

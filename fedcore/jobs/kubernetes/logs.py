@@ -1,6 +1,8 @@
-"""``kubectl fedjob logs``: print the logs of all containers of a job's pods, each line with the name of its pod.
+"""``kubectl fedjob logs``: print the logs of all containers of a job's pods, each line with the
+name of its pod.
 
-The operator keeps the pod of each current attempt and of the one before it, whose log shows why it ended.
+The operator keeps the pod of each current attempt and of the one before it, whose log shows why it
+ended.
 """
 
 from __future__ import annotations
@@ -16,7 +18,12 @@ from typing import TYPE_CHECKING, Literal
 
 from fedcore._util.text import first_names, printable
 from fedcore.jobs.kubernetes.errors import UNREACHABLE, USAGE, ApiError, CommandError
-from fedcore.jobs.kubernetes.pods import COORDINATOR, WORKER, container_statuses, newest_first_by_index
+from fedcore.jobs.kubernetes.pods import (
+    COORDINATOR,
+    WORKER,
+    container_statuses,
+    newest_first_by_index,
+)
 from fedcore.jobs.kubernetes.watcher import JobSource, JobWatcher
 
 if TYPE_CHECKING:
@@ -88,18 +95,25 @@ def logs(http: Http, namespace: str, name: str, options: LogsOptions) -> int:
             printer.print_log(_Log(pod, container))
         if not pod.started and not (pod.over and pod.containers):
             print(
-                f"{pod.name} has no log yet: {pod.waits_for or 'it is starting'}{f': {pod.message}' if pod.message else ''}",
+                (
+                    f"{pod.name} has no log yet: "
+                    f"{pod.waits_for or 'it is starting'}{f': {pod.message}' if pod.message else ''}"  # noqa: E501
+                ),
                 file=sys.stderr,
             )
     return 0
 
 
 def select(snapshot: Snapshot, options: LogsOptions) -> list[PodSummary]:
-    """Return the pods that the options select: the coordinator first, then the workers, each with the older attempt first."""
+    """Return the pods that the options select: the coordinator first, then the workers, each with
+    the older attempt first.
+    """
     chosen: list[PodSummary] = []
     for index, pods in newest_first_by_index(snapshot.pods).items():
         role = COORDINATOR if index is None else WORKER
-        if (options.role is not None and role != options.role) or (options.indexes and index not in options.indexes):
+        if (options.role is not None and role != options.role) or (
+            options.indexes and index not in options.indexes
+        ):
             continue
         if options.attempt is not None:
             selected = [pod for pod in pods if pod.attempt == options.attempt]
@@ -116,8 +130,14 @@ def _no_pod(snapshot: Snapshot, source: JobSource) -> str:
     if source.hidden:
         return "; ".join(source.hidden)
     if not snapshot.pods:
-        return f"job {snapshot.name} has no pods; `kubectl fedjob why {snapshot.name} -n {snapshot.namespace}` explains why"
-    return f"job {snapshot.name} has no such pod; its pods are {first_names([pod.name for pod in snapshot.pods], 12)}"
+        return (
+            f"job {snapshot.name} has no pods; `kubectl fedjob why {snapshot.name} -n "
+            f"{snapshot.namespace}` explains why"
+        )
+    return (
+        f"job {snapshot.name} has no such pod; its pods are "
+        f"{first_names([pod.name for pod in snapshot.pods], 12)}"
+    )
 
 
 class _Printer:
@@ -160,12 +180,18 @@ class _Printer:
             print(f"{log.name}: {error}", file=sys.stderr)
 
     def _follow(self, log: _Log) -> None:
-        """Follow a log. Resume from the last line if the connection breaks, because load balancers close idle connections."""
+        """Follow a log.
+
+        Resume from the last line if the connection breaks, because load balancers close idle
+        connections.
+        """
         last = ""
         while not self.closed.is_set():
             resumed = last
             try:
-                for line in self._lines(log, follow="true", **({"sinceTime": last} if last else {})):
+                for line in self._lines(
+                    log, follow="true", **({"sinceTime": last} if last else {})
+                ):
                     stamped = _STAMPED.fullmatch(line)
                     last = last if stamped is None else stamped[1].decode()
                     if stamped is None or last > resumed:  # sinceTime has whole seconds only
@@ -179,26 +205,43 @@ class _Printer:
             self.closed.wait(_AGAIN_SECONDS)
 
     def has_ended(self, log: _Log) -> bool:
-        """Return whether a container has exited for good. A sidecar is restarted until its pod ends."""
-        pod = self._source.http.get(f"/api/v1/namespaces/{self._source.namespace}/pods/{log.pod.name}")
+        """Return whether a container has exited for good.
+
+        A sidecar is restarted until its pod ends.
+        """
+        pod = self._source.http.get(
+            f"/api/v1/namespaces/{self._source.namespace}/pods/{log.pod.name}"
+        )
         status, name = pod.get("status") or {}, log.container.name
         if status.get("phase") in {"Succeeded", "Failed"}:
             return True
-        if any(one["name"] == name and one.get("restartPolicy") == "Always" for one in pod["spec"].get("initContainers") or []):
+        if any(
+            one["name"] == name and one.get("restartPolicy") == "Always"
+            for one in pod["spec"].get("initContainers") or []
+        ):
             return False
-        return any(one["name"] == name and "terminated" in (one.get("state") or {}) for one in container_statuses(status))
+        return any(
+            one["name"] == name and "terminated" in (one.get("state") or {})
+            for one in container_statuses(status)
+        )
 
     def _lines(self, log: _Log, **query: str) -> Iterator[bytes]:
         if self._options.tail is not None and "sinceTime" not in query:
             query["tailLines"] = str(self._options.tail)
         path = f"/api/v1/namespaces/{self._source.namespace}/pods/{log.pod.name}/log"
-        return self._source.http.lines(path, None if "follow" in query else 60.0, container=log.container.name, timestamps="true", **query)
+        return self._source.http.lines(
+            path,
+            None if "follow" in query else 60.0,
+            container=log.container.name,
+            timestamps="true",
+            **query,
+        )
 
     def _print(self, log: _Log, line: bytes) -> None:
         text = printable(line.decode(errors="replace").rstrip("\r\n").expandtabs())
         name, index = f"[{log.name}]", log.pod.index
         if self._color:
-            name = f"\x1b[{_COLORS[(index + 1 if index is not None else 0) % len(_COLORS)]}m{name}\x1b[0m"
+            name = f"\x1b[{_COLORS[(index + 1 if index is not None else 0) % len(_COLORS)]}m{name}\x1b[0m"  # noqa: E501
         with self._lock:
             if self.closed.is_set():
                 raise BrokenPipeError
@@ -218,8 +261,16 @@ def _follow(source: JobSource, snapshot: Snapshot, options: LogsOptions, printer
             if log.name in threads:
                 continue
             if sum(thread.is_alive() for _, thread in threads.values()) >= _MAX_FOLLOWED:
-                raise CommandError(f"cannot follow more than {_MAX_FOLLOWED} logs at once; select some with --index or --role", USAGE)
-            thread = threading.Thread(target=printer.follow_log, args=(log,), name=log.name, daemon=True)
+                raise CommandError(
+                    (
+                        f"cannot follow more than {_MAX_FOLLOWED} logs at once; select some with "
+                        "--index or --role"
+                    ),
+                    USAGE,
+                )
+            thread = threading.Thread(
+                target=printer.follow_log, args=(log,), name=log.name, daemon=True
+            )
             thread.start()
             threads[log.name] = log, thread
 
@@ -243,7 +294,9 @@ def _follow(source: JobSource, snapshot: Snapshot, options: LogsOptions, printer
 
 
 def _read_to_end(threads: Collection[tuple[_Log, threading.Thread]], printer: _Printer) -> None:
-    """Wait for the logs of a job that has ended, except for those of further containers that keep running."""
+    """Wait for the logs of a job that has ended, except for those of further containers that keep
+    running.
+    """
     for log, thread in threads:
         while log.is_main and thread.is_alive() and not printer.closed.is_set():
             thread.join(_LOOK_SECONDS)

@@ -1,4 +1,6 @@
-"""``kubectl fedjob open``: show the live page of a job on a cluster in a browser, through ``kubectl port-forward``."""
+"""``kubectl fedjob open``: show the live page of a job on a cluster in a browser, through
+``kubectl port-forward``.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ _DELETED = 1
 
 
 def open_page(http: Http, kubectl: Kubectl, name: str, *, port: int, browser: bool) -> int:
-    """Forward the page to a local port until the job ends; 0 picks a free port. A restarted coordinator keeps the same port.
+    """Forward the page to a local port until the job ends; 0 picks a free port.
+
+    A restarted coordinator keeps the same port.
 
     Raises
     ------
@@ -33,7 +37,9 @@ def open_page(http: Http, kubectl: Kubectl, name: str, *, port: int, browser: bo
     snapshot = source.read()
     report = f"`kubectl fedjob report {name} -n {snapshot.namespace}` writes its report"
     if snapshot.end is not None:
-        raise CommandError(f"job {name} has ended, so its live page is no longer available; {report}", USAGE)
+        raise CommandError(
+            f"job {name} has ended, so its live page is no longer available; {report}", USAGE
+        )
     watcher, shown = JobWatcher(source), False
     watcher.start()
     while snapshot.end is None:
@@ -48,7 +54,11 @@ def open_page(http: Http, kubectl: Kubectl, name: str, *, port: int, browser: bo
             if not shown:
                 shown = True
                 _show(f"http://{LOOPBACK}:{port}/", browser=browser)
-            while snapshot.end is None and snapshot.current.get(None) is not None and not _has_ended(output):
+            while (
+                snapshot.end is None
+                and snapshot.current.get(None) is not None
+                and not _has_ended(output)
+            ):
                 snapshot = _next(watcher, snapshot)
     watcher.stop()
     print(f"Job {name} has ended; {report}.")
@@ -64,7 +74,9 @@ def _next(watcher: JobWatcher, before: Snapshot) -> Snapshot:
 
 
 def _has_ended(output: int) -> bool:
-    """Drain kubectl's per-connection output and return whether it has exited, which it does when the pod is gone."""
+    """Drain kubectl's per-connection output and return whether it has exited, which it does when
+    the pod is gone.
+    """
     os.set_blocking(output, False)
     try:
         while os.read(output, 65536):
@@ -75,7 +87,13 @@ def _has_ended(output: int) -> bool:
 
 
 def _show(address: str, *, browser: bool) -> None:
-    """Print the URL and open it in a graphical browser, if there is one. A text-mode browser would take over the terminal."""
+    """Print the URL and open it in a graphical browser, if there is one.
+
+    A text-mode browser would take over the terminal.
+    """
     print(f"Live page: {address}  (Ctrl-C stops forwarding without affecting the job)", flush=True)
-    if browser and (sys.platform == "darwin" or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))):
+    if browser and (
+        sys.platform == "darwin"
+        or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))
+    ):
         webbrowser.open(address)

@@ -1,4 +1,7 @@
-"""How a job was submitted. ``submit`` notes it on the job, so that ``why`` can print the command that ships the folder again."""
+"""How a job was submitted.
+
+``submit`` notes it on the job, so that ``why`` can print the command that ships the folder again.
+"""
 
 from __future__ import annotations
 
@@ -34,20 +37,30 @@ class Origin(BaseModel):
 
     def command(self, name: str, namespace: str, flag: str) -> str:
         """Return the command that submits the job again, with ``--continue`` or ``--replace``."""
-        path = self.path if self.path.startswith("/") else "FOLDER"  # others may have written it, so it must not become an option
+        # Others may have written it, so it must not become an option.
+        path = self.path if self.path.startswith("/") else "FOLDER"
         words = ["kubectl", "fedjob", "submit", path, flag, "--name", name, "-n", namespace]
         words += [] if self.image is None else ["--image", self.image]
         words += ["--sites", ",".join(self.sites)] if self.sites else []
-        words += ["--validation-sites", ",".join(self.validation_sites)] if self.validation_sites else []
-        words += [word for field, value in self.assignments for word in ("--set", f"{field}={value}")]
+        words += (
+            ["--validation-sites", ",".join(self.validation_sites)] if self.validation_sites else []
+        )
+        words += [
+            word for field, value in self.assignments for word in ("--set", f"{field}={value}")
+        ]
         return printable(shlex.join(words))
 
 
 def read_origin(job: Mapping[str, Any]) -> Origin | None:
-    """Return the origin of a job, which is empty if it was applied with kubectl. Return None if the job has no project."""
+    """Return the origin of a job, which is empty if it was applied with kubectl.
+
+    Return None if the job has no project.
+    """
     if "project" not in job["spec"]:
         return None
     try:
-        return Origin.model_validate_json((job["metadata"].get("annotations") or {}).get(ORIGIN_ANNOTATION, "{}"))
+        return Origin.model_validate_json(
+            (job["metadata"].get("annotations") or {}).get(ORIGIN_ANNOTATION, "{}")
+        )
     except ValidationError:
         return Origin()

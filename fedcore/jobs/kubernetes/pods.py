@@ -13,7 +13,14 @@ if TYPE_CHECKING:
 COORDINATOR, WORKER = "coordinator", "worker"
 ROLE, INDEX, ATTEMPT = "fedcore.dev/role", "fedcore.dev/index", "fedcore.dev/attempt"
 IMAGE_PULL_FAILED = "ImagePullFailed"
-_IMAGE = {"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "RegistryUnavailable", "ImageInspectError"}
+_IMAGE = {
+    "ErrImagePull",
+    "ImagePullBackOff",
+    "InvalidImageName",
+    "ErrImageNeverPull",
+    "RegistryUnavailable",
+    "ImageInspectError",
+}
 """The kubelet alternates between these reasons for an image that it cannot pull."""
 _STARTING = {"", "ContainerCreating", "PodInitializing"}
 
@@ -45,7 +52,8 @@ class PodSummary:
     over: bool = False
     deleting: bool = False
     waits_for: str = ""
-    """Reason, if the pod waits for something that may need help: Unschedulable, ImagePullFailed, CreateContainerConfigError, ..."""
+    """Reason, if the pod waits for something that may need help: Unschedulable, ImagePullFailed,
+    CreateContainerConfigError, ..."""
     message: str = ""
     """Message of Kubernetes about the pod, or what it waits for."""
 
@@ -56,9 +64,13 @@ class PodSummary:
 
 
 def summarize_pods(raws: Iterable[Mapping[str, Any]], uid: str) -> tuple[PodSummary, ...]:
-    """Return the pods of the job with this uid, the coordinator's first, then by index and attempt."""
+    """Return the pods of the job with this uid, the coordinator's first, then by index
+    and attempt.
+    """
     found = [pod for raw in raws if (pod := _summarize(raw, uid)) is not None]
-    return tuple(sorted(found, key=lambda pod: (-1 if pod.index is None else pod.index, pod.attempt)))
+    return tuple(
+        sorted(found, key=lambda pod: (-1 if pod.index is None else pod.index, pod.attempt))
+    )
 
 
 def newest_first_by_index(pods: Iterable[PodSummary]) -> dict[int | None, list[PodSummary]]:
@@ -73,10 +85,20 @@ def _summarize(raw: Mapping[str, Any], uid: str) -> PodSummary | None:
     metadata, status = raw["metadata"], raw.get("status") or {}
     labels = metadata.get("labels") or {}
     owners = metadata.get("ownerReferences") or []
-    role, attempt, index = labels.get(ROLE), _number(labels.get(ATTEMPT)), _number(labels.get(INDEX))
-    if not any(owner.get("uid") == uid for owner in owners) or attempt is None or (role != COORDINATOR and index is None):
+    role, attempt, index = (
+        labels.get(ROLE),
+        _number(labels.get(ATTEMPT)),
+        _number(labels.get(INDEX)),
+    )
+    if (
+        not any(owner.get("uid") == uid for owner in owners)
+        or attempt is None
+        or (role != COORDINATOR and index is None)
+    ):
         return None
-    container: Mapping[str, Any] = next((one for one in status.get("containerStatuses") or [] if one.get("name") == role), {})
+    container: Mapping[str, Any] = next(
+        (one for one in status.get("containerStatuses") or [] if one.get("name") == role), {}
+    )
     state = container.get("state") or {}
     ended = state.get("terminated") or {}
     waits_for, message = _waits_for(status, state)
@@ -96,7 +118,9 @@ def _summarize(raw: Mapping[str, Any], uid: str) -> PodSummary | None:
 
 
 def container_statuses(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Return the statuses of all containers in a pod's status, init containers and sidecars first."""
+    """Return the statuses of all containers in a pod's status, init containers and
+    sidecars first.
+    """
     return [*(status.get("initContainerStatuses") or []), *(status.get("containerStatuses") or [])]
 
 
@@ -104,21 +128,29 @@ def _started_containers(status: Mapping[str, Any]) -> Iterator[ContainerSummary]
     for container in container_statuses(status):
         has_started = bool({"running", "terminated"} & set(container.get("state") or {}))
         ran_before = "terminated" in (container.get("lastState") or {})
-        if has_started or ran_before:  # while it waits for a restart, its current log is that of its last run
+        # While it waits for a restart, its current log is that of its last run.
+        if has_started or ran_before:
             yield ContainerSummary(container["name"], restarted=has_started and ran_before)
 
 
 def _waits_for(status: Mapping[str, Any], state: Mapping[str, Any]) -> tuple[str, str]:
-    scheduled: Mapping[str, Any] = next((one for one in status.get("conditions") or [] if one.get("type") == "PodScheduled"), {})
+    scheduled: Mapping[str, Any] = next(
+        (one for one in status.get("conditions") or [] if one.get("type") == "PodScheduled"), {}
+    )
     if status.get("phase") in {"Succeeded", "Failed"}:
         return "", ""
     if scheduled.get("status") == "False":
         return str(scheduled.get("reason") or "Unschedulable"), str(scheduled.get("message") or "")
-    initial = [(one.get("state") or {}).get("waiting") or {} for one in status.get("initContainerStatuses") or []]
+    initial = [
+        (one.get("state") or {}).get("waiting") or {}
+        for one in status.get("initContainerStatuses") or []
+    ]
     for waiting in (state.get("waiting") or {}, *initial):
         reason = str(waiting.get("reason") or "")
         if reason not in _STARTING:
-            return IMAGE_PULL_FAILED if reason in _IMAGE else reason, str(waiting.get("message") or "")
+            return IMAGE_PULL_FAILED if reason in _IMAGE else reason, str(
+                waiting.get("message") or ""
+            )
     return "", ""
 
 

@@ -1,4 +1,6 @@
-"""``kubectl fedjob resume``: change a job's spec so that the operator continues it, and wait for the operator's answer."""
+"""``kubectl fedjob resume``: change a job's spec so that the operator continues it, and wait for
+the operator's answer.
+"""
 
 from __future__ import annotations
 
@@ -30,16 +32,31 @@ def spec_changes(snapshot: Snapshot, rounds: int | None) -> dict[str, Any]:
     """
     name, end = snapshot.name, snapshot.end
     if rounds is not None and rounds < snapshot.rounds:
-        raise CommandError(f"--rounds is the total and can only be increased; job {name} has {snapshot.rounds}", USAGE)
+        raise CommandError(
+            f"--rounds is the total and can only be increased; job {name} has {snapshot.rounds}",
+            USAGE,
+        )
     changes: dict[str, Any] = {} if rounds in {None, snapshot.rounds} else {"rounds": rounds}
     if end is not None and end.reason == EndReason.COMPLETED and not changes:
-        raise CommandError(f"job {name} has succeeded; to train further, pass --rounds with more than {snapshot.rounds}", USAGE)
+        raise CommandError(
+            (
+                f"job {name} has succeeded; to train further, pass --rounds with more than "
+                f"{snapshot.rounds}"
+            ),
+            USAGE,
+        )
     if end is not None and end.reason != EndReason.COMPLETED:
         changes["resumeCount"] = next_resume_count(snapshot)
     if snapshot.suspend:
         changes["suspend"] = False
     if not changes:
-        raise CommandError(f"job {name} has not ended and is not suspended; `kubectl fedjob why {name}` explains its state", USAGE)
+        raise CommandError(
+            (
+                f"job {name} has not ended and is not suspended; `kubectl fedjob why {name}` "
+                "explains its state"
+            ),
+            USAGE,
+        )
     return changes
 
 
@@ -54,7 +71,15 @@ def resume(http: Http, kubectl: Kubectl, name: str, rounds: int | None) -> None:
     source = JobSource(http, kubectl.namespace, name)
     before = source.read()
     patch = json.dumps({"metadata": {"uid": before.uid}, "spec": spec_changes(before, rounds)})
-    patched = json.loads(kubectl.run("patch", f"federatedjobs.fedcore.dev/{name}", "--type=merge", f"--patch={patch}", "--output=json"))
+    patched = json.loads(
+        kubectl.run(
+            "patch",
+            f"federatedjobs.fedcore.dev/{name}",
+            "--type=merge",
+            f"--patch={patch}",
+            "--output=json",
+        )
+    )
     wait_until_continued(source, patched["metadata"]["generation"])
 
 
@@ -64,7 +89,9 @@ def next_resume_count(snapshot: Snapshot) -> int:
 
 
 def wait_until_continued(source: JobSource, generation: int) -> None:
-    """Wait until the operator has accepted a generation of the job. Until then, the status still shows the earlier end.
+    """Wait until the operator has accepted a generation of the job.
+
+    Until then, the status still shows the earlier end.
 
     Raises
     ------
@@ -72,11 +99,18 @@ def wait_until_continued(source: JobSource, generation: int) -> None:
         The operator refuses the change, or does not answer.
     """
     name, deadline = source.name, time.monotonic() + _ANSWER_SECONDS
-    while (accepted := (snapshot := source.read()).condition("Accepted")) is None or accepted.observed_generation < generation:
+    while (
+        accepted := (snapshot := source.read()).condition("Accepted")
+    ) is None or accepted.observed_generation < generation:
         if time.monotonic() > deadline:
             why = f"`kubectl fedjob why {name} -n {source.namespace}` has details"
-            raise CommandError(f"job {name} was changed, but the operator has not processed the change yet; {why}", UNREACHABLE)
+            raise CommandError(
+                f"job {name} was changed, but the operator has not processed the change yet; {why}",
+                UNREACHABLE,
+            )
         time.sleep(_POLL_SECONDS)
     if accepted.status != "True":
-        raise CommandError(f"job {name} does not continue ({accepted.reason}): {accepted.message}", USAGE)
+        raise CommandError(
+            f"job {name} does not continue ({accepted.reason}): {accepted.message}", USAGE
+        )
     print(f"job {name} continues up to round {snapshot.rounds}", file=sys.stderr)

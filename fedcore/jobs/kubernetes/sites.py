@@ -1,4 +1,6 @@
-"""``kubectl fedjob sites``: the FederatedSites of a namespace, their jobs, and why they refuse some."""
+"""``kubectl fedjob sites``: the FederatedSites of a namespace, their jobs, and why they refuse
+some.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +29,17 @@ def read_sites(http: Http, namespace: str) -> list[dict[str, Any]]:
     except ApiError as error:
         if error.code != 404:
             raise
-        raise CommandError("this cluster has no FederatedSites; update FedCore's CRDs", error.exit_code) from None
+        raise CommandError(
+            "this cluster has no FederatedSites; update FedCore's CRDs", error.exit_code
+        ) from None
 
 
 def admitted_sites(http: Http, namespace: str, now: datetime) -> list[str]:
     """Return the names of the sites that may take part in jobs. Raises like `read_sites`."""
     return [
-        one["metadata"]["name"] for one in read_sites(http, namespace) if _state(SiteSpec.model_validate(one["spec"]), now) == "admitted"
+        one["metadata"]["name"]
+        for one in read_sites(http, namespace)
+        if _state(SiteSpec.model_validate(one["spec"]), now) == "admitted"
     ]
 
 
@@ -52,11 +58,28 @@ def list_sites(http: Http, namespace: str, now: datetime) -> str:
     rows, refusals = [("SITE", "STATE", "LAST SEEN", "VERSION", "WORKERS")], []
     for raw in sites:
         name, status = raw["metadata"]["name"], SiteStatus.model_validate(raw.get("status") or {})
-        seen = "never" if status.last_seen is None else f"{span((now - status.last_seen).total_seconds())} ago"
+        seen = (
+            "never"
+            if status.last_seen is None
+            else f"{span((now - status.last_seen).total_seconds())} ago"
+        )
         state = _state(SiteSpec.model_validate(raw["spec"]), now)
-        rows.append((name, state, seen, one_line(status.version) or "-", ", ".join(_workers(name, jobs)) or "-"))
-        refusals += [f"{name} refuses {refused.job}: {one_line(refused.reason)}" for refused in status.refused]
-        refusals += [f"{one.job}: {describe_note(name, one_line(one.note))}" for one in status.notes]
+        rows.append(
+            (
+                name,
+                state,
+                seen,
+                one_line(status.version) or "-",
+                ", ".join(_workers(name, jobs)) or "-",
+            )
+        )
+        refusals += [
+            f"{name} refuses {refused.job}: {one_line(refused.reason)}"
+            for refused in status.refused
+        ]
+        refusals += [
+            f"{one.job}: {describe_note(name, one_line(one.note))}" for one in status.notes
+        ]
     return "\n".join([align(rows), *refusals])
 
 
@@ -69,10 +92,16 @@ def _state(site: SiteSpec, now: datetime) -> str:
 
 
 def _workers(site: str, jobs: list[dict[str, Any]]) -> Iterator[str]:
-    """Yield each unfinished job that includes the site, with the number of the site's workers that are connected to its coordinator."""
+    """Yield each unfinished job that includes the site, with the number of the site's workers that
+    are connected to its coordinator.
+    """
     for job in jobs:
         status = Status.model_validate(job.get("status") or {})
-        live = parse_indexes(status.progress.sites) if status.progress is not None and status.progress.sites else frozenset()
+        live = (
+            parse_indexes(status.progress.sites)
+            if status.progress is not None and status.progress.sites
+            else frozenset()
+        )
         for named in job["spec"]["workers"].get("sites") or ():
             if named["name"] == site and status.completion_time is None:
                 slots = parse_indexes(named["indexes"])

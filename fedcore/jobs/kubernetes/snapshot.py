@@ -1,4 +1,7 @@
-"""A snapshot of a job on a cluster: the FederatedJob, its pods and its events. Unknown fields are ignored."""
+"""A snapshot of a job on a cluster: the FederatedJob, its pods and its events.
+
+Unknown fields are ignored.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,8 @@ class Snapshot:
     rounds: int
     quorum: Quorum
     keeps_state: bool
-    """Whether client state outlives the job's pods, because it is on claims or all workers belong to sites."""
+    """Whether client state outlives the job's pods, because it is on claims or all workers belong
+    to sites."""
     worker_restarts: int
     coordinator_restarts: int
     startup_deadline: int
@@ -93,20 +97,45 @@ class Snapshot:
     @property
     def end(self) -> Condition | None:
         """Complete or Failed, whichever is true."""
-        return next((one for one in self.status.conditions if one.type in {"Complete", "Failed"} and one.status == "True"), None)
+        return next(
+            (
+                one
+                for one in self.status.conditions
+                if one.type in {"Complete", "Failed"} and one.status == "True"
+            ),
+            None,
+        )
 
     @property
     def queue(self) -> Condition | None:
         """The condition Queued while it is true."""
-        return next((one for one in self.status.conditions if one.type == "Queued" and one.status == "True"), None)
+        return next(
+            (
+                one
+                for one in self.status.conditions
+                if one.type == "Queued" and one.status == "True"
+            ),
+            None,
+        )
 
     @property
     def result(self) -> End | None:
-        """The job's result according to the operator, in the format of a local run. None if the job has not ended."""
+        """The job's result according to the operator, in the format of a local run.
+
+        None if the job has not ended.
+        """
         if self.end is None:
             return None
-        reason = EndReason(self.end.reason) if self.end.reason in set(EndReason) else EndReason.INTERNAL_ERROR
-        return End(Phase.SUCCEEDED if self.end.type == "Complete" else Phase.FAILED, reason, self.end.message)
+        reason = (
+            EndReason(self.end.reason)
+            if self.end.reason in set(EndReason)
+            else EndReason.INTERNAL_ERROR
+        )
+        return End(
+            Phase.SUCCEEDED if self.end.type == "Complete" else Phase.FAILED,
+            reason,
+            self.end.message,
+        )
 
     @property
     def rounds_completed(self) -> int:
@@ -114,12 +143,22 @@ class Snapshot:
         result, progress = self.status.result, self.status.progress
         if result is not None:
             return result.rounds
-        polled = progress.recent_rounds[-1].round if progress is not None and progress.recent_rounds else 0
-        return max(polled, 0 if self.status.continuation is None else self.status.continuation.completed_rounds)
+        polled = (
+            progress.recent_rounds[-1].round
+            if progress is not None and progress.recent_rounds
+            else 0
+        )
+        return max(
+            polled,
+            0 if self.status.continuation is None else self.status.continuation.completed_rounds,
+        )
 
     @property
     def state_loss(self) -> str:
-        """A sentence about the workers that lost their client state during a job that has ended. Empty if none did."""
+        """A sentence about the workers that lost their client state during a job that has ended.
+
+        Empty if none did.
+        """
         lost = 0 if self.status.result is None else self.status.result.workers_lost_state
         effect = "continued from the initial state, so the result differs from an undisturbed run"
         return f"{count(lost, 'worker')} lost the client state and {effect}" if lost else ""
@@ -134,7 +173,9 @@ class Snapshot:
         """Current attempt of each worker by index, and of the coordinator (None)."""
         attempts: dict[int | None, int] = {None: self.status.coordinator.attempt}
         for index in range(self.replicas):
-            attempts[index] = self.entries[index].attempt if index in self.entries else self.status.attempt_base
+            attempts[index] = (
+                self.entries[index].attempt if index in self.entries else self.status.attempt_base
+            )
         return attempts
 
     @cached_property
@@ -143,17 +184,34 @@ class Snapshot:
         return {pod.index: pod for pod in self.pods if self.attempts.get(pod.index) == pod.attempt}
 
 
-def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = (), events: Iterable[Mapping[str, Any]] = ()) -> Snapshot:
+def take_snapshot(
+    job: Mapping[str, Any],
+    pods: Iterable[Mapping[str, Any]] = (),
+    events: Iterable[Mapping[str, Any]] = (),
+) -> Snapshot:
     """Combine the objects of the API server into a snapshot."""
     metadata, spec = job["metadata"], job["spec"]
-    workers, coordinator, quorum = spec.get("workers") or {}, spec.get("coordinator") or {}, spec.get("quorum") or {}
+    workers, coordinator, quorum = (
+        spec.get("workers") or {},
+        spec.get("coordinator") or {},
+        spec.get("quorum") or {},
+    )
     checkpoint = coordinator.get("checkpoint") or {}
     created = parse_time(metadata["creationTimestamp"])
     # Events outlive deleted pods by an hour, and show what they were waiting for.
-    ours = re.compile(rf"FederatedJob/{re.escape(metadata['name'])}|Pod/{re.escape(metadata['name'])}-(coordinator|worker-\d+)-\d+")
-    reported = [one for one in map(_parse_event, events) if ours.fullmatch(one.about) and (one.at is None or one.at >= created)]
+    ours = re.compile(
+        rf"FederatedJob/{re.escape(metadata['name'])}|Pod/{re.escape(metadata['name'])}-(coordinator|worker-\d+)-\d+"
+    )
+    reported = [
+        one
+        for one in map(_parse_event, events)
+        if ours.fullmatch(one.about) and (one.at is None or one.at >= created)
+    ]
     status = _status(job.get("status"))
-    sites = tuple(Site.model_construct(name=one["name"], indexes=one["indexes"]) for one in workers.get("sites") or ())
+    sites = tuple(
+        Site.model_construct(name=one["name"], indexes=one["indexes"])
+        for one in workers.get("sites") or ()
+    )
     return Snapshot(
         name=metadata["name"],
         namespace=metadata["namespace"],
@@ -172,7 +230,9 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
             percent=int(quorum.get("percent", 75)),
             min_workers=int(quorum.get("minWorkers", 1)),
             round_timeout_seconds=int(quorum.get("roundTimeoutSeconds", 600)),
-            loss_grace_period_seconds=int(quorum.get("lossGracePeriodSeconds", 7 * 86_400 if sites else 900)),
+            loss_grace_period_seconds=int(
+                quorum.get("lossGracePeriodSeconds", 7 * 86_400 if sites else 900)
+            ),
         ),
         keeps_state=_keeps_state(workers),
         worker_restarts=int(workers.get("maxRestartsPerWorker", 3)),
@@ -186,16 +246,23 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         status=status,
         pods=summarize_pods(pods, metadata["uid"]),
         events=tuple(sorted(reported, key=lambda one: one.at or created)),
-        sites=Workers.model_construct(replicas=int(workers.get("replicas") or 1), sites=sites).site_names or None,
+        sites=Workers.model_construct(
+            replicas=int(workers.get("replicas") or 1), sites=sites
+        ).site_names
+        or None,
     )
 
 
 def default_rounds(spec: Mapping[str, Any]) -> int:
     """Return the rounds of a job that does not set them. Its spec may be invalid."""
     task, workers = spec.get("task") or {}, spec.get("workers") or {}
-    if task.get("analysis") not in BUILT_IN_ANALYSES or workers.get("evaluators") == workers.get("replicas"):
+    if task.get("analysis") not in BUILT_IN_ANALYSES or workers.get("evaluators") == workers.get(
+        "replicas"
+    ):
         return 0
-    return BUILT_IN_ANALYSES[task["analysis"]].rounds(task.get("parameters") or {}, (spec.get("strategy") or {}).get("parameters") or {})
+    return BUILT_IN_ANALYSES[task["analysis"]].rounds(
+        task.get("parameters") or {}, (spec.get("strategy") or {}).get("parameters") or {}
+    )
 
 
 def number(text: str) -> float | None:
@@ -212,8 +279,14 @@ def metric_values(metrics: Iterable[MetricValue]) -> dict[str, float]:
 
 
 def _keeps_state(workers: Mapping[str, Any]) -> bool:
-    at_sites = {index for site in workers.get("sites") or () for index in parse_indexes(site["indexes"])}
-    return "stateClaimTemplate" in workers or "stateClaimName" in workers or at_sites.issuperset(range(workers.get("replicas") or 1))
+    at_sites = {
+        index for site in workers.get("sites") or () for index in parse_indexes(site["indexes"])
+    }
+    return (
+        "stateClaimTemplate" in workers
+        or "stateClaimName" in workers
+        or at_sites.issuperset(range(workers.get("replicas") or 1))
+    )
 
 
 def _status(raw: Any) -> Status:
@@ -225,7 +298,12 @@ def _status(raw: Any) -> Status:
 
 def _parse_event(raw: Mapping[str, Any]) -> ReportedEvent:
     about = raw.get("involvedObject") or {}
-    at = (raw.get("series") or {}).get("lastObservedTime") or raw.get("lastTimestamp") or raw.get("eventTime") or raw.get("firstTimestamp")
+    at = (
+        (raw.get("series") or {}).get("lastObservedTime")
+        or raw.get("lastTimestamp")
+        or raw.get("eventTime")
+        or raw.get("firstTimestamp")
+    )
     return ReportedEvent(
         uid=str(raw["metadata"].get("uid", raw["metadata"].get("name", ""))),
         about=f"{about.get('kind', '')}/{about.get('name', '')}",

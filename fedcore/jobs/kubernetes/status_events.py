@@ -45,20 +45,49 @@ if TYPE_CHECKING:
 
     from fedcore.jobs.kubernetes.snapshot import Snapshot
     from fedcore.spec import Condition
-    from fedcore.spec.status import BestRound, CoordinatorStatus, MetricValue, RecentRound, WorkerIndex
+    from fedcore.spec.status import (
+        BestRound,
+        CoordinatorStatus,
+        MetricValue,
+        RecentRound,
+        WorkerIndex,
+    )
 
 _IN_STATUS = frozenset(
-    {"Started", "RoundCompleted", "NotAccepted", "Suspended", "Resumed", "BelowQuorum", "QuorumRegained", "CoordinatorRestarted"}
+    {
+        "Started",
+        "RoundCompleted",
+        "NotAccepted",
+        "Suspended",
+        "Resumed",
+        "BelowQuorum",
+        "QuorumRegained",
+        "CoordinatorRestarted",
+    }
     | {"Queued", "Admitted", "WorkerRestarted", "WorkerDisrupted", "WorkerGaveUp", *EndReason}
 )
 """Operator events that are skipped because the status has more detail."""
 
 
 def events_between(before: Snapshot | None, after: Snapshot, now: datetime) -> list[Event]:
-    """Return the events between two snapshots. Without a first one, they describe the current state."""
+    """Return the events between two snapshots.
+
+    Without a first one, they describe the current state.
+    """
     return [
         event if "time" in event.model_fields_set else event.model_copy(update={"time": now})
-        for part in (_start, _size, _ends, _workers, _sites, _rounds, _quorum, _status, _operator_events, _end)
+        for part in (
+            _start,
+            _size,
+            _ends,
+            _workers,
+            _sites,
+            _rounds,
+            _quorum,
+            _status,
+            _operator_events,
+            _end,
+        )
         for event in part(before, after)
     ]
 
@@ -74,7 +103,10 @@ def current_reason(snapshot: Snapshot) -> tuple[str, str]:
     elif accepted.status != "True" and snapshot.status.start_time is None:
         found = accepted
     elif snapshot.status.ending is not None:
-        return snapshot.status.ending.reason, f"it is being stopped: {snapshot.status.ending.message}"
+        return (
+            snapshot.status.ending.reason,
+            f"it is being stopped: {snapshot.status.ending.message}",
+        )
     elif suspended is not None and suspended.status == "True":
         found = suspended
     elif snapshot.queue is not None:
@@ -97,7 +129,12 @@ def _size(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
 
 
 def _size_of(job: Snapshot) -> dict[str, Any]:
-    return {"workers": job.replicas, "required": job.required, "rounds": job.rounds, **({"sites": job.sites} if job.sites else {})}
+    return {
+        "workers": job.replicas,
+        "required": job.required,
+        "rounds": job.rounds,
+        **({"sites": job.sites} if job.sites else {}),
+    }
 
 
 def _sites(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
@@ -105,9 +142,19 @@ def _sites(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
     progress, earlier = after.status.progress, None if before is None else before.status.progress
     if progress is None:
         return
-    live, was_live = (parse_indexes(one.sites) if one is not None and one.sites else frozenset() for one in (progress, earlier))
-    yield from (WorkerRegistered(worker=worker_name(index), attempt=1, kind="new") for index in sorted(live - was_live))
-    yield from (WorkerLeft(worker=worker_name(index), reason="it is not connected") for index in sorted(was_live - live) if not after.end)
+    live, was_live = (
+        parse_indexes(one.sites) if one is not None and one.sites else frozenset()
+        for one in (progress, earlier)
+    )
+    yield from (
+        WorkerRegistered(worker=worker_name(index), attempt=1, kind="new")
+        for index in sorted(live - was_live)
+    )
+    yield from (
+        WorkerLeft(worker=worker_name(index), reason="it is not connected")
+        for index in sorted(was_live - live)
+        if not after.end
+    )
     for one in progress.site_reports:
         if earlier is None or one not in earlier.site_reports:
             yield SiteReported(site=one.site, reason=one.reason, note=one.note)
@@ -125,15 +172,29 @@ def _ends(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
         past = known.get(entry.index)
         counted = 0 if past is None else past.restarts + past.disruptions
         if entry.restarts + entry.disruptions > counted and not entry.gave_up:
-            yield WorkerExited(worker=f"worker-{entry.index}", **_ended(past, entry, after.worker_restarts))
+            yield WorkerExited(
+                worker=f"worker-{entry.index}", **_ended(past, entry, after.worker_restarts)
+            )
 
 
-def _ended(old: WorkerIndex | CoordinatorStatus | None, new: WorkerIndex | CoordinatorStatus, budget: int) -> dict[str, Any]:
+def _ended(
+    old: WorkerIndex | CoordinatorStatus | None, new: WorkerIndex | CoordinatorStatus, budget: int
+) -> dict[str, Any]:
     last = new.last_exit
     restarted = new.restarts > (0 if old is None else old.restarts)
-    wait = 0.0 if new.not_before is None or last is None else max((new.not_before - last.time).total_seconds(), 0.0)
-    exit_ = {} if last is None else {"exit_code": last.exit_code, "reason": last.reason, "message": last.message or None}
-    count = {"restart": new.restarts, "of": budget} if restarted else {"disruption": new.disruptions}
+    wait = (
+        0.0
+        if new.not_before is None or last is None
+        else max((new.not_before - last.time).total_seconds(), 0.0)
+    )
+    exit_ = (
+        {}
+        if last is None
+        else {"exit_code": last.exit_code, "reason": last.reason, "message": last.message or None}
+    )
+    count = (
+        {"restart": new.restarts, "of": budget} if restarted else {"disruption": new.disruptions}
+    )
     return {"attempt": new.attempt - 1, "exit_code": None, **exit_, **count, "in_s": wait}
 
 
@@ -163,7 +224,9 @@ def _worker_state(snapshot: Snapshot, index: int) -> tuple[_WorkerState, str]:
 def _workers(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
     waiting: dict[str, list[tuple[str, str]]] = {}
     for index in range(after.replicas):
-        old = None if before is None or index >= before.replicas else _worker_state(before, index)[0]
+        old = (
+            None if before is None or index >= before.replicas else _worker_state(before, index)[0]
+        )
         new, message = _worker_state(after, index)
         if new == old or not new.event:
             continue
@@ -172,12 +235,18 @@ def _workers(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
         match new.event:
             case "worker_gave_up":
                 exit_code, reason = (None, "") if last is None else (last.exit_code, last.reason)
-                yield WorkerGaveUp(worker=worker, attempt=new.attempt, exit_code=exit_code, reason=reason)
+                yield WorkerGaveUp(
+                    worker=worker, attempt=new.attempt, exit_code=exit_code, reason=reason
+                )
             case "worker_registered":
-                kind: Literal["restart", "new"] = "restart" if last is not None and before is not None else "new"
+                kind: Literal["restart", "new"] = (
+                    "restart" if last is not None and before is not None else "new"
+                )
                 yield WorkerRegistered(worker=worker, attempt=new.attempt, kind=kind)
             case "worker_waiting":
-                yield WorkerWaiting(worker=worker, attempt=new.attempt, reason=new.reason, message=message)
+                yield WorkerWaiting(
+                    worker=worker, attempt=new.attempt, reason=new.reason, message=message
+                )
                 waiting.setdefault(new.reason, []).append((worker, message))
             case _:
                 yield WorkerStarting(worker=worker, attempt=new.attempt)
@@ -191,7 +260,11 @@ def _rounds(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
     if progress is None:
         return
     shown = 0 if earlier is None or not earlier.recent_rounds else earlier.recent_rounds[-1].round
-    evaluated = None if earlier is not None and earlier.metrics_version == progress.metrics_version else _evaluated(after)
+    evaluated = (
+        None
+        if earlier is not None and earlier.metrics_version == progress.metrics_version
+        else _evaluated(after)
+    )
     for closed in (one for one in progress.recent_rounds if one.round > shown):
         if evaluated is not None and evaluated.version < closed.round:
             yield evaluated
@@ -201,7 +274,9 @@ def _rounds(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
         yield evaluated
     for slow in progress.slowest_workers:
         if earlier is None or slow not in earlier.slowest_workers:
-            yield WorkerTimed(worker=slow.worker, round=slow.round, round_trip_s=number(slow.seconds))
+            yield WorkerTimed(
+                worker=slow.worker, round=slow.round, round_trip_s=number(slow.seconds)
+            )
     opened = _open_round(after)
     if opened is not None:
         if before is None or opened != _open_round(before):
@@ -210,9 +285,17 @@ def _rounds(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
 
 
 def _open_round(snapshot: Snapshot) -> tuple[int, int] | None:
-    """Return the current round and the coordinator's attempt, or None if no round is known to be open."""
+    """Return the current round and the coordinator's attempt, or None if no round is known to be
+    open.
+    """
     progress, coordinator = snapshot.status.progress, snapshot.status.coordinator
-    if progress is None or progress.observed_time is None or snapshot.end is not None or not coordinator.ready or not progress.round:
+    if (
+        progress is None
+        or progress.observed_time is None
+        or snapshot.end is not None
+        or not coordinator.ready
+        or not progress.round
+    ):
         return None
     last = coordinator.last_exit
     if last is not None and progress.observed_time <= last.time:
@@ -239,11 +322,15 @@ def _evaluated(snapshot: Snapshot) -> VersionEvaluated | None:
     return evaluation(progress.metrics_version, progress.metrics, progress.best)
 
 
-def evaluation(version: int, metrics: tuple[MetricValue, ...], best: BestRound | None) -> VersionEvaluated:
+def evaluation(
+    version: int, metrics: tuple[MetricValue, ...], best: BestRound | None
+) -> VersionEvaluated:
     """Return the event for metrics of the status, which lists the main metric first."""
     main = best.metric if best is not None else metrics[0].name if metrics else None
     known = {} if best is None else {"best_version": best.round}
-    return VersionEvaluated(version=version, metrics=metric_values(metrics), main_metric=main).model_copy(update=known)
+    return VersionEvaluated(
+        version=version, metrics=metric_values(metrics), main_metric=main
+    ).model_copy(update=known)
 
 
 def _quorum(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
@@ -261,9 +348,16 @@ def _status(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
         return
     reason, message = current_reason(after)
     phase = after.status.phase or "Pending"
-    if before is not None and (before.status.phase or "Pending", *current_reason(before)) == (phase, reason, message):
+    if before is not None and (before.status.phase or "Pending", *current_reason(before)) == (
+        phase,
+        reason,
+        message,
+    ):
         return
-    news = before is None or (before.status.phase or "Pending", current_reason(before)[0]) != (phase, reason)
+    news = before is None or (before.status.phase or "Pending", current_reason(before)[0]) != (
+        phase,
+        reason,
+    )
     open_ = _open_round(after) is not None
     kind = JobStatus if news else JobMessage
     yield kind(phase=phase, reason=reason, message=message, round_open=open_)
@@ -274,7 +368,11 @@ def _operator_events(before: Snapshot | None, after: Snapshot) -> Iterator[Event
         return
     known = {one.uid for one in before.events}
     for one in after.events:
-        if one.uid not in known and one.about == f"FederatedJob/{after.name}" and one.reason not in _IN_STATUS:
+        if (
+            one.uid not in known
+            and one.about == f"FederatedJob/{after.name}"
+            and one.reason not in _IN_STATUS
+        ):
             yield JobEvent(type=one.type, reason=one.reason, message=one.message)
 
 

@@ -1,7 +1,8 @@
 """``kubectl fedjob submit``: run a project's folder on a cluster without building an image.
 
-The folder's archive is stored in immutable ConfigMaps, and the job names them and the archive's digest in ``spec.project``. With
-``--continue``, a job that has ended gets the new spec and further ConfigMaps.
+The folder's archive is stored in immutable ConfigMaps, and the job names them and the archive's
+digest in ``spec.project``. With ``--continue``, a job that has ended gets the new spec and further
+ConfigMaps.
 """
 
 from __future__ import annotations
@@ -22,7 +23,13 @@ import yaml
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.project import project_files
 from fedcore._util.text import count, first_names
-from fedcore.federation.hub.submission import assign_sites, check_code, check_for_sites, find_data_files, has_task
+from fedcore.federation.hub.submission import (
+    assign_sites,
+    check_code,
+    check_for_sites,
+    find_data_files,
+    has_task,
+)
 from fedcore.federation.site.job_code import check_reviewable
 from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.jobs.kubernetes.errors import UNREACHABLE, USAGE, CommandError
@@ -52,7 +59,8 @@ if TYPE_CHECKING:
     from fedcore.spec.loading import Draft
 
 PART_BYTES = 180 * 2**10
-"""Bytes of the archive in one ConfigMap. ``kubectl apply`` copies an object to an annotation, in base64, and that may have 256 KiB."""
+"""Bytes of the archive in one ConfigMap. ``kubectl apply`` copies an object to an annotation, in
+base64, and that may have 256 KiB."""
 _EXISTS = "(AlreadyExists)"
 _ACCEPT_SECONDS = 30.0
 _COLLECT_SECONDS = 10.0
@@ -60,7 +68,8 @@ _COLLECT_SECONDS = 10.0
 _DELETE_SECONDS = 300.0
 _POLL_SECONDS = 0.5
 _TRIAL_PREFIX_CHARS = 32
-"""How much of a job's name is kept in that of its trial, which must not be longer than any job's may be."""
+"""How much of a job's name is kept in that of its trial, which must not be longer than any job's
+may be."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,18 +111,31 @@ class Submission:
     @property
     def annotations(self) -> dict[str, str]:
         """Annotations of the job file, and the origin."""
-        return {**(self.job["metadata"].get("annotations") or {}), ORIGIN_ANNOTATION: self.origin.model_dump_json(exclude_defaults=True)}
+        return {
+            **(self.job["metadata"].get("annotations") or {}),
+            ORIGIN_ANNOTATION: self.origin.model_dump_json(exclude_defaults=True),
+        }
 
     def to_yaml(self) -> str:
-        """Return the objects for ``kubectl apply``. They lack the origin, which depends on the machine."""
+        """Return the objects for ``kubectl apply``.
+
+        They lack the origin, which depends on the machine.
+        """
         return "---\n".join(map(dump_yaml, (*self.config_maps, self.job)))
 
 
-def prepare(path: Path, options: SubmitOptions, find_sites: Callable[[str | None], Sequence[str]] | None = None) -> Submission:
-    """Return the objects for a folder with a job.yaml, or for a job file and its folder. Say on stderr what is shipped.
+def prepare(
+    path: Path,
+    options: SubmitOptions,
+    find_sites: Callable[[str | None], Sequence[str]] | None = None,
+) -> Submission:
+    """Return the objects for a folder with a job.yaml, or for a job file and its folder.
 
-    The project's code is not imported, because its packages may be installed only on the cluster. ``find_sites`` returns the admitted
-    sites of a namespace, and is called only for a study. Without it, those in ``options`` count as admitted.
+    Say on stderr what is shipped.
+
+    The project's code is not imported, because its packages may be installed only on the cluster.
+    ``find_sites`` returns the admitted sites of a namespace, and is called only for a study.
+    Without it, those in ``options`` count as admitted.
 
     Raises
     ------
@@ -122,63 +144,137 @@ def prepare(path: Path, options: SubmitOptions, find_sites: Callable[[str | None
     """
     file = path / "job.yaml" if path.is_dir() else path
     if not file.is_file() and is_flower_app(path / PYPROJECT):
-        advice = f"save the output of `fedcore validate {path} --set spec.workers.replicas=NODES --resolved` as {file}"
+        advice = (
+            f"save the output of `fedcore validate {path} --set spec.workers.replicas=NODES "
+            f"--resolved` as {file}"
+        )
         raise CommandError(f"a Flower app needs a job file for a cluster; {advice}", USAGE)
     if not file.is_file():
-        raise CommandError(f"{file} does not exist; name a folder with a job.yaml, which `fedcore init` creates, or a job file", USAGE)
+        raise CommandError(
+            (
+                f"{file} does not exist; name a folder with a job.yaml, which `fedcore init` "
+                "creates, or a job file"
+            ),
+            USAGE,
+        )
     if any(field.split(".")[:2] == ["spec", "project"] for field, _ in options.assignments):
-        raise CommandError("--set cannot change spec.project, which comes from the folder and its requirements", USAGE)
+        raise CommandError(
+            "--set cannot change spec.project, which comes from the folder and its requirements",
+            USAGE,
+        )
     folder = file.parent.resolve()
-    given = {"metadata.name": options.name, "metadata.namespace": options.namespace, "spec.workers.image": options.image}
+    given = {
+        "metadata.name": options.name,
+        "metadata.namespace": options.namespace,
+        "spec.workers.image": options.image,
+    }
     try:
-        draft = read_job(file, [*options.assignments, *((field, value) for field, value in given.items() if value is not None)])
+        draft = read_job(
+            file,
+            [
+                *options.assignments,
+                *((field, value) for field, value in given.items() if value is not None),
+            ],
+        )
         sites = _choose_sites(draft, options, find_sites)
         spec = check_draft(draft).spec
         archive = pack(folder, _files(folder, file.name))
         _check_shipped(spec, folder, archive)
         job = draft.data
         config_maps = _config_maps(job["metadata"], archive)
-        project: dict[str, Any] = {"configMaps": [one["metadata"]["name"] for one in config_maps], "sha256": archive.sha256}
+        project: dict[str, Any] = {
+            "configMaps": [one["metadata"]["name"] for one in config_maps],
+            "sha256": archive.sha256,
+        }
         if spec.workers.sites and _prepare_offer(draft, spec, folder, archive):
             project["forSites"] = True
         requirements = read_requirements(file.parent)
         job["spec"]["project"] = project | ({"requirements": requirements} if requirements else {})
         parse_job(job, str(file))
     except InvalidJobError as error:
-        raise CommandError("\n".join([f"{count(len(error.problems), 'problem')} in {file}", *map(str, error.problems)]), USAGE) from None
+        raise CommandError(
+            "\n".join(
+                [f"{count(len(error.problems), 'problem')} in {file}", *map(str, error.problems)]
+            ),
+            USAGE,
+        ) from None
     except ProjectError as error:
         raise CommandError(str(error), USAGE) from None
     except OSError as error:
         raise CommandError(f"cannot read {error.filename}: {error.strerror}", USAGE) from None
     if archive.names:
-        _say(f"shipping {count(len(archive.names), 'file')} in {len(archive.data) / 2**10:.1f} KiB: {first_names(archive.names, 12)}")
+        _say(
+            f"shipping {count(len(archive.names), 'file')} in {len(archive.data) / 2**10:.1f} "
+            f"KiB: {first_names(archive.names, 12)}"
+        )
     if archive.secrets:
-        _say(f"note: left out, because they look like credentials: {', '.join(archive.secrets)}; mount a Secret with workers.data instead")
+        _say(
+            f"note: left out, because they look like credentials: {', '.join(archive.secrets)}; "
+            "mount a Secret with workers.data instead"
+        )
     if spec.workers.sites:
-        files = "they get these files to review" if "forSites" in project else "they get no files, since the task is built in or installed"
+        files = (
+            "they get these files to review"
+            if "forSites" in project
+            else "they get no files, since the task is built in or installed"
+        )
         _say(f"asking {first_names([site.name for site in spec.workers.sites], 12)}; {files}")
     if "forSites" in project and (data := find_data_files(archive.names)):
-        _say(f"warning: these look like data: {first_names(data, 12)}; files listed in .fedcoreignore stay here")
-        if sys.stdin.isatty() and sys.stderr.isatty() and not typer.confirm("Send them to the sites?", err=True):
+        _say(
+            f"warning: these look like data: {first_names(data, 12)}; files listed in "
+            ".fedcoreignore stay here"
+        )
+        if (
+            sys.stdin.isatty()
+            and sys.stderr.isatty()
+            and not typer.confirm("Send them to the sites?", err=True)
+        ):
             raise CommandError("nothing was submitted", USAGE)
-    if sum(isinstance(node, yaml.MappingNode) for node in yaml.compose_all(file.read_bytes(), yaml.SafeLoader)) > 1:
-        _say(f"note: only the FederatedJob of {file} is submitted; apply its other objects with kubectl")
-    origin = Origin(path=str(folder if path.is_dir() else folder / file.name), image=options.image, assignments=options.assignments)
-    return Submission(job, config_maps, origin.model_copy(update={"sites": sites, "validation_sites": options.validation_sites}))
+    if (
+        sum(
+            isinstance(node, yaml.MappingNode)
+            for node in yaml.compose_all(file.read_bytes(), yaml.SafeLoader)
+        )
+        > 1
+    ):
+        _say(
+            f"note: only the FederatedJob of {file} is submitted; apply its other objects with "
+            "kubectl"
+        )
+    origin = Origin(
+        path=str(folder if path.is_dir() else folder / file.name),
+        image=options.image,
+        assignments=options.assignments,
+    )
+    return Submission(
+        job,
+        config_maps,
+        origin.model_copy(update={"sites": sites, "validation_sites": options.validation_sites}),
+    )
 
 
-def _choose_sites(draft: Draft, options: SubmitOptions, find_sites: Callable[[str | None], Sequence[str]] | None) -> tuple[str, ...]:
+def _choose_sites(
+    draft: Draft, options: SubmitOptions, find_sites: Callable[[str | None], Sequence[str]] | None
+) -> tuple[str, ...]:
     """Give a study its sites, unless it lists them. Return those that were chosen to train."""
     named = [*options.sites, *options.validation_sites]
     match draft.data:
         case {"spec": {"workers": {"sites": [_, *_]}}}:
             known: Sequence[str] = ()
-        case {"metadata": dict(metadata), "spec": dict(spec)} if named or spec.get("study") is not None:
+        case {"metadata": dict(metadata), "spec": dict(spec)} if (
+            named or spec.get("study") is not None
+        ):
             known = named if find_sites is None else find_sites(metadata.get("namespace"))
             if find_sites is None and not options.sites:
-                raise CommandError("--dry-run does not ask the cluster for its sites; name them with --sites", USAGE)
+                raise CommandError(
+                    "--dry-run does not ask the cluster for its sites; name them with --sites",
+                    USAGE,
+                )
             if not known:
-                advice = "choose another one with -n, run `kubectl fedjob invite`, or remove spec.study to train in pods"
+                advice = (
+                    "choose another one with -n, run `kubectl fedjob invite`, or remove "
+                    "spec.study to train in pods"
+                )
                 raise CommandError(f"the namespace has no admitted sites; {advice}", USAGE)
         case _:
             return ()
@@ -187,15 +283,27 @@ def _choose_sites(draft: Draft, options: SubmitOptions, find_sites: Callable[[st
 
 
 def _prepare_offer(draft: Draft, spec: Spec, folder: Path, archive: ProjectArchive) -> bool:
-    """Pin a job's start file, and refuse what its sites would. Return whether they get the archive."""
-    entrypoint, weights, for_sites = spec.task.worker_entrypoint, spec.task.initial_weights, has_task(spec, archive.names)
-    if weights is not None and not posixpath.isabs(weights) and spec.task.initial_weights_sha256 is None:
+    """Pin a job's start file, and refuse what its sites would.
+
+    Return whether they get the archive.
+    """
+    entrypoint, weights, for_sites = (
+        spec.task.worker_entrypoint,
+        spec.task.initial_weights,
+        has_task(spec, archive.names),
+    )
+    if (
+        weights is not None
+        and not posixpath.isabs(weights)
+        and spec.task.initial_weights_sha256 is None
+    ):
         draft.data["spec"]["task"]["initialWeightsSha256"] = hash_file(folder / weights)
     check_for_sites(draft, archive.names if for_sites else ())
     if for_sites:
         check_reviewable(archive.data)
         check_code(entrypoint, folder, archive.names)
-    elif entrypoint.startswith(ANALYSES) and all(map(find_spec, ("formulaic", "polars"))):  # the extra `tables` may be only on the cluster
+    elif entrypoint.startswith(ANALYSES) and all(map(find_spec, ("formulaic", "polars"))):
+        # The extra `tables` may be only on the cluster.
         context = Context(0, spec.clients, spec.seed, spec.task.parameters, None)
         if wrong := check_entrypoint(entrypoint, context=context):
             raise ProjectError(wrong)
@@ -203,9 +311,17 @@ def _prepare_offer(draft: Draft, spec: Spec, folder: Path, archive: ProjectArchi
 
 
 def _files(folder: Path, job_file: str) -> list[Path]:
-    """Return the files to ship. Without the job file, a change of ``rounds`` keeps the digest, so it can be applied to a running job."""
+    """Return the files to ship.
+
+    Without the job file, a change of ``rounds`` keeps the digest, so it can be applied to a running
+    job.
+    """
     try:
-        return [path for path in project_files(folder) if path not in {folder / job_file, folder / "job.yaml"}]
+        return [
+            path
+            for path in project_files(folder)
+            if path not in {folder / job_file, folder / "job.yaml"}
+        ]
     except ValueError as error:
         raise ProjectError(str(error)) from error
 
@@ -213,7 +329,10 @@ def _files(folder: Path, job_file: str) -> list[Path]:
 def _check_shipped(spec: Spec, folder: Path, archive: ProjectArchive) -> None:
     """Raise `ProjectError` if the job names a file of the folder that is not in the archive."""
     named = {}
-    for field, entrypoint in (("task", spec.task.worker_entrypoint), ("strategy", spec.strategy.entrypoint if spec.strategy else "")):
+    for field, entrypoint in (
+        ("task", spec.task.worker_entrypoint),
+        ("strategy", spec.strategy.entrypoint if spec.strategy else ""),
+    ):
         if entrypoint:
             module, colon, _ = entrypoint.partition(":")
             source = f"{module.replace('.', '/')}.py" if colon else module
@@ -224,39 +343,65 @@ def _check_shipped(spec: Spec, folder: Path, archive: ProjectArchive) -> None:
         named["spec.task.initialWeights"] = weights
     for field, name in named.items():
         if posixpath.normpath(name) not in archive.names:
-            why = "looks like credentials" if name in archive.secrets else "is ignored or outside the project; see .fedcoreignore"
-            raise ProjectError(f"{field} needs {name}, which {why if (folder / name).exists() else f'does not exist in {folder}'}")
+            why = (
+                "looks like credentials"
+                if name in archive.secrets
+                else "is ignored or outside the project; see .fedcoreignore"
+            )
+            raise ProjectError(
+                f"{field} needs {name}, which "
+                f"{why if (folder / name).exists() else f'does not exist in {folder}'}"
+            )
 
 
 def _config_maps(job: dict[str, Any], archive: ProjectArchive) -> tuple[dict[str, Any], ...]:
-    """Return the ConfigMaps of an archive, given the job's metadata. They have its labels, because policies may require some."""
+    """Return the ConfigMaps of an archive, given the job's metadata.
+
+    They have its labels, because policies may require some.
+    """
     shared = {key: job[key] for key in ("namespace", "labels") if key in job}
     return tuple(
         {
             "apiVersion": "v1",
             "kind": "ConfigMap",
-            "metadata": {"name": f"{job['name']}-project-{archive.sha256[:12]}-{position}", **shared},
+            "metadata": {
+                "name": f"{job['name']}-project-{archive.sha256[:12]}-{position}",
+                **shared,
+            },
             "immutable": True,
-            "binaryData": {ProjectSpec.KEY: base64.b64encode(archive.data[start : start + PART_BYTES]).decode()},
+            "binaryData": {
+                ProjectSpec.KEY: base64.b64encode(archive.data[start : start + PART_BYTES]).decode()
+            },
         }
         for position, start in enumerate(range(0, len(archive.data), PART_BYTES))
     )
 
 
 def submit(http: Http, kubectl: Kubectl, submission: Submission, *, replace: bool) -> None:
-    """Create the job and the ConfigMaps that it owns, and wait until the operator accepts it. A job that is refused is deleted again.
+    """Create the job and the ConfigMaps that it owns, and wait until the operator accepts it.
+
+    A job that is refused is deleted again.
 
     Raises
     ------
     CommandError
-        The job exists and cannot be replaced, access is denied, or the API server or the operator refuses the job.
+        The job exists and cannot be replaced, access is denied, or the API server or the operator
+        refuses the job.
     """
     name, source = submission.name, JobSource(http, kubectl.namespace, submission.name)
     earlier = source.find()
     if earlier is not None and not replace:
-        advice = "continue it with these files (--continue), delete it and start over (--replace), or choose another name (--name)"
-        raise CommandError(f"job {name} already exists in namespace {kubectl.namespace}; {advice}", USAGE)
-    job = {**submission.job, "metadata": {**submission.job["metadata"], "annotations": submission.annotations}}
+        advice = (
+            "continue it with these files (--continue), delete it and start over (--replace), or "
+            "choose another name (--name)"
+        )
+        raise CommandError(
+            f"job {name} already exists in namespace {kubectl.namespace}; {advice}", USAGE
+        )
+    job = {
+        **submission.job,
+        "metadata": {**submission.job["metadata"], "annotations": submission.annotations},
+    }
     for manifest in (job, submission.config_maps[0]):  # before anything is deleted
         _create(kubectl, manifest, "--dry-run=server")
     if earlier is not None:
@@ -266,7 +411,10 @@ def submit(http: Http, kubectl: Kubectl, submission: Submission, *, replace: boo
         _delete(kubectl, name)
     created = _create(kubectl, job)
     if created is None:
-        raise CommandError(f"job {name} has just been created by someone else; choose another name with --name", USAGE)
+        raise CommandError(
+            f"job {name} has just been created by someone else; choose another name with --name",
+            USAGE,
+        )
     try:
         _create_owned(kubectl, submission.config_maps, created)
     except (CommandError, KeyboardInterrupt, SystemExit):  # its pods would wait for the ConfigMaps
@@ -274,65 +422,128 @@ def submit(http: Http, kubectl: Kubectl, submission: Submission, *, replace: boo
         raise
     snapshot = _await_decision(source)
     if (accepted := snapshot.condition("Accepted")) is None:
-        _say(f"note: the operator has not processed the job yet; `kubectl fedjob why {name} -n {kubectl.namespace}` has details")
+        _say(
+            f"note: the operator has not processed the job yet; `kubectl fedjob why {name} -n "
+            f"{kubectl.namespace}` has details"
+        )
     elif accepted.status != "True" and snapshot.status.start_time is None:
         _delete(kubectl, name)
-        raise CommandError(f"the operator does not accept job {name}, so it was deleted: {accepted.message}", USAGE)
+        raise CommandError(
+            f"the operator does not accept job {name}, so it was deleted: {accepted.message}", USAGE
+        )
     _say(f"created job {name} in namespace {kubectl.namespace}")
 
 
-def _check_accepted(http: Http, kubectl: Kubectl, job: dict[str, Any], earlier: dict[str, Any]) -> None:
-    """Raise `CommandError` unless the operator accepts a suspended copy of a job, which gets neither pods nor volumes.
+def _check_accepted(
+    http: Http, kubectl: Kubectl, job: dict[str, Any], earlier: dict[str, Any]
+) -> None:
+    """Raise `CommandError` unless the operator accepts a suspended copy of a job, which gets
+    neither pods nor volumes.
 
     The earlier job owns the copy, so that it does not stay forever if this process is killed.
     """
     name = job["metadata"]["name"]
     trial = f"{name[:_TRIAL_PREFIX_CHARS]}-trial-{secrets.token_hex(3)}"
-    _create(kubectl, _owned({**job, "metadata": {**job["metadata"], "name": trial}, "spec": {**job["spec"], "suspend": True}}, earlier))
+    _create(
+        kubectl,
+        _owned(
+            {
+                **job,
+                "metadata": {**job["metadata"], "name": trial},
+                "spec": {**job["spec"], "suspend": True},
+            },
+            earlier,
+        ),
+    )
     try:
         accepted = _await_decision(JobSource(http, kubectl.namespace, trial)).condition("Accepted")
     finally:
         _delete(kubectl, trial)
     kept = f"job {name} was not replaced"
     if accepted is None:
-        raise CommandError(f"{kept}, because the operator has not answered; check whether it is running, and try again", UNREACHABLE)
-    if accepted.status != "True":
-        advice = "\nIf the earlier job uses that quota, suspend or delete it first" if "exceeded quota" in accepted.message else ""
         raise CommandError(
-            f"{kept}, because the operator does not accept the new one: {accepted.message.replace(trial, name)}{advice}", USAGE
+            (
+                f"{kept}, because the operator has not answered; check whether it is running, and "
+                "try again"
+            ),
+            UNREACHABLE,
+        )
+    if accepted.status != "True":
+        advice = (
+            "\nIf the earlier job uses that quota, suspend or delete it first"
+            if "exceeded quota" in accepted.message
+            else ""
+        )
+        raise CommandError(
+            (
+                f"{kept}, because the operator does not accept the new one: "
+                f"{accepted.message.replace(trial, name)}{advice}"
+            ),
+            USAGE,
         )
 
 
 def check_replaceable(earlier: Snapshot, spec: dict[str, Any]) -> None:
-    """Raise `CommandError` if a new job would find the run of the job that it replaces, and so could not start over."""
+    """Raise `CommandError` if a new job would find the run of the job that it replaces, and so
+    could not start over.
+    """
     url = spec.get("coordinator", {}).get("checkpoint", {}).get("url") or ""
     has_run = earlier.status.progress is not None or earlier.status.result is not None
     if url and has_run and url.rstrip("/") == earlier.url.rstrip("/"):
-        advice = "choose another prefix with --set spec.coordinator.checkpoint.url=URL, or continue the run with --continue"
-        raise CommandError(f"--replace cannot start over, because {url} has the run of job {earlier.name}; {advice}", USAGE)
+        advice = (
+            "choose another prefix with --set spec.coordinator.checkpoint.url=URL, or continue "
+            "the run with --continue"
+        )
+        raise CommandError(
+            (
+                f"--replace cannot start over, because {url} has the run of job {earlier.name}; "
+                f"{advice}"
+            ),
+            USAGE,
+        )
 
 
 def continue_job(http: Http, kubectl: Kubectl, submission: Submission) -> None:
-    """Give a job that has ended the submission's files and spec, and wait until the operator continues it from its latest checkpoint.
+    """Give a job that has ended the submission's files and spec, and wait until the operator
+    continues it from its latest checkpoint.
 
     Raises
     ------
     CommandError
-        The job does not exist or cannot continue, access is denied, or the API server or the operator refuses the change.
+        The job does not exist or cannot continue, access is denied, or the API server or the
+        operator refuses the change.
     """
     name, source = submission.name, JobSource(http, kubectl.namespace, submission.name)
     job = source.find()
     if job is None:
-        raise CommandError(f"there is no job {name} in namespace {kubectl.namespace} to continue; name it with --name and -n", USAGE)
+        raise CommandError(
+            (
+                f"there is no job {name} in namespace {kubectl.namespace} to continue; name it "
+                "with --name and -n"
+            ),
+            USAGE,
+        )
     metadata, labels = job["metadata"], submission.job["metadata"].get("labels") or {}
     patch = [
-        *({"op": "test", "path": f"/metadata/{field}", "value": metadata[field]} for field in ("uid", "generation")),
+        *(
+            {"op": "test", "path": f"/metadata/{field}", "value": metadata[field]}
+            for field in ("uid", "generation")
+        ),
         {"op": "add", "path": "/metadata/labels", "value": metadata.get("labels", {}) | labels},
-        {"op": "add", "path": "/metadata/annotations", "value": metadata.get("annotations", {}) | submission.annotations},
-        {"op": "replace", "path": "/spec", "value": continued_spec(take_snapshot(job), submission.job["spec"])},
+        {
+            "op": "add",
+            "path": "/metadata/annotations",
+            "value": metadata.get("annotations", {}) | submission.annotations,
+        },
+        {
+            "op": "replace",
+            "path": "/spec",
+            "value": continued_spec(take_snapshot(job), submission.job["spec"]),
+        },
     ]
     _patch(kubectl, name, patch, "--dry-run=server")
-    for config_map in submission.config_maps:  # one that exists is from an earlier submission of the same files
+    # One that exists is from an earlier submission of the same files.
+    for config_map in submission.config_maps:
         _create(kubectl, _owned(config_map, job))
     wait_until_continued(source, _patch(kubectl, name, patch)["metadata"]["generation"])
 
@@ -346,47 +557,93 @@ def continued_spec(job: Snapshot, spec: dict[str, Any]) -> dict[str, Any]:
         The job has not ended, has no checkpoints, or has no rounds left.
     """
     if job.end is None:
-        raise CommandError(f"job {job.name} has not ended, so its files cannot change; wait for it to end, or use --replace", USAGE)
+        raise CommandError(
+            (
+                f"job {job.name} has not ended, so its files cannot change; wait for it to end, "
+                "or use --replace"
+            ),
+            USAGE,
+        )
     if not (job.claim or job.url):
-        raise CommandError(f"job {job.name} has no checkpoints to continue from, because it is ephemeral; use --replace", USAGE)
+        raise CommandError(
+            (
+                f"job {job.name} has no checkpoints to continue from, because it is ephemeral; "
+                "use --replace"
+            ),
+            USAGE,
+        )
     rounds = max(spec.get("rounds", 0), job.rounds)
     planned = job.rounds if job.status.progress is None else job.status.progress.total_rounds
     if job.end.reason == EndReason.COMPLETED and rounds <= planned:
-        advice = f"to train further, add --set spec.rounds=N with more than {planned}; to start over, use --replace"
+        advice = (
+            f"to train further, add --set spec.rounds=N with more than {planned}; to start over, "
+            "use --replace"
+        )
         raise CommandError(f"job {job.name} has succeeded; {advice}", USAGE)
     if rounds > spec.get("rounds", rounds):
         _say(f"note: job {job.name} keeps its {rounds} rounds, because they cannot be reduced")
     return {**spec, **({"rounds": rounds} if rounds else {}), "resumeCount": next_resume_count(job)}
 
 
-def _patch(kubectl: Kubectl, name: str, patch: list[dict[str, Any]], *options: str) -> dict[str, Any]:
+def _patch(
+    kubectl: Kubectl, name: str, patch: list[dict[str, Any]], *options: str
+) -> dict[str, Any]:
     """Change a job with a JSON patch, and return it."""
-    arguments = (f"federatedjobs.fedcore.dev/{name}", "--type=json", "--patch-file=/dev/stdin", "--output=json", *options)
+    arguments = (
+        f"federatedjobs.fedcore.dev/{name}",
+        "--type=json",
+        "--patch-file=/dev/stdin",
+        "--output=json",
+        *options,
+    )
     try:
         return dict(json.loads(kubectl.run("patch", *arguments, stdin=json.dumps(patch))))
     except CommandError as error:
         if "immutable" not in str(error):
-            raise CommandError(f"cannot change job {name}: {error}", USAGE if " is invalid" in str(error) else error.exit_code) from None
-        advice = "Undo that change and repeat any --set of the first submission, or start over with --replace"
-        raise CommandError(f"job {name} cannot continue with this job file. {error}\n{advice}", USAGE) from None
+            raise CommandError(
+                f"cannot change job {name}: {error}",
+                USAGE if " is invalid" in str(error) else error.exit_code,
+            ) from None
+        advice = (
+            "Undo that change and repeat any --set of the first submission, or start over with "
+            "--replace"
+        )
+        raise CommandError(
+            f"job {name} cannot continue with this job file. {error}\n{advice}", USAGE
+        ) from None
 
 
 def _create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[str, Any] | None:
     """Create an object and return it, or None if its name is taken."""
     try:
-        return dict(json.loads(kubectl.run("create", "--filename=-", "--output=json", *options, stdin=json.dumps(manifest))))
+        return dict(
+            json.loads(
+                kubectl.run(
+                    "create", "--filename=-", "--output=json", *options, stdin=json.dumps(manifest)
+                )
+            )
+        )
     except CommandError as error:
         text = str(error).replace('error when creating "STDIN": ', "")
         if text.startswith(_EXISTS):
             return None
         if "cannot create resource" in text:
             raise CommandError(
-                f"access denied: {text}; submit needs permission to `create` federatedjobs and configmaps", UNREACHABLE
+                (
+                    f"access denied: {text}; submit needs permission to `create` federatedjobs "
+                    "and configmaps"
+                ),
+                UNREACHABLE,
             ) from None
-        raise CommandError(f"cannot create the {manifest['kind']}: {text}", USAGE if " is invalid" in text else error.exit_code) from None
+        raise CommandError(
+            f"cannot create the {manifest['kind']}: {text}",
+            USAGE if " is invalid" in text else error.exit_code,
+        ) from None
 
 
-def _create_owned(kubectl: Kubectl, config_maps: Sequence[dict[str, Any]], job: dict[str, Any]) -> None:
+def _create_owned(
+    kubectl: Kubectl, config_maps: Sequence[dict[str, Any]], job: dict[str, Any]
+) -> None:
     """Create ConfigMaps that are deleted with the job."""
     deadline = time.monotonic() + _COLLECT_SECONDS
     for config_map in config_maps:
@@ -394,22 +651,39 @@ def _create_owned(kubectl: Kubectl, config_maps: Sequence[dict[str, Any]], job: 
             if time.monotonic() > deadline:
                 name = config_map["metadata"]["name"]
                 raise CommandError(
-                    f"ConfigMap {name} is left over from an earlier job; delete it, or choose another name with --name", USAGE
+                    (
+                        f"ConfigMap {name} is left over from an earlier job; delete it, or choose "
+                        "another name with --name"
+                    ),
+                    USAGE,
                 )
             time.sleep(_POLL_SECONDS)
 
 
 def _owned(manifest: dict[str, Any], job: dict[str, Any]) -> dict[str, Any]:
-    owner = {"apiVersion": job["apiVersion"], "kind": job["kind"], "name": job["metadata"]["name"], "uid": job["metadata"]["uid"]}
+    owner = {
+        "apiVersion": job["apiVersion"],
+        "kind": job["kind"],
+        "name": job["metadata"]["name"],
+        "uid": job["metadata"]["uid"],
+    }
     return {**manifest, "metadata": {**manifest["metadata"], "ownerReferences": [owner]}}
 
 
 def _delete(kubectl: Kubectl, name: str) -> None:
-    kubectl.run("delete", f"federatedjobs.fedcore.dev/{name}", "--cascade=foreground", "--ignore-not-found", seconds=_DELETE_SECONDS)
+    kubectl.run(
+        "delete",
+        f"federatedjobs.fedcore.dev/{name}",
+        "--cascade=foreground",
+        "--ignore-not-found",
+        seconds=_DELETE_SECONDS,
+    )
 
 
 def _await_decision(source: JobSource) -> Snapshot:
-    """Return a job as soon as it has the condition ``Accepted``, or without it if the operator does not answer."""
+    """Return a job as soon as it has the condition ``Accepted``, or without it if the operator does
+    not answer.
+    """
     deadline = time.monotonic() + _ACCEPT_SECONDS
     while (snapshot := source.read()).condition("Accepted") is None and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)

@@ -1,4 +1,6 @@
-"""``kubectl fedjob watch``: follow a job on a cluster until it ends, with the same views as ``fedcore run``."""
+"""``kubectl fedjob watch``: follow a job on a cluster until it ends, with the same views as
+``fedcore run``.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,8 @@ if TYPE_CHECKING:
 
 _LOOK_SECONDS = 1.0
 _UNREACHABLE_SECONDS = 120.0
-"""Stop after the cluster has been unreachable for this time. Short interruptions, such as a change of networks, are tolerated."""
+"""Stop after the cluster has been unreachable for this time. Short interruptions, such as a change
+of networks, are tolerated."""
 _DELETED = 1
 _FEW = 4
 
@@ -43,9 +46,12 @@ def watch(http: Http, namespace: str, name: str, options: WatchOptions) -> int:
     Raises
     ------
     CommandError
-        The job was not found or was deleted, the timeout has passed, or the cluster has been unreachable for two minutes.
+        The job was not found or was deleted, the timeout has passed, or the cluster has been
+        unreachable for two minutes.
     """
-    deadline = None if options.timeout_seconds is None else time.monotonic() + options.timeout_seconds
+    deadline = (
+        None if options.timeout_seconds is None else time.monotonic() + options.timeout_seconds
+    )
     source = JobSource(http, namespace, name)
     snapshot = source.read()
     for sentence in source.hidden:
@@ -71,8 +77,15 @@ def closing_lines(snapshot: Snapshot) -> list[str]:
     status, end, result = snapshot.status, snapshot.end, snapshot.result
     assert end is not None
     assert result is not None
-    began, ended = status.start_time or snapshot.created, status.completion_time or end.last_transition_time
-    parts = [headline(result.phase, end.reason, snapshot.rounds_completed, (ended - began).total_seconds())]
+    began, ended = (
+        status.start_time or snapshot.created,
+        status.completion_time or end.last_transition_time,
+    )
+    parts = [
+        headline(
+            result.phase, end.reason, snapshot.rounds_completed, (ended - began).total_seconds()
+        )
+    ]
     metrics = () if status.result is None else status.result.metrics
     parts += [f"{one.name} {float(one.value):.3f}" for one in metrics[:_FEW] if one.value]
     for number, noun in (
@@ -106,10 +119,15 @@ def _follow(view: View, source: JobSource, first: Snapshot, deadline: float | No
         found = watcher.wait(view.refresh_seconds or _LOOK_SECONDS)
         now = time.monotonic()
         seen_at = seen_at if watcher.error is not None else now
-        if (watcher.gone and (found is None or found.end is None)) or (found is not None and found.uid != snapshot.uid):
+        if (watcher.gone and (found is None or found.end is None)) or (
+            found is not None and found.uid != snapshot.uid
+        ):
             raise CommandError(f"job {snapshot.name} was deleted before it ended", _DELETED)
         if watcher.error is not None and now - seen_at > _UNREACHABLE_SECONDS:
-            raise CommandError(f"lost the connection to job {snapshot.name}, which continues: {watcher.error}", UNREACHABLE)
+            raise CommandError(
+                f"lost the connection to job {snapshot.name}, which continues: {watcher.error}",
+                UNREACHABLE,
+            )
         if deadline is not None and now >= deadline:
             raise CommandError(f"--timeout expired; job {snapshot.name} continues", TIMED_OUT)
         if found is not None:

@@ -1,4 +1,6 @@
-"""Read a job, its pods and its events from the API server, once (`JobSource`) or continuously (`JobWatcher`)."""
+"""Read a job, its pods and its events from the API server, once (`JobSource`) or continuously
+(`JobWatcher`).
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,8 @@ if TYPE_CHECKING:
     from fedcore.jobs.kubernetes.api_client import Http
 
 _WATCH_SECONDS = 300
-"""Duration of one watch. Afterwards everything is listed again, which also picks up missed changes."""
+"""Duration of one watch. Afterwards everything is listed again, which also picks up missed
+changes."""
 _SILENCE_SECONDS = _WATCH_SECONDS + 30.0
 _BACKOFF_SECONDS = (0.5, 8.0)
 _FORBIDDEN = 403
@@ -72,7 +75,10 @@ class JobSource:
         return job
 
     def find(self) -> dict[str, Any] | None:
-        """Return the FederatedJob, or None if it does not exist. Raises as `read` for the other errors."""
+        """Return the FederatedJob, or None if it does not exist.
+
+        Raises as `read` for the other errors.
+        """
         try:
             return self.http.get(f"{jobs_path(self.namespace)}/{self.name}")
         except ApiError as error:
@@ -80,12 +86,18 @@ class JobSource:
                 raise
             if error.kind != "federatedjobs":
                 missing = f"FedCore is not installed on the cluster of context {self.http.context}"
-                raise CommandError(f"{missing}; install it with `helm install fedcore charts/fedcore`", error.exit_code) from None
+                raise CommandError(
+                    f"{missing}; install it with `helm install fedcore charts/fedcore`",
+                    error.exit_code,
+                ) from None
             return None
 
     def _no_such_job(self) -> str:
         try:
-            names = [item["metadata"]["name"] for item in self.http.get(jobs_path(self.namespace)).get("items") or []]
+            names = [
+                item["metadata"]["name"]
+                for item in self.http.get(jobs_path(self.namespace)).get("items") or []
+            ]
         except ApiError:
             names = []
         jobs = f"its jobs are {first_names(names, 12)}" if names else "it has no jobs"
@@ -103,7 +115,10 @@ class JobSource:
 
 
 class JobWatcher:
-    """Watches a job in background threads, one for each kind of object. They end with the process."""
+    """Watches a job in background threads, one for each kind of object.
+
+    They end with the process.
+    """
 
     def __init__(self, source: JobSource) -> None:
         self._source = source
@@ -120,16 +135,21 @@ class JobWatcher:
     def start(self) -> None:
         """Start watching."""
         for kind, (path, query) in self._source.paths().items():
-            threading.Thread(target=self._follow, args=(kind, path, query), name=f"follow-{kind}", daemon=True).start()
+            threading.Thread(
+                target=self._follow, args=(kind, path, query), name=f"follow-{kind}", daemon=True
+            ).start()
 
     def stop(self) -> None:
         """Stop watching."""
         self._stopped.set()
 
     def wait(self, seconds: float) -> Snapshot | None:
-        """Return a snapshot after the next change or after ``seconds``. Return None until all objects have been listed.
+        """Return a snapshot after the next change or after ``seconds``.
 
-        For a deleted job, return its last state, because with ``ttlSecondsAfterFinished: 0`` it ends and is deleted at the same time.
+        Return None until all objects have been listed.
+
+        For a deleted job, return its last state, because with ``ttlSecondsAfterFinished: 0`` it
+        ends and is deleted at the same time.
         """
         try:
             self._take(*self._changes.get(timeout=seconds))
@@ -172,7 +192,8 @@ class JobWatcher:
                     self._changes.put((kind, "LIST", []))
                     return
                 self._changes.put((kind, "ERROR", error))
-            except (ValueError, KeyError, TypeError) as error:  # an incomplete line, or a response from a proxy
+            except (ValueError, KeyError, TypeError) as error:
+                # An incomplete line, or a response from a proxy.
                 self._changes.put((kind, "ERROR", ApiError(f"invalid response: {error!r}", code=0)))
             else:
                 continue
@@ -183,7 +204,12 @@ class JobWatcher:
         listed = self._source.http.get(path, **query)
         self._changes.put((kind, "LIST", listed.get("items") or []))
         version = listed["metadata"]["resourceVersion"]
-        wanted = {**query, "watch": "1", "resourceVersion": version, "timeoutSeconds": str(_WATCH_SECONDS)}
+        wanted = {
+            **query,
+            "watch": "1",
+            "resourceVersion": version,
+            "timeoutSeconds": str(_WATCH_SECONDS),
+        }
         for line in self._source.http.lines(path, _SILENCE_SECONDS, **wanted):
             change = json.loads(line)
             if change["type"] == "ERROR":

@@ -7,7 +7,12 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.run_files import STATE
-from fedcore.runs.directory import RunDirectoryError, RunMismatchError, check_same_run, open_run_directory
+from fedcore.runs.directory import (
+    RunDirectoryError,
+    RunMismatchError,
+    check_same_run,
+    open_run_directory,
+)
 from fedcore.runs.object_storage.errors import BucketError
 
 if TYPE_CHECKING:
@@ -17,8 +22,11 @@ if TYPE_CHECKING:
     from fedcore.spec import FederatedJob
 
 
-def open_working_copy(job: FederatedJob, url: str, requested: Path | None, base: Path) -> RunDirectory:
-    """Like `open_run_directory`, but take over the run at ``url`` first, and reopen it there if it has ended.
+def open_working_copy(
+    job: FederatedJob, url: str, requested: Path | None, base: Path
+) -> RunDirectory:
+    """Like `open_run_directory`, but take over the run at ``url`` first, and reopen it there if it
+    has ended.
 
     Raises
     ------
@@ -45,7 +53,9 @@ def open_working_copy(job: FederatedJob, url: str, requested: Path | None, base:
                 try:
                     check_same_run(job, path)
                 except RunMismatchError as error:
-                    raise BucketError(describe_mismatch(error, path, url) if has_run else str(error)) from None
+                    raise BucketError(
+                        describe_mismatch(error, path, url) if has_run else str(error)
+                    ) from None
 
             directory = open_run_directory(job, requested, base, restore)
             with ExitStack() as failed:
@@ -60,5 +70,14 @@ def open_working_copy(job: FederatedJob, url: str, requested: Path | None, base:
 def _check_without_client_state(job: FederatedJob, url: str) -> None:
     """Refuse or warn, because the bucket has only what belongs to the coordinator."""
     if job.spec.privacy_plan is not None:
-        raise BucketError(f"the workers' privacy ledgers are not in {url}; continue the run with its original --run-dir")
-    print(f"note: {url} already contains a run; its workers start without the client state of earlier rounds", file=sys.stderr)
+        raise BucketError(
+            f"the workers' privacy ledgers are not in {url}; continue the run with its original "
+            "--run-dir"
+        )
+    print(
+        (
+            f"note: {url} already contains a run; its workers start without the client state of "
+            "earlier rounds"
+        ),
+        file=sys.stderr,
+    )

@@ -1,7 +1,7 @@
 """Tokens and TLS certificate for the processes of one run.
 
-They are in the run's private directory, which is emptied whenever a run starts, resumes or ends. The key of the certificate authority is
-never written, so it cannot issue further certificates.
+They are in the run's private directory, which is emptied whenever a run starts, resumes or ends.
+The key of the certificate authority is never written, so it cannot issue further certificates.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _VALID = timedelta(days=3650)
-"""Longer than any run. Renewal would add no security: only the run's own workers trust the authority, and nobody has its key."""
+"""Longer than any run. Renewal would add no security: only the run's own workers trust the
+authority, and nobody has its key."""
 _PRIVATE_MODE = 0o600
 
 
@@ -43,14 +44,28 @@ class RunCredentials:
     def make_token(self, index: int, attempt: int) -> Path:
         """Write the token for an attempt of a worker, and return its file."""
         path = self._folder / f"worker-{index}.token"
-        write_atomically(path, make_token(read_key(self.token_key), index, attempt), mode=_PRIVATE_MODE)
+        write_atomically(
+            path, make_token(read_key(self.token_key), index, attempt), mode=_PRIVATE_MODE
+        )
         return path
 
     def make_certificate(self, job: str, now: datetime) -> None:
         """Create an authority and a certificate for this machine, both valid for ten years."""
-        from fedcore.protocol.auth.certificates import authority, issue  # slow import, and not always needed
+        # Slow import, and not always needed.
+        from fedcore.protocol.auth.certificates import authority, issue
 
         signer = authority(f"fedcore run of {job}", now=now, valid=_VALID)
-        own = issue(signer, "coordinator", dns_names=["localhost"], ip_addresses=[LOOPBACK, "::1"], now=now, valid=_VALID)
-        for path, content in ((self.authority, signer.certificate), (self.certificate, own.certificate), (self.key, own.key)):
+        own = issue(
+            signer,
+            "coordinator",
+            dns_names=["localhost"],
+            ip_addresses=[LOOPBACK, "::1"],
+            now=now,
+            valid=_VALID,
+        )
+        for path, content in (
+            (self.authority, signer.certificate),
+            (self.certificate, own.certificate),
+            (self.key, own.key),
+        ):
             write_atomically(path, content.decode("ascii"), mode=_PRIVATE_MODE)

@@ -35,7 +35,8 @@ def download(url: str, folder: Path, *, models: bool) -> Manifest:
 
 
 def copy_from_bucket(url: str, run_dir: Path) -> Path:
-    """Copy a run with its models to a directory, which may have an earlier copy of it, and return the directory.
+    """Copy a run with its models to a directory, which may have an earlier copy of it, and return
+    the directory.
 
     Raises
     ------
@@ -47,10 +48,15 @@ def copy_from_bucket(url: str, run_dir: Path) -> Path:
         with TemporaryDirectory(dir=run_dir.parent, prefix=f".{run_dir.name}-") as name:
             fetched = Path(name)
             download(url, fetched, models=True)
-            if run_dir.exists() and ((run_dir / VERSIONS).exists() or read_run_id(run_dir) != read_run_id(fetched)):
+            if run_dir.exists() and (
+                (run_dir / VERSIONS).exists() or read_run_id(run_dir) != read_run_id(fetched)
+            ):
                 raise NoRunError(f"{run_dir} is not a copy of {url}; rename or delete it")
             if not (fetched / SUMMARY).exists():
-                print(f"note: the run in {url} has not ended; this is its latest state", file=sys.stderr)
+                print(
+                    f"note: the run in {url} has not ended; this is its latest state",
+                    file=sys.stderr,
+                )
             run_dir.mkdir(mode=0o700, exist_ok=True)
             (run_dir / SUMMARY).unlink(missing_ok=True)
             for file in [path for path in fetched.rglob("*") if path.is_file()]:

@@ -1,6 +1,7 @@
 """Run a job on this machine: execute the supervisor's actions, and pass events to a view.
 
-A single loop waits for events of the coordinator, for processes to end, for signals and for deadlines.
+A single loop waits for events of the coordinator, for processes to end, for signals and for
+deadlines.
 """
 
 from __future__ import annotations
@@ -47,7 +48,15 @@ from fedcore.runs.summary import end_event, summarize
 from fedcore.spec import local_tls
 from fedcore.supervision.fault_injection import COORDINATOR, Faults
 from fedcore.supervision.monitor import ProcessMonitor
-from fedcore.supervision.supervisor import JobFinished, SendSignal, StartProcess, StopRequested, Supervisor, TimePassed, WriteJobInput
+from fedcore.supervision.supervisor import (
+    JobFinished,
+    SendSignal,
+    StartProcess,
+    StopRequested,
+    Supervisor,
+    TimePassed,
+    WriteJobInput,
+)
 from fedcore.tasks.digest import hash_code
 
 if TYPE_CHECKING:
@@ -113,9 +122,26 @@ class Plan:
         path = self.directory.path
         paths = ["--job", str(path / JOB_INPUT), "--run-dir", str(path), "--host", LOOPBACK]
         ports = ["--port", str(self.port), "--metrics-port", str(self.metrics_port)]
-        tls = ["--tls-cert", str(self.credentials.certificate), "--tls-key", str(self.credentials.key)] if self.tls else []
+        tls = (
+            [
+                "--tls-cert",
+                str(self.credentials.certificate),
+                "--tls-key",
+                str(self.credentials.key),
+            ]
+            if self.tls
+            else []
+        )
         trackers = [part for name in self.trackers for part in ("--tracker", name)]
-        return ["coordinator", *paths, *ports, "--token-key", str(self.credentials.token_key), *tls, *trackers]
+        return [
+            "coordinator",
+            *paths,
+            *ports,
+            "--token-key",
+            str(self.credentials.token_key),
+            *tls,
+            *trackers,
+        ]
 
     def worker_arguments(self, name: str, attempt: int) -> list[str]:
         """Command line of a worker. Its token is created for this attempt."""
@@ -124,7 +150,14 @@ class Plan:
         identity += ["--token-file", str(self.credentials.make_token(index, attempt))]
         state = ["--state-dir", str(self.directory.path / STATE)]
         tls = ["--ca-file", str(self.credentials.authority)] if self.tls else []
-        return ["worker", *identity, "--entrypoint", self.job.spec.task.worker_entrypoint, *state, *tls]
+        return [
+            "worker",
+            *identity,
+            "--entrypoint",
+            self.job.spec.task.worker_entrypoint,
+            *state,
+            *tls,
+        ]
 
     @property
     def credentials(self) -> RunCredentials:
@@ -136,10 +169,15 @@ _DRAIN_SECONDS = 5
 _STRATEGY = "strategy"
 
 
-def run_job(plan: Plan, view: View, launcher: Launcher, *, on_stop: Callable[[], None] = lambda: None) -> dict[str, Any]:
-    """Run a job until it and all its processes have ended. Return the summary, which is also written to the run directory.
+def run_job(
+    plan: Plan, view: View, launcher: Launcher, *, on_stop: Callable[[], None] = lambda: None
+) -> dict[str, Any]:
+    """Run a job until it and all its processes have ended.
 
-    ``on_stop`` is called at the end if SIGINT or SIGTERM has arrived, even if that was too late to interrupt the job.
+    Return the summary, which is also written to the run directory.
+
+    ``on_stop`` is called at the end if SIGINT or SIGTERM has arrived, even if that was too late to
+    interrupt the job.
     """
     runner = _Runner(plan, view, launcher)
     try:
@@ -166,17 +204,23 @@ class _Runner:
             non_retryable=frozenset({NON_RETRYABLE_EXIT_CODE}),
             attempts=plan.directory.attempts,
         )
-        self._faults = Faults(plan.kills, Random(), range(plan.job.spec.workers.trainers, plan.job.spec.workers.replicas))
+        self._faults = Faults(
+            plan.kills,
+            Random(),
+            range(plan.job.spec.workers.trainers, plan.job.spec.workers.replicas),
+        )
         self._slow = {worker_name(slow.index): slow.factor for slow in plan.slows}
         self._tail = EventTail(plan.directory.path)
         self.monitor = ProcessMonitor(launcher)
-        if starter := os.environ.get("FEDCORE_LIFELINE_FD"):  # a pipe whose other end closes with the process that started this one
+        # A pipe whose other end closes with the process that started this one.
+        if starter := os.environ.get("FEDCORE_LIFELINE_FD"):
             self.monitor.watch(int(starter), lambda: self._starter_is_gone(int(starter)))
         self._events: int | None = None
         self._strategy = ""
         """Name of the process that runs the strategy for the current coordinator."""
         self._in_bucket = spec.coordinator.checkpoint.url is not None
-        """If so, the job has ended only when its coordinator has exited with a result. Until then, it may still be uploading."""
+        """If so, the job has ended only when its coordinator has exited with a result. Until then,
+        it may still be uploading."""
         self.stop_requests = 0
         self._generation = 0
         self._code = _identify_code(plan)
@@ -188,7 +232,7 @@ class _Runner:
             plan.credentials.make_certificate(plan.job.metadata.name, datetime.now(UTC))
         self._write_job_input()
 
-    # -- the loop ---------------------------------------------------------------------------------------------------------------------
+    # -- the loop ----------------------------------------------------------------------------------
 
     def loop(self) -> None:
         self._perform(self._supervisor.start(time.monotonic()))
@@ -198,7 +242,8 @@ class _Runner:
             for _ in range(stop_requests):
                 self._perform(self._supervisor.handle(StopRequested(), time.monotonic()))
             for _, exited in exits:
-                if exited.name.startswith(_STRATEGY):  # the coordinator notices, and starts the next one itself
+                # The coordinator notices, and starts the next one itself.
+                if exited.name.startswith(_STRATEGY):
                     continue
                 if exited.name == COORDINATOR:
                     self.monitor.send(self._strategy, signal.SIGKILL)
@@ -213,7 +258,11 @@ class _Runner:
             self._view.refresh()
 
     def _timeout(self) -> float | None:
-        deadlines = [d for d in (self._supervisor.next_deadline(), self._faults.next_deadline()) if d is not None]
+        deadlines = [
+            d
+            for d in (self._supervisor.next_deadline(), self._faults.next_deadline())
+            if d is not None
+        ]
         waits = [max(0.0, min(deadlines) - time.monotonic())] if deadlines else []
         if self._view.refresh_seconds is not None:
             waits.append(self._view.refresh_seconds)
@@ -255,7 +304,7 @@ class _Runner:
                 case _:
                     assert_never(action)
 
-    # -- actions -------------------------------------------------------------------------------------------------------------------------
+    # -- actions -----------------------------------------------------------------------------------
 
     def _start(self, start: StartProcess) -> None:
         self._faults.started(start.name)
@@ -267,33 +316,58 @@ class _Runner:
         if start.name == COORDINATOR:
             arguments = self._plan.coordinator_arguments
             if (strategy := self._plan.job.spec.strategy) is not None:
-                descriptors["FEDCORE_STRATEGY_FD"] = self._start_strategy(strategy.entrypoint, start.attempt, own)
+                descriptors["FEDCORE_STRATEGY_FD"] = self._start_strategy(
+                    strategy.entrypoint, start.attempt, own
+                )
             descriptors["FEDCORE_EVENTS_FD"] = self._open_events()
         else:
             arguments = self._plan.worker_arguments(start.name, start.attempt)
             own["FEDCORE_DRAIN_SECONDS"] = str(_DRAIN_SECONDS)
             if start.name in self._slow:
                 own["FEDCORE_SLOW"] = str(self._slow[start.name])
-        log, termination = directory.logs / f"{start.name}.log", directory.private / f"{start.name}.end"
-        self.monitor.start(start.name, arguments, own, log=log, termination=termination, descriptors=descriptors)
+        log, termination = (
+            directory.logs / f"{start.name}.log",
+            directory.private / f"{start.name}.end",
+        )
+        self.monitor.start(
+            start.name, arguments, own, log=log, termination=termination, descriptors=descriptors
+        )
         for descriptor in descriptors.values():
             os.close(descriptor)
 
     def _start_strategy(self, entrypoint: str, attempt: int, variables: Mapping[str, str]) -> int:
-        """Start the strategy's process, which is faster from the fork server than from the coordinator. Return a socket to it."""
-        directory, (own, other), self._strategy = self._plan.directory, socket.socketpair(), f"{_STRATEGY}-{attempt}"
+        """Start the strategy's process, which is faster from the fork server than from the
+        coordinator.
+
+        Return a socket to it.
+        """
+        directory, (own, other), self._strategy = (
+            self._plan.directory,
+            socket.socketpair(),
+            f"{_STRATEGY}-{attempt}",
+        )
         with other:
-            log, termination = directory.logs / f"{COORDINATOR}.log", directory.private / f"{_STRATEGY}.end"
+            log, termination = (
+                directory.logs / f"{COORDINATOR}.log",
+                directory.private / f"{_STRATEGY}.end",
+            )
             descriptors = {"FEDCORE_STRATEGY_FD": other.fileno()}
             self.monitor.start(
-                self._strategy, [_STRATEGY, entrypoint], variables, log=log, termination=termination, descriptors=descriptors
+                self._strategy,
+                [_STRATEGY, entrypoint],
+                variables,
+                log=log,
+                termination=termination,
+                descriptors=descriptors,
             )
         return own.detach()
 
     def _open_events(self) -> int:
-        """Create the pipe that wakes the loop when the coordinator writes an event, and return its writing end.
+        """Create the pipe that wakes the loop when the coordinator writes an event, and return its
+        writing end.
 
-        Events are read from the file, so the pipe's content is discarded, and it does not matter if the pipe is full.
+        Events are read from the file, so the pipe's content is discarded, and it does not matter if
+        the pipe is full.
         """
         self._close_events()
         self._events, writing = os.pipe()
@@ -327,7 +401,9 @@ class _Runner:
             "generation": self._generation,
             "spec": job.spec.model_dump(mode="json", by_alias=True, exclude_none=True),
             "gone": ",".join(str(index) for index in gone),
-            "gone_cause": None if cause is None else {"reason": str(cause.reason), "message": cause.message},
+            "gone_cause": None
+            if cause is None
+            else {"reason": str(cause.reason), "message": cause.message},
             "exits": [exited.to_json() for exited in self._exits.values()],
             "code": self._code,
         }
@@ -341,7 +417,7 @@ class _Runner:
             self._exits[notice.worker] = notice
             self._write_job_input()
 
-    # -- the end ----------------------------------------------------------------------------------------------------------------------
+    # -- the end -----------------------------------------------------------------------------------
 
     def conclude(self) -> dict[str, Any]:
         """Complete the run directory, and return the summary."""
@@ -382,7 +458,9 @@ class _Runner:
 
     @contextmanager
     def _reporting_write_errors(self) -> Iterator[None]:
-        """Report a file that cannot be written, and continue, so that a full disk does not hide the result of the run."""
+        """Report a file that cannot be written, and continue, so that a full disk does not hide the
+        result of the run.
+        """
         try:
             yield
         except OSError as error:
@@ -395,11 +473,20 @@ class _Runner:
 
 
 def _identify_code(plan: Plan) -> str | None:
-    """Return a short digest of the project's modules that the task and the strategy import; None if they cannot be read."""
+    """Return a short digest of the project's modules that the task and the strategy import; None if
+    they cannot be read.
+    """
     spec = plan.job.spec
-    entrypoints = [spec.task.worker_entrypoint, *([] if spec.strategy is None else [spec.strategy.entrypoint])]
+    entrypoints = [
+        spec.task.worker_entrypoint,
+        *([] if spec.strategy is None else [spec.strategy.entrypoint]),
+    ]
     try:
-        files = {name: digest for entrypoint in entrypoints for name, digest in hash_code(entrypoint, plan.job_dir).items()}
+        files = {
+            name: digest
+            for entrypoint in entrypoints
+            for name, digest in hash_code(entrypoint, plan.job_dir).items()
+        }
     except ValueError:  # the process that imports them reports it
         return None
     return f"modules={project_digest(files)[:12]}"

@@ -38,7 +38,10 @@ def current_summary(run_dir: Path) -> dict[str, Any]:
     """Return the summary of a run, which may be running."""
     summary = read_summary(run_dir)
     if find_process(run_dir) is not None:
-        summary |= {"phase": str(Phase.RUNNING), "message": f"It was still running at {datetime.now().astimezone():%H:%M:%S}."}
+        summary |= {
+            "phase": str(Phase.RUNNING),
+            "message": f"It was still running at {datetime.now().astimezone():%H:%M:%S}.",
+        }
     return summary
 
 
@@ -48,7 +51,8 @@ def find_hub() -> Path:
 
 
 def find_run(text: str, *, download: bool = False) -> Path:
-    """Return a run directory, given its path, its name in ./runs, the name or ID of a hub's job, or ``latest`` for the newest of all.
+    """Return a run directory, given its path, its name in ./runs, the name or ID of a hub's job, or
+    ``latest`` for the newest of all.
 
     With ``download``, an ``s3://`` location is accepted too, and copied to ./runs.
 
@@ -59,14 +63,25 @@ def find_run(text: str, *, download: bool = False) -> Path:
     """
     if text.startswith(S3):
         if not download:
-            raise NoRunError(f"this command needs a run on this computer; for {text}, use `fedcore why` or `fedcore report`")
-        return copy_from_bucket(text, _RUNS / ("s3-" + text.removeprefix(S3).strip("/").replace("/", "-")))
+            raise NoRunError(
+                f"this command needs a run on this computer; for {text}, use `fedcore why` or "
+                "`fedcore report`"
+            )
+        return copy_from_bucket(
+            text, _RUNS / ("s3-" + text.removeprefix(S3).strip("/").replace("/", "-"))
+        )
     path = Path(text)
     jobs = sorted(file.parent for file in (find_hub() / HUB_JOBS).glob(f"[0-9]*/{EVENTS}"))
-    if not (path / EVENTS).exists() and (named := [job for job in jobs if text in {job.name, job.name.split("-", 2)[-1]}]):
+    if not (path / EVENTS).exists() and (
+        named := [job for job in jobs if text in {job.name, job.name.split("-", 2)[-1]}]
+    ):
         path = named[-1]
     elif text == _LATEST and not path.exists():
-        newest = max(filter(None, [newest_run(_RUNS), *jobs[-1:]]), key=lambda run: (run / EVENTS).stat().st_mtime, default=None)
+        newest = max(
+            filter(None, [newest_run(_RUNS), *jobs[-1:]]),
+            key=lambda run: (run / EVENTS).stat().st_mtime,
+            default=None,
+        )
         if newest is None:
             raise NoRunError(f"no run found in {_RUNS}/; `fedcore run` starts one")
         path = newest
@@ -79,28 +94,51 @@ def find_run(text: str, *, download: bool = False) -> Path:
 
 
 def find_model(run_dir: Path, *, best: bool) -> Path:
-    """Return the file of a run's last or best model. Raise ValueError if there is none, or only the checkpoint of an unfinished run."""
+    """Return the file of a run's last or best model.
+
+    Raise ValueError if there is none, or only the checkpoint of an unfinished run.
+    """
     if read_summary(run_dir)["phase"] != Phase.SUCCEEDED:
-        raise ValueError(f"{run_dir} has not succeeded, so it has no finished model; see `fedcore why {run_dir}`")
+        raise ValueError(
+            f"{run_dir} has not succeeded, so it has no finished model; see `fedcore why {run_dir}`"
+        )
     if not (model := run_dir / (BEST_MODEL if best else MODEL)).is_file():
-        advice = "leave out --best" if (run_dir / MODEL).is_file() else "`kubectl fedjob report JOB --model` copies it from a cluster"
+        advice = (
+            "leave out --best"
+            if (run_dir / MODEL).is_file()
+            else "`kubectl fedjob report JOB --model` copies it from a cluster"
+        )
         raise ValueError(f"{model} does not exist; {advice}")
     return model
 
 
 def follow(
-    run_dir: Path, *, log_format: Literal["text", "json"] = "text", steps: Iterable[object] | None = None, page: str | None = None
+    run_dir: Path,
+    *,
+    log_format: Literal["text", "json"] = "text",
+    steps: Iterable[object] | None = None,
+    page: str | None = None,
 ) -> dict[str, Any]:
-    """Show a run until it ends, and return its summary. A hub's job has its own ``steps`` instead of `while_running`, and ``page``."""
+    """Show a run until it ends, and return its summary.
+
+    A hub's job has its own ``steps`` instead of `while_running`, and ``page``.
+    """
     tail = EventTail(run_dir, from_start=True)
     job = load_job(run_dir / JOB)
     past = tail.read()
-    page = page or next((f"{event.metrics}/" for event in reversed(past) if isinstance(event, Listening)), "")
+    page = page or next(
+        (f"{event.metrics}/" for event in reversed(past) if isinstance(event, Listening)), ""
+    )
     extras = {"run_started": {"page": page}, "run_finished": {"run_dir": str(run_dir)}}
     subtitle = " · ".join(describe_clients(job.spec.simulation))
     evaluators = job.spec.workers.evaluators
     with make_view(
-        job.metadata.name, *job_size(job), evaluators=evaluators, subtitle=subtitle, log_format=log_format, extras=extras
+        job.metadata.name,
+        *job_size(job),
+        evaluators=evaluators,
+        subtitle=subtitle,
+        log_format=log_format,
+        extras=extras,
     ) as view:
         for event in past:
             view.event(event)
@@ -128,7 +166,11 @@ def stop(run: str) -> int:
     for _ in while_running(run_dir):
         if time.monotonic() > deadline:
             print(
-                f"error: process {process} is still running after {_STOP_SECONDS:.0f} s; stop it with `kill -9 {process}`", file=sys.stderr
+                (
+                    f"error: process {process} is still running after {_STOP_SECONDS:.0f} s; stop "
+                    f"it with `kill -9 {process}`"
+                ),
+                file=sys.stderr,
             )
             return 1
     print(f"Stopped {short(run_dir)}. `{resume_command(run_dir)}` continues it.")

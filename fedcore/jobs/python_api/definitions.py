@@ -1,7 +1,7 @@
 """Find the statement of a notebook or script that created an object.
 
-Reading the source is not enough: a branch may not have run, and a cell may have failed. So each ``import``, ``def`` and ``class`` of a
-name is compared with the object that the name holds.
+Reading the source is not enough: a branch may not have run, and a cell may have failed. So each
+``import``, ``def`` and ``class`` of a name is compared with the object that the name holds.
 """
 
 from __future__ import annotations
@@ -48,7 +48,9 @@ class Definitions:
         self.future = ""
         """The ``__future__`` import, if there is one."""
         self._namespace = namespace
-        self._imports: dict[str, list[tuple[ast.Import | ast.ImportFrom, ast.alias]]] = defaultdict(list)
+        self._imports: dict[str, list[tuple[ast.Import | ast.ImportFrom, ast.alias]]] = defaultdict(
+            list
+        )
         self._definitions: dict[str, list[_Definition]] = defaultdict(list)
         self._reassigned: set[str] = set()
         self._compile = cache(_compile)
@@ -59,43 +61,65 @@ class Definitions:
                     self._visit(statement, lines, cell, statement)
 
     def source(self, name: str, value: Any) -> str | None:
-        """Return the source that binds ``name`` to ``value``, or None if no import or definition does.
+        """Return the source that binds ``name`` to ``value``, or None if no import or definition
+        does.
 
         Raises
         ------
         TaskSourceError
             Several different definitions could have created the value.
         """
-        if imports := [ast.unparse(node) for node, alias in self._imports[name] if _is_imported(node, alias, value)]:
+        if imports := [
+            ast.unparse(node)
+            for node, alias in self._imports[name]
+            if _is_imported(node, alias, value)
+        ]:
             return "\n".join(dict.fromkeys(imports))
-        codes = [code for code in _codes_of(value, self._namespace, set()) if code.co_qualname.partition(".")[0] == name]
+        codes = [
+            code
+            for code in _codes_of(value, self._namespace, set())
+            if code.co_qualname.partition(".")[0] == name
+        ]
         fitting = [one for one in self._definitions[name] if self._fits(one, value, codes)]
-        # Break ties by the line numbers in the code, then by class attributes, then in favour of the latest cell.
+        # Break ties by the line numbers in the code, then by class attributes, then in favour of
+        # the latest cell.
         fitting = [one for one in fitting if all(_spans(one, code) for code in codes)] or fitting
         fitting = [one for one in fitting if _has_constants(one.node, value)] or fitting
         texts = {one.text for one in fitting if one.cell is fitting[-1].cell}
         if len(texts) > 1:
             raise TaskSourceError(
-                f"the workers cannot be given {name}, because it is unclear which definition is in use; remove the others"
+                f"the workers cannot be given {name}, because it is unclear which definition is "
+                "in use; remove the others"
             )
         return texts.pop() if texts else None
 
     def _fits(self, definition: _Definition, value: Any, codes: list[CodeType]) -> bool:
         node = definition.node
         if node.decorator_list:
-            if node.name in self._reassigned:  # a decorator may return anything, so the value is no proof
+            # A decorator may return anything, so the value is no proof.
+            if node.name in self._reassigned:
                 return False
         elif isinstance(node, ast.ClassDef):
-            if not (isinstance(value, type) and (value.__module__, value.__qualname__) == ("__main__", node.name)):
+            if not (
+                isinstance(value, type)
+                and (value.__module__, value.__qualname__) == ("__main__", node.name)
+            ):
                 return False
         elif not (isinstance(value, FunctionType) and value.__code__ in codes):
             return False
-        # Python compiles a script as a whole and IPython statement by statement, which can give different bytecode.
+        # Python compiles a script as a whole and IPython statement by statement, which can give
+        # different bytecode.
         compiled = {*self._compile(definition.cell), *self._compile(definition.statement)}
-        own = {signature for line, signature in compiled if definition.first_line <= line <= (node.end_lineno or line)}
+        own = {
+            signature
+            for line, signature in compiled
+            if definition.first_line <= line <= (node.end_lineno or line)
+        }
         return all(_signature(code) in own for code in codes)
 
-    def _visit(self, node: ast.AST, lines: list[str], cell: ast.Module, statement: ast.stmt) -> None:
+    def _visit(
+        self, node: ast.AST, lines: list[str], cell: ast.Module, statement: ast.stmt
+    ) -> None:
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 start = min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)])
@@ -104,15 +128,21 @@ class Definitions:
                 self._reassigned.discard(node.name)
             case ast.Import():
                 for alias in node.names:
-                    self._imports[alias.asname or alias.name.partition(".")[0]].append((ast.Import([alias]), alias))
+                    self._imports[alias.asname or alias.name.partition(".")[0]].append(
+                        (ast.Import([alias]), alias)
+                    )
             case ast.ImportFrom(module="__future__"):
                 self.future = ast.unparse(node) + "\n"
             case ast.ImportFrom():
                 for alias in node.names:
-                    self._imports[alias.asname or alias.name].append((ast.ImportFrom(node.module, [alias], node.level), alias))
+                    self._imports[alias.asname or alias.name].append(
+                        (ast.ImportFrom(node.module, [alias], node.level), alias)
+                    )
             case ast.Name(ctx=ast.Store()):
                 self._reassigned.add(node.id)
-            case ast.Lambda() | ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
+            case (
+                ast.Lambda() | ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp()
+            ):
                 pass  # their variables are local
             case _:
                 for child in ast.iter_child_nodes(node):
@@ -123,12 +153,18 @@ def _is_imported(node: ast.Import | ast.ImportFrom, alias: ast.alias, value: Any
     """Return whether an import yields this value, without executing it."""
     if isinstance(node, ast.ImportFrom):
         found = getattr(sys.modules.get(node.module or ""), alias.name, _MISSING)
-        return found is value or (callable(value) and type(found) is type(value) and found == value)  # a bound method is new each time
-    return alias.name in sys.modules and sys.modules.get(alias.name if alias.asname else alias.name.partition(".")[0]) is value
+        # A bound method is new each time.
+        return found is value or (callable(value) and type(found) is type(value) and found == value)
+    return (
+        alias.name in sys.modules
+        and sys.modules.get(alias.name if alias.asname else alias.name.partition(".")[0]) is value
+    )
 
 
 def _codes_of(value: Any, namespace: dict[str, Any], seen: set[int]) -> Iterator[CodeType]:
-    """Yield the code of a function or of a class's methods, also behind decorators, as far as it was defined in ``namespace``."""
+    """Yield the code of a function or of a class's methods, also behind decorators, as far as it
+    was defined in ``namespace``.
+    """
     if id(value) in seen:
         return
     seen.add(id(value))
@@ -156,7 +192,9 @@ def _compile(node: ast.Module | ast.stmt) -> list[tuple[int, object]]:
     module = node if isinstance(node, ast.Module) else ast.Module([node], [])
     try:
         with warnings.catch_warnings(action="ignore"):  # the user has seen them
-            codes = [compile(module, "<cell>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)]
+            codes = [
+                compile(module, "<cell>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+            ]
     except SyntaxError:
         return []
     for code in codes:
@@ -166,7 +204,10 @@ def _compile(node: ast.Module | ast.stmt) -> list[tuple[int, object]]:
 
 def _signature(code: CodeType) -> object:
     """Return a value that is equal for functions with the same instructions, wherever they are."""
-    constants = tuple(_signature(constant) if isinstance(constant, CodeType) else constant for constant in code.co_consts)
+    constants = tuple(
+        _signature(constant) if isinstance(constant, CodeType) else constant
+        for constant in code.co_consts
+    )
     return code.co_qualname, code.co_code, code.co_names, constants
 
 
@@ -175,10 +216,17 @@ def _spans(definition: _Definition, code: CodeType) -> bool:
 
 
 def _has_constants(node: ast.AST, value: Any) -> bool:
-    """Return whether a class has the constants that a definition assigns, as in ``size = 3``. They are in no method's code."""
-    for statement in node.body if isinstance(node, ast.ClassDef) and isinstance(value, type) else ():
+    """Return whether a class has the constants that a definition assigns, as in ``size = 3``.
+
+    They are in no method's code.
+    """
+    for statement in (
+        node.body if isinstance(node, ast.ClassDef) and isinstance(value, type) else ()
+    ):
         match statement:
-            case ast.Assign([ast.Name(name)], ast.Constant(given)) | ast.AnnAssign(ast.Name(name), _, ast.Constant(given)):
+            case ast.Assign([ast.Name(name)], ast.Constant(given)) | ast.AnnAssign(
+                ast.Name(name), _, ast.Constant(given)
+            ):
                 held = vars(value).get(name, _MISSING)
                 if type(held) is type(given) and held != given:
                     return False

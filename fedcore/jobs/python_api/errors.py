@@ -2,7 +2,8 @@
 
 Exception
 └── RunError            a run could not start or failed
-    └── TaskSourceError a task cannot be sent to the workers, because its source or a value that it uses cannot be written to a file
+    └── TaskSourceError a task cannot be sent to the workers, because its source or a value that it
+    uses cannot be written to a file
 """
 
 from __future__ import annotations
@@ -13,4 +14,6 @@ class RunError(Exception):
 
 
 class TaskSourceError(RunError):
-    """A task cannot be sent to the workers, because its source or a value that it uses cannot be written to a file."""
+    """A task cannot be sent to the workers, because its source or a value that it uses cannot be
+    written to a file.
+    """

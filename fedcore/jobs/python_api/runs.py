@@ -28,13 +28,35 @@ from fedcore.jobs.python_api.errors import RunError
 from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE, task_module
 from fedcore.protocol.events import VersionEvaluated
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, REPORT, RESULTS, TASK_CHECKSUM
+from fedcore.protocol.run_files import (
+    BEST_MODEL,
+    EVENTS,
+    JOB,
+    MODEL,
+    REPORT,
+    RESULTS,
+    TASK_CHECKSUM,
+)
 from fedcore.reporting.views.final_message import closing
 from fedcore.reporting.views.terminal import align
 from fedcore.runs.csv_tables import Tables, metric_columns, with_all_columns
-from fedcore.runs.directory import RunDirectoryError, find_process, open_run_directory, read_end, read_events
+from fedcore.runs.directory import (
+    RunDirectoryError,
+    find_process,
+    open_run_directory,
+    read_end,
+    read_events,
+)
 from fedcore.spec import API_VERSION, KIND
-from fedcore.spec.loading import Draft, InvalidJobError, apply, check_draft, dump_job, load_job, read_job
+from fedcore.spec.loading import (
+    Draft,
+    InvalidJobError,
+    apply,
+    check_draft,
+    dump_job,
+    load_job,
+    read_job,
+)
 from fedcore.supervision.processes import COMMAND
 from fedcore.tasks.digest import hash_code, hash_imported_code
 
@@ -66,20 +88,26 @@ def run(
     report: bool = True,
     wait: bool = True,
 ) -> Run:
-    """Train a model on this computer, with a coordinator and several workers, as ``fedcore run`` does. See docs/guides/notebook.md.
+    """Train a model on this computer, with a coordinator and several workers, as ``fedcore run``
+    does.
+
+    See docs/guides/notebook.md.
 
     Parameters
     ----------
     task : callable or str
-        Function that takes a `fedcore.tasks.Context` and returns the task, or its import path as ``module:function``. If a notebook or
-        script defines it, its source and everything it uses are written to the run directory, from which the workers import it. The path of
-        a job file is accepted too.
+        Function that takes a `fedcore.tasks.Context` and returns the task, or its import path as
+        ``module:function``. If a notebook or script defines it, its source and everything it uses
+        are written to the run directory, from which the workers import it. The path of a job file
+        is accepted too.
     strategy : callable or str
-        Subclass of `fedcore.strategy.Strategy`, a `fedcore.strategy.chain`, or its import path. It may be defined like the task.
+        Subclass of `fedcore.strategy.Strategy`, a `fedcore.strategy.chain`, or its import path. It
+        may be defined like the task.
     methods : sequence of str
         Methods of the task that the strategy calls. By default, only ``train``.
     job : dict or path
-        Content of a job file, or its path, for settings that have no argument here. The arguments override its values.
+        Content of a job file, or its path, for settings that have no argument here. The arguments
+        override its values.
     workers, rounds : int, optional
         Numbers of workers and rounds. Without a job, 4 and 10.
     epochs : float, optional
@@ -91,13 +119,15 @@ def run(
     parameters : mapping, optional
         Parameters of the task. It receives them as strings.
     run_dir : path or str, optional
-        Directory for the run's files. A run in it continues if it was interrupted, has failed, or is given more rounds.
+        Directory for the run's files. A run in it continues if it was interrupted, has failed, or
+        is given more rounds.
         The task's code may change only after a failure.
         Default: ``runs/<UTC>-<job>``.
     report : bool
         Whether to write report.html and plots at the end, which takes a few seconds.
     wait : bool
-        Whether to show the progress until the run has ended. Otherwise, call `Run.wait`. The run stops if this process ends.
+        Whether to show the progress until the run has ended. Otherwise, call `Run.wait`. The run
+        stops if this process ends.
 
     Returns
     -------
@@ -107,7 +137,8 @@ def run(
     Raises
     ------
     TypeError
-        There is neither a task nor a job, or ``task`` is a task instead of a function that creates one.
+        There is neither a task nor a job, or ``task`` is a task instead of a function that creates
+        one.
     RunError
         The job is invalid or has failed, or ``run_dir`` contains a run of different code.
     KeyboardInterrupt
@@ -119,9 +150,16 @@ def run(
         raise TypeError("fedcore.run needs a task or a job")
     if not (task is None or isinstance(task, str) or callable(task)):
         kind = type(task).__name__
-        raise TypeError(f"a {kind} has the data of one worker; pass a function that takes a context and returns the {kind} of that worker")
+        raise TypeError(
+            f"a {kind} has the data of one worker; pass a function that takes a context and "
+            f"returns the {kind} of that worker"
+        )
     entrypoint, files = (task, {}) if task is None or isinstance(task, str) else task_module(task)
-    own, own_files = (strategy, {}) if strategy is None or isinstance(strategy, str) else task_module(strategy, STRATEGY_MODULE)
+    own, own_files = (
+        (strategy, {})
+        if strategy is None or isinstance(strategy, str)
+        else task_module(strategy, STRATEGY_MODULE)
+    )
     given = {
         "spec.task.entrypoint": entrypoint,
         "spec.strategy.entrypoint": own,
@@ -133,13 +171,20 @@ def run(
         "spec.seed": seed,
         **{f'spec.task.parameters["{name}"]': value for name, value in (parameters or {}).items()},
     }
-    name = re.sub("[^a-z0-9]+", "-", getattr(task, "__name__", "python").lower())[:45].strip("-") or "python"
-    folder, checked = _read_job(job, name, {field: str(value) for field, value in given.items() if value is not None})
+    name = (
+        re.sub("[^a-z0-9]+", "-", getattr(task, "__name__", "python").lower())[:45].strip("-")
+        or "python"
+    )
+    folder, checked = _read_job(
+        job, name, {field: str(value) for field, value in given.items() if value is not None}
+    )
     checksum = _task_checksum(checked.spec.task.worker_entrypoint, files, folder)
     if run_dir is not None and not _may_be_corrected(Path(run_dir), has_own_module=bool(files)):
         _check_same_task(Path(run_dir), checksum)
     try:
-        directory = open_run_directory(checked, None if run_dir is None else Path(run_dir), Path("runs"))
+        directory = open_run_directory(
+            checked, None if run_dir is None else Path(run_dir), Path("runs")
+        )
     except RunDirectoryError as error:
         raise RunError(str(error)) from None
     try:
@@ -162,7 +207,8 @@ class Run:
     Parameters
     ----------
     run_dir : path or str
-        Its run directory, ``latest`` for the newest one in ``runs/``, or an ``s3://`` location, which is copied to ``runs/``.
+        Its run directory, ``latest`` for the newest one in ``runs/``, or an ``s3://`` location,
+        which is copied to ``runs/``.
     process : subprocess.Popen, optional
         The process that carries out the run. Only `fedcore.run` passes it.
 
@@ -172,12 +218,16 @@ class Run:
         The run directory on this computer (docs/reference/run-directory.md).
     """
 
-    def __init__(self, run_dir: Path | str = "latest", process: subprocess.Popen[bytes] | None = None) -> None:
+    def __init__(
+        self, run_dir: Path | str = "latest", process: subprocess.Popen[bytes] | None = None
+    ) -> None:
         self.run_dir = find_run(str(run_dir), download=True) if process is None else Path(run_dir)
         self._process = process  # holds the lifeline pipe; the run stops when it closes
 
     def wait(self) -> Run:
-        """Show the progress until the run has ended. An interrupt stops the run; it can be resumed from its directory.
+        """Show the progress until the run has ended.
+
+        An interrupt stops the run; it can be resumed from its directory.
 
         Returns
         -------
@@ -213,18 +263,32 @@ class Run:
         """The rounds so far, each a dictionary with the columns of rounds.csv."""
         tables, events = Tables(), list(read_events(self.run_dir / EVENTS))
         rows = [row for event in events for row in tables.feed(event)]
-        rounds = Rounds(with_all_columns([row.values for row in [*rows, *tables.incomplete()] if row.table == "rounds"]))
-        rounds.main_metric = next((event.main_metric for event in reversed(events) if isinstance(event, VersionEvaluated)), None)
+        rounds = Rounds(
+            with_all_columns(
+                [row.values for row in [*rows, *tables.incomplete()] if row.table == "rounds"]
+            )
+        )
+        rounds.main_metric = next(
+            (
+                event.main_metric
+                for event in reversed(events)
+                if isinstance(event, VersionEvaluated)
+            ),
+            None,
+        )
         return rounds
 
     @property
     def weights(self) -> Weights:
-        """The latest global model, as numpy arrays by name with the task's shapes and dtypes. bfloat16 tensors are returned as float32."""
+        """The latest global model, as numpy arrays by name with the task's shapes and dtypes.
+        bfloat16 tensors are returned as float32.
+        """
         return _read_weights(self.run_dir / MODEL)
 
     @property
     def best_weights(self) -> Weights:
-        """The global model with the best value of the main metric, with the shapes and dtypes of `weights`.
+        """The global model with the best value of the main metric, with the shapes and dtypes of
+        `weights`.
 
         ``summary["best"]`` has its round and metrics.
 
@@ -234,7 +298,10 @@ class Run:
             The run has not ended, or no evaluation had the main metric.
         """
         if not (self.run_dir / BEST_MODEL).exists():
-            raise RunError(f"{self.run_dir} has no {BEST_MODEL}; it is written at the end of a run whose task reports evaluation.metric")
+            raise RunError(
+                f"{self.run_dir} has no {BEST_MODEL}; it is written at the end of a run whose "
+                "task reports evaluation.metric"
+            )
         return _read_weights(self.run_dir / BEST_MODEL)
 
     def load_into(self, module: Module, *, partial: bool = False, best: bool = False) -> Module:
@@ -268,7 +335,10 @@ class Run:
 
     @property
     def results(self) -> Path:
-        """Folder with the files that the job's strategy has written. It exists only if there are any."""
+        """Folder with the files that the job's strategy has written.
+
+        It exists only if there are any.
+        """
         return self.run_dir / RESULTS
 
     def job_yaml(self, image: str | None = None) -> str:
@@ -288,7 +358,9 @@ class Run:
         module = job.spec.task.worker_entrypoint.partition(":")[0]
         file = self.run_dir / f"{MODULE}.py"
         where = f" ({file})" if module == MODULE else ""
-        note = f"# The workers' image must contain the module {module}{where} and all that it needs.\n"
+        note = (
+            f"# The workers' image must contain the module {module}{where} and all that it needs.\n"
+        )
         return ("" if module.startswith("fedcore.") else note) + dump_job(job, defaults=False)
 
     def __repr__(self) -> str:
@@ -306,7 +378,14 @@ class Rounds(list[dict[str, Any]]):
     """The metric that is shown first."""
 
     def _table(self) -> list[list[str]]:
-        names = ("round", *metric_columns(self, self.main_metric), "outcome", "accepted", "late", "duration_s")
+        names = (
+            "round",
+            *metric_columns(self, self.main_metric),
+            "outcome",
+            "accepted",
+            "late",
+            "duration_s",
+        )
         shown = [name for name in names if any(row[name] is not None for row in self)]
         return [shown, *([_cell(row[name]) for name in shown] for row in self)]
 
@@ -330,19 +409,28 @@ def _cell(value: Any) -> str:
     return "" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
 
 
-def _read_job(job: Mapping[str, Any] | str | Path | None, name: str, given: Mapping[str, str]) -> tuple[Path | None, FederatedJob]:
-    """Return the folder from which the job's task can be imported, if it has one, and the job with the values that are given."""
+def _read_job(
+    job: Mapping[str, Any] | str | Path | None, name: str, given: Mapping[str, str]
+) -> tuple[Path | None, FederatedJob]:
+    """Return the folder from which the job's task can be imported, if it has one, and the job with
+    the values that are given.
+    """
     folder = None
     try:
         if isinstance(job, (str, Path)):
             path = find_job_file(Path(job))
             if is_flower_app(path):
                 raise RunError(
-                    f"{job} is a Flower app; run it with the command `fedcore run`, or write its job.yaml (docs/guides/flower.md)"
+                    f"{job} is a Flower app; run it with the command `fedcore run`, or write its "
+                    "job.yaml (docs/guides/flower.md)"
                 )
             folder, draft = path.absolute().parent, read_job(path)
         else:
-            data = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}} | copy.deepcopy(dict(job or {}))
+            data = {
+                "apiVersion": API_VERSION,
+                "kind": KIND,
+                "metadata": {"name": name},
+            } | copy.deepcopy(dict(job or {}))
             data["spec"] = {"rounds": 10, "workers": {"replicas": 4}} | data.get("spec", {})
             draft = Draft("job", data)
         apply(draft, list(given.items()))
@@ -354,7 +442,9 @@ def _read_job(job: Mapping[str, Any] | str | Path | None, name: str, given: Mapp
             apply(draft, [("spec.task.initialWeights", str(weights))])
             checked = check_draft(draft)
     except InvalidJobError as error:
-        raise RunError("\n".join(str(problem).removeprefix("--set ") for problem in error.problems)) from None
+        raise RunError(
+            "\n".join(str(problem).removeprefix("--set ") for problem in error.problems)
+        ) from None
     return folder, checked
 
 
@@ -364,15 +454,23 @@ def _task_checksum(entrypoint: str, files: Mapping[str, bytes], folder: Path | N
         if not files:
             return project_digest(hash_code(entrypoint, folder))
         source = files[f"{MODULE}.py"]
-        return project_digest(hash_imported_code(source, folder) | {MODULE: ast.unparse(ast.parse(source))})
+        return project_digest(
+            hash_imported_code(source, folder) | {MODULE: ast.unparse(ast.parse(source))}
+        )
     except ValueError as error:
         raise RunError(str(error)) from None
 
 
 def _may_be_corrected(run_dir: Path, *, has_own_module: bool) -> bool:
-    """Return whether a run has failed in a way that may need a change to the task's module, which may also have the strategy."""
+    """Return whether a run has failed in a way that may need a change to the task's module, which
+    may also have the strategy.
+    """
     end = read_end(run_dir)
-    return end is not None and end.phase is Phase.FAILED and not (has_own_module and end.reason == EndReason.STRATEGY_FAILED)
+    return (
+        end is not None
+        and end.phase is Phase.FAILED
+        and not (has_own_module and end.reason == EndReason.STRATEGY_FAILED)
+    )
 
 
 def _check_same_task(run_dir: Path, checksum: str) -> None:
@@ -382,7 +480,10 @@ def _check_same_task(run_dir: Path, checksum: str) -> None:
     except OSError:
         return
     if started_with != checksum and (run_dir / EVENTS).exists():
-        raise RunError(f"{run_dir} contains a run whose task had different code or values; undo the change, or choose another directory")
+        raise RunError(
+            f"{run_dir} contains a run whose task had different code or values; undo the change, "
+            "or choose another directory"
+        )
 
 
 def _start(run_dir: Path, folder: Path | None, *, report: bool) -> subprocess.Popen[bytes]:
@@ -393,16 +494,26 @@ def _start(run_dir: Path, folder: Path | None, *, report: bool) -> subprocess.Po
     RunError
         It has refused the job.
     """
-    searched = [str(Path(entry).absolute()) for entry in ([] if folder is None else [str(folder)]) + sys.path]
+    searched = [
+        str(Path(entry).absolute())
+        for entry in ([] if folder is None else [str(folder)]) + sys.path
+    ]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(searched), "FEDCORE_LIFELINE_FD": "0"}
     command = [*COMMAND, "run", str(run_dir / JOB), "--run-dir", str(run_dir), "--quiet"]
     command += [] if report else ["--no-report"]
     with tempfile.TemporaryFile() as errors:
         process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=errors, env=environment, process_group=0
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=errors,
+            env=environment,
+            process_group=0,
         )
         try:
-            while process.poll() is None and not (find_process(run_dir) == process.pid and (run_dir / EVENTS).exists()):
+            while process.poll() is None and not (
+                find_process(run_dir) == process.pid and (run_dir / EVENTS).exists()
+            ):
                 time.sleep(_LOOK_SECONDS)
         except BaseException:
             process.terminate()
@@ -414,6 +525,10 @@ def _start(run_dir: Path, folder: Path | None, *, report: bool) -> subprocess.Po
                 rf"{re.escape(str(run_dir / JOB))}:\d+: "
             )  # refers to the generated copy of the job, which the user did not write
             raise RunError(
-                "\n".join(location.sub("", line) for line in problems if not line.endswith("; nothing was started") or len(problems) == 1)
+                "\n".join(
+                    location.sub("", line)
+                    for line in problems
+                    if not line.endswith("; nothing was started") or len(problems) == 1
+                )
             )
     return process

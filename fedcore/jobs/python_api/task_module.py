@@ -1,10 +1,11 @@
 """Write a task that a notebook or script defines as a module, for workers to import.
 
-The module contains the source of the function and everything it uses, so errors point to readable lines and the same file works in a
-container image. Values without a short literal, such as an array of images, are pickled next to it.
+The module contains the source of the function and everything it uses, so errors point to readable
+lines and the same file works in a container image. Values without a short literal, such as an array
+of images, are pickled next to it.
 
-The source may bind a name several times, for example in both branches of an ``if``. The object that the caller holds decides which
-statement is written.
+The source may bind a name several times, for example in both branches of an ``if``. The object that
+the caller holds decides which statement is written.
 """
 
 from __future__ import annotations
@@ -34,8 +35,11 @@ _SHORT = 20
 """Maximum length of a list that is written out."""
 
 
-def task_module(task: Callable[..., object], written_to: str = MODULE) -> tuple[str, dict[str, bytes]]:
-    """Return the entrypoint of a task or strategy, and the files that its module consists of; none if it is in a module already.
+def task_module(
+    task: Callable[..., object], written_to: str = MODULE
+) -> tuple[str, dict[str, bytes]]:
+    """Return the entrypoint of a task or strategy, and the files that its module consists of; none
+    if it is in a module already.
 
     Raises
     ------
@@ -57,7 +61,11 @@ class _Source:
         self._module = module
         self.files: dict[str, bytes] = {}
         self._namespace = namespace
-        cells = namespace.get("In") or [Path(namespace["__file__"]).read_text("utf-8")] if {"In", "__file__"} & namespace.keys() else []
+        cells = (
+            namespace.get("In") or [Path(namespace["__file__"]).read_text("utf-8")]
+            if {"In", "__file__"} & namespace.keys()
+            else []
+        )
         self._definitions = Definitions(cells, namespace)
         self._imports: dict[str, None] = {}
         self._parts: list[str] = []
@@ -74,7 +82,9 @@ class _Source:
             self._add_value(name, task)
         while self._later:
             self._add(self._later.pop(0))
-        text = "\n\n".join(["\n".join([_HEAD + self._definitions.future, *self._imports]), *self._parts])
+        text = "\n\n".join(
+            ["\n".join([_HEAD + self._definitions.future, *self._imports]), *self._parts]
+        )
         self.files[f"{self._module}.py"] = f"{text}\n".encode()
         return name
 
@@ -88,7 +98,9 @@ class _Source:
         elif text.startswith(("import ", "from ")):
             self._imports[text] = None
         else:
-            for used, at_once in _names(symtable.symtable(self._definitions.future + text, MODULE, "exec"), at_once=True):
+            for used, at_once in _names(
+                symtable.symtable(self._definitions.future + text, MODULE, "exec"), at_once=True
+            ):
                 if at_once:
                     self._add(used)
                 else:
@@ -109,12 +121,17 @@ class _Source:
             raise
         except Exception as error:
             kind = type(value).__name__
-            message = f'the workers cannot be given "{name}" ({kind}), because they are separate processes: {error}; create it in the task'
+            message = (
+                f'the workers cannot be given "{name}" ({kind}), because they are separate '
+                f"processes: {error}; create it in the task"
+            )
             raise TaskSourceError(message) from error
-        pickled = f"{name if self._module == MODULE else f'{self._module}-{name}'}-{_checksum(value, self._add_definition)}.pickle"
+        pickled = f"{name if self._module == MODULE else f'{self._module}-{name}'}-{_checksum(value, self._add_definition)}.pickle"  # noqa: E501
         self.files[pickled] = file.getvalue()
         self._imports |= {"import pathlib": None, "import pickle": None}
-        self._parts.append(f'{name} = pickle.loads(pathlib.Path(__file__).with_name("{pickled}").read_bytes())')
+        self._parts.append(
+            f'{name} = pickle.loads(pathlib.Path(__file__).with_name("{pickled}").read_bytes())'
+        )
 
     def _add_definition(self, value: type | FunctionType) -> None:
         """Add the function or class that a value refers to."""
@@ -123,15 +140,25 @@ class _Source:
         held = self._namespace.get(root)
         text = None if "<" in name else self._definitions.source(root, held)
         if text is None:
-            hint = "write it with def or class in a cell without %%magic, outside of other functions, or import it from a module"
-            raise TaskSourceError(f"the workers cannot be given {name}, because its source is unknown; {hint}")
+            hint = (
+                "write it with def or class in a cell without %%magic, outside of other "
+                "functions, or import it from a module"
+            )
+            raise TaskSourceError(
+                f"the workers cannot be given {name}, because its source is unknown; {hint}"
+            )
         if name == root and value is not held and self._definitions.source(root, value) != text:
-            raise TaskSourceError(f"the workers cannot be given an earlier definition of {name}; create the values that use it again")
+            raise TaskSourceError(
+                f"the workers cannot be given an earlier definition of {name}; create the values "
+                "that use it again"
+            )
         self._add(root)
 
 
 def _names(table: symtable.SymbolTable, *, at_once: bool) -> Iterator[tuple[str, bool]]:
-    """Yield the global names that a piece of source uses, and whether it needs them to be defined, not only when it is called."""
+    """Yield the global names that a piece of source uses, and whether it needs them to be defined,
+    not only when it is called.
+    """
     at_once = at_once and (table.get_type() != "function" or table.get_name() in _COMPREHENSIONS)
     for symbol in table.get_symbols():
         if symbol.is_global():
@@ -147,7 +174,8 @@ def _is_short(value: Any) -> bool:
         return False
     try:
         literal = ast.parse(repr(value), mode="eval")
-        ordered = not any(isinstance(node, ast.Set) for node in ast.walk(literal))  # the text must be the same in every process
+        # The text must be the same in every process.
+        ordered = not any(isinstance(node, ast.Set) for node in ast.walk(literal))
         return ordered and bool(ast.literal_eval(literal) == value)
     except (ValueError, SyntaxError):
         return False
@@ -159,7 +187,12 @@ _LITERALS = {int, float, bool, str, type(None), list, tuple, dict}
 class _Pickler(pickle.Pickler):
     """Refers to functions and classes of the notebook by their names in the module."""
 
-    def __init__(self, file: io.BytesIO, add_definition: Callable[[type | FunctionType], None], module: str = MODULE) -> None:
+    def __init__(
+        self,
+        file: io.BytesIO,
+        add_definition: Callable[[type | FunctionType], None],
+        module: str = MODULE,
+    ) -> None:
         super().__init__(file)
         self._module = module
         self._add_definition = add_definition
@@ -172,7 +205,10 @@ class _Pickler(pickle.Pickler):
 
 
 class _StablePickler(_Pickler):
-    """Writes the same bytes for a value in every process. Pickle itself includes the order of sets and the addresses of tensors."""
+    """Writes the same bytes for a value in every process.
+
+    Pickle itself includes the order of sets and the addresses of tensors.
+    """
 
     def persistent_id(self, value: Any) -> Any:
         if type(value) in {set, frozenset}:
@@ -180,13 +216,22 @@ class _StablePickler(_Pickler):
         torch = sys.modules.get("torch")
         if torch is not None and isinstance(value, torch.Tensor):
             dense = value.detach().cpu().to_dense()
-            data = (dense.dequantize() if dense.is_quantized else dense).contiguous().flatten().view(torch.uint8).numpy()
+            data = (
+                (dense.dequantize() if dense.is_quantized else dense)
+                .contiguous()
+                .flatten()
+                .view(torch.uint8)
+                .numpy()
+            )
             return f"{value.dtype} {list(value.shape)} {hashlib.sha256(data).hexdigest()}"
         return None
 
 
 def _checksum(value: Any, add_definition: Callable[[type | FunctionType], None]) -> str:
-    """Return a checksum of a value. It is part of the file's name, so that the module's source changes with the value."""
+    """Return a checksum of a value.
+
+    It is part of the file's name, so that the module's source changes with the value.
+    """
     file = io.BytesIO()
     _StablePickler(file, add_definition).dump(value)
     return hashlib.sha256(file.getbuffer()).hexdigest()[:12]

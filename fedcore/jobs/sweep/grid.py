@@ -1,6 +1,7 @@
 """Parse a grid, and expand it to one validated job for each combination of values and each seed.
 
-A *setting* is one combination of values. A *trial* is a setting with a seed, and has its own run directory.
+A *setting* is one combination of values. A *trial* is a setting with a seed, and has its own run
+directory.
 """
 
 from __future__ import annotations
@@ -53,10 +54,17 @@ class Trial:
 
     @property
     def name(self) -> str:
-        """Name of the run directory. It depends on neither the order of the axes nor the other trials, so a sweep can be extended."""
+        """Name of the run directory.
+
+        It depends on neither the order of the axes nor the other trials, so a sweep can be
+        extended.
+        """
         pairs = sorted(self.setting)
-        words = re.sub(r"[^A-Za-z0-9.]+", "-", " ".join(value for _, value in pairs))[:_NAME_LENGTH].strip("-.")
-        digest = hashlib.sha256(json.dumps(pairs).encode()).hexdigest()[:8] if pairs else ""  # different values may have the same words
+        words = re.sub(r"[^A-Za-z0-9.]+", "-", " ".join(value for _, value in pairs))[
+            :_NAME_LENGTH
+        ].strip("-.")
+        # Different values may have the same words.
+        digest = hashlib.sha256(json.dumps(pairs).encode()).hexdigest()[:8] if pairs else ""
         return "-".join(filter(None, [words, f"seed{self.seed}", digest]))
 
 
@@ -75,12 +83,18 @@ def parse_axis(text: str) -> Axis:
     """
     name, equals, listed = text.partition("=")
     if not equals:
-        raise ValueError(f'invalid grid "{text}"; allowed: PATH=VALUE,VALUE, for example spec.workload.epochs=1,5')
+        raise ValueError(
+            f'invalid grid "{text}"; allowed: PATH=VALUE,VALUE, for example '
+            "spec.workload.epochs=1,5"
+        )
     path, values = parse_field(name.strip()), _split(listed)
     if not all(values):
         raise ValueError(f'"{text}" has an empty value; write "" for an empty string')
     if is_text(path):  # other fields are parsed as YAML, which removes the quotes
-        values = [value[1:-1] if re.fullmatch(r""""[^"]*"|'[^']*'""", value) else value for value in values]
+        values = [
+            value[1:-1] if re.fullmatch(r""""[^"]*"|'[^']*'""", value) else value
+            for value in values
+        ]
     if repeated := next((value for value in values if values.count(value) > 1), None):
         raise ValueError(f'"{text}" has the value {repeated} more than once')
     return Axis(show_field(path), tuple(values))
@@ -112,16 +126,24 @@ def _split(text: str) -> list[str]:
 def _short_names(setting: Setting) -> list[str]:
     """Return the last part of each field's path, or the whole path if another field ends alike."""
     ends = [parse_field(path)[-1] for path, _ in setting]
-    return [end if isinstance(end, str) and ends.count(end) == 1 else path for end, (path, _) in zip(ends, setting, strict=True)]
+    return [
+        end if isinstance(end, str) and ends.count(end) == 1 else path
+        for end, (path, _) in zip(ends, setting, strict=True)
+    ]
 
 
 def describe(setting: Setting) -> str:
     """Return a label such as ``partition=iid, epochs=5``."""
-    return ", ".join(f"{name}={value}" for name, (_, value) in zip(_short_names(setting), setting, strict=True))
+    return ", ".join(
+        f"{name}={value}" for name, (_, value) in zip(_short_names(setting), setting, strict=True)
+    )
 
 
-def expand(axes: Sequence[Axis], overrides: Setting, seeds: int, load: Callable[[Setting], FederatedJob]) -> list[Trial]:
-    """Validate all settings and return the trials, ordered by seed, so that an unfinished sweep has results for every setting.
+def expand(
+    axes: Sequence[Axis], overrides: Setting, seeds: int, load: Callable[[Setting], FederatedJob]
+) -> list[Trial]:
+    """Validate all settings and return the trials, ordered by seed, so that an unfinished sweep has
+    results for every setting.
 
     Parameters
     ----------
@@ -149,31 +171,55 @@ def expand(axes: Sequence[Axis], overrides: Setting, seeds: int, load: Callable[
         except InvalidJobError as error:
             for problem in error.problems:
                 is_axis = any(problem.file == f"--set {axis.path}" for axis in axes)
-                problems.setdefault(str(problem).replace("--set", "--grid", 1) if is_axis else str(problem), []).append(setting)
+                problems.setdefault(
+                    str(problem).replace("--set", "--grid", 1) if is_axis else str(problem), []
+                ).append(setting)
     if problems:
         lines = [
-            problem if len(found) == len(settings) else f"{problem} (with {first_names([f'[{describe(one)}]' for one in found], 3)})"
+            problem
+            if len(found) == len(settings)
+            else f"{problem} (with {first_names([f'[{describe(one)}]' for one in found], 3)})"
             for problem, found in problems.items()
         ]
-        raise SweepError(f"{count(len(problems), 'problem')} in {len(settings) - len(jobs)} of {count(len(settings), 'setting')}", *lines)
+        raise SweepError(
+            (
+                f"{count(len(problems), 'problem')} in {len(settings) - len(jobs)} of "
+                f"{count(len(settings), 'setting')}"
+            ),
+            *lines,
+        )
     seen: dict[str, Setting] = {}
     for setting, job in jobs.items():
         if (other := seen.setdefault(dump_job(job), setting)) != setting:
             raise SweepError(
-                f"[{describe(other)}] and [{describe(setting)}] give the same job; the values are equal, or --simulate overrides the field"
+                f"[{describe(other)}] and [{describe(setting)}] give the same job; the values are "
+                "equal, or --simulate overrides the field"
             )
         if job.spec.seed + seeds - 1 > (largest := at(parse_field(_SEED))["maximum"]):
-            raise SweepError(f"{seeds} seeds from {job.spec.seed} exceed the largest seed, {largest}; lower {_SEED}")
-    return [Trial(setting, _with_seed(job, job.spec.seed + offset)) for offset in range(seeds) for setting, job in jobs.items()]
+            raise SweepError(
+                f"{seeds} seeds from {job.spec.seed} exceed the largest seed, {largest}; lower "
+                f"{_SEED}"
+            )
+    return [
+        Trial(setting, _with_seed(job, job.spec.seed + offset))
+        for offset in range(seeds)
+        for setting, job in jobs.items()
+    ]
 
 
 def _check_overlaps(axes: Sequence[Axis], overrides: Setting) -> None:
     """Refuse values that another value would replace."""
     if any(_contains(axis.path, _SEED) for axis in axes):
-        raise SweepError(f"--grid cannot vary {_SEED}; use --seeds for their number, and --set {_SEED}=N for the first")
+        raise SweepError(
+            f"--grid cannot vary {_SEED}; use --seeds for their number, and --set {_SEED}=N for "
+            "the first"
+        )
     for axis, other in permutations(axes, 2):
         if _contains(axis.path, other.path):
-            raise SweepError(f"--grid {axis.path} and --grid {other.path} set the same field; list all its values in one --grid")
+            raise SweepError(
+                f"--grid {axis.path} and --grid {other.path} set the same field; list all its "
+                "values in one --grid"
+            )
     for axis, (path, _) in product(axes, overrides):
         if _contains(axis.path, path):
             raise SweepError(f"--grid {axis.path} would replace --set {path}; remove one of them")

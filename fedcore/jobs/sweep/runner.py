@@ -1,6 +1,7 @@
 """Run the trials of a sweep one after another, each in an ordinary run directory.
 
-The run directories are the sweep's only state. A run is kept or resumed only if its job and inputs equal those of its trial.
+The run directories are the sweep's only state. A run is kept or resumed only if its job and inputs
+equal those of its trial.
 """
 
 from __future__ import annotations
@@ -54,7 +55,8 @@ class Sweep:
     Raises
     ------
     SweepError
-        The directory is in use, contains something else, or has a run with a different job or different inputs.
+        The directory is in use, contains something else, or has a run with a different job or
+        different inputs.
     """
 
     def __init__(self, path: Path, trials: Sequence[Trial], job_dir: Path) -> None:
@@ -64,11 +66,20 @@ class Sweep:
         jobs = {trial.setting: trial.job for trial in trials}
         self._inputs = {setting: self._read_inputs(job) for setting, job in jobs.items()}
         self._lock = _lock(path)
-        stale = [f"{self.run_dir(trial)}: differs in {first_names(names, 5)}" for trial in trials if (names := self._differences(trial))]
+        stale = [
+            f"{self.run_dir(trial)}: differs in {first_names(names, 5)}"
+            for trial in trials
+            if (names := self._differences(trial))
+        ]
         if stale:
             self.close()
-            advice = "undo the change, choose another --sweep-dir, or delete those runs to repeat them"
-            raise SweepError(f"{path} has {count(len(stale), 'run')} of a different job or task; {advice}", *stale[:_MAX_LISTED])
+            advice = (
+                "undo the change, choose another --sweep-dir, or delete those runs to repeat them"
+            )
+            raise SweepError(
+                f"{path} has {count(len(stale), 'run')} of a different job or task; {advice}",
+                *stale[:_MAX_LISTED],
+            )
 
     def close(self) -> None:
         """Release the directory."""
@@ -79,16 +90,26 @@ class Sweep:
         return self.path / RUNS / trial.name
 
     def unfinished(self) -> list[Trial]:
-        """Return the trials that have not ended, or whose strategy has failed and may have been corrected."""
+        """Return the trials that have not ended, or whose strategy has failed and may have been
+        corrected.
+        """
         ends = ((trial, read_end(self.run_dir(trial))) for trial in self.trials)
-        return [trial for trial, end in ends if end is None or end.reason == EndReason.STRATEGY_FAILED]
+        return [
+            trial for trial, end in ends if end is None or end.reason == EndReason.STRATEGY_FAILED
+        ]
 
     def run(
-        self, trial: Trial, launcher: Launcher, show: Callable[[Plan], AbstractContextManager[View]], arguments: Sequence[str]
+        self,
+        trial: Trial,
+        launcher: Launcher,
+        show: Callable[[Plan], AbstractContextManager[View]],
+        arguments: Sequence[str],
     ) -> dict[str, Any]:
-        """Start or resume a trial, and return the summary of its run, which has succeeded or failed.
+        """Start or resume a trial, and return the summary of its run, which has succeeded or
+        failed.
 
-        ``show`` returns the view of the run, and ``arguments`` are those with which ``fedcore run`` would start it.
+        ``show`` returns the view of the run, and ``arguments`` are those with which ``fedcore run``
+        would start it.
 
         Raises
         ------
@@ -99,11 +120,16 @@ class Sweep:
         """
         inputs = self._inputs[trial.setting]
         if changed := list(_changed(inputs, self._read_inputs(trial.job))):
-            raise SweepError(f"{first_names(changed, 5)} changed during the sweep; undo the change, and resume the sweep")
+            raise SweepError(
+                f"{first_names(changed, 5)} changed during the sweep; undo the change, and resume "
+                "the sweep"
+            )
         job, stop_requests = self._job_to_run(trial), []
         with ExitStack() as stack:
             try:
-                directory = stack.enter_context(closing(open_run_directory(job, self.run_dir(trial), self.path)))
+                directory = stack.enter_context(
+                    closing(open_run_directory(job, self.run_dir(trial), self.path))
+                )
                 write_json(directory.path / INPUTS, inputs)
             except (RunDirectoryError, OSError) as error:
                 raise SweepError(str(error)) from None
@@ -112,7 +138,12 @@ class Sweep:
             stack.callback(rpc.release)
             stack.callback(metrics.release)
             plan = Plan(job, self._job_dir, directory, rpc.port, metrics.port)
-            summary = run_job(plan, stack.enter_context(show(plan)), launcher, on_stop=lambda: stop_requests.append(True))
+            summary = run_job(
+                plan,
+                stack.enter_context(show(plan)),
+                launcher,
+                on_stop=lambda: stop_requests.append(True),
+            )
         if stop_requests or summary["phase"] == Phase.INTERRUPTED:
             raise KeyboardInterrupt
         return summary
@@ -121,7 +152,9 @@ class Sweep:
         try:
             return read_inputs(job, self._job_dir)
         except OSError as error:
-            raise SweepError(f"{error.filename} cannot be read: {error.strerror or error}") from None
+            raise SweepError(
+                f"{error.filename} cannot be read: {error.strerror or error}"
+            ) from None
         except ValueError as error:
             raise SweepError(str(error)) from None
 
@@ -136,24 +169,36 @@ class Sweep:
         except InvalidJobError:
             return [f"{JOB}, which cannot be read"]
         try:
-            inputs = dict(json.loads((run_dir / INPUTS).read_text("utf-8"))) if has_started else self._inputs[trial.setting]
+            inputs = (
+                dict(json.loads((run_dir / INPUTS).read_text("utf-8")))
+                if has_started
+                else self._inputs[trial.setting]
+            )
         except (OSError, TypeError, ValueError):
             return [f"{INPUTS}, which cannot be read"]
         return [*names, *_changed(inputs, self._inputs[trial.setting])]
 
     def _job_to_run(self, trial: Trial) -> FederatedJob:
-        """Return the trial's job. A simulation is resumed with its original number of processes, even if the number of cores differs."""
+        """Return the trial's job.
+
+        A simulation is resumed with its original number of processes, even if the number of cores
+        differs.
+        """
         job, before = trial.job, self.run_dir(trial) / JOB
         if job.spec.simulation is None or not before.exists():
             return job
-        return job.model_copy(update={"spec": job.spec.model_copy(update={"workers": load_job(before).spec.workers})})
+        return job.model_copy(
+            update={"spec": job.spec.model_copy(update={"workers": load_job(before).spec.workers})}
+        )
 
 
 def _lock(path: Path) -> int:
     try:
         path.mkdir(parents=True, exist_ok=True)
         if any(path.iterdir()) and not (path / _LOCK).exists():
-            raise SweepError(f"{path} is not empty and is not a sweep directory; choose another --sweep-dir")
+            raise SweepError(
+                f"{path} is not empty and is not a sweep directory; choose another --sweep-dir"
+            )
         descriptor = lock_file(path / _LOCK)
     except OSError as error:
         raise SweepError(f"{path} cannot be a sweep directory: {error.strerror or error}") from None
@@ -163,14 +208,18 @@ def _lock(path: Path) -> int:
 
 
 def _fields(job: FederatedJob) -> dict[str, Any]:
-    """Return the job's name and spec, without the number of processes of a simulation, which affects at most the rounding of batches."""
+    """Return the job's name and spec, without the number of processes of a simulation, which
+    affects at most the rounding of batches.
+    """
     spec = job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
     if job.spec.simulation is not None:
         del spec["workers"]["replicas"]
     return {"metadata.name": job.metadata.name, "spec": spec}
 
 
-def _changed(before: Mapping[str, Any], after: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+def _changed(
+    before: Mapping[str, Any], after: Mapping[str, Any], prefix: str = ""
+) -> Iterator[str]:
     """Yield the paths at which two nested mappings differ."""
     for key in sorted({*before, *after}):
         old, new = before.get(key), after.get(key)

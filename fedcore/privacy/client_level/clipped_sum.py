@@ -1,4 +1,7 @@
-"""The sum of clipped deltas. No client can change it by more than the clipping norm, whatever it sends."""
+"""The sum of clipped deltas.
+
+No client can change it by more than the clipping norm, whatever it sends.
+"""
 
 from __future__ import annotations
 
@@ -22,37 +25,46 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
 
 _BITS = 32
-"""Precision of a delta relative to the clipping norm. The sum of a million deltas is still exact in float64."""
+"""Precision of a delta relative to the clipping norm. The sum of a million deltas is still exact in
+float64."""
 _NAME = "clipped_sum"
 
 
 def check_tensors(layout: Layout) -> None:
-    """Raise `InvalidResultError` unless each tensor is either trained and holds floats, or is a constant.
+    """Raise `InvalidResultError` unless each tensor is either trained and holds floats, or is a
+    constant.
 
-    Noise would make a variance negative and a counter meaningless, and without noise they would reveal the data.
+    Noise would make a variance negative and a counter meaningless, and without noise they would
+    reveal the data.
     """
     for tensor in layout.tensors:
         role = layout.role(tensor.name)
         if tensor.values and role is not TensorRole.CONSTANT and not is_trained(layout, tensor):
             raise InvalidResultError(
                 f"client-level differential privacy cannot protect tensor {tensor.name!r}, which "
-                f"{'is a buffer or statistic' if role is TensorRole.STATISTIC else f'has the dtype {tensor.dtype}'}; "
-                'use GroupNorm instead of BatchNorm, keep the tensor on the client, or give it the role "constant"'
+                f"{'is a buffer or statistic' if role is TensorRole.STATISTIC else f'has the dtype {tensor.dtype}'}; "  # noqa: E501
+                "use GroupNorm instead of BatchNorm, keep the tensor on the client, or give it "
+                'the role "constant"'
             )
 
 
 def read_chunk(file: StoredFile, tensor: Tensor, start: int, count: int) -> Raw:
-    """Return a copy of ``count`` values of the same-named tensor from flat index ``start``, as unsigned integer bits of shape (count,)."""
+    """Return a copy of ``count`` values of the same-named tensor from flat index ``start``, as
+    unsigned integer bits of shape (count,).
+    """
     raw = np.empty(count, dtype_of(tensor).unsigned)
-    file.read(file.checked.layout.indices[tensor.name], start * raw.itemsize, raw.view(np.uint8).data)
+    file.read(
+        file.checked.layout.indices[tensor.name], start * raw.itemsize, raw.view(np.uint8).data
+    )
     return raw
 
 
 class ClippedSum:
-    """Adds the deltas of updates with equal weights, each clipped to one L2 norm over all trained tensors.
+    """Adds the deltas of updates with equal weights, each clipped to one L2 norm over all trained
+    tensors.
 
-    Deltas are rounded towards zero, which cannot lengthen them, and added as integers. So the sum depends neither on the order of the
-    updates nor on how they are divided among processes.
+    Deltas are rounded towards zero, which cannot lengthen them, and added as integers. So the sum
+    depends neither on the order of the updates nor on how they are divided among processes.
 
     Parameters
     ----------
@@ -78,7 +90,9 @@ class ClippedSum:
         self._total = np.zeros(self.size, np.int64)
 
     def add(self, *updates: UpdateFile) -> None:
-        """Add updates, or sums that `encode` has written. A delta whose norm is not finite counts as zero.
+        """Add updates, or sums that `encode` has written.
+
+        A delta whose norm is not finite counts as zero.
 
         Raises
         ------
@@ -92,7 +106,10 @@ class ClippedSum:
                 self._add(update)
 
     def values(self, start: int, count: int) -> NDArray[np.float64]:
-        """Return a part of the sum as float64 of shape (count,). ``start`` counts through the trained tensors in the order of the file."""
+        """Return a part of the sum as float64 of shape (count,).
+
+        ``start`` counts through the trained tensors in the order of the file.
+        """
         return self._total[start : start + count].astype(np.float64) * self._unit
 
     def encode(self) -> memoryview:
@@ -103,7 +120,9 @@ class ClippedSum:
         update.check_layout(self._base.layout)
 
         def delta(chunk: tuple[Tensor, int, int]) -> NDArray[np.float64]:
-            return dtype_of(chunk[0]).subtract(read_chunk(update, *chunk), read_chunk(self._base, *chunk))
+            return dtype_of(chunk[0]).subtract(
+                read_chunk(update, *chunk), read_chunk(self._base, *chunk)
+            )
 
         # Read the update twice, to avoid a float64 copy of it.
         with np.errstate(over="ignore", invalid="ignore"):
@@ -117,6 +136,11 @@ class ClippedSum:
 
     def _merge(self, partial: PartialSum) -> None:
         tensors = partial.checked.layout.tensors
-        if [(tensor.name, tensor.dtype, tensor.shape) for tensor in tensors] != [(_NAME, "I64", (self.size,))]:
-            raise UpdateRefusedError(f"the upload of {partial.worker} is not a sum of clipped deltas of this model; upgrade the worker")
+        if [(tensor.name, tensor.dtype, tensor.shape) for tensor in tensors] != [
+            (_NAME, "I64", (self.size,))
+        ]:
+            raise UpdateRefusedError(
+                f"the upload of {partial.worker} is not a sum of clipped deltas of this model; "
+                "upgrade the worker"
+            )
         self._total += read_chunk(partial, tensors[0], 0, self.size).view(np.int64)

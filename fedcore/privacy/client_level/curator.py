@@ -1,4 +1,6 @@
-"""The trusted part of the coordinator: it samples clients in secret, charges the privacy budget, and adds the noise."""
+"""The trusted part of the coordinator: it samples clients in secret, charges the privacy budget,
+and adds the noise.
+"""
 
 from __future__ import annotations
 
@@ -30,15 +32,19 @@ if TYPE_CHECKING:
 
 
 def expected_clients(spec: Spec) -> int:
-    """Return the expected number of clients in a round. Without simulation, all workers take part."""
+    """Return the expected number of clients in a round.
+
+    Without simulation, all workers take part.
+    """
     return spec.workers.trainers if spec.simulation is None else spec.simulation.sample_size
 
 
 class Curator:
     """Holds the sampling secret and the ledger of a run.
 
-    The secret exists only in the memory of this process. A round that is repeated after a restart thus gets a new sample with its new
-    noise, as the accountant assumes. The noise multiplier is calibrated once per run, so that it cannot depend on earlier results.
+    The secret exists only in the memory of this process. A round that is repeated after a restart
+    thus gets a new sample with its new noise, as the accountant assumes. The noise multiplier is
+    calibrated once per run, so that it cannot depend on earlier results.
 
     Parameters
     ----------
@@ -59,7 +65,8 @@ class Curator:
     Raises
     ------
     AccountingError
-        The ledger cannot be used or lacks rounds, no noise fits the budget, or the accountant is not installed.
+        The ledger cannot be used or lacks rounds, no noise fits the budget, or the accountant is
+        not installed.
     """
 
     def __init__(self, spec: Spec, ledger: Path, job: str, run_id: str, version: int) -> None:
@@ -73,13 +80,23 @@ class Curator:
             charges = opened.charges
         if len(charges) < version:
             raise AccountingError(
-                f"the privacy ledger {ledger} has {len(charges)} of the run's {count(version, 'round')}; restore the file"
+                f"the privacy ledger {ledger} has {len(charges)} of the run's "
+                f"{count(version, 'round')}; restore the file"
             )
         rate = self._expected / self._clients
-        noise = charges[0].noise_multiplier if charges else calibrate_noise(rate, spec.rounds, self.privacy.epsilon, self.privacy.delta)
+        noise = (
+            charges[0].noise_multiplier
+            if charges
+            else calibrate_noise(rate, spec.rounds, self.privacy.epsilon, self.privacy.delta)
+        )
         self._step = GaussianSteps(sampling_rate=rate, noise_multiplier=noise, steps=1)
         self._account(charges)
-        log_event("aggregating_private", ledger=str(ledger), noise_multiplier=round(noise, 4), spent=round(self.epsilon, 4))
+        log_event(
+            "aggregating_private",
+            ledger=str(ledger),
+            noise_multiplier=round(noise, 4),
+            spent=round(self.epsilon, 4),
+        )
 
     @property
     def has_budget(self) -> bool:
@@ -87,8 +104,13 @@ class Curator:
         return self.next_epsilon <= self.privacy.epsilon
 
     def sample(self, round_number: int) -> list[int]:
-        """Return the clients of a round in ascending order. Each is included independently of all others (Poisson sampling)."""
-        stream = hashlib.shake_256(self._secret + round_number.to_bytes(8)).digest(8 * self._clients)
+        """Return the clients of a round in ascending order.
+
+        Each is included independently of all others (Poisson sampling).
+        """
+        stream = hashlib.shake_256(self._secret + round_number.to_bytes(8)).digest(
+            8 * self._clients
+        )
         limit = np.uint64((self._expected << 64) // self._clients - 1)
         return [int(index) for index in np.flatnonzero(np.frombuffer(stream, "<u8") <= limit)]
 
@@ -114,7 +136,17 @@ class Curator:
         (number, divisor), self._round = self._round, None
         with open_ledger(self._path) as ledger:
             step, now = self._step.model_dump(), datetime.now(UTC)
-            ledger.charge(Charge(**step, at=now, job=self._job, run=self._run_id, index=0, round=number, unit="client"))
+            ledger.charge(
+                Charge(
+                    **step,
+                    at=now,
+                    job=self._job,
+                    run=self._run_id,
+                    index=0,
+                    round=number,
+                    unit="client",
+                )
+            )
         self._account(ledger.charges)
         return self._step.noise_multiplier, divisor
 
@@ -124,14 +156,19 @@ class Curator:
 
 
 class NoisyMean(ClippedSum):
-    """The global model plus the noisy sum of clipped deltas, divided by a fixed number. Constants keep their values."""
+    """The global model plus the noisy sum of clipped deltas, divided by a fixed number.
+
+    Constants keep their values.
+    """
 
     def __init__(self, base: BaseVersion, curator: Curator) -> None:
         super().__init__(base, curator.privacy.clip)
         self._curator = curator
 
     def pieces(self, *last: UpdateFile) -> Iterator[MeanPiece]:
-        """Add the last updates, charge the round, and yield the result. Without any update, it is pure noise.
+        """Add the last updates, charge the round, and yield the result.
+
+        Without any update, it is pure noise.
 
         Raises
         ------
@@ -148,13 +185,22 @@ class NoisyMean(ClippedSum):
         for index, tensor in enumerate(layout.tensors):
             dtype = dtype_of(tensor)
             for start in range(0, tensor.values, CHUNK_VALUES):
-                raw = read_chunk(self._base, tensor, start, min(CHUNK_VALUES, tensor.values - start))
+                raw = read_chunk(
+                    self._base, tensor, start, min(CHUNK_VALUES, tensor.values - start)
+                )
                 if is_trained(layout, tensor):
-                    noisy = add_noise(self.values(position, raw.size), self._clip, noise_multiplier, size=self.size)
+                    noisy = add_noise(
+                        self.values(position, raw.size),
+                        self._clip,
+                        noise_multiplier,
+                        size=self.size,
+                    )
                     position += raw.size
                     before = dtype.doubles(raw)[0]
                     with np.errstate(over="ignore"):
                         dtype.store(before + noisy / divisor, raw)
                     if (dtype.not_finite(raw) & np.isfinite(before)).any():
-                        raise InvalidResultError(f"the noise is too large for tensor {tensor.name!r}; lower privacy.clip")
+                        raise InvalidResultError(
+                            f"the noise is too large for tensor {tensor.name!r}; lower privacy.clip"
+                        )
                 yield MeanPiece(index, start, raw)

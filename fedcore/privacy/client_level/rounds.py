@@ -1,4 +1,6 @@
-"""The engine's side of client-level differential privacy: spend the budget round by round, and publish nothing else about a client."""
+"""The engine's side of client-level differential privacy: spend the budget round by round, and
+publish nothing else about a client.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +25,16 @@ if TYPE_CHECKING:
     from fedcore.protocol.reasons import Outcome
 
 _KEPT = {"base", "seconds", "upload", "declined", "rejection", "detail", "sum"}
-"""The fields of a report that the engine needs. All others are dropped, including any that are added in the future."""
+"""The fields of a report that the engine needs. All others are dropped, including any that are
+added in the future."""
 _METRICS = {"metrics", "failed_metrics", "eval_samples", "metric_samples", "eval_clients"}
 
 
 class ClientPrivateRounds(PlainRounds):
     """Plain rounds whose mean gets noise from the `Curator`.
 
-    Sample counts, losses and metrics are removed before the engine sees them, so no event, table or Prometheus metric can contain them.
+    Sample counts, losses and metrics are removed before the engine sees them, so no event, table or
+    Prometheus metric can contain them.
     """
 
     def __init__(self, state: SharedState, curator: Curator) -> None:
@@ -41,16 +45,31 @@ class ClientPrivateRounds(PlainRounds):
         """The budget that is spent, including a round that is being written."""
 
     def redact_hello(self, hello: Hello) -> Hello:
-        """Reduce the worker's sample counts to 0 or 1. The validation count is kept if the job reveals metrics."""
+        """Reduce the worker's sample counts to 0 or 1.
+
+        The validation count is kept if the job reveals metrics.
+        """
         eval_samples = hello.eval_samples if self._reveals_metrics else min(hello.eval_samples, 1)
-        return hello.model_copy(update={"samples": min(hello.samples, 1), "eval_samples": eval_samples})
+        return hello.model_copy(
+            update={"samples": min(hello.samples, 1), "eval_samples": eval_samples}
+        )
 
     def redact_report(self, report: UpdateReport) -> UpdateReport:
-        """Drop the report's private fields, and give it the weight 1, even if it is the empty sum of a process with no sampled client."""
-        kept = {name: getattr(report, name) for name in (_KEPT | _METRICS if self._reveals_metrics else _KEPT)}
+        """Drop the report's private fields, and give it the weight 1, even if it is the empty sum
+        of a process with no sampled client.
+        """
+        kept = {
+            name: getattr(report, name)
+            for name in (_KEPT | _METRICS if self._reveals_metrics else _KEPT)
+        }
         if self.state.spec.simulation is not None:
-            kept["seconds"] = 0.0  # the training time is a sum over the secret sample, and would reveal its size
-        statistics = {name: text for name, text in report.statistics.items() if self._reveals_metrics and not reveals_scores(text)}
+            # The training time is a sum over the secret sample, and would reveal its size.
+            kept["seconds"] = 0.0
+        statistics = {
+            name: text
+            for name, text in report.statistics.items()
+            if self._reveals_metrics and not reveals_scores(text)
+        }
         return UpdateReport(samples=1, statistics=statistics, **kept)
 
     def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:  # noqa: ARG002 - the signature of the hook
@@ -59,10 +78,17 @@ class ClientPrivateRounds(PlainRounds):
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:  # noqa: ARG002 - as above
         """Let no one train for a round that `check_open` is about to end."""
-        return order if order.kind is not TaskKind.TRAIN or self._curator.has_budget else TaskOrder(kind=TaskKind.WAIT)
+        return (
+            order
+            if order.kind is not TaskKind.TRAIN or self._curator.has_budget
+            else TaskOrder(kind=TaskKind.WAIT)
+        )
 
     def judge(self, worker: Worker, report: UpdateReport | None, *, upload: bool) -> Result | None:  # noqa: ARG002 - as above
-        """Refuse a sum that was ordered before a restart. Its sample may have been used with other noise."""
+        """Refuse a sum that was ordered before a restart.
+
+        Its sample may have been used with other noise.
+        """
         assert self.state.round is not None
         participant = self.state.round.participants.get(worker.index)
         is_ordered = participant is not None and participant.sent_at is not None
@@ -73,7 +99,13 @@ class ClientPrivateRounds(PlainRounds):
         if self._curator.has_budget:
             return None
         needed, allowed = self._curator.next_epsilon, self._curator.privacy.epsilon
-        return out_of_budget(self.state, f"round {current.number} would exceed the privacy budget: epsilon {needed:.4g} of {allowed:g}")
+        return out_of_budget(
+            self.state,
+            (
+                f"round {current.number} would exceed the privacy budget: epsilon {needed:.4g} of "
+                f"{allowed:g}"
+            ),
+        )
 
     def conclude(self, current: Round, outcome: Outcome, now: float) -> Aggregate:
         """Close the round. A client without an update counts as a delta of zero."""

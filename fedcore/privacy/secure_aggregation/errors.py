@@ -12,7 +12,10 @@ from enum import StrEnum
 
 
 class Violation(StrEnum):
-    """Requests that an honest coordinator never makes. The values are API: logs and exit messages use them."""
+    """Requests that an honest coordinator never makes.
+
+    The values are API: logs and exit messages use them.
+    """
 
     SMALL_COHORT = "small_cohort"
     """The sum would have too few members, or could be unmasked by too few."""
@@ -25,15 +28,18 @@ class Violation(StrEnum):
     SECOND_COHORT = "second_cohort"
     """A different list was already sent for the same keys."""
     OTHER_BASE = "other_base"
-    """The list is for a different round or global model, or for other terms, than this worker trained for."""
+    """The list is for a different round or global model, or for other terms, than this worker
+    trained for."""
     OTHER_MEMBERS = "other_members"
-    """The sum's members are not the ones that this worker requires: its whole group, or those of an earlier sum from the same model."""
+    """The sum's members are not the ones that this worker requires: its whole group, or those of an
+    earlier sum from the same model."""
     OTHER_WORK = "other_work"
     """The number of epochs is outside the range that all members have signed."""
     SMALL_SUM = "small_sum"
     """Too few members would be included."""
     SECOND_SUM = "second_sum"
-    """This worker has already signed a different list of included members for this or a later round."""
+    """This worker has already signed a different list of included members for this or a later
+    round."""
     UNSIGNED_SUM = "unsigned_sum"
     """Too few members have signed this list of included members."""
     CLEAR_UPLOAD = "clear_upload"
@@ -49,10 +55,15 @@ class ProtocolViolationError(ValueError):
 
 
 class InvalidSharesError(ValueError):
-    """Encrypted shares are missing or damaged, or were made for another list of members. ``senders`` has the indexes of their senders."""
+    """Encrypted shares are missing or damaged, or were made for another list of members.
+
+    ``senders`` has the indexes of their senders.
+    """
 
     def __init__(self, senders: list[int]) -> None:
-        super().__init__(f"invalid encrypted shares from {', '.join(f'worker-{index}' for index in senders)}")
+        super().__init__(
+            f"invalid encrypted shares from {', '.join(f'worker-{index}' for index in senders)}"
+        )
         self.senders = senders
 
 

@@ -1,6 +1,7 @@
 """A member's secrets, all derived from one root, and the keys that two members share.
 
-Each secret is an X25519 private key. Its public key verifies that the other members' shares reconstructed the right secret.
+Each secret is an X25519 private key. Its public key verifies that the other members' shares
+reconstructed the right secret.
 """
 
 from __future__ import annotations
@@ -31,14 +32,18 @@ class Secret:
     """An X25519 private key, as 32 bytes."""
 
     raw: bytes
-    _exchanged: dict[str, bytes] = field(default_factory=dict, init=False, repr=False, compare=False)
-    """Cache of shared secrets, by the other member's public key. Several steps of a sum derive keys from the same one."""
+    _exchanged: dict[str, bytes] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
+    """Cache of shared secrets, by the other member's public key. Several steps of a sum derive keys
+    from the same one."""
 
     @classmethod
     def from_root(cls, root: bytes, purpose: str) -> Secret:
         """Derive a secret from a member's root."""
         raw = bytearray(derive(root, purpose))
-        raw[0] &= 0xF8  # clamp as in RFC 7748 now, so that the secret-shared number is the one that is used
+        # Clamp as in RFC 7748 now, so that the secret-shared number is the one that is used.
+        raw[0] &= 0xF8
         raw[31] = raw[31] & 0x7F | 0x40
         return cls(bytes(raw))
 
@@ -74,7 +79,9 @@ class Secret:
             The public key is a low-order point, which gives everybody the same shared secret.
         """
         if other not in self._exchanged:
-            self._exchanged[other] = self._key.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(other)))
+            self._exchanged[other] = self._key.exchange(
+                X25519PublicKey.from_public_bytes(bytes.fromhex(other))
+            )
         return derive(self._exchanged[other], purpose)
 
 
@@ -88,8 +95,13 @@ def is_weak(public: str) -> bool:
 
 
 def coefficients(root: bytes, purpose: str, count: int) -> list[int]:
-    """Return the random coefficients for `shamir.split`, derived from the root so that a restarted worker creates the same shares."""
-    return [int.from_bytes(derive(root, f"{purpose} {number}", 2 * KEY_BYTES), "little") % PRIME for number in range(count)]
+    """Return the random coefficients for `shamir.split`, derived from the root so that a restarted
+    worker creates the same shares.
+    """
+    return [
+        int.from_bytes(derive(root, f"{purpose} {number}", 2 * KEY_BYTES), "little") % PRIME
+        for number in range(count)
+    ]
 
 
 def encrypt_share(key: bytes, content: bytes) -> bytes:

@@ -1,6 +1,7 @@
 """Masks: streams of ring elements that are pseudorandom to anyone without the key.
 
-A mask is the output of AES-256 in counter mode, starting at counter 0. It has the length of an upload, and is read in the same way.
+A mask is the output of AES-256 in counter mode, starting at counter 0. It has the length of an
+upload, and is read in the same way.
 """
 
 from __future__ import annotations
@@ -35,11 +36,15 @@ class Masks:
     """
 
     def __init__(self, added: Iterable[bytes], subtracted: Iterable[bytes] = ()) -> None:
-        self._streams = [(_stream(key), False) for key in added] + [(_stream(key), True) for key in subtracted]
+        self._streams = [(_stream(key), False) for key in added] + [
+            (_stream(key), True) for key in subtracted
+        ]
         self._memory = np.empty(len(_ZEROS) + _BLOCK_BYTES, np.uint8).data
 
     def apply(self, words: Words, width: int) -> None:
-        """Add all masks to the next words of ``width`` bits, a contiguous uint64 array of shape (n,), in place."""
+        """Add all masks to the next words of ``width`` bits, a contiguous uint64 array of shape
+        (n,), in place.
+        """
         for start in range(0, words.size, CHUNK_WORDS):
             piece = words[start : start + CHUNK_WORDS]
             zeros = _ZEROS[: piece.size * width // 8]

@@ -1,7 +1,8 @@
 """Arithmetic on the integers that are masked and added.
 
-An upload consists of packed little-endian *words* of 32, 40 or 64 bits. In memory a word is a uint64, whose higher bits hold carries. A
-ring element is one word, or several 32-bit words with the least significant first.
+An upload consists of packed little-endian *words* of 32, 40 or 64 bits. In memory a word is a
+uint64, whose higher bits hold carries. A ring element is one word, or several 32-bit words with the
+least significant first.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ def pack(words: Words, width: int, out: memoryview) -> None:
 
 
 def pack_digits(words: Words, digits: int, out: memoryview) -> None:
-    """Propagate the carries of elements, given as uint64 ``words`` of shape (n * digits,), and write them to the start of ``out``."""
+    """Propagate the carries of elements, given as uint64 ``words`` of shape (n * digits,), and
+    write them to the start of ``out``.
+    """
     packed = np.frombuffer(out, _PACKED[DIGIT_BITS], words.size)
     if kernels is not None:
         kernels.pack_digits(words, digits, packed)
@@ -44,24 +47,35 @@ def pack_digits(words: Words, digits: int, out: memoryview) -> None:
 
 
 def add_packed(words: Words, body: memoryview, width: int, *, subtract: bool = False) -> None:
-    """Add the first n packed words of ``body`` to ``words``, a contiguous uint64 array of shape (n,), in place, or subtract them."""
+    """Add the first n packed words of ``body`` to ``words``, a contiguous uint64 array of shape
+    (n,), in place, or subtract them.
+    """
     packed = np.frombuffer(body, np.uint8, words.size * width // 8)
     if width < 64 and kernels is not None:
         kernels.add_elements(words, packed, subtract=subtract)
         return
-    # Eight bytes are read at a stride of five. The three extra bytes belong to the next word and land in the ignored bits.
-    other = np.ndarray(words.size, "<u8", packed.tobytes() + bytes(3), strides=(5,)) if width == 40 else packed.view(_PACKED[width])
+    # Eight bytes are read at a stride of five. The three extra bytes belong to the next word and
+    # land in the ignored bits.
+    other = (
+        np.ndarray(words.size, "<u8", packed.tobytes() + bytes(3), strides=(5,))
+        if width == 40
+        else packed.view(_PACKED[width])
+    )
     (np.subtract if subtract else np.add)(words, other, out=words)
 
 
 def signed(words: Words, width: int) -> NDArray[np.int64]:
-    """Return uint64 words as int64 from ``-2**(width - 1)`` to ``2**(width - 1) - 1``, with the same shape."""
+    """Return uint64 words as int64 from ``-2**(width - 1)`` to ``2**(width - 1) - 1``, with the
+    same shape.
+    """
     unused = 64 - width
     return (words << np.uint64(unused)).view(np.int64) >> unused
 
 
 def carry(digits: NDArray[np.int64]) -> None:
-    """Propagate carries in an int64 array of shape (elements, digits), so that all digits but the last are from 0 to 2**32 - 1."""
+    """Propagate carries in an int64 array of shape (elements, digits), so that all digits but the
+    last are from 0 to 2**32 - 1.
+    """
     for column in range(digits.shape[1] - 1):
         digits[:, column + 1] += digits[:, column] >> DIGIT_BITS
     digits[:, :-1] &= DIGIT_MASK

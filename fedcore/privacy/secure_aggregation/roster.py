@@ -22,14 +22,22 @@ def _checked_key(text: str) -> str:
 
 
 def read_roster(path: Path) -> dict[int, str]:
-    """Return the public keys by worker index, from a YAML mapping of indexes, such as ``0-3,7``, to keys.
+    """Return the public keys by worker index, from a YAML mapping of indexes, such as ``0-3,7``, to
+    keys.
 
-    A slot of the organizer has the word ``organizer`` instead of a key, and an unused slot ``nobody``.
+    A slot of the organizer has the word ``organizer`` instead of a key, and an unused slot
+    ``nobody``.
 
     Raises
     ------
     ValueError
         The file cannot be read or is invalid. The message names file and line.
     """
-    entries = load_settings(path, dict[Annotated[str, AfterValidator(parse_indexes)], Annotated[str, AfterValidator(_checked_key)]])
+    entries = load_settings(
+        path,
+        dict[
+            Annotated[str, AfterValidator(parse_indexes)],
+            Annotated[str, AfterValidator(_checked_key)],
+        ],
+    )
     return {int(index): key for indexes, key in entries.items() for index in indexes}

@@ -1,26 +1,31 @@
-"""The second half of a secure aggregation round: members sum their masked updates and unmask the sum.
+"""The second half of a secure aggregation round: members sum their masked updates and unmask the
+sum.
 
-In the first half, the round is open and workers send keys once they have trained. The engine then starts a `SecureSum`, which goes through
-the steps below. When a step completes, all members receive the task for the next one.
+In the first half, the round is open and workers send keys once they have trained. The engine then
+starts a `SecureSum`, which goes through the steps below. When a step completes, all members receive
+the task for the next one.
 
-======= ==================================================== ===================================================================
-step    completes                                            if members drop out
-======= ==================================================== ===================================================================
-SHARE   when all have sent their encrypted shares            the round reopens; nobody has to train again
-UPLOAD  when all updates have arrived, or enough have and    as above, if too few remain
-        no more are expected
-(hold)  when the sum and the list of included members are    a restarted coordinator continues with the same list, because
-        on disk                                              members sign only one per round
-AGREE   when enough members have signed the list             waits for them to return
-OPEN    when enough members have revealed their shares       as above
-======= ==================================================== ===================================================================
+====== ============================================= ==============================================
+step   completes                                     if members drop out
+====== ============================================= ==============================================
+SHARE  when all have sent their encrypted shares     the round reopens; nobody has to train again
+UPLOAD when all updates have arrived, or enough have as above, if too few remain
+       and no more are expected
+(hold) when the sum and the list of included members a restarted coordinator continues with the same
+       are on disk                                   list, because members sign only one per round
+AGREE  when enough members have signed the list      waits for them to return
+OPEN   when enough members have revealed shares      as above
+====== ============================================= ==============================================
 
-If the sum includes all members, they reveal their shares along with their signatures, and OPEN has nothing left to wait for.
+If the sum includes all members, they reveal their shares along with their signatures, and OPEN has
+nothing left to wait for.
 
-A member that cannot use an encrypted share answers UPLOAD with a complaint, and drops out of this attempt. Shares are signed, so the
-coordinator can tell a faulty sender from damage in transit, after which it asks again.
+A member that cannot use an encrypted share answers UPLOAD with a complaint, and drops out of this
+attempt. Shares are signed, so the coordinator can tell a faulty sender from damage in transit,
+after which it asks again.
 
-All groups take each step together. A job's final evaluation is a sum that ends after SHARE, the step that aggregates the metrics.
+All groups take each step together. A job's final evaluation is a sum that ends after SHARE, the
+step that aggregates the metrics.
 """
 
 from __future__ import annotations
@@ -34,7 +39,13 @@ from typing import TYPE_CHECKING
 
 from fedcore.metrics.coarse import choose_bins
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
-from fedcore.privacy.secure_aggregation.metrics import FAILURE, STATISTIC, is_histogram, unmask_metric, unmask_statistic
+from fedcore.privacy.secure_aggregation.metrics import (
+    FAILURE,
+    STATISTIC,
+    is_histogram,
+    unmask_metric,
+    unmask_statistic,
+)
 from fedcore.privacy.secure_aggregation.unmasking import recover_masks
 from fedcore.protocol.auth.keys import is_signed
 from fedcore.protocol.cohort import SumCohort, hash_share
@@ -86,7 +97,11 @@ class GroupSum:
 
     def is_enough(self, indexes: Collection[int]) -> bool:
         """Return whether the members would agree to unmask the sum of these workers."""
-        return self.cohort.by_index.keys() <= set(indexes) if self.needs_all else bool(self.group.members(indexes))
+        return (
+            self.cohort.by_index.keys() <= set(indexes)
+            if self.needs_all
+            else bool(self.group.members(indexes))
+        )
 
 
 @dataclass(slots=True)
@@ -122,33 +137,64 @@ class SecureSum:
     """The counts from which they were chosen, by index."""
 
     @classmethod
-    def begin(cls, groups: Iterable[WorkerGroup], context: SumContext, offers: Mapping[int, SumAnswer], colluding: int) -> SecureSum:
-        """Return the sum of the workers that have offered keys, excluding groups with too few of them."""
+    def begin(
+        cls,
+        groups: Iterable[WorkerGroup],
+        context: SumContext,
+        offers: Mapping[int, SumAnswer],
+        colluding: int,
+    ) -> SecureSum:
+        """Return the sum of the workers that have offered keys, excluding groups with too few of
+        them.
+        """
         parts, demands = [], {index: answer.members for index, answer in offers.items()}
         for group in groups:
-            members = tuple(keys for index in group.members(offers, demands) if (keys := offers[index].offer) is not None)
+            members = tuple(
+                keys
+                for index in group.members(offers, demands)
+                if (keys := offers[index].offer) is not None
+            )
             if not members:
                 continue
             needs_all = any(demands[one.index] for one in members)
             demanded = (
-                len(members) if needs_all else unmasking_threshold(len(group.organisations), [one.signer for one in members], colluding)
+                len(members)
+                if needs_all
+                else unmasking_threshold(
+                    len(group.organisations), [one.signer for one in members], colluding
+                )
             )
             weights: dict[str, dict[int, int]] = {}
             for one in members:
                 for name, weight in offers[one.index].metric_weights.items():
                     weights.setdefault(name, {})[one.index] = weight
-            failures = {name.removeprefix(FAILURE): weights.pop(name) for name in [*weights] if name.startswith(FAILURE)}
+            failures = {
+                name.removeprefix(FAILURE): weights.pop(name)
+                for name in [*weights]
+                if name.startswith(FAILURE)
+            }
             hidden = {name: holders for name, holders in weights.items() if group.hides(holders)}
-            cohort = SumCohort(context=context, threshold=max(group.threshold, demanded), members=members)
+            cohort = SumCohort(
+                context=context, threshold=max(group.threshold, demanded), members=members
+            )
             parts.append(GroupSum(group, cohort, hidden, needs_all, failures))
         return cls(parts)
 
     def use_coarse_bins(self, indexes: Collection[int]) -> None:
-        """Choose bins from the validation samples of these workers. All groups get the same, because their histograms are added up."""
+        """Choose bins from the validation samples of these workers.
+
+        All groups get the same, because their histograms are added up.
+        """
         for part in self.parts:
             for name in filter(is_histogram, part.metric_weights):
-                counts = {index: count for index, count in part.metric_weights[name].items() if index in indexes}
-                bins = choose_bins((part.cohort.by_index[index].signer, count) for index, count in counts.items())
+                counts = {
+                    index: count
+                    for index, count in part.metric_weights[name].items()
+                    if index in indexes
+                }
+                bins = choose_bins(
+                    (part.cohort.by_index[index].signer, count) for index, count in counts.items()
+                )
                 self.bins[name] = min(bins, self.bins.get(name, bins))
                 self.eval_samples |= counts
 
@@ -207,27 +253,47 @@ class SecureSum:
         return SumOrder(
             step=step,
             cohort=part.cohort if step is SumStep.SHARE else None,
-            encrypted_shares=encrypted_shares if step in {SumStep.UPLOAD, SumStep.OPEN} or is_complete else {},
+            encrypted_shares=encrypted_shares
+            if step in {SumStep.UPLOAD, SumStep.OPEN} or is_complete
+            else {},
             counted=part.among(self.counted),
-            signatures={one: self.signatures[one] for one in part.among(self.signatures)} if step is SumStep.OPEN else {},
-            holders={name: tuple(holders) for name, holders in part.metric_weights.items()} if step is SumStep.SHARE else {},
+            signatures={one: self.signatures[one] for one in part.among(self.signatures)}
+            if step is SumStep.OPEN
+            else {},
+            holders={name: tuple(holders) for name, holders in part.metric_weights.items()}
+            if step is SumStep.SHARE
+            else {},
             bins=self.bins if step is SumStep.SHARE else {},
-            eval_samples={one: self.eval_samples[one] for one in part.among(self.eval_samples)} if step is SumStep.SHARE else {},
+            eval_samples={one: self.eval_samples[one] for one in part.among(self.eval_samples)}
+            if step is SumStep.SHARE
+            else {},
         )
 
     def take(self, index: int, answer: SumAnswer) -> bool:
-        """Handle a member's answer and return whether the next step begins. An answer to another step is ignored."""
+        """Handle a member's answer and return whether the next step begins.
+
+        An answer to another step is ignored.
+        """
         step, part = self.step, self.part_of(index)
         if part is not None and index in self.missing:
             others = part.cohort.by_index.keys() - {index}
             if answer.unable or (
-                step is SumStep.SHARE and answer.encrypted_shares is not None and answer.encrypted_shares.keys() != others
+                step is SumStep.SHARE
+                and answer.encrypted_shares is not None
+                and answer.encrypted_shares.keys() != others
             ):
                 self.unable.append(index)
             elif step is SumStep.SHARE and answer.encrypted_shares is not None:
                 self._take_shares(part, index, answer.encrypted_shares, answer)
             elif step is SumStep.UPLOAD and answer.complaints:
-                self._take_complaints(index, {sender: digest for sender, digest in answer.complaints.items() if sender in others})
+                self._take_complaints(
+                    index,
+                    {
+                        sender: digest
+                        for sender, digest in answer.complaints.items()
+                        if sender in others
+                    },
+                )
             elif step is SumStep.AGREE and answer.signature is not None:
                 self.signatures[index] = answer.signature
             if answer.shares is not None and (step is SumStep.OPEN or index in self.signatures):
@@ -241,14 +307,28 @@ class SecureSum:
                 self.recover_masks(part)
                 self.opened.append(part.group.number)
 
-    def _take_shares(self, part: GroupSum, index: int, encrypted_shares: dict[int, str], answer: SumAnswer) -> None:
-        if is_signed(part.cohort.by_index[index].signer, answer.shares_signature, part.cohort.shares_text(index, encrypted_shares)):
-            self.encrypted_shares[index], self.metrics[index], self.statistics[index] = encrypted_shares, answer.metrics, answer.statistics
+    def _take_shares(
+        self, part: GroupSum, index: int, encrypted_shares: dict[int, str], answer: SumAnswer
+    ) -> None:
+        if is_signed(
+            part.cohort.by_index[index].signer,
+            answer.shares_signature,
+            part.cohort.shares_text(index, encrypted_shares),
+        ):
+            self.encrypted_shares[index], self.metrics[index], self.statistics[index] = (
+                encrypted_shares,
+                answer.metrics,
+                answer.statistics,
+            )
         else:
             self._ask_again(index)
 
     def _take_complaints(self, index: int, complaints: Mapping[int, str]) -> None:
-        if accused := [sender for sender, digest in complaints.items() if digest == hash_share(self.encrypted_shares[sender][index])]:
+        if accused := [
+            sender
+            for sender, digest in complaints.items()
+            if digest == hash_share(self.encrypted_shares[sender][index])
+        ]:
             self.complaints[index] = accused
             self.unable.append(index)
         else:
@@ -265,23 +345,46 @@ class SecureSum:
 
     def exponents(self, part: GroupSum) -> tuple[int, ...]:
         """Return the exponents that most of a group's masked updates have."""
-        return max((counts := Counter(self.uploaded[index] for index in part.among(self.uploaded))), key=counts.__getitem__, default=())
+        return max(
+            (counts := Counter(self.uploaded[index] for index in part.among(self.uploaded))),
+            key=counts.__getitem__,
+            default=(),
+        )
 
     @property
     def _dissenters(self) -> set[int]:
-        """Members whose masks cannot cancel, because they have used other exponents. Members that follow the protocol never do."""
+        """Members whose masks cannot cancel, because they have used other exponents.
+
+        Members that follow the protocol never do.
+        """
         agreed = [(part, self.exponents(part)) for part in self.parts]
-        return {index for part, exponents in agreed for index in part.among(self.uploaded) if self.uploaded[index] != exponents}
+        return {
+            index
+            for part, exponents in agreed
+            for index in part.among(self.uploaded)
+            if self.uploaded[index] != exponents
+        }
 
     @property
     def culprits(self) -> set[int]:
-        """The members to blame if this attempt fails. A single complaint could be a lie, so it takes two to blame a sender."""
-        blamed = {sender for sender, count in Counter(chain.from_iterable(self.complaints.values())).items() if count > 1}
-        excused = {index for index, accused in self.complaints.items() if blamed.issuperset(accused)}
+        """The members to blame if this attempt fails.
+
+        A single complaint could be a lie, so it takes two to blame a sender.
+        """
+        blamed = {
+            sender
+            for sender, count in Counter(chain.from_iterable(self.complaints.values())).items()
+            if count > 1
+        }
+        excused = {
+            index for index, accused in self.complaints.items() if blamed.issuperset(accused)
+        }
         return blamed | self._dissenters | (set(self.unable) - excused)
 
     def reject_upload(self, index: int) -> bool:
-        """Stop waiting for a member whose masked update was rejected, and return whether it was being waited for."""
+        """Stop waiting for a member whose masked update was rejected, and return whether it was
+        being waited for.
+        """
         awaited = self.step is SumStep.UPLOAD and index in self.missing
         if awaited:
             self.unable.append(index)
@@ -293,7 +396,10 @@ class SecureSum:
         self.unable.clear()
 
     def unmask_metrics(self) -> dict[int, dict[str, tuple[int, float]]]:
-        """Return (own samples, group's mean) by member and metric. A metric is included only if all its holders have answered."""
+        """Return (own samples, group's mean) by member and metric.
+
+        A metric is included only if all its holders have answered.
+        """
         opened: dict[int, dict[str, tuple[int, float]]] = {}
         for part in self.parts:
             for name, weights in part.metric_weights.items():
@@ -305,18 +411,29 @@ class SecureSum:
         return opened
 
     def failures(self, prefix: str) -> Iterator[tuple[int, int, str]]:
-        """Yield (member, its samples, name without the prefix) for each failure of a metric with this prefix."""
+        """Yield (member, its samples, name without the prefix) for each failure of a metric with
+        this prefix.
+        """
         for part in self.parts:
             for name, members in part.failures.items():
                 if name.startswith(prefix):
-                    yield from ((index, samples, name.removeprefix(prefix)) for index, samples in members.items())
+                    yield from (
+                        (index, samples, name.removeprefix(prefix))
+                        for index, samples in members.items()
+                    )
 
     def unmask_statistics(self) -> Iterator[tuple[str, dict[int, int], Statistic]]:
-        """Yield (name, samples by holder, summed statistic) for each statistic of each group, if all its holders have answered."""
+        """Yield (name, samples by holder, summed statistic) for each statistic of each group, if
+        all its holders have answered.
+        """
         for part in self.parts:
             for name, weights in part.metric_weights.items():
                 elements = [self.statistics.get(index, {}).get(name, "") for index in weights]
-                if all(elements) and name.startswith(STATISTIC) and (statistic := unmask_statistic(name, elements)) is not None:
+                if (
+                    all(elements)
+                    and name.startswith(STATISTIC)
+                    and (statistic := unmask_statistic(name, elements)) is not None
+                ):
                     yield name, weights, statistic
 
     def recover_masks(self, part: GroupSum) -> Masks:
@@ -351,7 +468,11 @@ class SecureSum:
         expected = self.missing & set(live)
         match self.step:
             case SumStep.SHARE:
-                return SumProgress.WAITS if expected == self.missing and not self.unable else SumProgress.NEEDS_NEW_KEYS
+                return (
+                    SumProgress.WAITS
+                    if expected == self.missing and not self.unable
+                    else SumProgress.NEEDS_NEW_KEYS
+                )
             case SumStep.UPLOAD if self.are_enough(set(self.uploaded), required):
                 if expected and in_time:
                     return SumProgress.WAITS
@@ -359,8 +480,20 @@ class SecureSum:
             case SumStep.UPLOAD:
                 needs_witnesses = self.complaints and expected and in_time
                 can_succeed = self.are_enough({*self.uploaded, *expected}, required)
-                return SumProgress.WAITS if can_succeed or needs_witnesses else SumProgress.NEEDS_NEW_KEYS
+                return (
+                    SumProgress.WAITS
+                    if can_succeed or needs_witnesses
+                    else SumProgress.NEEDS_NEW_KEYS
+                )
             case _ if self._can_open(self.shares):
-                return SumProgress.WAITS if len(self.opened) < len(self.parts) and self.missing and in_time else SumProgress.IS_OPEN
+                return (
+                    SumProgress.WAITS
+                    if len(self.opened) < len(self.parts) and self.missing and in_time
+                    else SumProgress.IS_OPEN
+                )
             case _:
-                return SumProgress.WAITS if self._can_open(self.members - set(self.unable)) else SumProgress.CANNOT_BE_OPENED
+                return (
+                    SumProgress.WAITS
+                    if self._can_open(self.members - set(self.unable))
+                    else SumProgress.CANNOT_BE_OPENED
+                )

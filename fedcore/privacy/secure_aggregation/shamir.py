@@ -1,7 +1,8 @@
-"""Shamir's secret sharing: any ``threshold`` shares reconstruct the secret, and fewer reveal nothing about it.
+"""Shamir's secret sharing: any ``threshold`` shares reconstruct the secret, and fewer reveal
+nothing about it.
 
-The secret is the value at 0 of a polynomial over GF(2**255 - 19), and a share is its value at another point. This field holds the private
-keys of X25519.
+The secret is the value at 0 of a polynomial over GF(2**255 - 19), and a share is its value at
+another point. This field holds the private keys of X25519.
 
 References
 ----------

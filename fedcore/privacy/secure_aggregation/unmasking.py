@@ -16,7 +16,12 @@ if TYPE_CHECKING:
     from fedcore.protocol.cohort import SumCohort
 
 
-def recover_masks(cohort: SumCohort, counted: Collection[int], answers: Mapping[int, Mapping[int, str]], exponents: Sequence[int]) -> Masks:
+def recover_masks(
+    cohort: SumCohort,
+    counted: Collection[int],
+    answers: Mapping[int, Mapping[int, str]],
+    exponents: Sequence[int],
+) -> Masks:
     """Return the masks that turn the sum of the masked updates into the sum of the plain updates.
 
     Parameters
@@ -35,26 +40,47 @@ def recover_masks(cohort: SumCohort, counted: Collection[int], answers: Mapping[
     UnmaskingError
         There are too few shares, or too many are wrong.
     """
-    secrets = {one.index: _recover(cohort, one.index, one.own if one.index in counted else one.pair, answers) for one in cohort.members}
+    secrets = {
+        one.index: _recover(
+            cohort, one.index, one.own if one.index in counted else one.pair, answers
+        )
+        for one in cohort.members
+    }
     purpose = cohort.mask_purpose(exponents)
     added: list[bytes] = []
     subtracted = [secrets[index].derive(purpose) for index in counted]
     for lost in secrets.keys() - set(counted):
         for index in counted:
             key = secrets[lost].common(cohort.by_index[index].pair, purpose)
-            (subtracted if index < lost else added).append(key)  # the member with the lower index has added it
+            # The member with the lower index has added it.
+            (subtracted if index < lost else added).append(key)
     return Masks(added, subtracted)
 
 
-def _recover(cohort: SumCohort, index: int, public: str, answers: Mapping[int, Mapping[int, str]]) -> Secret:
-    """Reconstruct the secret that matches this public key. If the result is wrong, retry with each share left out in turn."""
+def _recover(
+    cohort: SumCohort, index: int, public: str, answers: Mapping[int, Mapping[int, str]]
+) -> Secret:
+    """Reconstruct the secret that matches this public key.
+
+    If the result is wrong, retry with each share left out in turn.
+    """
     shares = [
-        (giver, int.from_bytes(bytes.fromhex(answer[index]), "little")) for giver, answer in sorted(answers.items()) if index in answer
+        (giver, int.from_bytes(bytes.fromhex(answer[index]), "little"))
+        for giver, answer in sorted(answers.items())
+        if index in answer
     ]
     if len(shares) >= cohort.threshold:
         for first in range(len(shares)):
-            secret = Secret.from_number(combine(dict((shares + shares)[first : first + cohort.threshold])))
+            secret = Secret.from_number(
+                combine(dict((shares + shares)[first : first + cohort.threshold]))
+            )
             if secret.public == public:
                 return secret
-    detail = f"{count(len(shares), 'share')}, {cohort.threshold} are needed" if len(shares) < cohort.threshold else "a share is wrong"
-    raise UnmaskingError(f"the sum of round {cohort.context.round} cannot be unmasked: worker-{index}: {detail}")
+    detail = (
+        f"{count(len(shares), 'share')}, {cohort.threshold} are needed"
+        if len(shares) < cohort.threshold
+        else "a share is wrong"
+    )
+    raise UnmaskingError(
+        f"the sum of round {cohort.context.round} cannot be unmasked: worker-{index}: {detail}"
+    )

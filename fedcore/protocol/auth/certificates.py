@@ -1,7 +1,8 @@
 """Create and check certificates, without I/O or clock.
 
-`fedcore run` creates a certificate authority and a certificate for each run, and the operator for each coordinator. Keys are EC P-256,
-which all TLS libraries support and which take under a millisecond to generate.
+`fedcore run` creates a certificate authority and a certificate for each run, and the operator for
+each coordinator. Keys are EC P-256, which all TLS libraries support and which take under a
+millisecond to generate.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
-    from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes, PublicKeyTypes
+    from cryptography.hazmat.primitives.asymmetric.types import (
+        CertificatePublicKeyTypes,
+        PublicKeyTypes,
+    )
 
 BACKDATED = timedelta(minutes=5)
 """Certificates are backdated by 5 minutes to tolerate clock skew."""
@@ -44,7 +48,10 @@ class CertificateError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A certificate and its private key in PEM format. Intermediate certificates may follow the certificate."""
+    """A certificate and its private key in PEM format.
+
+    Intermediate certificates may follow the certificate.
+    """
 
     certificate: bytes
     key: bytes
@@ -95,7 +102,8 @@ def issue(
     now, valid
         As for `authority`. The certificate never outlives its authority.
     seed : bytes, optional
-        64 secret random bytes from which the key is derived, so that a renewed certificate can keep its key.
+        64 secret random bytes from which the key is derived, so that a renewed certificate can keep
+        its key.
     """
     above = x509.load_pem_x509_certificate(signer.certificate)
     signing = load_pem_private_key(signer.key, None)
@@ -104,14 +112,25 @@ def issue(
         key = ec.generate_private_key(ec.SECP256R1())
     else:
         key = ec.derive_private_key(int.from_bytes(seed) % (_P256_ORDER - 1) + 1, ec.SECP256R1())
-    reached = [*map(x509.DNSName, dns_names), *(x509.IPAddress(ip_address(address)) for address in ip_addresses)]
+    reached = [
+        *map(x509.DNSName, dns_names),
+        *(x509.IPAddress(ip_address(address)) for address in ip_addresses),
+    ]
     builder = (
-        _builder(_name(name), above.subject, key.public_key(), now, min(valid, above.not_valid_after_utc - now))
+        _builder(
+            _name(name),
+            above.subject,
+            key.public_key(),
+            now,
+            min(valid, above.not_valid_after_utc - now),
+        )
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .add_extension(x509.SubjectAlternativeName(reached), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signing.public_key()), critical=False)
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(signing.public_key()), critical=False
+        )
     )
     return _pair(builder.sign(signing, hashes.SHA256()), key)
 
@@ -130,7 +149,8 @@ def only_certificates(pem: bytes) -> bytes:
 def is_renewal_due(certificate: bytes, authorities: bytes, now: datetime) -> bool:
     """Return whether a server needs a new certificate from the first of these authorities (PEM).
 
-    Renewal is due if none of them issued the certificate, or if half of its lifetime has passed and a new one would expire later.
+    Renewal is due if none of them issued the certificate, or if half of its lifetime has passed and
+    a new one would expire later.
     """
     trusted = _load_all(authorities)
     try:
@@ -140,11 +160,16 @@ def is_renewal_due(certificate: bytes, authorities: bytes, now: datetime) -> boo
     if not any(_has_issued(each, own) for each in trusted):
         return True
     expires = own.not_valid_after_utc
-    return now > expires - (expires - own.not_valid_before_utc) / 2 and expires < trusted[0].not_valid_after_utc
+    return (
+        now > expires - (expires - own.not_valid_before_utc) / 2
+        and expires < trusted[0].not_valid_after_utc
+    )
 
 
 def check_certificate(certificate: bytes, now: datetime) -> datetime:
-    """Return the expiry time of the first certificate in a PEM file. A certificate that is not valid yet is accepted.
+    """Return the expiry time of the first certificate in a PEM file.
+
+    A certificate that is not valid yet is accepted.
 
     Raises
     ------
@@ -198,7 +223,11 @@ def _has_issued(above: x509.Certificate, certificate: x509.Certificate) -> bool:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, now: datetime, valid: timedelta
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePublicKey,
+    now: datetime,
+    valid: timedelta,
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
@@ -231,7 +260,10 @@ def _name(name: str) -> x509.Name:
 
 
 def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Pair:
-    return Pair(certificate.public_bytes(Encoding.PEM), key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    return Pair(
+        certificate.public_bytes(Encoding.PEM),
+        key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
+    )
 
 
 def _public(key: PublicKeyTypes | CertificatePublicKeyTypes) -> bytes:

@@ -1,7 +1,10 @@
-"""Worker tokens. A token is valid for one attempt of one slot and is derived from the job's key, which workers never see.
+"""Worker tokens.
 
-``worker-3.2.MAC`` is the token for attempt 2 of worker 3. The coordinator does not need to store tokens, and a worker can claim neither
-another slot nor a later attempt of its own.
+A token is valid for one attempt of one slot and is derived from the job's key, which workers never
+see.
+
+``worker-3.2.MAC`` is the token for attempt 2 of worker 3. The coordinator does not need to store
+tokens, and a worker can claim neither another slot nor a later attempt of its own.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ if TYPE_CHECKING:
 
 
 MIN_KEY_CHARS = 32
-"""Minimum key length. A worker knows its own token, so it could find a shorter key by brute force."""
+"""Minimum key length. A worker knows its own token, so it could find a shorter key by brute
+force."""
 _TOKEN = re.compile(r"worker-([0-9]{1,5})\.([0-9]{1,9})\.[0-9a-f]{64}")
 
 
@@ -56,7 +60,8 @@ def read_key(path: Path) -> str:
         raise ValueError(f"{path} is not a text file") from None
     if len(key) < MIN_KEY_CHARS:
         raise ValueError(
-            f"{path} has {count(len(key), 'character')}, and a key needs {MIN_KEY_CHARS}; fedcore token creates one if the file is missing"
+            f"{path} has {count(len(key), 'character')}, and a key needs {MIN_KEY_CHARS}; fedcore "
+            "token creates one if the file is missing"
         )
     return key
 
@@ -88,7 +93,8 @@ def read_or_create_key(path: Path) -> str:
 
 
 def create_secret(path: Path, secret: bytes) -> bool:
-    """Write a secret to a file that only its owner can read, unless it already has one; return whether it was written.
+    """Write a secret to a file that only its owner can read, unless it already has one; return
+    whether it was written.
 
     The secret is on disk when this returns. If several processes race, one of them writes it.
 
@@ -98,7 +104,8 @@ def create_secret(path: Path, secret: bytes) -> bool:
         The file cannot be created; the message names it and the problem.
     """
     try:
-        if path.exists() and not (path.is_file() and path.stat().st_size == 0):  # it may be read-only
+        # It may be read-only.
+        if path.exists() and not (path.is_file() and path.stat().st_size == 0):
             return False
         with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -121,14 +128,24 @@ def make_token(key: str, index: int, attempt: int = 1) -> str:
 
 
 def make_viewer_token(key: str) -> str:
-    """Return the token for viewing the live page from other machines. It survives coordinator restarts."""
+    """Return the token for viewing the live page from other machines.
+
+    It survives coordinator restarts.
+    """
     return hmac.new(key.encode(), b"viewer", hashlib.sha256).hexdigest()
 
 
 def read_token(key: str, token: str) -> Identity | None:
-    """Return the token's identity, or None if it was not created with this key. Runs in constant time."""
+    """Return the token's identity, or None if it was not created with this key.
+
+    Runs in constant time.
+    """
     found = _TOKEN.fullmatch(token)
     if found is None:
         return None
     identity = Identity(int(found[1]), int(found[2]))
-    return identity if hmac.compare_digest(make_token(key, identity.index, identity.attempt), token) else None
+    return (
+        identity
+        if hmac.compare_digest(make_token(key, identity.index, identity.attempt), token)
+        else None
+    )

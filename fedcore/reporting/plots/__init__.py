@@ -30,7 +30,8 @@ PLOTS: dict[str, Callable[[RunHistory], Figure | None]] = {
     "epochs": heatmaps.epochs,
     "bytes": rounds.traffic,
 }
-"""Plots of the operations by file name, in the order of the report. A plot without data is left out."""
+"""Plots of the operations by file name, in the order of the report. A plot without data is left
+out."""
 _MAX_COMPARED_METRICS = 6
 
 
@@ -38,7 +39,11 @@ def draw(history: RunHistory) -> dict[str, dict[str, bytes]]:
     """Return all plots for which there is data, by name, each as ``png`` and ``svg``."""
     of_model = draw_models(model_plots(history, PLOTS))
     with style.styled():
-        return of_model | {name: picture(figure) for name, make in PLOTS.items() if (figure := make(history)) is not None}
+        return of_model | {
+            name: picture(figure)
+            for name, make in PLOTS.items()
+            if (figure := make(history)) is not None
+        }
 
 
 def draw_models(plots: Mapping[str, ModelPlot]) -> dict[str, dict[str, bytes]]:
@@ -48,26 +53,50 @@ def draw_models(plots: Mapping[str, ModelPlot]) -> dict[str, dict[str, bytes]]:
 
 
 def draw_compared(histories: Mapping[str, Sequence[RunHistory]]) -> dict[str, dict[str, bytes]]:
-    """Return plots that compare settings, as in `draw`. ``histories`` has the runs of each setting, by its name."""
+    """Return plots that compare settings, as in `draw`.
+
+    ``histories`` has the runs of each setting, by its name.
+    """
     runs = [run for seeds in histories.values() for run in seeds]
     main = next((run.main_metric for run in runs if run.main_metric), None)
-    metrics = main_first({name for run in runs for name in run.metric_names}, main)[:_MAX_COMPARED_METRICS]
-    in_time = {name: [_curve_in_time(run, main or "") for run in seeds] for name, seeds in histories.items()}
-    durations = {name: [_round_durations(run) for run in seeds] for name, seeds in histories.items()}
-    trips = {name: [trip for run in seeds for trip in run.trips()] for name, seeds in histories.items()}
+    metrics = main_first({name for run in runs for name in run.metric_names}, main)[
+        :_MAX_COMPARED_METRICS
+    ]
+    in_time = {
+        name: [_curve_in_time(run, main or "") for run in seeds]
+        for name, seeds in histories.items()
+    }
+    durations = {
+        name: [_round_durations(run) for run in seeds] for name, seeds in histories.items()
+    }
+    trips = {
+        name: [trip for run in seeds for trip in run.trips()] for name, seeds in histories.items()
+    }
     with style.styled():
         figures = {}
         for position, metric in enumerate(metrics):
-            curves = {name: [run.curve(metric) for run in seeds] for name, seeds in histories.items()}
-            figures[f"metric_{position}"] = comparison.lines(curves, style.literal(metric), "completed rounds", "")
-        figures["in_time"] = comparison.lines(in_time, style.literal(f"{main} over time"), "seconds since the start", "")
-        figures["round_duration"] = comparison.lines(durations, "Rounds", "round", "seconds", from_zero=True)
+            curves = {
+                name: [run.curve(metric) for run in seeds] for name, seeds in histories.items()
+            }
+            figures[f"metric_{position}"] = comparison.lines(
+                curves, style.literal(metric), "completed rounds", ""
+            )
+        figures["in_time"] = comparison.lines(
+            in_time, style.literal(f"{main} over time"), "seconds since the start", ""
+        )
+        figures["round_duration"] = comparison.lines(
+            durations, "Rounds", "round", "seconds", from_zero=True
+        )
         figures["round_trip"] = comparison.spreads(trips, "Round trips", "seconds")
         return {name: picture(figure) for name, figure in figures.items() if figure is not None}
 
 
 def _curve_in_time(run: RunHistory, metric: str) -> dict[float, float]:
-    return {run.measured_at[version]: value for version, value in run.curve(metric).items() if version in run.measured_at}
+    return {
+        run.measured_at[version]: value
+        for version, value in run.curve(metric).items()
+        if version in run.measured_at
+    }
 
 
 def _round_durations(run: RunHistory) -> dict[int, float]:
@@ -75,11 +104,15 @@ def _round_durations(run: RunHistory) -> dict[int, float]:
 
 
 def picture(figure: Figure) -> dict[str, bytes]:
-    """Return a figure in both formats, without a date, so that the same run gives the same bytes."""
+    """Return a figure in both formats, without a date, so that the same run gives the
+    same bytes.
+    """
     engine = figure.get_layout_engine()
-    if engine is not None:  # compute the layout once for both formats, because it takes half the time
+    # Compute the layout once for both formats, because it takes half the time.
+    if engine is not None:
         engine.execute(figure)
-        figure.set_layout_engine(None)  # "none" would leave a placeholder, for which savefig draws everything twice
+        # "none" would leave a placeholder, for which savefig draws everything twice
+        figure.set_layout_engine(None)
     return {
         "png": _saved(figure, format="png", dpi=style.DPI, metadata={"Software": None}),
         "svg": _saved(figure, format="svg", metadata={"Date": None}),

@@ -36,9 +36,12 @@ def lines(
         color, dash, marker = style.SERIES[position % len(style.SERIES)]
         if any(len(points) > style.FEW_ROUNDS for points in runs):
             marker = ""
-        axes.plot([], [], color=color, linestyle=dash, marker=marker, label=str(position))  # the setting's entry in the legend
+        # The setting's entry in the legend.
+        axes.plot([], [], color=color, linestyle=dash, marker=marker, label=str(position))
         for points in runs:
-            axes.plot(list(points), list(points.values()), color=color, linestyle=dash, marker=marker)
+            axes.plot(
+                list(points), list(points.values()), color=color, linestyle=dash, marker=marker
+            )
     if from_zero:
         axes.set_ylim(0, None)
     axes.set_xlabel(across)
@@ -48,7 +51,9 @@ def lines(
 
 
 def spreads(values: Mapping[str, Sequence[float]], title: str, unit: str) -> Figure | None:
-    """Draw the median and the range from p10 to p90 of each setting, or return None if there is no data."""
+    """Draw the median and the range from p10 to p90 of each setting, or return None if there is no
+    data.
+    """
     known = {name: ordered for name, ordered in values.items() if ordered}
     if not known:
         return None
@@ -58,9 +63,19 @@ def spreads(values: Mapping[str, Sequence[float]], title: str, unit: str) -> Fig
     for position, (name, ordered) in enumerate(known.items()):
         low, middle, high = np.quantile(ordered, [0.1, 0.5, 0.9])
         color, _, marker = style.SERIES[list(values).index(name) % len(style.SERIES)]
-        axes.plot([low, high], [position, position], color=color, linewidth=5, alpha=0.45, solid_capstyle="butt")
+        axes.plot(
+            [low, high],
+            [position, position],
+            color=color,
+            linewidth=5,
+            alpha=0.45,
+            solid_capstyle="butt",
+        )
         axes.plot([middle], [position], color=color, marker=marker, markersize=8)
-    axes.set_yticks(range(len(known)), [fill(name, _SHORT_NAME) for name in known], parse_math=False)  # names may contain a $
+    # Names may contain a $.
+    axes.set_yticks(
+        range(len(known)), [fill(name, _SHORT_NAME) for name in known], parse_math=False
+    )
     axes.set_ylim(len(known) - 0.4, -0.6)
     axes.set_xlim(0, None)
     axes.set_xlabel(unit)
@@ -80,6 +95,7 @@ def _legend_below(axes: Axes, names: Sequence[str]) -> None:
     figure = axes.get_figure()
     assert figure is not None
     legend = figure.legend(loc="outside lower left", ncols=_legend_columns(names), handlelength=3)
-    for text, name in zip(legend.get_texts(), names, strict=True):  # set afterwards, because matplotlib ignores labels that begin with _
+    # Set afterwards, because matplotlib ignores labels that begin with _.
+    for text, name in zip(legend.get_texts(), names, strict=True):
         text.set_parse_math(False)
         text.set_text(name)

@@ -32,7 +32,8 @@ _WORST_WORKERS = 40
 _MAX_COLUMNS = 300
 """With more rounds, each column shows the maximum of several."""
 _SLOW = 2.0
-"""Workers that are slower than the median by this factor are stragglers, even if no update was late."""
+"""Workers that are slower than the median by this factor are stragglers, even if no update was
+late."""
 _LOG_RANGE = 20.0
 _ROW_INCHES = 0.17
 
@@ -50,8 +51,16 @@ class _Quantity:
     """Whether late and missing updates are marked."""
 
 
-_TRIP = _Quantity("Round trips", "seconds", lambda entry: entry.trip_s, lambda entry: entry.accepted, blames=True)
-_EPOCHS = _Quantity("Epochs given to each worker", "epochs", lambda entry: entry.epochs, lambda _: True, blames=False)
+_TRIP = _Quantity(
+    "Round trips", "seconds", lambda entry: entry.trip_s, lambda entry: entry.accepted, blames=True
+)
+_EPOCHS = _Quantity(
+    "Epochs given to each worker",
+    "epochs",
+    lambda entry: entry.epochs,
+    lambda _: True,
+    blames=False,
+)
 
 
 def round_trip(history: RunHistory) -> Figure | None:
@@ -65,10 +74,16 @@ def epochs(history: RunHistory) -> Figure | None:
 
 
 def stragglers(parts: Sequence[WorkerTotals]) -> list[WorkerTotals]:
-    """Return workers that were late or missing, or took more than twice as long as the median worker, worst first."""
+    """Return workers that were late or missing, or took more than twice as long as the median
+    worker, worst first.
+    """
     medians = sorted(part.trip_median_s for part in parts if part.trip_median_s is not None)
     middle = float(np.median(medians)) if medians else float("inf")
-    return [part for part in parts if part.late or part.missing or (part.trip_median_s or 0.0) > _SLOW * middle]
+    return [
+        part
+        for part in parts
+        if part.late or part.missing or (part.trip_median_s or 0.0) > _SLOW * middle
+    ]
 
 
 def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
@@ -79,14 +94,26 @@ def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
         return None
     parts = history.parts()
     bad = [part.worker for part in stragglers(parts)] if quantity.blames else []
-    shown = everyone if len(everyone) <= _ALL_WORKERS else [part.worker for part in parts[:_WORST_WORKERS]]
+    shown = (
+        everyone
+        if len(everyone) <= _ALL_WORKERS
+        else [part.worker for part in parts[:_WORST_WORKERS]]
+    )
     if not quantity.blames and np.nanmin(values) == np.nanmax(values):
         return _draw_constant(values, numbers, quantity)
     figure = style.figure(2.4 + _ROW_INCHES * max(len(shown), 4))
-    band, strip = figure.subplots(2, 1, sharex=True, height_ratios=[1.5, _ROW_INCHES * max(len(shown), 4) + 0.1])
+    band, strip = figure.subplots(
+        2, 1, sharex=True, height_ratios=[1.5, _ROW_INCHES * max(len(shown), 4) + 0.1]
+    )
     norm = _norm(values)
     band.set_title(quantity.title)
-    _draw_band(band, _masked(history, everyone, numbers, values, quantity), numbers, quantity, logarithmic=isinstance(norm, LogNorm))
+    _draw_band(
+        band,
+        _masked(history, everyone, numbers, values, quantity),
+        numbers,
+        quantity,
+        logarithmic=isinstance(norm, LogNorm),
+    )
     image = _draw_cells(strip, history, shown, numbers, quantity, norm)
     strip.set_yticks(range(len(shown)), shown, fontsize=8.5 if len(shown) <= 24 else 7.5)
     for label in strip.get_yticklabels():
@@ -99,11 +126,17 @@ def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
     _plain(bar)
     style.limit_rounds(strip, numbers)
     if quantity.blames:
-        strip.set_xlabel(f"round        stragglers: {first_names(bad, 3)}" if bad else "round        no stragglers")
+        strip.set_xlabel(
+            f"round        stragglers: {first_names(bad, 3)}"
+            if bad
+            else "round        no stragglers"
+        )
     return figure
 
 
-def _draw_constant(values: npt.NDArray[np.float64], numbers: Sequence[int], quantity: _Quantity) -> Figure:
+def _draw_constant(
+    values: npt.NDArray[np.float64], numbers: Sequence[int], quantity: _Quantity
+) -> Figure:
     """Draw only the upper plot, for a value that is the same for all workers and rounds."""
     figure = style.figure(2.2)
     axes = figure.subplots()
@@ -115,7 +148,10 @@ def _draw_constant(values: npt.NDArray[np.float64], numbers: Sequence[int], quan
 
 
 def _values(
-    history: RunHistory, workers: Sequence[str], numbers: Sequence[int], value: Callable[[WorkerRound], float | None]
+    history: RunHistory,
+    workers: Sequence[str],
+    numbers: Sequence[int],
+    value: Callable[[WorkerRound], float | None],
 ) -> npt.NDArray[np.float64]:
     """Return a float array of shape (workers, rounds), with NaN for missing values."""
     column_of = {number: column for column, number in enumerate(numbers)}
@@ -129,28 +165,53 @@ def _values(
 
 
 def _masked(
-    history: RunHistory, workers: Sequence[str], numbers: Sequence[int], values: npt.NDArray[np.float64], quantity: _Quantity
+    history: RunHistory,
+    workers: Sequence[str],
+    numbers: Sequence[int],
+    values: npt.NDArray[np.float64],
+    quantity: _Quantity,
 ) -> npt.NDArray[np.float64]:
-    counted = _values(history, workers, numbers, lambda entry: 1.0 if quantity.counts(entry) else None)
+    counted = _values(
+        history, workers, numbers, lambda entry: 1.0 if quantity.counts(entry) else None
+    )
     return np.where(np.isnan(counted), np.nan, values)
 
 
 def _norm(values: npt.NDArray[np.float64]) -> Normalize:
-    """Return a linear scale from 0, or a logarithmic one if the values differ a lot. A few small outliers are ignored."""
+    """Return a linear scale from 0, or a logarithmic one if the values differ a lot.
+
+    A few small outliers are ignored.
+    """
     low, high = float(np.nanquantile(values, 0.05)), float(np.nanmax(values))
     if low > 0 and high > _LOG_RANGE * low:
         return LogNorm(low, high, clip=True)
     return Normalize(0.0, high or 1.0)
 
 
-def _draw_band(axes: Axes, values: npt.NDArray[np.float64], numbers: Sequence[int], quantity: _Quantity, *, logarithmic: bool) -> None:
+def _draw_band(
+    axes: Axes,
+    values: npt.NDArray[np.float64],
+    numbers: Sequence[int],
+    quantity: _Quantity,
+    *,
+    logarithmic: bool,
+) -> None:
     known = ~np.isnan(values).all(axis=0)
     rounds = np.array(numbers)[known]
     low, middle, high = np.nanquantile(values[:, known], [0.1, 0.5, 0.9], axis=0)
     few = len(rounds) <= style.FEW_ROUNDS
-    axes.fill_between(rounds, low, high, color=style.SKY, alpha=0.45, linewidth=0, label="p10 to p90")
+    axes.fill_between(
+        rounds, low, high, color=style.SKY, alpha=0.45, linewidth=0, label="p10 to p90"
+    )
     axes.plot(rounds, middle, color=style.BLUE, marker="o" if few else "", label="median")
-    axes.plot(rounds, np.nanmax(values[:, known], axis=0), color=style.VERMILION, linestyle=":", marker="^" if few else "", label="largest")
+    axes.plot(
+        rounds,
+        np.nanmax(values[:, known], axis=0),
+        color=style.VERMILION,
+        linestyle=":",
+        marker="^" if few else "",
+        label="largest",
+    )
     if logarithmic:
         axes.set_yscale("log")
         _plain_axis(axes.yaxis)
@@ -162,25 +223,62 @@ def _draw_band(axes: Axes, values: npt.NDArray[np.float64], numbers: Sequence[in
 
 
 def _draw_cells(
-    axes: Axes, history: RunHistory, shown: Sequence[str], numbers: Sequence[int], quantity: _Quantity, norm: Normalize
+    axes: Axes,
+    history: RunHistory,
+    shown: Sequence[str],
+    numbers: Sequence[int],
+    quantity: _Quantity,
+    norm: Normalize,
 ) -> mpl.cm.ScalarMappable:
-    """Draw the cells: colored by value, gray for a task with an unknown value, white for no task."""
+    """Draw the cells: colored by value, gray for a task with an unknown value, white for
+    no task.
+    """
     size = -(-len(numbers) // _MAX_COLUMNS)
     values = _grouped(_values(history, shown, numbers, quantity.value), size)
     given = _grouped(_values(history, shown, numbers, lambda _: 1.0), size)
-    missing = _grouped(_values(history, shown, numbers, lambda entry: 1.0 if entry.missing else None), size)
-    late = _grouped(_values(history, shown, numbers, lambda entry: 1.0 if entry.late and not entry.accepted else None), size)
+    missing = _grouped(
+        _values(history, shown, numbers, lambda entry: 1.0 if entry.missing else None), size
+    )
+    late = _grouped(
+        _values(
+            history,
+            shown,
+            numbers,
+            lambda entry: 1.0 if entry.late and not entry.accepted else None,
+        ),
+        size,
+    )
     first, last = numbers[0] - 0.5, numbers[0] - 0.5 + size * values.shape[1]
     extent = (first, last, len(shown) - 0.5, -0.5)
     pale = mpl.colors.ListedColormap([style.PALE])
-    axes.imshow(given, aspect="auto", interpolation="nearest", extent=extent, cmap=pale, norm=Normalize(0, 2))
-    image = axes.imshow(values, aspect="auto", interpolation="nearest", extent=extent, cmap="cividis_r", norm=norm)
+    axes.imshow(
+        given,
+        aspect="auto",
+        interpolation="nearest",
+        extent=extent,
+        cmap=pale,
+        norm=Normalize(0, 2),
+    )
+    image = axes.imshow(
+        values, aspect="auto", interpolation="nearest", extent=extent, cmap="cividis_r", norm=norm
+    )
     small = 3.0 if values.shape[1] > 80 or len(shown) > 40 else 5.0
-    for cells, marker, name in ((late, "o", "late"), (missing, "x", "no update")) if quantity.blames else ():
+    for cells, marker, name in (
+        ((late, "o", "late"), (missing, "x", "no update")) if quantity.blames else ()
+    ):
         rows, column_indices = np.nonzero(~np.isnan(cells))
         if len(rows):
             at = first + size * (column_indices + 0.5)
-            axes.plot(at, rows, linestyle="", marker=marker, markersize=small, color=style.VERMILION, markeredgewidth=1.2, label=name)
+            axes.plot(
+                at,
+                rows,
+                linestyle="",
+                marker=marker,
+                markersize=small,
+                color=style.VERMILION,
+                markeredgewidth=1.2,
+                label=name,
+            )
     style.legend(axes)
     axes.grid(visible=False)
     return image

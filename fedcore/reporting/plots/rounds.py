@@ -47,9 +47,18 @@ def quorum(history: RunHistory) -> Figure | None:
     axes.set_title("Updates and quorum")
     style.columns(axes, numbers, accepted, color=style.BLUE, label="accepted")
     if any(late):
-        style.columns(axes, numbers, late, on=accepted, color=style.ORANGE, hatch="////", label="late")
+        style.columns(
+            axes, numbers, late, on=accepted, color=style.ORANGE, hatch="////", label="late"
+        )
     _steps(axes, numbers, required, color=style.VERMILION, linestyle="--", label="required")
-    _steps(axes, numbers, [row["participants"] for row in history.rounds], color=style.GREY, linestyle=":", label="selected")
+    _steps(
+        axes,
+        numbers,
+        [row["participants"] for row in history.rounds],
+        color=style.GREY,
+        linestyle=":",
+        label="selected",
+    )
     axes.set_ylim(0, None)
     axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.set_ylabel("updates")
@@ -79,11 +88,22 @@ def round_duration(history: RunHistory) -> Figure | None:
     outages = [history.outages.get(row["round"], 0.0) for row in history.rounds]
     numbers = [row["round"] for row in history.rounds]
     for outcome, look in looks.items():
-        seconds = [(row["duration_s"] or 0.0) if row["outcome"] == outcome else 0.0 for row in history.rounds]
+        seconds = [
+            (row["duration_s"] or 0.0) if row["outcome"] == outcome else 0.0
+            for row in history.rounds
+        ]
         if any(seconds):
             style.columns(axes, numbers, seconds, on=outages, edgecolor="white", **look)
     if any(outages):
-        style.columns(axes, numbers, outages, color=style.PALE, edgecolor=style.GREY, hatch="\\\\", label="until reopened")
+        style.columns(
+            axes,
+            numbers,
+            outages,
+            color=style.PALE,
+            edgecolor=style.GREY,
+            hatch="\\\\",
+            label="until reopened",
+        )
     axes.set_ylim(0, None)
     axes.set_ylabel("seconds")
     style.legend(axes)
@@ -93,7 +113,11 @@ def round_duration(history: RunHistory) -> Figure | None:
 
 def traffic(history: RunHistory) -> Figure | None:
     """Draw the bytes transferred in each round, or return None if there is no data."""
-    known = [row for row in history.rounds if row["bytes_sent"] is not None or row["bytes_received"] is not None]
+    known = [
+        row
+        for row in history.rounds
+        if row["bytes_sent"] is not None or row["bytes_received"] is not None
+    ]
     if not known:
         return None
     maximum = max(max(row["bytes_sent"] or 0, row["bytes_received"] or 0) for row in known)
@@ -101,8 +125,16 @@ def traffic(history: RunHistory) -> Figure | None:
     figure = style.figure(3.0)
     axes = figure.subplots()
     axes.set_title("Transferred data")
-    for key, name, look in (("bytes_sent", "sent", style.SERIES[0]), ("bytes_received", "received", style.SERIES[1])):
-        style.line(axes, {row["round"]: row[key] / scale for row in known if row[key] is not None}, look, name)
+    for key, name, look in (
+        ("bytes_sent", "sent", style.SERIES[0]),
+        ("bytes_received", "received", style.SERIES[1]),
+    ):
+        style.line(
+            axes,
+            {row["round"]: row[key] / scale for row in known if row[key] is not None},
+            look,
+            name,
+        )
     axes.set_ylim(0, None)
     axes.set_ylabel(f"{unit} per round")
     style.legend(axes)
@@ -113,7 +145,9 @@ def traffic(history: RunHistory) -> Figure | None:
 def _steps(axes: Axes, numbers: Sequence[int], values: Sequence[float | None], **look: Any) -> None:
     """Draw a line with a step for each round."""
     edges = [number + side for number in numbers for side in (-0.5, 0.5)]
-    heights = [float("nan") if value is None else float(value) for value in values for _ in range(2)]
+    heights = [
+        float("nan") if value is None else float(value) for value in values for _ in range(2)
+    ]
     axes.plot(edges, heights, **look)
 
 
@@ -125,11 +159,26 @@ def _lanes(axes: Axes, history: RunHistory, kinds: Sequence[str]) -> None:
             if one.kind == kind:
                 counts[max(one.round, 1)] = counts.get(max(one.round, 1), 0) + 1
         marker, color = _MARKS[kind]
-        axes.plot(list(counts), [lane] * len(counts), linestyle="", marker=marker, color=color, markersize=7, clip_on=False)
+        axes.plot(
+            list(counts),
+            [lane] * len(counts),
+            linestyle="",
+            marker=marker,
+            color=color,
+            markersize=7,
+            clip_on=False,
+        )
         if len(counts) <= style.FEW_ROUNDS:
             for number, count in counts.items():
                 if count > 1:
-                    axes.annotate(str(count), (number, lane), xytext=(6, 0), textcoords="offset points", va="center", fontsize=8.5)
+                    axes.annotate(
+                        str(count),
+                        (number, lane),
+                        xytext=(6, 0),
+                        textcoords="offset points",
+                        va="center",
+                        fontsize=8.5,
+                    )
     axes.set_yticks(range(len(kinds)), [FAULTS[kind] for kind in kinds])
     axes.set_ylim(-0.6, len(kinds) - 0.4)
     axes.grid(visible=True, axis="both")

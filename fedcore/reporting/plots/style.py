@@ -1,7 +1,8 @@
 """The common style of all plots.
 
-The colors are those of Okabe and Ito, *Color Universal Design* (2008), which are suitable for color-blind readers. Hatches, dashes and
-markers differ too. Figures are created without pyplot, which would look for a display and share state.
+The colors are those of Okabe and Ito, *Color Universal Design* (2008), which are suitable for
+color-blind readers. Hatches, dashes and markers differ too. Figures are created without pyplot,
+which would look for a display and share state.
 """
 
 from __future__ import annotations
@@ -23,8 +24,22 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 BLACK, GREY, PALE = "#222222", "#767676", "#e4e4e4"
-BLUE, ORANGE, GREEN, VERMILION, SKY, PURPLE = "#0072b2", "#e69f00", "#009e73", "#d55e00", "#56b4e9", "#cc79a7"
-SERIES = ((BLUE, "-", "o"), (ORANGE, "--", "s"), (GREEN, "-.", "^"), (VERMILION, ":", "D"), (SKY, "-", "v"), (PURPLE, "--", "P"))
+BLUE, ORANGE, GREEN, VERMILION, SKY, PURPLE = (
+    "#0072b2",
+    "#e69f00",
+    "#009e73",
+    "#d55e00",
+    "#56b4e9",
+    "#cc79a7",
+)
+SERIES = (
+    (BLUE, "-", "o"),
+    (ORANGE, "--", "s"),
+    (GREEN, "-.", "^"),
+    (VERMILION, ":", "D"),
+    (SKY, "-", "v"),
+    (PURPLE, "--", "P"),
+)
 """Colour, dash and marker of the lines in a plot."""
 WIDTH_INCHES, DPI = 5.4, 180
 """Narrow, so that the text can be read on a phone. A wide page has two plots in a row."""
@@ -82,7 +97,9 @@ def figure(height: float, width: float = WIDTH_INCHES) -> Figure:
 
 
 def literal(text: str, width: int = 28) -> str:
-    """Return a name that the user chose as a title or label: wrapped at ``width`` characters, and never parsed as a formula."""
+    """Return a name that the user chose as a title or label: wrapped at ``width`` characters, and
+    never parsed as a formula.
+    """
     return fill(printable(text), width, max_lines=3, placeholder="...").replace("$", r"\$")
 
 
@@ -90,14 +107,24 @@ def line(axes: Axes, points: Mapping[int, float], look: tuple[str, str, str], la
     """Draw values by round. ``look`` is one of `SERIES`."""
     color, dash, marker = look
     marker = marker if len(points) <= FEW_ROUNDS else ""
-    axes.plot(list(points), list(points.values()), color=color, linestyle=dash, marker=marker, label=label)
+    axes.plot(
+        list(points), list(points.values()), color=color, linestyle=dash, marker=marker, label=label
+    )
 
 
 def legend(axes: Axes) -> None:
     """Add a legend between the title and the plot, if there are labels."""
     if not axes.get_legend_handles_labels()[0]:
         return
-    axes.legend(loc="lower left", bbox_to_anchor=(0.0, 1.0), ncols=5, borderaxespad=0.2, borderpad=0.2, handlelength=2, columnspacing=1.2)
+    axes.legend(
+        loc="lower left",
+        bbox_to_anchor=(0.0, 1.0),
+        ncols=5,
+        borderaxespad=0.2,
+        borderpad=0.2,
+        handlelength=2,
+        columnspacing=1.2,
+    )
     if title := axes.get_title(loc="left"):
         axes.set_title(title, pad=_LEGEND_POINTS)
 
@@ -110,7 +137,14 @@ def limit_rounds(axes: Axes, numbers: Sequence[int], label: str = "round") -> No
     axes.set_xlabel(label)
 
 
-def columns(axes: Axes, numbers: Sequence[int], heights: Sequence[float], *, on: Sequence[float] | None = None, **look: Any) -> None:
+def columns(
+    axes: Axes,
+    numbers: Sequence[int],
+    heights: Sequence[float],
+    *,
+    on: Sequence[float] | None = None,
+    **look: Any,
+) -> None:
     """Draw a bar for each round, or an outline if there are many."""
     base = list(on) if on is not None else [0.0] * len(numbers)
     if len(numbers) <= FEW_ROUNDS:

@@ -1,4 +1,7 @@
-"""Views of a running job for terminals and notebooks. The page for browsers is `fedcore.reporting.views.live_page`.
+"""Views of a running job for terminals and notebooks.
 
-Read `live_state` first: it turns a job's events into the state that the live views draw. `selection` picks the view that suits the output.
+The page for browsers is `fedcore.reporting.views.live_page`.
+
+Read `live_state` first: it turns a job's events into the state that the live views draw.
+`selection` picks the view that suits the output.
 """

@@ -1,7 +1,9 @@
-"""Explanations of the operator's reasons, of Kubernetes' reasons and of exit codes, with what to do about them.
+"""Explanations of the operator's reasons, of Kubernetes' reasons and of exit codes, with what to do
+about them.
 
-In ``do``, ``{job}`` stands for the job's name, ``{n}`` for ``-n NAMESPACE``, ``{logs}`` for the command that prints logs, and ``{again}``
-for how to start the job again. A test checks that no reason is missing.
+In ``do``, ``{job}`` stands for the job's name, ``{n}`` for ``-n NAMESPACE``, ``{logs}`` for the
+command that prints logs, and ``{again}`` for how to start the job again. A test checks that no
+reason is missing.
 """
 
 from __future__ import annotations
@@ -20,31 +22,48 @@ class Explanation:
 
 
 WORKER_LOGS = "read the workers' logs: `{logs} --role worker`"
-ASK_SITES = "ask a site that stays missing what `fedcore site jobs` shows; it reconnects automatically once the cause is fixed"
+ASK_SITES = (
+    "ask a site that stays missing what `fedcore site jobs` shows; it reconnects automatically "
+    "once the cause is fixed"
+)
 _COORDINATOR_LOGS = "read the coordinator's log: `{logs} --role coordinator`"
 _AGAIN = "then {again}"
 _IMAGE = (
-    "correct workers.image or coordinator.image, or give the nodes access to the registry (imagePullSecrets of the chart); "
-    "then delete the job and apply it again"
+    "correct workers.image or coordinator.image, or give the nodes access to the registry "
+    "(imagePullSecrets of the chart); then delete the job and apply it again"
 )
 _RETRIED = "correct the job and apply it again; there is no need to delete it"
 _BUCKET = (
-    "allow the coordinator's traffic to the store, with coordinator.egress in the job's profile or with a NetworkPolicy of your own; if "
-    "that is done, check the store, its endpoint and the credentials"
+    "allow the coordinator's traffic to the store, with coordinator.egress in the job's profile "
+    "or with a NetworkPolicy of your own; if that is done, check the store, its endpoint and the "
+    "credentials"
 )
 _COMMAND = "correct the command in the template"
 
 ENDS = {
     "Completed": Explanation("all rounds are complete"),
     "StrategyFailed": Explanation(
-        "the job's strategy raised an error, returned something that cannot be used, took too long, or needs a worker that has declined",
+        (
+            "the job's strategy raised an error, returned something that cannot be used, took too "
+            "long, or needs a worker that has declined"
+        ),
         "fix what the message names; " + _AGAIN,
     ),
-    "TargetReached": Explanation("the main metric has reached evaluation.target, so training stopped early"),
-    "NoImprovement": Explanation("the main metric has not improved for evaluation.patience evaluations, so training stopped early"),
-    "PrivacyBudgetSpent": Explanation("the privacy budget does not cover another round; the latest global model is final"),
+    "TargetReached": Explanation(
+        "the main metric has reached evaluation.target, so training stopped early"
+    ),
+    "NoImprovement": Explanation(
+        "the main metric has not improved for evaluation.patience evaluations, so training "
+        "stopped early"
+    ),
+    "PrivacyBudgetSpent": Explanation(
+        "the privacy budget does not cover another round; the latest global model is final"
+    ),
     "CheckpointFailed": Explanation(
-        "the coordinator could not write a checkpoint to its volume; the previous checkpoint is intact",
+        (
+            "the coordinator could not write a checkpoint to its volume; the previous checkpoint "
+            "is intact"
+        ),
         "free space on the volume, or expand its claim; " + _AGAIN,
     ),
     "DeadlineExceeded": Explanation(
@@ -53,26 +72,40 @@ ENDS = {
     ),
     "StartupDeadlineExceeded": Explanation(
         "too few workers were ready within startupDeadlineSeconds",
-        "fix what kept the workers from starting, or increase startupDeadlineSeconds if nodes start slowly; " + _AGAIN,
+        "fix what kept the workers from starting, or increase startupDeadlineSeconds if nodes "
+        "start slowly; " + _AGAIN,
     ),
     "NonRetryableExit": Explanation(
-        "a process that the job needs failed with an error that a restart cannot fix, for example a task that cannot be imported or an "
-        "invalid parameter",
-        "correct task.entrypoint or task.parameters and start a new job, or correct the code or image, " + _AGAIN + "; " + WORKER_LOGS,
+        (
+            "a process that the job needs failed with an error that a restart cannot fix, for "
+            "example a task that cannot be imported or an invalid parameter"
+        ),
+        "correct task.entrypoint or task.parameters and start a new job, or correct the code or "
+        "image, " + _AGAIN + "; " + WORKER_LOGS,
     ),
     "TaskFailed": Explanation(
-        "the task failed in the same way on so many workers that no round could reach the quorum, or lacks the metric for early stopping",
-        "correct the task as the message says; " + WORKER_LOGS + " to see the whole error; " + _AGAIN,
+        (
+            "the task failed in the same way on so many workers that no round could reach the "
+            "quorum, or lacks the metric for early stopping"
+        ),
+        "correct the task as the message says; "
+        + WORKER_LOGS
+        + " to see the whole error; "
+        + _AGAIN,
     ),
     "UpdatesRejected": Explanation(
-        "the updates of so many workers were rejected for the same reason that no round could reach the quorum, or one update claimed "
-        "implausibly many samples",
-        "for too many samples, correct the count or set workers.maxSamples; non_finite means that training diverged: lower the learning "
-        "rate, or clip gradients; " + _AGAIN,
+        (
+            "the updates of so many workers were rejected for the same reason that no round could "
+            "reach the quorum, or one update claimed implausibly many samples"
+        ),
+        "for too many samples, correct the count or set workers.maxSamples; non_finite means that "
+        "training diverged: lower the learning rate, or clip gradients; " + _AGAIN,
     ),
     "CoordinatorFailed": Explanation(
         "the coordinator failed more often than coordinator.maxRestarts allows",
-        _COORDINATOR_LOGS + "; if it ran out of memory, raise its memory limit in coordinator.template; " + _AGAIN,
+        _COORDINATOR_LOGS
+        + "; if it ran out of memory, raise its memory limit in coordinator.template; "
+        + _AGAIN,
     ),
     "InternalError": Explanation(
         "the coordinator stopped because of a bug in FedCore; the last checkpoint is intact",
@@ -80,12 +113,18 @@ ENDS = {
     ),
     "QuorumLost": Explanation(
         "there were too few workers for longer than quorum.lossGracePeriodSeconds",
-        WORKER_LOGS + " to see why some were missing; raise lossGracePeriodSeconds if such gaps are "
+        WORKER_LOGS
+        + " to see why some were missing; raise lossGracePeriodSeconds if such gaps are "
         "normal, or lower quorum.percent; " + _AGAIN,
     ),
     "QuorumUnreachable": Explanation(
         "too many workers exhausted their restarts, so no round could reach the quorum again",
-        WORKER_LOGS + "; if such failures are normal, raise workers.maxRestartsPerWorker or lower quorum.percent; " + _AGAIN,
+        WORKER_LOGS
+        + (
+            "; if such failures are normal, raise workers.maxRestartsPerWorker or lower "
+            "quorum.percent; "
+        )
+        + _AGAIN,
     ),
     "Interrupted": Explanation("the job was interrupted externally and can be resumed", "{again}"),
 }
@@ -93,20 +132,35 @@ ENDS = {
 
 CONDITIONS = {
     "Valid": Explanation("the API server accepts its pods"),
-    "ValidNotDryRun": Explanation("its pods could not be checked in advance, because a webhook of this cluster does not support dry runs"),
+    "ValidNotDryRun": Explanation(
+        "its pods could not be checked in advance, because a webhook of this cluster does not "
+        "support dry runs"
+    ),
     "InvalidJob": Explanation("its fields contradict each other, so it does not start", _RETRIED),
     "InvalidPodTemplate": Explanation(
         "a pod template or another field of its pods is invalid, so it does not start",
         _RETRIED
-        + "; if the message is about resources that the job does not set, they come from a LimitRange: `kubectl describe limits {n}`",
+        + (
+            "; if the message is about resources that the job does not set, they come from a "
+            "LimitRange: `kubectl describe limits {n}`"
+        ),
     ),
     "JobForbidden": Explanation(
         "the operator's settings do not allow what it requests, so it does not start",
-        "change the fields that the message names, or ask whoever installed the operator (jobs.templates and jobs.allowed of the chart)",
+        (
+            "change the fields that the message names, or ask whoever installed the operator "
+            "(jobs.templates and jobs.allowed of the chart)"
+        ),
     ),
     "PodForbidden": Explanation(
-        "this namespace does not allow its pods (pod security, a quota, a policy, or a webhook that does not answer), so it does not start",
-        "change the template, or ask the owner of the namespace or of the webhook; the operator retries automatically",
+        (
+            "this namespace does not allow its pods (pod security, a quota, a policy, or a "
+            "webhook that does not answer), so it does not start"
+        ),
+        (
+            "change the template, or ask the owner of the namespace or of the webhook; the "
+            "operator retries automatically"
+        ),
     ),
     "NameConflict": Explanation(
         "an object that does not belong to this job already has a name that it needs",
@@ -114,7 +168,10 @@ CONDITIONS = {
     ),
     "NoStorageClass": Explanation(
         "there is no storage for its model, so it does not start",
-        "choose one of the classes that `kubectl get storageclass` lists; the job also starts as soon as the cluster has a default one",
+        (
+            "choose one of the classes that `kubectl get storageclass` lists; the job also starts "
+            "as soon as the cluster has a default one"
+        ),
     ),
     "NoGangScheduler": Explanation(
         "the operator is set up for a gang scheduler that is not installed, so it does not start",
@@ -127,25 +184,34 @@ CONDITIONS = {
     ),
     "Resumed": Explanation("it was resumed and continues after its last checkpoint"),
     "Queued": Explanation(
-        "it waits until there is room for a quorum of its workers, holds no resources, and has no time limit meanwhile",
+        (
+            "it waits until there is room for a quorum of its workers, holds no resources, and "
+            "has no time limit meanwhile"
+        ),
         "wait for other jobs to end, add nodes, or lower quorum.percent or the workers' requests",
     ),
     "Admitted": Explanation("there was room for a quorum of its workers"),
     "Ready": Explanation("the coordinator is ready"),
     "Starting": Explanation("the coordinator is starting"),
     "Restarting": Explanation(
-        "the coordinator exited and is being restarted", _COORDINATOR_LOGS + " (with --previous for the previous attempt)"
+        "the coordinator exited and is being restarted",
+        _COORDINATOR_LOGS + " (with --previous for the previous attempt)",
     ),
     "Unschedulable": Explanation(
         "no node can run the coordinator's pod",
-        "free resources on the nodes, or lower the pod's requests; also check nodeSelector, tolerations and the zone of its volume; an "
-        "autoscaler may only need a minute",
+        (
+            "free resources on the nodes, or lower the pod's requests; also check nodeSelector, "
+            "tolerations and the zone of its volume; an autoscaler may only need a minute"
+        ),
     ),
     "ImagePullFailed": Explanation("the coordinator's image cannot be pulled", _IMAGE),
     "PodCreateFailed": Explanation(
         "the API server rejected the coordinator's pod or an object that it needs",
-        "check the quotas of the namespace (`kubectl describe quota {n}`) and its policies; if one requires a label, set it on the job "
-        "(`kubectl label fj {job} {n} NAME=VALUE`), and for pods in their template; the operator retries every 30 s",
+        (
+            "check the quotas of the namespace (`kubectl describe quota {n}`) and its policies; "
+            "if one requires a label, set it on the job (`kubectl label fj {job} {n} "
+            "NAME=VALUE`), and for pods in their template; the operator retries every 30 s"
+        ),
     ),
     "BucketUnavailable": Explanation("the coordinator cannot reach its bucket", _BUCKET),
     "Finished": Explanation("the job has ended"),
@@ -153,7 +219,10 @@ CONDITIONS = {
     "BelowQuorum": Explanation("there are too few workers for a round"),
     "NotStarted": Explanation("it has not started"),
     "CoordinatorUnreachable": Explanation(
-        "the operator cannot reach the coordinator, so the progress is unknown; training may still continue",
+        (
+            "the operator cannot reach the coordinator, so the progress is unknown; training may "
+            "still continue"
+        ),
         _COORDINATOR_LOGS + "; check whether a network policy blocks port 9464 for the operator",
     ),
 }
@@ -163,38 +232,66 @@ WAITS = {
     "ImagePullFailed": Explanation("the image cannot be pulled", _IMAGE),
     "Unschedulable": Explanation(
         "no node can run the pod",
-        "free resources on the nodes, or lower the pods' requests; also check nodeSelector, tolerations and volumes; an autoscaler may "
-        "only need a minute",
+        (
+            "free resources on the nodes, or lower the pods' requests; also check nodeSelector, "
+            "tolerations and volumes; an autoscaler may only need a minute"
+        ),
     ),
-    "SchedulingGated": Explanation("another controller, for example Kueue, holds the pod back", "check its queue"),
+    "SchedulingGated": Explanation(
+        "another controller, for example Kueue, holds the pod back", "check its queue"
+    ),
     "CreateContainerConfigError": Explanation(
-        "a ConfigMap or Secret that the template names does not exist", "create it, or correct its name; the pod then starts automatically"
+        "a ConfigMap or Secret that the template names does not exist",
+        "create it, or correct its name; the pod then starts automatically",
     ),
-    "CreateContainerError": Explanation("the node cannot create the container", "correct the command, mounts or devices in the template"),
+    "CreateContainerError": Explanation(
+        "the node cannot create the container",
+        "correct the command, mounts or devices in the template",
+    ),
     "RunContainerError": Explanation("the container does not start", _COMMAND),
     "CrashLoopBackOff": Explanation(
-        "an init container or sidecar of the template keeps failing", "read its log: `kubectl logs POD -c CONTAINER {n}`"
+        "an init container or sidecar of the template keeps failing",
+        "read its log: `kubectl logs POD -c CONTAINER {n}`",
     ),
-    "FailedMount": Explanation("a volume cannot be mounted", "check the claim and its driver: `kubectl describe pvc {n}`"),
+    "FailedMount": Explanation(
+        "a volume cannot be mounted", "check the claim and its driver: `kubectl describe pvc {n}`"
+    ),
     "FailedAttachVolume": Explanation(
         "a volume cannot be attached to the node",
-        "it may still be attached to a lost node; delete that Node object once the machine is really off",
+        (
+            "it may still be attached to a lost node; delete that Node object once the machine is "
+            "really off"
+        ),
     ),
-    "FailedCreatePodSandBox": Explanation("the node cannot set up the pod's network", "check the node and its network plugin"),
+    "FailedCreatePodSandBox": Explanation(
+        "the node cannot set up the pod's network", "check the node and its network plugin"
+    ),
 }
-"""Keyed by what a pod is waiting for: a Kubernetes reason, or the reason of the pod's last warning."""
+"""Keyed by what a pod is waiting for: a Kubernetes reason, or the reason of the pod's last
+warning."""
 
-_PREEMPTED = Explanation("was preempted by a pod with a higher priority", "give the job a priorityClassName")
-_INIT = "correct that container; read its log in the latest pod: `kubectl logs POD -c CONTAINER {n}`"
+_PREEMPTED = Explanation(
+    "was preempted by a pod with a higher priority", "give the job a priorityClassName"
+)
+_INIT = (
+    "correct that container; read its log in the latest pod: `kubectl logs POD -c CONTAINER {n}`"
+)
 _SHUTDOWN = Explanation("was on a node that was shut down")
 
 EXITS = {
     "OOMKilled": Explanation(
-        "ran out of memory", "raise the memory limit in the template (workers.template, coordinator.template), or lower the batch size"
+        "ran out of memory",
+        (
+            "raise the memory limit in the template (workers.template, coordinator.template), or "
+            "lower the batch size"
+        ),
     ),
     "Error": Explanation("failed"),
     "Init:Error": Explanation("failed in an init container of the template", _INIT),
-    "Init:OOMKilled": Explanation("ran out of memory in an init container of the template", "raise the memory limit of that container"),
+    "Init:OOMKilled": Explanation(
+        "ran out of memory in an init container of the template",
+        "raise the memory limit of that container",
+    ),
     "Completed": Explanation("ended normally"),
     "ContainerCannotRun": Explanation("could not be started", _COMMAND),
     "StartError": Explanation("could not be started", _COMMAND),
@@ -204,15 +301,25 @@ EXITS = {
     ),
     "EmptyDirLimitExceeded": Explanation(
         "wrote more to a temporary volume than its size limit allows",
-        "write less there, or raise emptyDir.sizeLimit of the volume that the message names, in workers.template or coordinator.template "
-        "(the default is the scratchSize of the job's profile)",
+        (
+            "write less there, or raise emptyDir.sizeLimit of the volume that the message names, "
+            "in workers.template or coordinator.template (the default is the scratchSize of the "
+            "job's profile)"
+        ),
     ),
     "StorageLimitExceeded": Explanation(
         "used more of the node's disk than its limit allows",
-        "raise resources.limits.ephemeral-storage in workers.template or coordinator.template, or write fewer temporary files and logs",
+        (
+            "raise resources.limits.ephemeral-storage in workers.template or "
+            "coordinator.template, or write fewer temporary files and logs"
+        ),
     ),
     "UnexpectedAdmissionError": Explanation(
-        "was refused by its node", "check the node and its device plugins, for example the GPU plugin: `kubectl describe node`"
+        "was refused by its node",
+        (
+            "check the node and its device plugins, for example the GPU plugin: `kubectl describe "
+            "node`"
+        ),
     ),
     "NodeLost": Explanation("was on a node that no longer responds"),
     "NodeShutdown": _SHUTDOWN,
@@ -227,7 +334,8 @@ EXITS = {
     "TerminationByKubelet": Explanation("was stopped by its node"),
     "DisruptionTarget": Explanation("was stopped by the cluster"),
     "DeadlineExceeded": Explanation(
-        "reached the activeDeadlineSeconds of its pod", "raise or remove activeDeadlineSeconds in workers.template or coordinator.template"
+        "reached the activeDeadlineSeconds of its pod",
+        "raise or remove activeDeadlineSeconds in workers.template or coordinator.template",
     ),
     "Failed": Explanation("failed before it started"),
     "stopped": Explanation("stopped because the job is over"),
@@ -237,20 +345,32 @@ EXITS = {
     "name_in_use": Explanation("found that an earlier attempt still uses its name"),
     "unauthorized": Explanation(
         "was rejected by the coordinator because of its token or certificate",
-        "the job's Secret or its certificate authority has changed; delete the job and apply it again to create new ones",
+        (
+            "the job's Secret or its certificate authority has changed; delete the job and apply "
+            "it again to create new ones"
+        ),
     ),
     "invalid": Explanation("has an invalid entrypoint, parameter or option"),
     "unreachable": Explanation(
         "could not reach the coordinator",
-        "check whether a network policy blocks port 8470 of the coordinator for the workers, or their DNS (the chart's value dns)",
+        (
+            "check whether a network policy blocks port 8470 of the coordinator for the workers, "
+            "or their DNS (the chart's value dns)"
+        ),
     ),
     "crashed": Explanation("crashed", WORKER_LOGS),
-    "disk_full": Explanation("ran out of disk space", "free space on its volume, or request a larger one in workers.stateClaimTemplate"),
+    "disk_full": Explanation(
+        "ran out of disk space",
+        "free space on its volume, or request a larger one in workers.stateClaimTemplate",
+    ),
     "InvalidJob": Explanation("has an invalid job or option"),
     "InvalidProject": Explanation("could not use the shipped project"),
     "InstallFailed": Explanation(
         "could not install the project's requirements",
-        "read pip's output: `{logs} --role worker`; correct the requirements, or build an image if the index has no wheels for them",
+        (
+            "read pip's output: `{logs} --role worker`; correct the requirements, or build an "
+            "image if the index has no wheels for them"
+        ),
     ),
     "RunDirectoryLocked": Explanation("found that its predecessor still uses the run directory"),
     "PrefixInUse": Explanation("found its prefix in the bucket in use", "{again}"),
@@ -279,10 +399,16 @@ EXIT_CODES = {
 def span(seconds: float) -> str:
     """Format a duration, for example ``1 h 30 min``."""
     whole = int(seconds)
-    for size, unit, smaller_size, smaller in ((86400, "d", 3600, "h"), (3600, "h", 60, "min"), (60, "min", 1, "s")):
+    for size, unit, smaller_size, smaller in (
+        (86400, "d", 3600, "h"),
+        (3600, "h", 60, "min"),
+        (60, "min", 1, "s"),
+    ):
         if whole >= 2 * size or (whole >= size > 60):
             rest = whole % size // smaller_size
-            return f"{whole // size} {unit}" + (f" {rest} {smaller}" if rest and whole < 10 * size else "")
+            return f"{whole // size} {unit}" + (
+                f" {rest} {smaller}" if rest and whole < 10 * size else ""
+            )
     return f"{whole} s"
 
 
@@ -302,15 +428,23 @@ class Sentences:
         self.do += [one for one in todo if one and one not in self.do]
 
     def paragraphs(self, **names: str) -> str:
-        """Return one paragraph with the sentences and, if there is advice, another with the advice and its placeholders filled in.
+        """Return one paragraph with the sentences and, if there is advice, another with the advice
+        and its placeholders filled in.
 
         Advice that is part of other advice is left out.
         """
         state = " ".join(self.said)
         if not self.do:
             return state
-        todo = [one.format(**names) for one in self.do if not any(one in other for other in self.do if other != one)]
-        return f"{state}\n\nWhat to do: {'. '.join(one[0].upper() + one[1:] if one[0].isalpha() else one for one in todo)}."
+        todo = [
+            one.format(**names)
+            for one in self.do
+            if not any(one in other for other in self.do if other != one)
+        ]
+        return (
+            f"{state}\n\nWhat to do: "
+            f"{'. '.join(one[0].upper() + one[1:] if one[0].isalpha() else one for one in todo)}."
+        )
 
 
 def reasoned(head: str, explanation: Explanation, reason: str, message: str) -> str:
@@ -326,7 +460,8 @@ def reasoned(head: str, explanation: Explanation, reason: str, message: str) -> 
 def startup_limit(required: int, seconds: float) -> str:
     """Describe what happens if the job does not start in time."""
     return (
-        f"If {count(required, 'worker is', 'workers are')} not ready within {span(max(seconds, 0))}, it fails with StartupDeadlineExceeded"
+        f"If {count(required, 'worker is', 'workers are')} not ready within "
+        f"{span(max(seconds, 0))}, it fails with StartupDeadlineExceeded"
     )
 
 

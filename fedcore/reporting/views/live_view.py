@@ -58,9 +58,12 @@ class LiveView:
         self._state.feed(event)
         if isinstance(event, Listening) and event.metrics != self._address:
             self._address = event.metrics
-            self._console.print(Text(f"Live page: {event.metrics}/"))  # not in the table: there it could not be selected
+            # Not in the table: there it could not be selected.
+            self._console.print(Text(f"Live page: {event.metrics}/"))
         if isinstance(event, FaultInjected):
-            self._console.print(Text(f"killed {event.kill} in round {event.round}, as requested", style="yellow"))
+            self._console.print(
+                Text(f"killed {event.kill} in round {event.round}, as requested", style="yellow")
+            )
 
     def refresh(self) -> None:
         """Redraw the current state, unless it was just drawn."""
@@ -73,28 +76,46 @@ class LiveView:
         with suppress(OSError, ValueError):  # not a terminal
             columns, rows = os.get_terminal_size(self._console.file.fileno())
             if columns:
-                self._console.size = ConsoleDimensions(columns, rows)  # keep the size fixed during this redraw
+                # Keep the size fixed during this redraw.
+                self._console.size = ConsoleDimensions(columns, rows)
         if self._console.width != self._width:
             self._erase_wrapped_lines()
             self._width = self._console.width
-        self._live.update(render(self._state, self._header, datetime.now(UTC), self._console.width), refresh=True)
+        self._live.update(
+            render(self._state, self._header, datetime.now(UTC), self._console.width), refresh=True
+        )
 
     def _erase_wrapped_lines(self) -> None:
-        """Erase the extra rows that the previous frame occupies after the terminal was narrowed and its lines wrapped."""
-        lines = self._console.render_lines(self._live.renderable, self._console.options.update_width(self._width), pad=False)
-        rows = sum(max(1, -(-Segment.get_line_length(line) // self._console.width)) for line in lines)
+        """Erase the extra rows that the previous frame occupies after the terminal was narrowed and
+        its lines wrapped.
+        """
+        lines = self._console.render_lines(
+            self._live.renderable, self._console.options.update_width(self._width), pad=False
+        )
+        rows = sum(
+            max(1, -(-Segment.get_line_length(line) // self._console.width)) for line in lines
+        )
         for _ in range(rows - len(lines)):
-            self._console.control(Control((ControlType.ERASE_IN_LINE, 2), (ControlType.CURSOR_UP, 1)))
+            self._console.control(
+                Control((ControlType.ERASE_IN_LINE, 2), (ControlType.CURSOR_UP, 1))
+            )
 
 
 def render(state: LiveState, header: str, now: datetime, width: int) -> RenderableType:
     """Draw a state."""
-    lines: list[RenderableType] = [Text(header, style="bold", overflow="ellipsis", no_wrap=True), _progress(state, now, width)]
+    lines: list[RenderableType] = [
+        Text(header, style="bold", overflow="ellipsis", no_wrap=True),
+        _progress(state, now, width),
+    ]
     if others := _other_metrics(state):
         lines.append(Text(others, style="dim", overflow="ellipsis", no_wrap=True))
     if warning := state.warning(now):
         lines.append(Text(warning, style="yellow"))
-    return Group(*lines, _workers(state, now, width), *(Text(note, style="yellow") for note in state.site_notes()))
+    return Group(
+        *lines,
+        _workers(state, now, width),
+        *(Text(note, style="yellow") for note in state.site_notes()),
+    )
 
 
 def _progress(state: LiveState, now: datetime, width: int) -> RenderableType:
@@ -102,11 +123,15 @@ def _progress(state: LiveState, now: datetime, width: int) -> RenderableType:
     if state.main_metric is not None:
         version, value = max(state.main_values.items())
         line.append(f"    {printable(state.main_metric)} {metric_value(value)} (v{version}) ")
-        line.append(sparkline([value for _, value in sorted(state.main_values.items())]), style="cyan")
+        line.append(
+            sparkline([value for _, value in sorted(state.main_values.items())]), style="cyan"
+        )
     if left := state.remaining(now):
         line.append(f"    {left}", style="dim")
     row = Table.grid(padding=(0, 1))
-    bar = ProgressBar(total=state.rounds, completed=state.done, width=28 if width >= _TWO_COLUMNS_WIDTH else 12)
+    bar = ProgressBar(
+        total=state.rounds, completed=state.done, width=28 if width >= _TWO_COLUMNS_WIDTH else 12
+    )
     row.add_row(f"Round {state.round}/{state.rounds}", bar, line)
     return row
 
@@ -114,8 +139,16 @@ def _progress(state: LiveState, now: datetime, width: int) -> RenderableType:
 def _other_metrics(state: LiveState) -> str:
     """Describe the best value of the main metric, and the latest values of the others."""
     best = state.best_version
-    parts = [f"best {metric_value(state.main_values[best])} (v{best})"] if best in state.main_values else []
-    others = {name: state.metrics[name] for name in main_first(state.metrics, None) if name != state.main_metric}
+    parts = (
+        [f"best {metric_value(state.main_values[best])} (v{best})"]
+        if best in state.main_values
+        else []
+    )
+    others = {
+        name: state.metrics[name]
+        for name in main_first(state.metrics, None)
+        if name != state.main_metric
+    }
     others |= {TRAIN_PREFIX + name: value for name, value in state.train_metrics.items()}
     parts += [f"{printable(name)} {metric_value(value)}" for name, value in others.items()]
     return "  " + " · ".join(parts) if parts else ""
@@ -131,7 +164,9 @@ def _workers(state: LiveState, now: datetime, width: int) -> RenderableType:
         table.add_column(no_wrap=True)
         table.add_column()
     for number in range(height):
-        table.add_row(*(cell for worker in shown[number::height] for cell in _worker(worker, now, name_width)))
+        table.add_row(
+            *(cell for worker in shown[number::height] for cell in _worker(worker, now, name_width))
+        )
     if len(state.workers) > len(shown):
         table.add_row(Text(f"  and {len(state.workers) - len(shown)} more", style="dim"))
     return table
@@ -143,7 +178,11 @@ def _worker(worker: WorkerStatus, now: datetime, name_width: int) -> tuple[Text,
     name = Text(f"  {worker.label:<{name_width}} ").append(f"{sign} {label:<8}", style=color)
     if worker.state <= WorkerState.WAITING:
         return name, Text(worker.note)
-    text = Text(" ".join(part.rjust(width) for part, width in zip(worker.work(now), (8, 12, 13), strict=False)))
+    text = Text(
+        " ".join(
+            part.rjust(width) for part, width in zip(worker.work(now), (8, 12, 13), strict=False)
+        )
+    )
     if worker.late_in is not None:
         text.append(f"   late in round {worker.late_in}", style="yellow")
     if worker.note:

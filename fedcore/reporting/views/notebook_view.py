@@ -59,6 +59,13 @@ class NotebookView:
         return self._printed().export_text()
 
     def _printed(self) -> Console:
-        console = Console(record=True, file=StringIO(), width=_WIDTH, color_system="truecolor", force_terminal=True, force_jupyter=False)
+        console = Console(
+            record=True,
+            file=StringIO(),
+            width=_WIDTH,
+            color_system="truecolor",
+            force_terminal=True,
+            force_jupyter=False,
+        )
         console.print(render(self._state, self._header, datetime.now(UTC), _WIDTH))
         return console

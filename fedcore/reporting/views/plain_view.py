@@ -1,4 +1,6 @@
-"""The plain view, for pipes and logs: one line per important event, as text or JSON, with the keys of events.jsonl."""
+"""The plain view, for pipes and logs: one line per important event, as text or JSON, with the keys
+of events.jsonl.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,14 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal
 
 from fedcore._util.text import printable
-from fedcore.protocol.events import Event, RoundClosed, RunFinished, SpecChanged, VersionEvaluated, WorkerRegistered
+from fedcore.protocol.events import (
+    Event,
+    RoundClosed,
+    RunFinished,
+    SpecChanged,
+    VersionEvaluated,
+    WorkerRegistered,
+)
 from fedcore.reporting.site_names import SiteNames
 from fedcore.spec.main_metric import TRAIN_PREFIX, leading_metric, main_first
 
@@ -17,19 +26,60 @@ if TYPE_CHECKING:
 
 _IMPORTANT = frozenset(
     {
-        *("run_started", "coordinator_resumed", "coordinator_exited", "coordinator_gave_up", "worker_exited", "worker_gave_up"),
-        *("worker_lost", "quorum_lost", "quorum_regained", "round_deadline_missed", "round_closed", "run_finished", "run_interrupted"),
-        *("round_progressed", "finish_failed", "spec_changed", "job_status", "job_event", "workers_waiting"),
-        *("fault", "fault_unfired", "precision_lost", "sum_blocked", "site_reported", "clients_unbatched"),
+        *(
+            "run_started",
+            "coordinator_resumed",
+            "coordinator_exited",
+            "coordinator_gave_up",
+            "worker_exited",
+            "worker_gave_up",
+        ),
+        *(
+            "worker_lost",
+            "quorum_lost",
+            "quorum_regained",
+            "round_deadline_missed",
+            "round_closed",
+            "run_finished",
+            "run_interrupted",
+        ),
+        *(
+            "round_progressed",
+            "finish_failed",
+            "spec_changed",
+            "job_status",
+            "job_event",
+            "workers_waiting",
+        ),
+        *(
+            "fault",
+            "fault_unfired",
+            "precision_lost",
+            "sum_blocked",
+            "site_reported",
+            "clients_unbatched",
+        ),
     }
 )
 _SHOWN = {
     "run_started": ("job", "workers", "required", "rounds", "page"),
     "job_status": ("phase", "reason", "message"),
-    "round_closed": ("round", "outcome", "accepted", "required", "clients", "stragglers", "duration_s", "version", "metrics", "epsilon"),
+    "round_closed": (
+        "round",
+        "outcome",
+        "accepted",
+        "required",
+        "clients",
+        "stragglers",
+        "duration_s",
+        "version",
+        "metrics",
+        "epsilon",
+    ),
     "run_finished": ("phase", "reason", "message", "metrics", "best_version", "run_dir"),
 }
-"""Fields that a text line shows; ``metrics`` stands for the first few of them by name. Other events show all."""
+"""Fields that a text line shows; ``metrics`` stands for the first few of them by name. Other events
+show all."""
 _FEW = 6
 _HIDDEN = frozenset({"time", "seq", "resume", "event"})
 
@@ -51,7 +101,14 @@ class PlainView:
 
     refresh_seconds: float | None = None
 
-    def __init__(self, *, verbose: bool, log_format: Literal["text", "json"], rounds: int, extras: Mapping[str, Mapping[str, Any]]) -> None:
+    def __init__(
+        self,
+        *,
+        verbose: bool,
+        log_format: Literal["text", "json"],
+        rounds: int,
+        extras: Mapping[str, Mapping[str, Any]],
+    ) -> None:
         self._verbose = verbose
         self._json = log_format == "json"
         self._rounds = rounds
@@ -66,8 +123,13 @@ class PlainView:
             self._rounds = event.rounds
         if isinstance(event, VersionEvaluated):
             names = main_first(event.metrics, leading_metric(event.metrics, event.main_metric))
-            self._evaluations = {"version": event.version, "metrics": {name: event.metrics[name] for name in names}}
-            self._evaluations |= {} if event.best_version is None else {"best_version": event.best_version}
+            self._evaluations = {
+                "version": event.version,
+                "metrics": {name: event.metrics[name] for name in names},
+            }
+            self._evaluations |= (
+                {} if event.best_version is None else {"best_version": event.best_version}
+            )
         restart = isinstance(event, WorkerRegistered) and event.kind == "restart"
         if not self._verbose and event.event not in _IMPORTANT and not restart:
             return
@@ -76,7 +138,13 @@ class PlainView:
             shown |= self._evaluations
             if "accuracy" in shown.get("metrics", ()):  # a key that scripts may read
                 shown["accuracy"] = shown["metrics"]["accuracy"]
-        print(json.dumps(shown, ensure_ascii=False, default=str) if self._json else line(shown, self._rounds), file=sys.stderr, flush=True)
+        print(
+            json.dumps(shown, ensure_ascii=False, default=str)
+            if self._json
+            else line(shown, self._rounds),
+            file=sys.stderr,
+            flush=True,
+        )
 
     def refresh(self) -> None:
         """Do nothing, because lines are not redrawn."""
@@ -97,16 +165,29 @@ class SilentView:
 def line(event: Mapping[str, Any], rounds: int) -> str:
     """Return ``HH:MM:SS event key=value ...`` in local time, without empty and unknown values."""
     fields = _SHOWN.get(event["event"]) or [key for key in event if key not in _HIDDEN]
-    parts = [datetime.fromisoformat(event["time"]).astimezone().strftime("%H:%M:%S"), event["event"]]
+    parts = [
+        datetime.fromisoformat(event["time"]).astimezone().strftime("%H:%M:%S"),
+        event["event"],
+    ]
     for key in fields:
         value = event.get(key)
         if key == "metrics" and event["event"] in _SHOWN:
-            trained = [(TRAIN_PREFIX + name, number) for name, number in (event.get("train_metrics") or {}).items()]
-            parts += [f"{_text(printable(name))}={_text(number)}" for name, number in [*(value or {}).items()][:_FEW] + trained[:_FEW]]
+            trained = [
+                (TRAIN_PREFIX + name, number)
+                for name, number in (event.get("train_metrics") or {}).items()
+            ]
+            parts += [
+                f"{_text(printable(name))}={_text(number)}"
+                for name, number in [*(value or {}).items()][:_FEW] + trained[:_FEW]
+            ]
             continue
         if value in {None, ""} if not isinstance(value, (dict, list)) else not value:
             continue
-        parts.append(f"{key}={value}/{rounds}" if key == "round" and event["event"] == "round_closed" else f"{key}={_text(value)}")
+        parts.append(
+            f"{key}={value}/{rounds}"
+            if key == "round" and event["event"] == "round_closed"
+            else f"{key}={_text(value)}"
+        )
     return " ".join(parts)
 
 

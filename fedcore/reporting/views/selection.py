@@ -1,4 +1,6 @@
-"""The view of a job, on this machine or on a cluster: a live table if the terminal or notebook can show it, otherwise lines."""
+"""The view of a job, on this machine or on a cluster: a live table if the terminal or notebook can
+show it, otherwise lines.
+"""
 
 from __future__ import annotations
 
@@ -42,14 +44,22 @@ def make_view(
     registered : WorkerState
         See `LiveState`.
     verbose, log_format, extras
-        See `PlainView`, which is used with ``verbose``, for JSON, and when stderr is not a terminal.
+        See `PlainView`, which is used with ``verbose``, for JSON, and when stderr is not a
+        terminal.
     """
     notebook = in_notebook()
     if verbose or log_format == "json" or not (notebook or can_draw()):
-        return nullcontext(PlainView(verbose=verbose, log_format=log_format, rounds=rounds, extras=extras or {}))
+        return nullcontext(
+            PlainView(verbose=verbose, log_format=log_format, rounds=rounds, extras=extras or {})
+        )
     state = LiveState.begin(rounds, replicas, quorum, registered, evaluators=evaluators)
     header = " · ".join(
-        [f"fedcore {RELEASE}", name, *describe_size(rounds, replicas, quorum, evaluators), *([subtitle] if subtitle else [])]
+        [
+            f"fedcore {RELEASE}",
+            name,
+            *describe_size(rounds, replicas, quorum, evaluators),
+            *([subtitle] if subtitle else []),
+        ]
     )
     if notebook:
         from fedcore.reporting.views.notebook_view import NotebookView

@@ -1,4 +1,7 @@
-"""Requests to an S3-compatible store, with retries. Endpoint, region and credentials come from the ``AWS_*`` environment variables."""
+"""Requests to an S3-compatible store, with retries.
+
+Endpoint, region and credentials come from the ``AWS_*`` environment variables.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,14 @@ import threading
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeVar
 
-from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_after_delay, stop_when_event_set, wait_random_exponential
+from tenacity import (
+    RetryCallState,
+    Retrying,
+    retry_if_exception_type,
+    stop_after_delay,
+    stop_when_event_set,
+    wait_random_exponential,
+)
 
 from fedcore._util.extras import install_hint
 from fedcore._util.process.log import log_event
@@ -39,13 +49,25 @@ _DENIED = (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError)
 
 
 def open_store(url: str, timeout_seconds: float) -> S3Store | MemoryStore:
-    """Return the client of a location. Raise BucketError if the URL or the environment is invalid."""
-    endpoint = next(filter(None, map(os.environ.get, ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"))), "")
+    """Return the client of a location.
+
+    Raise BucketError if the URL or the environment is invalid.
+    """
+    endpoint = next(
+        filter(
+            None, map(os.environ.get, ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"))
+        ),
+        "",
+    )
     try:
         return S3Store.from_url(
             url,
-            client_options={"allow_http": endpoint.startswith("http://"), "timeout": timedelta(seconds=timeout_seconds)},
-            retry_config={"max_retries": 0},  # `Bucket` retries, also after timeouts, and can be interrupted
+            client_options={
+                "allow_http": endpoint.startswith("http://"),
+                "timeout": timedelta(seconds=timeout_seconds),
+            },
+            # `Bucket` retries, also after timeouts, and can be interrupted
+            retry_config={"max_retries": 0},
         )
     except (exceptions.BaseError, ValueError) as error:
         raise BucketError(f"{url}: {_describe(error)}") from None
@@ -54,7 +76,8 @@ def open_store(url: str, timeout_seconds: float) -> S3Store | MemoryStore:
 class Bucket:
     """The objects below one prefix of a bucket. Any thread may call the methods.
 
-    They raise `BucketError` if access is denied or the bucket does not exist, and `BucketUnavailableError` if a request keeps failing.
+    They raise `BucketError` if access is denied or the bucket does not exist, and
+    `BucketUnavailableError` if a request keeps failing.
 
     Parameters
     ----------
@@ -69,7 +92,11 @@ class Bucket:
         self._store = open_store(self.url, _REQUEST_SECONDS)
         self._retry_seconds = retry_seconds
         self._stopping = threading.Event()
-        self._transient: tuple[type[Exception], ...] = (exceptions.GenericError, TimeoutError, ConnectionError)
+        self._transient: tuple[type[Exception], ...] = (
+            exceptions.GenericError,
+            TimeoutError,
+            ConnectionError,
+        )
 
     def stop_retrying(self) -> None:
         """Try each request only once from now on, because the process is about to exit."""
@@ -106,10 +133,13 @@ class Bucket:
         self._retry(lambda: obstore.put(self._store, key, content, use_multipart=False))
 
     def replace(self, key: str, content: bytes | Path, tag: str | None) -> str | None:
-        """Write an object if it still has this ETag, or with None if it does not exist yet. Return the new ETag, or None if refused.
+        """Write an object if it still has this ETag, or with None if it does not exist yet.
 
-        A refusal may also mean that an earlier try has succeeded and its response was lost. A file of more than 5 GB is written
-        unconditionally, because obstore has no conditional multipart upload.
+        Return the new ETag, or None if refused.
+
+        A refusal may also mean that an earlier try has succeeded and its response was lost. A file
+        of more than 5 GB is written unconditionally, because obstore has no conditional multipart
+        upload.
         """
         store = self._store
         mode: PutMode = "create" if tag is None else {"e_tag": tag}
@@ -120,7 +150,12 @@ class Bucket:
 
         def write() -> str | None:
             try:
-                return obstore.put(store, key, content, mode=mode, chunk_size=2**25, max_concurrency=4)["e_tag"] or ""
+                return (
+                    obstore.put(
+                        store, key, content, mode=mode, chunk_size=2**25, max_concurrency=4
+                    )["e_tag"]
+                    or ""
+                )
             except (exceptions.AlreadyExistsError, exceptions.PreconditionError):
                 return None
 
@@ -128,7 +163,10 @@ class Bucket:
 
     def keys(self, folder: str = "") -> list[str]:
         """Return the keys of all objects in a folder, at any depth."""
-        return [found["path"] for found in self._retry(lambda: obstore.list(self._store, folder or None).collect())]
+        return [
+            found["path"]
+            for found in self._retry(lambda: obstore.list(self._store, folder or None).collect())
+        ]
 
     def delete(self, keys: Collection[str]) -> None:
         """Delete objects. Those that do not exist are ignored."""
@@ -136,7 +174,11 @@ class Bucket:
             self._retry(lambda: obstore.delete(self._store, list(keys)))
 
     def check_conditional_writes(self, folder: str) -> None:
-        """Check with a temporary object in ``folder`` that the store applies the conditions of `replace`. Some silently ignore them."""
+        """Check with a temporary object in ``folder`` that the store applies the conditions of
+        `replace`.
+
+        Some silently ignore them.
+        """
         key = f"{folder}/{secrets.token_hex(8)}"
         self.put(key, b"first")
         outdated = self.tag(key)
@@ -145,10 +187,12 @@ class Bucket:
         self.delete([key])
         if any(ignored):
             raise BucketError(
-                f"{self.url}: this store ignores conditional writes (If-Match and If-None-Match), so two coordinators could overwrite "
-                "each other's checkpoints; upgrade it, or use another store"
+                f"{self.url}: this store ignores conditional writes (If-Match and If-None-Match), "
+                "so two coordinators could overwrite each other's checkpoints; upgrade it, or "
+                "use another store"
             )
-        self._transient += _DENIED  # the credentials work, so a later denial is most likely one that has just expired
+        # The credentials work, so a later denial is most likely one that has just expired.
+        self._transient += _DENIED
 
     def _retry(self, request: Callable[[], Reply]) -> Reply:
         retrying = Retrying(
@@ -165,7 +209,10 @@ class Bucket:
             raise BucketUnavailableError(f"{self.url} is unavailable: {_describe(error)}") from None
         except _DENIED as error:
             needed = "s3:GetObject, s3:PutObject, s3:DeleteObject and s3:ListBucket"
-            raise BucketError(f"{self.url}: access is denied ({_describe(error)}); check the credentials, which need {needed}") from None
+            raise BucketError(
+                f"{self.url}: access is denied ({_describe(error)}); check the credentials, which "
+                f"need {needed}"
+            ) from None
         except (exceptions.BaseError, FileNotFoundError) as error:
             raise BucketError(f"{self.url}: {_describe(error)}") from None
 
@@ -175,7 +222,13 @@ class Bucket:
     def _log_retry(self, state: RetryCallState) -> None:
         error = None if state.outcome is None else state.outcome.exception()
         if state.attempt_number.bit_count() == 1:
-            log_event("bucket_retry", at="warning", url=self.url, attempt=state.attempt_number, error=_describe(error))
+            log_event(
+                "bucket_retry",
+                at="warning",
+                url=self.url,
+                attempt=state.attempt_number,
+                error=_describe(error),
+            )
 
 
 def _describe(error: BaseException | None) -> str:
@@ -184,4 +237,8 @@ def _describe(error: BaseException | None) -> str:
     if found := re.search(r"<Code>(.*?)</Code>\s*<Message>(.*?)</Message>", text):
         return f"{found[1]}: {found[2]}"
     line = text.partition("\n")[0].removeprefix("Generic S3 error: ")
-    return f"no credentials in the environment, and none from the instance's metadata service: {line}" if "/latest/" in line else line
+    return (
+        f"no credentials in the environment, and none from the instance's metadata service: {line}"
+        if "/latest/" in line
+        else line
+    )

@@ -17,7 +17,10 @@ class BucketUnavailableError(BucketError):
 
 
 class PrefixInUseError(BucketError):
-    """The location contains a run that the job cannot continue, or unknown objects. A restart does not help."""
+    """The location contains a run that the job cannot continue, or unknown objects.
+
+    A restart does not help.
+    """
 
 
 class SupersededError(BucketError):

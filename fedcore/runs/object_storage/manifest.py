@@ -1,7 +1,9 @@
-"""The manifest: the one object that says which files a run consists of, and which coordinator may change them.
+"""The manifest: the one object that says which files a run consists of, and which coordinator may
+change them.
 
-The content of the files is in parts. Each part is an object with a unique key, and is never overwritten. So replacing the manifest changes
-all files at once, and a conditional put of the manifest is all the fencing that is needed.
+The content of the files is in parts. Each part is an object with a unique key, and is never
+overwritten. So replacing the manifest changes all files at once, and a conditional put of the
+manifest is all the fencing that is needed.
 """
 
 from __future__ import annotations
@@ -14,7 +16,16 @@ import xxhash
 from pydantic import BaseModel, ConfigDict, Field
 
 from fedcore._util.files.checksums import dump_checked, load_checked
-from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, RESULTS, RETAINED, SUM, SUMMARY, VERSIONS
+from fedcore.protocol.run_files import (
+    EVENTS,
+    JOB,
+    LEDGER,
+    RESULTS,
+    RETAINED,
+    SUM,
+    SUMMARY,
+    VERSIONS,
+)
 from fedcore.runs.object_storage.errors import BucketError
 
 if TYPE_CHECKING:
@@ -30,7 +41,8 @@ PROBES = "checkpoints/probes"
 LOGS = (EVENTS, LEDGER)
 """Files that only grow while a coordinator runs."""
 STORED = (JOB, *LOGS, SUMMARY, VERSIONS, SUM, RESULTS)
-"""Files and folders of a run directory that are kept in the bucket. Models and tables are generated from them."""
+"""Files and folders of a run directory that are kept in the bucket. Models and tables are generated
+from them."""
 _NAME = "|".join(
     [
         *map(re.escape, (JOB, *LOGS, SUMMARY)),
@@ -105,23 +117,48 @@ class Manifest(BaseModel):
         try:
             content = load_checked(found[0])
             if content["schema"] > _SCHEMA:
-                raise BucketError(f"{bucket.url} was written by a newer FedCore. Nothing was changed. Upgrade FedCore to use it")
+                raise BucketError(
+                    f"{bucket.url} was written by a newer FedCore. Nothing was changed. Upgrade "
+                    "FedCore to use it"
+                )
             return cls.model_validate(content), found[1]
         except (ValueError, KeyError, TypeError):
             pass
-        raise BucketError(f"{bucket.url}/{MANIFEST} is damaged. Nothing was changed. Restore it from a backup, or choose another prefix")
+        raise BucketError(
+            f"{bucket.url}/{MANIFEST} is damaged. Nothing was changed. Restore it from a backup, "
+            "or choose another prefix"
+        )
 
 
 def stored_files(run_dir: Path, entries: Sequence[str] = STORED) -> list[str]:
-    """Return the paths, relative to a run directory, of the files in these entries of it that belong in the bucket."""
-    paths = (path for entry in entries for path in ((run_dir / entry).rglob("*") if (run_dir / entry).is_dir() else [run_dir / entry]))
-    return sorted(name for path in paths if re.fullmatch(_NAME, name := path.relative_to(run_dir).as_posix()) and path.is_file())
+    """Return the paths, relative to a run directory, of the files in these entries of it that
+    belong in the bucket.
+    """
+    paths = (
+        path
+        for entry in entries
+        for path in (
+            (run_dir / entry).rglob("*") if (run_dir / entry).is_dir() else [run_dir / entry]
+        )
+    )
+    return sorted(
+        name
+        for path in paths
+        if re.fullmatch(_NAME, name := path.relative_to(run_dir).as_posix()) and path.is_file()
+    )
 
 
 def leading_parts(path: Path, parts: Sequence[ObjectPart]) -> tuple[ObjectPart, ...]:
     """Return the parts with which a local file starts."""
     with path.open("rb") as file:
-        count = next((index for index, part in enumerate(parts) if not part.matches(file.read(part.size_bytes))), len(parts))
+        count = next(
+            (
+                index
+                for index, part in enumerate(parts)
+                if not part.matches(file.read(part.size_bytes))
+            ),
+            len(parts),
+        )
     return tuple(parts[:count])
 
 

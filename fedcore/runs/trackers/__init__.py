@@ -1,8 +1,10 @@
 """Trackers: services that receive the metrics of each round, such as TensorBoard and MLflow.
 
-A failing tracker never affects the run. A custom tracker is a class with the three methods of `Tracker`, named as ``MODULE:CLASS``.
+A failing tracker never affects the run. A custom tracker is a class with the three methods of
+`Tracker`, named as ``MODULE:CLASS``.
 
-Read `protocol` first, which defines that interface. `delivery` calls the trackers in the background.
+Read `protocol` first, which defines that interface. `delivery` calls the trackers in the
+background.
 """
 
 from fedcore.runs.trackers.delivery import END_SECONDS, INTERRUPTED_SECONDS, Trackers

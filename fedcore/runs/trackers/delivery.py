@@ -1,4 +1,6 @@
-"""Call trackers without blocking: each has its own thread and a short queue, and is disabled after repeated failures."""
+"""Call trackers without blocking: each has its own thread and a short queue, and is disabled after
+repeated failures.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ class Trackers:
         Monotonic clock in seconds.
     """
 
-    def __init__(self, makers: Mapping[str, Maker] | None = None, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, makers: Mapping[str, Maker] | None = None, clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self._each = {name: _Delivery(name, make, clock) for name, make in (makers or {}).items()}
 
     @property
@@ -70,7 +74,10 @@ class Trackers:
             each.offer("on_run_end", summary)
 
     def close(self, seconds: float) -> None:
-        """Wait for remaining calls, at most ``seconds`` for all trackers together. Unfinished calls count as failed."""
+        """Wait for remaining calls, at most ``seconds`` for all trackers together.
+
+        Unfinished calls count as failed.
+        """
         deadline = time.monotonic() + seconds
         for each in self._each.values():
             each.finish()
@@ -144,7 +151,7 @@ class _Delivery:
                 self._given_up = True
                 log_event("tracker_not_told", at="warning", tracker=self._name, calls=left)
 
-    # -- in the tracker's thread ------------------------------------------------------------------------------------------------------
+    # -- in the tracker's thread -------------------------------------------------------------------
 
     def _deliver(self) -> None:
         while (call := self._next()) is not None:
@@ -178,11 +185,15 @@ class _Delivery:
         if method != "on_run_start":
             getattr(self._tracker, method)(argument)
 
-    # -- with the lock held -----------------------------------------------------------------------------------------------------------
+    # -- with the lock held ------------------------------------------------------------------------
 
     def _look(self) -> None:
         """Count a call that exceeds its time limit as failed, once."""
-        if self._running_since is not None and not self._given_up and self._clock() - self._running_since > CALL_SECONDS:
+        if (
+            self._running_since is not None
+            and not self._given_up
+            and self._clock() - self._running_since > CALL_SECONDS
+        ):
             self._given_up = True
             self._failed(f"no response for {CALL_SECONDS:g} s")
 
@@ -196,4 +207,6 @@ class _Delivery:
             self._off = True
             self._waiting.clear()
             self._changed.notify()
-            log_event("tracker_off", at="warning", tracker=self._name, failures=self._in_a_row, error=why)
+            log_event(
+                "tracker_off", at="warning", tracker=self._name, failures=self._in_a_row, error=why
+            )

@@ -1,4 +1,7 @@
-"""MLflow tracker. Runs are in the experiment ``MLFLOW_EXPERIMENT_NAME``, by default one with the job's name."""
+"""MLflow tracker.
+
+Runs are in the experiment ``MLFLOW_EXPERIMENT_NAME``, by default one with the job's name.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ _UNSAFE = re.compile(r"[^\w.\- ]")
 
 
 class MLflow:
-    """Logs rounds.csv as metrics, the job's spec as parameters, and the result as status and tags."""
+    """Logs rounds.csv as metrics, the job's spec as parameters, and the result as status
+    and tags.
+    """
 
     def __init__(self) -> None:
         self._client: MlflowClient | None = None
@@ -34,20 +39,29 @@ class MLflow:
 
     def on_run_start(self, run: RunInfo) -> None:
         """Create the run, or find it if it is resumed."""
-        os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")  # do not contact servers that the user has not configured
+        # Do not contact servers that the user has not configured.
+        os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
         from mlflow.entities import Param
         from mlflow.tracking import MlflowClient
 
         client = self._client = MlflowClient()
         experiment = _experiment(client, run.job)
-        found = client.search_runs([experiment], filter_string=f"tags.`{_RUN_ID}` = '{run.run_id}'", max_results=1)
+        found = client.search_runs(
+            [experiment], filter_string=f"tags.`{_RUN_ID}` = '{run.run_id}'", max_results=1
+        )
         if found:
             self._run_id = found[0].info.run_id
             client.update_run(self._run_id, status="RUNNING")
             return
-        made = client.create_run(experiment, run_name=run.run_dir.name, tags={_RUN_ID: run.run_id, "fedcore.job": run.job})
+        made = client.create_run(
+            experiment,
+            run_name=run.run_dir.name,
+            tags={_RUN_ID: run.run_id, "fedcore.job": run.job},
+        )
         self._run_id = made.info.run_id
-        parameters = [Param(name, str(value)[:_MAX_PARAMETER_CHARS]) for name, value in _flat(run.spec)]
+        parameters = [
+            Param(name, str(value)[:_MAX_PARAMETER_CHARS]) for name, value in _flat(run.spec)
+        ]
         client.log_batch(self._run_id, params=parameters[:_MAX_PARAMETERS])
 
     def log_round(self, row: RoundRow) -> None:
@@ -56,7 +70,10 @@ class MLflow:
 
         assert self._client is not None
         now = int(time.time() * 1000)
-        metrics = [Metric(name, value, now, row["round"]) for name, value in numbers(_with_safe_names(row)).items()]
+        metrics = [
+            Metric(name, value, now, row["round"])
+            for name, value in numbers(_with_safe_names(row)).items()
+        ]
         self._client.log_batch(self._run_id, metrics=metrics)
 
     def on_run_end(self, summary: Summary) -> None:
@@ -67,11 +84,15 @@ class MLflow:
         if "best" in summary:
             self._client.set_tag(self._run_id, "fedcore.main_metric", summary["main_metric"])
             self._client.set_tag(self._run_id, "fedcore.best_round", summary["best"]["round"])
-        self._client.set_terminated(self._run_id, "FINISHED" if summary["phase"] == Phase.SUCCEEDED else "FAILED")
+        self._client.set_terminated(
+            self._run_id, "FINISHED" if summary["phase"] == Phase.SUCCEEDED else "FAILED"
+        )
 
 
 def _with_safe_names(row: RoundRow) -> dict[str, Any]:
-    """Replace characters that MLflow refuses by underscores, because one such name would fail the whole batch."""
+    """Replace characters that MLflow refuses by underscores, because one such name would fail the
+    whole batch.
+    """
     safe: dict[str, Any] = {}
     for column, value in row.items():
         name = _UNSAFE.sub("_", column)

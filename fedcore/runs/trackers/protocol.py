@@ -28,7 +28,9 @@ class RunInfo:
 
 
 class Tracker(Protocol):
-    """Receives the metrics of a run. All calls come from one thread. Exceptions, and calls that take over 30 s, count as failures.
+    """Receives the metrics of a run.
+
+    All calls come from one thread. Exceptions, and calls that take over 30 s, count as failures.
 
     If ``on_run_start`` fails, it is called again before the next call of another method.
     """
@@ -37,7 +39,10 @@ class Tracker(Protocol):
         """Start or resume a run."""
 
     def log_round(self, row: RoundRow) -> None:
-        """Log a round. It is called after the next round, when the model has been evaluated, or at the end."""
+        """Log a round.
+
+        It is called after the next round, when the model has been evaluated, or at the end.
+        """
 
     def on_run_end(self, summary: Summary) -> None:
         """Finish the run. It is not called for an interrupted run, which can be resumed."""
@@ -48,5 +53,7 @@ def numbers(row: RoundRow) -> dict[str, float]:
     return {
         name: float(value)
         for name, value in row.items()
-        if isinstance(value, int | float) and not isinstance(value, bool) and name not in {"round", "resume"}
+        if isinstance(value, int | float)
+        and not isinstance(value, bool)
+        and name not in {"round", "resume"}
     }

@@ -31,7 +31,9 @@ class _Shipped:
 
 
 _SHIPPED = {
-    "tensorboard": _Shipped("tensorboardX", "tensorboard", "fedcore.runs.trackers.tensorboard:TensorBoard", {}),
+    "tensorboard": _Shipped(
+        "tensorboardX", "tensorboard", "fedcore.runs.trackers.tensorboard:TensorBoard", {}
+    ),
     "mlflow": _Shipped(
         "mlflow",
         "mlflow",
@@ -48,7 +50,9 @@ def split_names(texts: Iterable[str]) -> tuple[str, ...]:
 
 
 def find_trackers(names: Iterable[str]) -> dict[str, Maker]:
-    """Return the constructor of each tracker by name. Built-in ones are not imported yet, because that takes seconds.
+    """Return the constructor of each tracker by name.
+
+    Built-in ones are not imported yet, because that takes seconds.
 
     Raises
     ------
@@ -61,7 +65,9 @@ def find_trackers(names: Iterable[str]) -> dict[str, Maker]:
 def _shipped(name: str) -> Maker:
     known = _SHIPPED.get(name)
     if known is None:
-        raise TrackerError(f'unknown tracker "{name}"; choose {", ".join(_SHIPPED)} or your own MODULE:CLASS')
+        raise TrackerError(
+            f'unknown tracker "{name}"; choose {", ".join(_SHIPPED)} or your own MODULE:CLASS'
+        )
     if find_spec(known.needs) is None:
         raise TrackerError(f"{name}: {known.needs} is not installed; {install_hint(known.extra)}")
     for variable, meaning in known.variables.items():
@@ -74,7 +80,9 @@ def _own(name: str) -> Maker:
     try:
         return _load(name)
     except Exception as error:  # the user's module may raise anything when it is imported
-        raise TrackerError(f"{name}: cannot be imported: {error} (it must be installed, or on PYTHONPATH)") from error
+        raise TrackerError(
+            f"{name}: cannot be imported: {error} (it must be installed, or on PYTHONPATH)"
+        ) from error
 
 
 def _load(entry: str) -> Maker:

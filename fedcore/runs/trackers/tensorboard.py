@@ -1,4 +1,7 @@
-"""TensorBoard tracker. It writes into the run directory, so ``tensorboard --logdir runs`` shows all runs."""
+"""TensorBoard tracker.
+
+It writes into the run directory, so ``tensorboard --logdir runs`` shows all runs.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,9 @@ class TensorBoard:
         from tensorboardX import SummaryWriter
 
         self._writer = SummaryWriter(logdir=str(run.run_dir / FOLDER))
-        self._write_text("job", {"job": run.job, "run_id": run.run_id, "resume": run.resume, "spec": run.spec})
+        self._write_text(
+            "job", {"job": run.job, "run_id": run.run_id, "resume": run.resume, "spec": run.spec}
+        )
 
     def log_round(self, row: RoundRow) -> None:
         """Write the metrics of a round."""
@@ -46,5 +51,6 @@ class TensorBoard:
     def _write_text(self, tag: str, value: object) -> None:
         assert self._writer is not None
         lines = json.dumps(value, indent=1, ensure_ascii=False).splitlines()
-        self._writer.add_text(tag, "\n".join(f"    {line}" for line in lines), self._round)  # Markdown: four spaces make it code
+        # Markdown: four spaces make it code.
+        self._writer.add_text(tag, "\n".join(f"    {line}" for line in lines), self._round)
         self._writer.flush()

@@ -40,11 +40,15 @@ class ClientGenerators:
 
     def save(self) -> None:
         """Take the current states of the generators as this client's."""
-        accelerator = None if self._accelerator is None else self._accelerator.get_rng_state(self._device)
+        accelerator = (
+            None if self._accelerator is None else self._accelerator.get_rng_state(self._device)
+        )
         self._states = random.getstate(), np.random.get_state(), torch.get_rng_state(), accelerator  # noqa: NPY002 - as above
 
 
 def python_generators() -> object:
-    """Return a value that changes whenever a number is drawn from the global generator of Python or numpy."""
+    """Return a value that changes whenever a number is drawn from the global generator of Python or
+    numpy.
+    """
     _, keys, *position = np.random.get_state()  # noqa: NPY002 - as above
     return random.getstate(), np.asarray(keys).tobytes(), position

@@ -1,7 +1,9 @@
-"""Compute the losses of many clients with one module, by mapping it over their stacked tensors with `torch.func.vmap`.
+"""Compute the losses of many clients with one module, by mapping it over their stacked tensors with
+`torch.func.vmap`.
 
-Only the forward pass is mapped. Ordinary autograd then differentiates the sum of the losses, which is faster than mapping
-`torch.func.grad`, and tells unused parameters from those whose gradient is zero, as optimizers do.
+Only the forward pass is mapped. Ordinary autograd then differentiates the sum of the losses, which
+is faster than mapping `torch.func.grad`, and tells unused parameters from those whose gradient is
+zero, as optimizers do.
 """
 
 from __future__ import annotations
@@ -89,9 +91,21 @@ class Network:
 
     def reset(self) -> None:
         """Undo what forward passes have done to the module."""
-        self._module, first = self._copy(self._original), {id(tensor): name for name, tensor in self.tensors.items()}
-        tables: list[dict[str, Any]] = [vars(part)[kind] for part in self._module.modules() for kind in ("_parameters", "_buffers")]
-        self._slots = [(table, key, first[id(tensor)]) for table in tables for key, tensor in table.items() if id(tensor) in first]
+        self._module, first = (
+            self._copy(self._original),
+            {id(tensor): name for name, tensor in self.tensors.items()},
+        )
+        tables: list[dict[str, Any]] = [
+            vars(part)[kind]
+            for part in self._module.modules()
+            for kind in ("_parameters", "_buffers")
+        ]
+        self._slots = [
+            (table, key, first[id(tensor)])
+            for table in tables
+            for key, tensor in table.items()
+            if id(tensor) in first
+        ]
 
     def _copy(self, module: nn.Module) -> nn.Module:
         return deepcopy(module, {id(tensor): tensor for tensor in self.tensors.values()})
@@ -102,30 +116,44 @@ class Network:
             raise NotBatchableError("the module keeps state outside its state_dict")
 
     def loss(self, objective: Objective, tensors: Tensors, batch: Any) -> Tensor:
-        """Return one client's loss as a float scalar. ``tensors`` have the names, shapes and dtypes of `tensors`."""
+        """Return one client's loss as a float scalar.
+
+        ``tensors`` have the names, shapes and dtypes of `tensors`.
+        """
         try:
             for table, key, name in self._slots:
                 table[key] = tensors[name]
             loss = objective(self._module, batch).reshape(())
             if any(table[key] is not tensors[name] for table, key, name in self._slots):
-                raise NotBatchableError("the module replaces a buffer instead of updating it in place")
+                raise NotBatchableError(
+                    "the module replaces a buffer instead of updating it in place"
+                )
             return loss
         finally:
             for table, key, name in self._slots:
                 table[key] = self.tensors[name]
 
     def trace(self, objective: Objective, tensors: Tensors, batch: Any) -> Trace:
-        """Run one client's forward pass, which may change its arguments. They have the shapes and dtypes that `loss` takes."""
+        """Run one client's forward pass, which may change its arguments.
+
+        They have the shapes and dtypes that `loss` takes.
+        """
         trace, saved = Trace(), {}
 
         def count(tensor: Tensor) -> None:
             saved[tensor.data_ptr()] = tensor.detach()  # keeps its address from being reused
 
-        with torch.autograd.graph.saved_tensors_hooks(count, lambda packed: packed), LayoutTrial() as trial, _Tracing(trace):
+        with (
+            torch.autograd.graph.saved_tensors_hooks(count, lambda packed: packed),
+            LayoutTrial() as trial,
+            _Tracing(trace),
+        ):
             self.loss(objective, tensors, batch)
         trace.channels_last = trial.is_suitable()
         own = {tensor.data_ptr() for tensor in tensors.values()}
-        trace.saved_bytes = sum(tensor.nbytes for address, tensor in saved.items() if address not in own)
+        trace.saved_bytes = sum(
+            tensor.nbytes for address, tensor in saved.items() if address not in own
+        )
         return trace
 
     def losses(
@@ -139,7 +167,8 @@ class Network:
     ) -> Tensor:
         """Return the clients' losses as a float tensor of shape (clients,).
 
-        ``stacks`` have a first axis of clients, and ``common`` holds the other tensors. All ``batches`` have the same shapes.
+        ``stacks`` have a first axis of clients, and ``common`` holds the other tensors. All
+        ``batches`` have the same shapes.
         """
         masks, on_cpu = [], all(values.is_cpu for values in stacks.values())
         for own in generators if trace.dropouts else ():
@@ -148,13 +177,22 @@ class Network:
 
         def one(tensors: Tensors, batch: Any, own_masks: list[Tensor]) -> Tensor:
             layers = StackedLayers(channels_last=trace.channels_last) if on_cpu else nullcontext()
-            with layers, _Replaying(iter(own_masks)) if trace.dropouts or trace.has_indexing else nullcontext():
+            with (
+                layers,
+                _Replaying(iter(own_masks))
+                if trace.dropouts or trace.has_indexing
+                else nullcontext(),
+            ):
                 return self.loss(objective, tensors | common, batch)
 
         before = python_generators()
-        losses: Tensor = torch.func.vmap(one, randomness="error")(stacks, stack(batches), stack(masks) if masks else [])
+        losses: Tensor = torch.func.vmap(one, randomness="error")(
+            stacks, stack(batches), stack(masks) if masks else []
+        )
         if python_generators() != before:
-            raise NotBatchableError("the module or the loss draws random numbers from numpy or Python")
+            raise NotBatchableError(
+                "the module or the loss draws random numbers from numpy or Python"
+            )
         return losses
 
 
@@ -187,9 +225,12 @@ class _Tracing(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func in _DROPOUTS and kwargs["training"]:
-            like = torch.empty_like(args[0], device="meta")  # the mask is drawn in the order of the input's memory
+            # The mask is drawn in the order of the input's memory.
+            like = torch.empty_like(args[0], device="meta")
             device = args[0].device
-            self._trace.dropouts.append(lambda: func(torch.ones_like(like, device=device), **kwargs))
+            self._trace.dropouts.append(
+                lambda: func(torch.ones_like(like, device=device), **kwargs)
+            )
         self._trace.has_indexing |= func in CHECKED_INDEXING
         result = func(*args, **kwargs)
         if func is Tensor.register_hook or (result is True and func == _REQUIRES_GRAD):
@@ -207,5 +248,9 @@ class _Replaying(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func in _DROPOUTS and kwargs["training"]:
-            return args[0].mul_(next(self._masks)) if kwargs["inplace"] else args[0] * next(self._masks)
+            return (
+                args[0].mul_(next(self._masks))
+                if kwargs["inplace"]
+                else args[0] * next(self._masks)
+            )
         return CHECKED_INDEXING.get(func, func)(*args, **kwargs)

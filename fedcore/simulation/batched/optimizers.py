@@ -1,4 +1,5 @@
-"""SGD, Adam and AdamW for stacked parameters, in which each client has its own learning rate and number of steps.
+"""SGD, Adam and AdamW for stacked parameters, in which each client has its own learning rate and
+number of steps.
 
 The updates are those that the documentation of `torch.optim` gives for each optimizer.
 """
@@ -23,7 +24,16 @@ if TYPE_CHECKING:
 
 Numbers: TypeAlias = "NDArray[np.float64]"
 
-_WITHOUT_EFFECT = {"params", "param_names", "name", "initial_lr", "foreach", "fused", "capturable", "differentiable"}
+_WITHOUT_EFFECT = {
+    "params",
+    "param_names",
+    "name",
+    "initial_lr",
+    "foreach",
+    "fused",
+    "capturable",
+    "differentiable",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,11 +52,18 @@ class StackedSgd:
         """Number of state tensors."""
         return int(self.momentum != 0)
 
-    def step(self, values: Tensor, gradient: Tensor, state: list[Tensor], steps: Numbers, factors: Numbers) -> None:
+    def step(
+        self,
+        values: Tensor,
+        gradient: Tensor,
+        state: list[Tensor],
+        steps: Numbers,
+        factors: Numbers,
+    ) -> None:
         """Update ``values`` and ``state`` in place.
 
-        The float tensors have the shape (clients, ...), and ``state`` starts as zeros. ``steps``, which counts from 1, and the schedule's
-        ``factors`` have the shape (clients,).
+        The float tensors have the shape (clients, ...), and ``state`` starts as zeros. ``steps``,
+        which counts from 1, and the schedule's ``factors`` have the shape (clients,).
         """
         gradient = -gradient if self.maximize else gradient
         if self.weight_decay:
@@ -75,8 +92,18 @@ class StackedAdam:
         """Number of state tensors."""
         return 2 + self.amsgrad
 
-    def step(self, values: Tensor, gradient: Tensor, state: list[Tensor], steps: Numbers, factors: Numbers) -> None:
-        """Update ``values`` and ``state`` in place. Shapes and dtypes are as in `StackedSgd.step`."""
+    def step(
+        self,
+        values: Tensor,
+        gradient: Tensor,
+        state: list[Tensor],
+        steps: Numbers,
+        factors: Numbers,
+    ) -> None:
+        """Update ``values`` and ``state`` in place.
+
+        Shapes and dtypes are as in `StackedSgd.step`.
+        """
         rates, (first, second) = self.lr * factors, self.betas
         gradient = -gradient if self.maximize else gradient
         if self.weight_decay and self.decoupled_weight_decay:
@@ -94,8 +121,11 @@ class StackedAdam:
 Rule: TypeAlias = StackedSgd | StackedAdam
 
 
-def create_optimizer(factory: Callable[[Iterable[Any]], torch.optim.Optimizer], parameters: Mapping[str, Tensor]) -> torch.optim.Optimizer:
-    """Call a client's optimizer factory with its trainable parameters, of any shapes and float dtypes.
+def create_optimizer(
+    factory: Callable[[Iterable[Any]], torch.optim.Optimizer], parameters: Mapping[str, Tensor]
+) -> torch.optim.Optimizer:
+    """Call a client's optimizer factory with its trainable parameters, of any shapes and float
+    dtypes.
 
     Raises
     ------
@@ -116,8 +146,12 @@ def create_optimizer(factory: Callable[[Iterable[Any]], torch.optim.Optimizer], 
     return optimizer
 
 
-def move_optimizer(optimizer: torch.optim.Optimizer, old: Iterable[Tensor], new: Iterable[Tensor]) -> torch.optim.Optimizer:
-    """Return an unused optimizer with ``new`` parameters in place of the ``old`` ones, which have the same order, shapes and dtypes."""
+def move_optimizer(
+    optimizer: torch.optim.Optimizer, old: Iterable[Tensor], new: Iterable[Tensor]
+) -> torch.optim.Optimizer:
+    """Return an unused optimizer with ``new`` parameters in place of the ``old`` ones, which have
+    the same order, shapes and dtypes.
+    """
     replacements = dict(zip(map(id, old), new, strict=True))
     for group in optimizer.param_groups:
         group["params"] = [replacements[id(parameter)] for parameter in group["params"]]
@@ -128,8 +162,12 @@ def _hooks(tensor: Tensor) -> dict[int, Any]:
     return tensor._backward_hooks or {}  # noqa: SLF001 - PyTorch has no public way to list them
 
 
-def read_rules(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor]) -> dict[str, Rule]:
-    """Return how a new optimizer updates each of these parameters, by name. Those that it does not have are left out.
+def read_rules(
+    optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor]
+) -> dict[str, Rule]:
+    """Return how a new optimizer updates each of these parameters, by name.
+
+    Those that it does not have are left out.
 
     Raises
     ------
@@ -138,13 +176,17 @@ def read_rules(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor
     """
     kind = type(optimizer)
     if kind not in {torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW}:
-        raise NotBatchableError(f"the optimizer is {kind.__name__}, not PyTorch's SGD, Adam or AdamW")
+        raise NotBatchableError(
+            f"the optimizer is {kind.__name__}, not PyTorch's SGD, Adam or AdamW"
+        )
     if has_hooks(optimizer) or optimizer.state or {"step", "zero_grad"} & vars(optimizer).keys():
         raise NotBatchableError("the optimizer has hooks, a scheduler or initial state")
     names = {id(parameter): name for name, parameter in parameters.items()}
     rules: dict[str, Rule] = {}
     for group in optimizer.param_groups:
-        settings: dict[str, Any] = {key: group[key] for key in optimizer.defaults.keys() - _WITHOUT_EFFECT}
+        settings: dict[str, Any] = {
+            key: group[key] for key in optimizer.defaults.keys() - _WITHOUT_EFFECT
+        }
         if "betas" in settings:
             settings["betas"] = tuple(settings["betas"])
         if kind is torch.optim.AdamW:
@@ -152,12 +194,16 @@ def read_rules(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor
         rule = StackedSgd if kind is torch.optim.SGD else StackedAdam
         if unknown := settings.keys() - rule.__dataclass_fields__.keys():
             raise NotBatchableError(f"the optimizer has the unknown setting {min(unknown)}")
-        if any(isinstance(value, Tensor) for value in (*settings.values(), *settings.get("betas", ()))):
+        if any(
+            isinstance(value, Tensor) for value in (*settings.values(), *settings.get("betas", ()))
+        ):
             raise NotBatchableError("a setting of the optimizer is a tensor")
         common = rule(**settings)
         for parameter in group["params"]:
             if id(parameter) not in names or names[id(parameter)] in rules:
-                raise NotBatchableError("the optimizer has a parameter twice, or one that is not the module's")
+                raise NotBatchableError(
+                    "the optimizer has a parameter twice, or one that is not the module's"
+                )
             rules[names[id(parameter)]] = common
     return rules
 
@@ -166,7 +212,9 @@ def _per_client(numbers: Numbers, like: Tensor) -> Tensor | float:
     """Return a number for each client, in a form that broadcasts against their stack."""
     if len(set(numbers.tolist())) == 1:
         return float(numbers[0])
-    return torch.tensor(numbers, dtype=like.dtype, device=like.device).view(-1, *[1] * (like.ndim - 1))
+    return torch.tensor(numbers, dtype=like.dtype, device=like.device).view(
+        -1, *[1] * (like.ndim - 1)
+    )
 
 
 def _add_scaled(target: Tensor, source: Tensor, numbers: Numbers) -> None:

@@ -1,7 +1,8 @@
 """The demo task: handwritten digits, divided among the workers.
 
-Its entrypoints are ``fedcore.tasks.mnist:task``, a small convolutional network in PyTorch, and ``fedcore.tasks.mnist:numpy_task``, a
-multilayer perceptron that needs only numpy. `load_mnist` returns the images, for tasks of your own.
+Its entrypoints are ``fedcore.tasks.mnist:task``, a small convolutional network in PyTorch, and
+``fedcore.tasks.mnist:numpy_task``, a multilayer perceptron that needs only numpy. `load_mnist`
+returns the images, for tasks of your own.
 
 Both take these parameters:
 
@@ -9,7 +10,8 @@ Both take these parameters:
 - ``momentum``: at least 0 and below 1; 0.5 by default, or 0.9 with numpy.
 - ``batchSize``: 32 by default.
 - ``proximalMu``: 0 for FedAvg, the default, or above 0 for FedProx.
-- ``partition``: ``random``, the default, ``iid``, ``dirichlet(ALPHA)`` or ``shards(K)``; see `fedcore.tasks.parse_partition`.
+- ``partition``: ``random``, the default, ``iid``, ``dirichlet(ALPHA)`` or ``shards(K)``; see
+  `fedcore.tasks.parse_partition`.
 - ``dataset``: ``shipped``, the default, or ``full``.
 - ``images``: the number of training images in the whole job; all by default.
 """
@@ -28,7 +30,9 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> Any:
-        """Import PyTorch only when its task is used: that takes seconds, and it may not be installed."""
+        """Import PyTorch only when its task is used: that takes seconds, and it may not be
+        installed.
+        """
         if name == "task":
             from fedcore.tasks.mnist.cnn import task
 

@@ -1,4 +1,6 @@
-"""The MNIST task with PyTorch: two convolutions and two linear layers, 21,840 parameters, as in PyTorch's MNIST example."""
+"""The MNIST task with PyTorch: two convolutions and two linear layers, 21,840 parameters, as in
+PyTorch's MNIST example.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +60,10 @@ def task(context: Context) -> TorchTask:
 
 
 class DigitsNet(nn.Module):
-    """Maps uint8 images of shape (n, 28, 28) to float32 logits of shape (n, 10). The network normalizes its input."""
+    """Maps uint8 images of shape (n, 28, 28) to float32 logits of shape (n, 10).
+
+    The network normalizes its input.
+    """
 
     def __init__(self) -> None:
         super().__init__()

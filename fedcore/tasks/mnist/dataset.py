@@ -1,10 +1,12 @@
 """Load MNIST: the subset in the package, or the full dataset from a folder or a download.
 
-Images are 28 x 28 bytes, a quarter of the size of floats. The models scale them, so that a trained model contains its scaling.
+Images are 28 x 28 bytes, a quarter of the size of floats. The models scale them, so that a trained
+model contains its scaling.
 
 References
 ----------
-Y. LeCun, C. Cortes and C. J. C. Burges, The MNIST database, http://yann.lecun.com/exdb/mnist/; the IDX file format is at its end.
+Y. LeCun, C. Cortes and C. J. C. Burges, The MNIST database, http://yann.lecun.com/exdb/mnist/; the
+IDX file format is at its end.
 """
 
 from __future__ import annotations
@@ -72,13 +74,15 @@ def load_mnist(dataset: str = "shipped", data_dir: Path | None = None) -> Mnist:
     dataset : str
         ``shipped``: the subset in the package. ``full``: 60,000 training and 10,000 test images.
     data_dir : Path or None
-        Folder of the full dataset: the four IDX files, compressed or not, in it or in ``MNIST/raw`` below it. None: torchvision downloads
-        them to the folder for temporary files, once for all workers on the machine.
+        Folder of the full dataset: the four IDX files, compressed or not, in it or in ``MNIST/raw``
+        below it. None: torchvision downloads them to the folder for temporary files, once for all
+        workers on the machine.
 
     Returns
     -------
     Mnist
-        ``train`` and ``test``, each with ``images``, uint8 of shape (n, 28, 28), and ``labels``, uint8 of shape (n,).
+        ``train`` and ``test``, each with ``images``, uint8 of shape (n, 28, 28), and ``labels``,
+        uint8 of shape (n,).
 
     Raises
     ------
@@ -123,7 +127,11 @@ def _find_files(folder: Path) -> dict[str, Path]:
     for part, pattern in _FILES.items():
         for content in ("images-idx3", "labels-idx1"):
             name = pattern.format(content)
-            candidates = [below / file for below in (folder, folder / "MNIST" / "raw") for file in (name, f"{name}.gz")]
+            candidates = [
+                below / file
+                for below in (folder, folder / "MNIST" / "raw")
+                for file in (name, f"{name}.gz")
+            ]
             found = next((path for path in candidates if path.is_file()), None)
             if found is None:
                 missing.append(name)
@@ -131,7 +139,8 @@ def _find_files(folder: Path) -> dict[str, Path]:
                 files[f"{part} {content}"] = found
     if missing:
         raise MnistFilesError(
-            f"the full MNIST dataset is not in {folder}: missing {', '.join(missing)} (also searched for .gz files, and in MNIST/raw); "
+            f"the full MNIST dataset is not in {folder}: missing {', '.join(missing)} (also "
+            "searched for .gz files, and in MNIST/raw); "
             'set FEDCORE_DATA to the right folder, or the parameter dataset to "shipped"'
         )
     return files
@@ -142,13 +151,16 @@ def _read_digits(files: dict[str, Path], part: str) -> Digits:
     images, labels = _read_idx(path, 3), _read_idx(files[f"{part} labels-idx1"], 1)
     if len(images) != len(labels) or images.shape[1:] != (28, 28) or labels.max(initial=0) > 9:
         raise MnistFilesError(
-            f"{path}: images of shape {images.shape} do not match {len(labels)} labels; expected 28 x 28 images, labels from 0 to 9"
+            f"{path}: images of shape {images.shape} do not match {len(labels)} labels; expected "
+            "28 x 28 images, labels from 0 to 9"
         )
     return Digits(images, labels)
 
 
 def _read_idx(path: Path, rank: int) -> NDArray[np.uint8]:
-    """Read an IDX file of unsigned bytes with ``rank`` dimensions; a name that ends in ``.gz`` is decompressed."""
+    """Read an IDX file of unsigned bytes with ``rank`` dimensions; a name that ends in ``.gz`` is
+    decompressed.
+    """
     raw = path.read_bytes()
     if path.suffix == ".gz":
         try:
@@ -160,7 +172,9 @@ def _read_idx(path: Path, rank: int) -> NDArray[np.uint8]:
         raise MnistFilesError(f"{path}: not an IDX file of unsigned bytes with {rank} dimensions")
     shape = tuple(int.from_bytes(raw[start : start + 4], "big") for start in range(4, header, 4))
     if len(raw) - header != math.prod(shape):
-        raise MnistFilesError(f"{path}: {len(raw) - header} bytes of data, expected {math.prod(shape)} by the header")
+        raise MnistFilesError(
+            f"{path}: {len(raw) - header} bytes of data, expected {math.prod(shape)} by the header"
+        )
     return np.frombuffer(raw, np.uint8, offset=header).reshape(shape)
 
 
@@ -171,7 +185,8 @@ def _download() -> Path:
         from torchvision.datasets import MNIST
     except ImportError as error:
         raise MnistFilesError(
-            "no folder with the full MNIST dataset: set FEDCORE_DATA to it, or let torchvision download it (pip install torchvision)"
+            "no folder with the full MNIST dataset: set FEDCORE_DATA to it, or let torchvision "
+            "download it (pip install torchvision)"
         ) from error
     try:
         with _locked(folder.with_suffix(".lock")):
@@ -182,7 +197,10 @@ def _download() -> Path:
                     Path(temporary).replace(folder)
                     Path(temporary).mkdir()  # for TemporaryDirectory to remove
     except (OSError, RuntimeError) as error:
-        raise MnistDownloadError(f"could not download MNIST: {error}; set FEDCORE_DATA to a folder that contains its files") from error
+        raise MnistDownloadError(
+            f"could not download MNIST: {error}; set FEDCORE_DATA to a folder that contains its "
+            "files"
+        ) from error
     return folder
 
 

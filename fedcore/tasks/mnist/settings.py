@@ -34,7 +34,9 @@ class MnistSettings:
 
 
 def read_settings(context: Context, *, learning_rate: float, momentum: float) -> MnistSettings:
-    """Read the job's parameters, which `fedcore.tasks.mnist` lists. ``learning_rate`` and ``momentum`` are the task's defaults.
+    """Read the job's parameters, which `fedcore.tasks.mnist` lists.
+
+    ``learning_rate`` and ``momentum`` are the task's defaults.
 
     Raises
     ------
@@ -56,12 +58,15 @@ def read_settings(context: Context, *, learning_rate: float, momentum: float) ->
 
 
 def load_shares(context: Context, settings: MnistSettings) -> tuple[Digits, Digits]:
-    """Return one worker's training and test images. A worker that only evaluates gets the whole test set.
+    """Return one worker's training and test images.
+
+    A worker that only evaluates gets the whole test set.
 
     Raises
     ------
     InvalidParameterError
-        There are fewer images than ``images`` asks for, or the files of the full dataset are missing.
+        There are fewer images than ``images`` asks for, or the files of the full dataset are
+        missing.
     MnistDownloadError
         The full dataset could not be downloaded.
     """
@@ -70,13 +75,22 @@ def load_shares(context: Context, settings: MnistSettings) -> tuple[Digits, Digi
     if context.evaluate_only:
         return mnist.train.take(np.zeros(0, np.int64)), mnist.test
     images = _count_images(settings, context.replicas, len(mnist.train))
-    share = settings.partition.share(mnist.train.labels, samples=images, index=context.index, replicas=context.replicas, seed=context.seed)
+    share = settings.partition.share(
+        mnist.train.labels,
+        samples=images,
+        index=context.index,
+        replicas=context.replicas,
+        seed=context.seed,
+    )
     validation = evaluation_share(len(mnist.test), index=context.index, replicas=context.replicas)
     return mnist.train.take(share), mnist.test.take(validation)
 
 
 def check(context: Context) -> None:
-    """Check the parameters and the folder of the full dataset without reading any image. Raises the same errors as the functions above."""
+    """Check the parameters and the folder of the full dataset without reading any image.
+
+    Raises the same errors as the functions above.
+    """
     settings = read_settings(context, learning_rate=0.1, momentum=0.0)
     with _as_parameter_error(settings.dataset):
         total = count_training_images(settings.dataset, context.data_dir)
@@ -85,9 +99,15 @@ def check(context: Context) -> None:
 
 def _count_images(settings: MnistSettings, replicas: int, total: int) -> int:
     """Return how many of the ``total`` training images the job uses."""
-    images = int(settings.images) if settings.images.isdecimal() else total if not settings.images else 0
+    images = (
+        int(settings.images) if settings.images.isdecimal() else total if not settings.images else 0
+    )
     if not replicas <= images <= total:
-        raise InvalidParameterError("images", settings.images, f"a whole number from {replicas} (one for each worker) to {total}")
+        raise InvalidParameterError(
+            "images",
+            settings.images,
+            f"a whole number from {replicas} (one for each worker) to {total}",
+        )
     settings.partition.check(samples=images, replicas=replicas)
     return images
 
@@ -97,4 +117,6 @@ def _as_parameter_error(dataset: str) -> Iterator[None]:
     try:
         yield
     except MnistFilesError as error:
-        raise InvalidParameterError("dataset", dataset, "shipped, or full with its files", str(error)) from error
+        raise InvalidParameterError(
+            "dataset", dataset, "shipped, or full with its files", str(error)
+        ) from error

@@ -1,6 +1,8 @@
-"""`TorchTask` and `PrivateTorchTask`, which turn a PyTorch module into a task. Users import them from `fedcore.tasks`.
+"""`TorchTask` and `PrivateTorchTask`, which turn a PyTorch module into a task.
 
-Read `task` first. `data` loads its batches, `state` converts between weights and modules, `sharing` decides which tensors are sent,
-`precision` keeps float32 master weights, and `metrics` evaluates. `private_task` trains with DP-SGD, using `private_gradients`,
-`ghost_clipping` and `indexing`.
+Users import them from `fedcore.tasks`.
+
+Read `task` first. `data` loads its batches, `state` converts between weights and modules, `sharing`
+decides which tensors are sent, `precision` keeps float32 master weights, and `metrics` evaluates.
+`private_task` trains with DP-SGD, using `private_gradients`, `ghost_clipping` and `indexing`.
 """

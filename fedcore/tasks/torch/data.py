@@ -14,8 +14,9 @@ from torch.utils.data import TensorDataset
 from fedcore.tasks.errors import TaskSetupError
 
 Data: TypeAlias = "Sequence[Tensor] | Any"
-"""Tensors or arrays with the samples along the first axis, (input, ..., target); or anything with a length whose items are samples, such as
-a `torch.utils.data.Dataset`, a Hugging Face dataset or a list.
+"""Tensors or arrays with the samples along the first axis, (input, ..., target); or anything with a
+length whose items are samples, such as a `torch.utils.data.Dataset`, a Hugging Face dataset or a
+list.
 """
 
 
@@ -28,11 +29,15 @@ class TensorColumns:
         self._columns = {name: torch.as_tensor(column) for name, column in items}
         lengths = {name: len(column) for name, column in self._columns.items()}
         if len(set(lengths.values())) > 1:
-            raise TaskSetupError("the tensors of a dataset have different numbers of samples", str(lengths))
+            raise TaskSetupError(
+                "the tensors of a dataset have different numbers of samples", str(lengths)
+            )
 
     @classmethod
     def join(cls, parts: Sequence[Any]) -> TensorColumns | None:
-        """Return the samples of all parts, if all are in memory and their samples have the same shapes."""
+        """Return the samples of all parts, if all are in memory and their samples have the same
+        shapes.
+        """
         if not all(isinstance(part, cls) for part in parts):
             return None
         columns = {name: [part._columns[name] for part in parts] for name in parts[0]._columns}  # noqa: SLF001 - of the same class
@@ -63,13 +68,23 @@ class LazyData:
         self._data: Any = None
 
     def get(self) -> Any:
-        """Return the samples: `TensorColumns` if they are tensors or arrays, and otherwise the dataset itself."""
+        """Return the samples: `TensorColumns` if they are tensors or arrays, and otherwise the
+        dataset itself.
+        """
         if self._data is None:
             data = self._source() if callable(self._source) else self._source
             if isinstance(data, TensorDataset):
                 data = data.tensors
-            parts = list(data.values()) if isinstance(data, Mapping) else data if isinstance(data, (tuple, list)) else []
-            in_memory = isinstance(data, tuple) or (parts and all(isinstance(part, (Tensor, np.ndarray)) for part in parts))
+            parts = (
+                list(data.values())
+                if isinstance(data, Mapping)
+                else data
+                if isinstance(data, (tuple, list))
+                else []
+            )
+            in_memory = isinstance(data, tuple) or (
+                parts and all(isinstance(part, (Tensor, np.ndarray)) for part in parts)
+            )
             self._data = TensorColumns(data) if in_memory else data
         return self._data
 
@@ -77,7 +92,10 @@ class LazyData:
         try:
             return len(self.get())
         except TypeError as error:
-            raise TaskSetupError(f"the dataset {type(self._data).__name__} has no length; use one with __len__ and __getitem__") from error
+            raise TaskSetupError(
+                f"the dataset {type(self._data).__name__} has no length; use one with __len__ and "
+                "__getitem__"
+            ) from error
 
 
 def to_device(value: Any, device: torch.device) -> Any:
@@ -85,7 +103,9 @@ def to_device(value: Any, device: torch.device) -> Any:
     if hasattr(value, "to"):
         return value.to(device)
     if isinstance(value, partial):
-        return partial(value.func, *to_device(value.args, device), **to_device(value.keywords, device))
+        return partial(
+            value.func, *to_device(value.args, device), **to_device(value.keywords, device)
+        )
     if isinstance(value, Mapping):
         return {name: to_device(part, device) for name, part in value.items()}
     if isinstance(value, (tuple, list)):

@@ -1,7 +1,7 @@
 """Train parameters that are stored in bfloat16 or float16.
 
-These types have 8 and 11 significant bits, so an optimizer's step that is small relative to the weight is rounded away: with a learning
-rate of 2e-5, most bfloat16 weights never move.
+These types have 8 and 11 significant bits, so an optimizer's step that is small relative to the
+weight is rounded away: with a learning rate of 2e-5, most bfloat16 weights never move.
 """
 
 from __future__ import annotations
@@ -18,20 +18,27 @@ _T = TypeVar("_T", bound=Tensor)
 
 
 def half_precision_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the trainable parameters of a module that are stored in bfloat16 or float16, by name."""
+    """Return the trainable parameters of a module that are stored in bfloat16 or float16,
+    by name.
+    """
     half = (torch.bfloat16, torch.float16)
-    return {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad and parameter.dtype in half}
+    return {
+        name: parameter
+        for name, parameter in module.named_parameters()
+        if parameter.requires_grad and parameter.dtype in half
+    }
 
 
 class MasterWeights:
-    """Float32 copies of a module's half-precision parameters, which the optimizer updates in their place.
+    """Float32 copies of a module's half-precision parameters, which the optimizer updates in their
+    place.
 
     Parameters
     ----------
     module : nn.Module
     weights : dict of ndarray
-        The arrays that were loaded into the module, each of the shape of its tensor. The copies start from these float values, which may
-        be more precise than the module's.
+        The arrays that were loaded into the module, each of the shape of its tensor. The copies
+        start from these float values, which may be more precise than the module's.
 
     References
     ----------
@@ -42,17 +49,25 @@ class MasterWeights:
         self._pairs: dict[int, tuple[nn.Parameter, nn.Parameter]] = {}
         for name, parameter in half_precision_parameters(module).items():
             start = torch.tensor(weights[name]) if name in weights else parameter.detach()
-            self._pairs[id(parameter)] = parameter, nn.Parameter(start.to(parameter.device, torch.float32))
+            self._pairs[id(parameter)] = (
+                parameter,
+                nn.Parameter(start.to(parameter.device, torch.float32)),
+            )
             parameter.grad = None
 
     def of(self, tensor: _T) -> _T | nn.Parameter:
-        """Return the float32 copy of a tensor, with the same shape, or the tensor itself if it has none."""
+        """Return the float32 copy of a tensor, with the same shape, or the tensor itself if it has
+        none.
+        """
         return self._pairs[id(tensor)][1] if id(tensor) in self._pairs else tensor
 
     def take_gradients(self) -> None:
         """Move the module's gradients to the copies."""
         for parameter, master in self._pairs.values():
-            master.grad, parameter.grad = None if parameter.grad is None else parameter.grad.float(), None
+            master.grad, parameter.grad = (
+                None if parameter.grad is None else parameter.grad.float(),
+                None,
+            )
 
     def update_module(self) -> None:
         """Round the copies into the module's parameters."""

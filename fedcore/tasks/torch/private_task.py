@@ -1,4 +1,7 @@
-"""A `TorchTask` that trains with DP-SGD. `fedcore.tasks.torch.private_gradients` computes its clipped per-sample gradients."""
+"""A `TorchTask` that trains with DP-SGD.
+
+`fedcore.tasks.torch.private_gradients` computes its clipped per-sample gradients.
+"""
 
 from __future__ import annotations
 
@@ -33,21 +36,24 @@ if TYPE_CHECKING:
 class PrivateTorchTask(TorchTask):
     """Trains a PyTorch module with differential privacy (DP-SGD), as ``spec.privacy`` prescribes.
 
-    It refuses a job without a privacy budget. Training reports no loss and is not reproducible. See docs/guides/differential-privacy.md.
+    It refuses a job without a privacy budget. Training reports no loss and is not reproducible. See
+    docs/guides/differential-privacy.md.
 
     Parameters
     ----------
     patients, eval_patients : array-like of shape (samples,), callable () -> array-like, or None
-        The patient of each training and validation sample, as integers or strings, for jobs with ``privacy.unit: patient``.
+        The patient of each training and validation sample, as integers or strings, for jobs with
+        ``privacy.unit: patient``.
     **options
-        The arguments of `TorchTask`. ``collate_fn``, ``forward`` and ``loss`` get one record at a time. ``batch_size`` is the expected
-        size of a batch, and counts patients if they are the unit. ``keep_optimizer_state`` costs no further privacy, because that
-        state depends only on the noisy gradients.
+        The arguments of `TorchTask`. ``collate_fn``, ``forward`` and ``loss`` get one record at a
+        time. ``batch_size`` is the expected size of a batch, and counts patients if they are the
+        unit. ``keep_optimizer_state`` costs no further privacy, because that state depends only on
+        the noisy gradients.
 
     References
     ----------
-    Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang, Deep Learning with Differential Privacy, CCS 2016, arXiv:1607.00133,
-    algorithm 1.
+    Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang, Deep Learning with Differential
+    Privacy, CCS 2016, arXiv:1607.00133, algorithm 1.
 
     Examples
     --------
@@ -83,7 +89,8 @@ class PrivateTorchTask(TorchTask):
         Raises
         ------
         NotPrivateError
-            The module has a layer that would store information about the data without noise, such as BatchNorm.
+            The module has a layer that would store information about the data without noise, such
+            as BatchNorm.
         """
         check_layers(for_training(self._own_module()))
         return self._batch_size
@@ -107,7 +114,8 @@ class PrivateTorchTask(TorchTask):
         Returns
         -------
         dict of str to ndarray of shape (eval_samples,), float64
-            The values by metric; NaN for a sample that raises an error. ``roc_auc`` has two columns, label and logit.
+            The values by metric; NaN for a sample that raises an error. ``roc_auc`` has two
+            columns, label and logit.
 
         Raises
         ------
@@ -119,11 +127,19 @@ class PrivateTorchTask(TorchTask):
             return {}
         records = _Records(self._eval_data.get(), self._collate, self._device)
         values: dict[str, NDArray[np.float64]] = {}
-        with self._loaded(weights) as module, torch.no_grad(), _unchanged(module, trainable=True, frozen=True):
+        with (
+            self._loaded(weights) as module,
+            torch.no_grad(),
+            _unchanged(module, trainable=True, frozen=True),
+        ):
             module.eval()
-            for index, batch in records.prefetch(list(np.arange(samples).reshape(-1, 1)), self._loader_workers, secrets.randbits(32)):
+            for index, batch in records.prefetch(
+                list(np.arange(samples).reshape(-1, 1)), self._loader_workers, secrets.randbits(32)
+            ):
                 try:
-                    metrics = self._metrics.of_record(*self._forward(module, records.load(index) if batch is None else batch))
+                    metrics = self._metrics.of_record(
+                        *self._forward(module, records.load(index) if batch is None else batch)
+                    )
                     for name, value in metrics.items():
                         if name not in values:
                             values[name] = np.full((samples, *np.shape(value)), np.nan)
@@ -131,26 +147,42 @@ class PrivateTorchTask(TorchTask):
                 except Exception as error:  # noqa: BLE001 - any error would tell the coordinator that the record exists
                     first_error = first_error or error
         if first_error is not None and self._context is not None:
-            self._context.log(f"skipped a validation record: {describe_error(first_error)}: {first_error}")
+            self._context.log(
+                f"skipped a validation record: {describe_error(first_error)}: {first_error}"
+            )
         return values
 
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         with _unchanged(module, frozen=True):
             return super()._train(module, weights, replace(work, seed=secrets.randbits(32)))
 
-    def _steps(self, module: nn.Module, work: Work) -> tuple[int, Iterator[tuple[int, Tensor | float]]]:
+    def _steps(
+        self, module: nn.Module, work: Work
+    ) -> tuple[int, Iterator[tuple[int, Tensor | float]]]:
         if work.private is None:
-            raise NotPrivateError("this task trains only with differential privacy; set spec.privacy")
+            raise NotPrivateError(
+                "this task trains only with differential privacy; set spec.privacy"
+            )
         return len(work.private), self._backward_privately(module, work.private, work.seed)
 
-    def _backward_privately(self, module: nn.Module, steps: PrivateSteps, seed: int) -> Iterator[tuple[int, Tensor | float]]:
-        """Compute the noisy gradients of each batch, and yield like `_backward`, but reveal no data: the loss is NaN."""
+    def _backward_privately(
+        self, module: nn.Module, steps: PrivateSteps, seed: int
+    ) -> Iterator[tuple[int, Tensor | float]]:
+        """Compute the noisy gradients of each batch, and yield like `_backward`, but reveal no
+        data: the loss is NaN.
+        """
         records = _Records(self._train_data.get(), self._collate, self._device)
-        gradients = RecordGradients(module, lambda batch: self._loss(*self._forward(module, batch)), records.load, steps)
+        gradients = RecordGradients(
+            module, lambda batch: self._loss(*self._forward(module, batch)), records.load, steps
+        )
         with _unchanged(module, trainable=True):
-            # With a collate_fn, padding to the longest record would let one record change the others.
+            # With a collate_fn, padding to the longest record would let one record change the
+            # others.
             maximum = gradients.max_microbatch_size() if self._collate is None else 1
-        batches, ahead = tee([indices[start : start + maximum] for start in range(0, len(indices), maximum)] for indices in steps)
+        batches, ahead = tee(
+            [indices[start : start + maximum] for start in range(0, len(indices), maximum)]
+            for indices in steps
+        )
         loaded = records.prefetch(chain.from_iterable(ahead), self._loader_workers, seed)
         for parts in batches:
             with _unchanged(module, trainable=True):
@@ -159,9 +191,13 @@ class PrivateTorchTask(TorchTask):
 
 
 class _Records(Dataset):  # type: ignore[type-arg]  # its items are batches of any type
-    """Loads the records of a private task, so that one which cannot be loaded does not end the training."""
+    """Loads the records of a private task, so that one which cannot be loaded does not end the
+    training.
+    """
 
-    def __init__(self, data: Any, collate: Callable[[list[Any]], Any] | None, device: torch.device) -> None:
+    def __init__(
+        self, data: Any, collate: Callable[[list[Any]], Any] | None, device: torch.device
+    ) -> None:
         self._data, self._collate, self._device = data, collate, device
         self._in_memory = isinstance(data, TensorColumns) and collate is None
 
@@ -170,12 +206,21 @@ class _Records(Dataset):  # type: ignore[type-arg]  # its items are batches of a
         return to_device(self._read(indices), self._device)
 
     def prefetch(self, parts: Iterable[Any], workers: int, seed: int) -> Iterator[tuple[Any, Any]]:
-        """Yield the indices of each part, and its batch on the device, or None if loading it raises an error."""
+        """Yield the indices of each part, and its batch on the device, or None if loading it raises
+        an error.
+        """
         parts, ahead = tee(parts)
         loaded: Iterable[Any] = map(self.__getitem__, ahead)
         if workers and not self._in_memory:
             generator = torch.Generator().manual_seed(seed)
-            loaded = DataLoader(self, batch_size=None, sampler=ahead, collate_fn=_as_is, num_workers=workers, generator=generator)
+            loaded = DataLoader(
+                self,
+                batch_size=None,
+                sampler=ahead,
+                collate_fn=_as_is,
+                num_workers=workers,
+                generator=generator,
+            )
         for indices, batch in zip(parts, loaded, strict=True):
             yield indices, to_device(batch, self._device)
 
@@ -189,7 +234,8 @@ class _Records(Dataset):  # type: ignore[type-arg]  # its items are batches of a
         if self._in_memory:
             return self._data[indices]
         records = [self._data[index] for index in indices.tolist()]
-        if len(records) > 1 and len(set(map(_types, records))) > 1:  # collating would convert some, or drop their keys
+        # Collating would convert some, or drop their keys.
+        if len(records) > 1 and len(set(map(_types, records))) > 1:
             raise TypeError("the records have different types")
         return (self._collate or default_collate)(records)
 
@@ -198,7 +244,9 @@ def _types(record: Any) -> Hashable:
     """Return the structure of a record, with the type and dtype of each part."""
     if isinstance(record, Mapping):
         return type(record), tuple((name, _types(part)) for name, part in record.items())
-    return type(record), tuple(map(_types, record)) if isinstance(record, (tuple, list)) else getattr(record, "dtype", None)
+    return type(record), tuple(map(_types, record)) if isinstance(
+        record, (tuple, list)
+    ) else getattr(record, "dtype", None)
 
 
 def _as_is(batch: Any) -> Any:
@@ -206,14 +254,25 @@ def _as_is(batch: Any) -> Any:
 
 
 @contextmanager
-def _unchanged(module: nn.Module, *, trainable: bool = False, frozen: bool = False) -> Iterator[None]:
-    """Raise `NotPrivateError` if the block changes the module's trainable parameters, or its frozen ones and its buffers."""
+def _unchanged(
+    module: nn.Module, *, trainable: bool = False, frozen: bool = False
+) -> Iterator[None]:
+    """Raise `NotPrivateError` if the block changes the module's trainable parameters, or its frozen
+    ones and its buffers.
+    """
 
     def hashes() -> set[tuple[str, str]]:
         tensors = chain(module.named_buffers(), module.named_parameters())
-        return {(name, hash_tensors({name: tensor})) for name, tensor in tensors if (trainable if tensor.requires_grad else frozen)}
+        return {
+            (name, hash_tensors({name: tensor}))
+            for name, tensor in tensors
+            if (trainable if tensor.requires_grad else frozen)
+        }
 
     before = hashes()
     yield
     if changed := {name for name, _ in hashes() ^ before}:
-        raise NotPrivateError(f"the model changes tensors without noise: {list_names(changed)}; only the optimizer may change a tensor")
+        raise NotPrivateError(
+            f"the model changes tensors without noise: {list_names(changed)}; only the optimizer "
+            "may change a tensor"
+        )

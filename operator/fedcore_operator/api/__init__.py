@@ -1,4 +1,5 @@
-"""Definitions that the operator's other packages share: names, settings, and the FederatedJob with its conditions.
+"""Definitions that the operator's other packages share: names, settings, and the FederatedJob with
+its conditions.
 
 Read `job` first, which parses a FederatedJob.
 """

@@ -1,4 +1,7 @@
-"""Status conditions of a FederatedJob. ``Complete`` and ``Failed`` are named as in batch/v1 Job, so `kubectl wait` works the same."""
+"""Status conditions of a FederatedJob.
+
+``Complete`` and ``Failed`` are named as in batch/v1 Job, so `kubectl wait` works the same.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ class ConditionType(StrEnum):
 
     ACCEPTED = "Accepted"
     STALLED = "Stalled"
-    """Present while the operator refuses the spec. Helm and Flux read it, through kstatus, as a failure."""
+    """Present while the operator refuses the spec. Helm and Flux read it, through kstatus, as a
+    failure."""
     SUSPENDED = "Suspended"
     QUEUED = "Queued"
     """Only in a job that has a gang scheduler."""
@@ -30,7 +34,9 @@ class ConditionType(StrEnum):
 
 
 class Reason(StrEnum):
-    """Reasons of conditions, except those of ``Complete`` and ``Failed``: these are in `fedcore.protocol.reasons.EndReason`."""
+    """Reasons of conditions, except those of ``Complete`` and ``Failed``: these are in
+    `fedcore.protocol.reasons.EndReason`.
+    """
 
     VALID = "Valid"
     VALID_NOT_DRY_RUN = "ValidNotDryRun"
@@ -75,7 +81,10 @@ def is_true(status: Status, kind: ConditionType) -> bool:
 
 
 def is_finished(status: Status) -> bool:
-    """Return whether the job has ended. It runs again only if its user asks for that in the spec."""
+    """Return whether the job has ended.
+
+    It runs again only if its user asks for that in the spec.
+    """
     return is_true(status, ConditionType.COMPLETE) or is_true(status, ConditionType.FAILED)
 
 
@@ -91,7 +100,10 @@ def is_queued(status: Status) -> bool:
 
 
 def has_trained(status: Status) -> bool:
-    """Return whether the coordinator has reported a quorum since the job was started or resumed. Only then can the job lose one."""
+    """Return whether the coordinator has reported a quorum since the job was started or resumed.
+
+    Only then can the job lose one.
+    """
     return status.phase in {"Running", "Degraded"}
 
 
@@ -102,16 +114,28 @@ def end_reason(status: Status) -> str:
 
 
 def set_condition(
-    status: Status, kind: ConditionType, state: State, reason: str, message: str, *, generation: int, now: datetime
+    status: Status,
+    kind: ConditionType,
+    state: State,
+    reason: str,
+    message: str,
+    *,
+    generation: int,
+    now: datetime,
 ) -> Status:
-    """Return the status with a condition set. ``lastTransitionTime`` changes only when the state does."""
+    """Return the status with a condition set.
+
+    ``lastTransitionTime`` changes only when the state does.
+    """
     old = condition(status, kind)
     new = Condition(
         type=str(kind),
         status=state,
         reason=str(reason),
         message=one_line(message)[:MESSAGE_CHARS],
-        last_transition_time=old.last_transition_time if old is not None and old.status == state else now,
+        last_transition_time=old.last_transition_time
+        if old is not None and old.status == state
+        else now,
         observed_generation=generation,
     )
     others = [other for other in status.conditions if other.type != kind]
@@ -121,4 +145,6 @@ def set_condition(
 
 def remove_conditions(status: Status, *kinds: ConditionType) -> Status:
     """Return the status without these conditions."""
-    return status.model_copy(update={"conditions": tuple(one for one in status.conditions if one.type not in kinds)})
+    return status.model_copy(
+        update={"conditions": tuple(one for one in status.conditions if one.type not in kinds)}
+    )

@@ -1,7 +1,7 @@
 """A FederatedJob as the operator sees it, parsed from the API server's object.
 
-The CRD's schema rejects most mistakes. Those that only our own validators find end up in the ``Accepted`` condition; they stop neither the
-operator nor a job that has started.
+The CRD's schema rejects most mistakes. Those that only our own validators find end up in the
+``Accepted`` condition; they stop neither the operator nor a job that has started.
 """
 
 from __future__ import annotations
@@ -32,9 +32,11 @@ class StoredJob:
     resource_version: str
     created_at: datetime
     deleting: bool
-    """The job is being deleted; Kubernetes' garbage collection deletes its pods and other objects."""
+    """The job is being deleted; Kubernetes' garbage collection deletes its pods and other
+    objects."""
     labels: Mapping[str, str]
-    """Labels without a prefix, such as ``team``. Prefixed labels belong to the tool that created the job."""
+    """Labels without a prefix, such as ``team``. Prefixed labels belong to the tool that created
+    the job."""
     queue: str | None
     """Kueue queue that the job asks for. Such a job is refused."""
     status: Status
@@ -46,7 +48,8 @@ class Job(StoredJob):
 
     spec: Spec
     problem: str = ""
-    """Why entries that were added to ``workers.data`` of a running job are ignored; empty if none are."""
+    """Why entries that were added to ``workers.data`` of a running job are ignored; empty if none
+    are."""
     in_profile_bucket: bool = False
     """Whether ``coordinator.checkpoint.url`` comes from a profile, and not from the user."""
     coordinator_key: str = ""
@@ -83,23 +86,40 @@ def parse_job(raw: Mapping[str, Any]) -> Job | RejectedJob:
         return Job(**fields, spec=Spec.model_validate(spec))
     except ValidationError as error:
         problem = _describe(error)
-    # Once a job has started, `workers.data` is the only field of the pods that may change, by adding entries. A wrong entry must neither
-    # stop the job nor take away the data that its workers already have.
+    # Once a job has started, `workers.data` is the only field of the pods that may change, by
+    # adding entries. A wrong entry must neither stop the job nor take away the data that its
+    # workers already have.
     valid = None if fields["status"].start_time is None else _without_invalid_data(spec)
-    return RejectedJob(**fields, problem=problem) if valid is None else Job(**fields, spec=valid, problem=problem)
+    return (
+        RejectedJob(**fields, problem=problem)
+        if valid is None
+        else Job(**fields, spec=valid, problem=problem)
+    )
 
 
 def with_sites(job: Job, known: Mapping[str, SiteSpec], coordinator_key: str, now: datetime) -> Job:
-    """Return the job with its sites' keys, and without sites that may not participate now. ``known`` holds the namespace's sites."""
+    """Return the job with its sites' keys, and without sites that may not participate now.
+
+    ``known`` holds the namespace's sites.
+    """
     workers = job.spec.workers
-    workers = workers.model_copy(update={"sites": tuple(admitted(site, known, now) for site in workers.sites)})
+    workers = workers.model_copy(
+        update={"sites": tuple(admitted(site, known, now) for site in workers.sites)}
+    )
     ends = (known[site.name].ends for site in workers.sites if site.name in known)
     until = min((end for end in ends if end is not None and end > now), default=None)
-    return replace(job, spec=job.spec.model_copy(update={"workers": workers}), coordinator_key=coordinator_key, sites_until=until)
+    return replace(
+        job,
+        spec=job.spec.model_copy(update={"workers": workers}),
+        coordinator_key=coordinator_key,
+        sites_until=until,
+    )
 
 
 def parse_site(raw: Mapping[str, Any]) -> SiteSpec | None:
-    """Parse a FederatedSite from the API server's object; None if it is invalid, which its schema prevents."""
+    """Parse a FederatedSite from the API server's object; None if it is invalid, which its schema
+    prevents.
+    """
     try:
         return SiteSpec.model_validate(raw.get("spec"))
     except ValidationError:
@@ -114,7 +134,9 @@ def _parse_status(raw: Any) -> Status:
 
 
 def _without_invalid_data(spec: Mapping[str, Any]) -> Spec | None:
-    """Return the spec without the entries of ``workers.data`` that conflict with earlier ones; None if it is still invalid then."""
+    """Return the spec without the entries of ``workers.data`` that conflict with earlier ones; None
+    if it is still invalid then.
+    """
     workers = spec.get("workers")
     if not isinstance(workers, dict):
         return None

@@ -1,4 +1,7 @@
-"""Names, labels and ports that the operator uses in a cluster. They are API: charts, monitors, policies and users select by them."""
+"""Names, labels and ports that the operator uses in a cluster.
+
+They are API: charts, monitors, policies and users select by them.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +32,11 @@ JOB_INPUT_ANNOTATION = f"{LABEL_PREFIX}job-input"
 SIGNATURE_ANNOTATION = f"{LABEL_PREFIX}signature"
 """On each pod of a job: proves that the operator created the pod."""
 CERTIFICATES_ANNOTATION = f"{LABEL_PREFIX}certificates"
-"""On every pod of a job with TLS: the coordinator's own certificate, or the trusted CA certificates for a worker."""
+"""On every pod of a job with TLS: the coordinator's own certificate, or the trusted CA certificates
+for a worker."""
 RETRY_ANNOTATION = f"{LABEL_PREFIX}retry"
-"""On the PodGroup while a member has no node; see `fedcore_operator.resources.pod_group.with_retry`."""
+"""On the PodGroup while a member has no node; see
+`fedcore_operator.resources.pod_group.with_retry`."""
 QUEUE_LABEL = "kueue.x-k8s.io/queue-name"
 """Asks Kueue to queue an object. FedCore does not support this."""
 POD_GROUP_LABEL = "scheduling.x-k8s.io/pod-group"
@@ -47,7 +52,10 @@ COORDINATOR_HOSTNAME = "coordinator"
 
 
 class Role(StrEnum):
-    """Role of a pod. The value is its label, its container's name and the subcommand of ``fedcore`` that it runs."""
+    """Role of a pod.
+
+    The value is its label, its container's name and the subcommand of ``fedcore`` that it runs.
+    """
 
     COORDINATOR = "coordinator"
     WORKER = "worker"
@@ -60,12 +68,17 @@ def pod_name(job: StoredJob, index: int | None, attempt: int) -> str:
 
 
 def run_name(job: StoredJob) -> str:
-    """Return a name for the run directory and Secrets that is unique even among jobs of the same name."""
+    """Return a name for the run directory and Secrets that is unique even among jobs of the same
+    name.
+    """
     return f"{job.name}-{job.uid[:8]}"
 
 
 def key_secret_name(job: StoredJob) -> str:
-    """Return the name of the Secret with the key for the workers' tokens. Only the coordinator mounts it."""
+    """Return the name of the Secret with the key for the workers' tokens.
+
+    Only the coordinator mounts it.
+    """
     return f"{run_name(job)}-key"
 
 
@@ -80,7 +93,10 @@ def tls_secret_name(job: StoredJob, attempt: int) -> str:
 
 
 def claim_name(job: StoredJob) -> str:
-    """Return the name of the PersistentVolumeClaim for the run directory. It outlives the job, so a later job must not need the name."""
+    """Return the name of the PersistentVolumeClaim for the run directory.
+
+    It outlives the job, so a later job must not need the name.
+    """
     return f"{run_name(job)}-checkpoint"
 
 
@@ -90,7 +106,10 @@ def state_claim_name(job: StoredJob, index: int) -> str:
 
 
 def pod_group_name(job: StoredJob, attempt_base: int) -> str:
-    """Return the name of the workers' PodGroup. Each start has its own, or pods that are still terminating would count as members."""
+    """Return the name of the workers' PodGroup.
+
+    Each start has its own, or pods that are still terminating would count as members.
+    """
     return f"{run_name(job)}-{attempt_base}"
 
 

@@ -1,6 +1,9 @@
-"""Profiles: where the pods of a job run and what they may access. The administrator defines them in the chart, and a job names one.
+"""Profiles: where the pods of a job run and what they may access.
 
-Every namespace may use the profile ``default``, so the others can inherit from it without giving a namespace anything new.
+The administrator defines them in the chart, and a job names one.
+
+Every namespace may use the profile ``default``, so the others can inherit from it without giving a
+namespace anything new.
 """
 
 from __future__ import annotations
@@ -67,7 +70,8 @@ class Profile(_Values):
     namespaces: tuple[str, ...] = ("*",)
     """Namespaces whose jobs may use it. ``*`` matches any characters."""
     bucket: str = ""
-    """``s3://BUCKET`` or ``s3://BUCKET/PREFIX``, below which each namespace has a folder for its runs. Empty: runs are kept on volumes."""
+    """``s3://BUCKET`` or ``s3://BUCKET/PREFIX``, below which each namespace has a folder for its
+    runs. Empty: runs are kept on volumes."""
     checkpoint_volume: CheckpointVolume = CheckpointVolume()
     """Defaults for the volume with a job's checkpoints and model."""
     scratch_size: str = Field("20Gi", min_length=1)
@@ -82,20 +86,31 @@ class Profile(_Values):
         return matches_any(namespace, self.namespaces)
 
     def bucket_prefix(self, namespace: str) -> str:
-        """Return the URL below which a namespace may keep runs, with a slash at its end; empty without a bucket."""
+        """Return the URL below which a namespace may keep runs, with a slash at its end; empty
+        without a bucket.
+        """
         return f"{self.bucket.rstrip('/')}/{namespace}/" if self.bucket else ""
 
 
 def inherit(profiles: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the chart's profiles, each with the settings of ``default`` that it lacks. A setting is inherited whole or not at all."""
+    """Return the chart's profiles, each with the settings of ``default`` that it lacks.
+
+    A setting is inherited whole or not at all.
+    """
     if DEFAULT not in profiles:
         raise ValueError(f"there must be a profile called {DEFAULT}")
     default = profiles[DEFAULT]
     if "namespaces" in default:
-        raise ValueError(f"the profile {DEFAULT} is for all namespaces, because the others inherit from it")
+        raise ValueError(
+            f"the profile {DEFAULT} is for all namespaces, because the others inherit from it"
+        )
     groups = ("checkpointVolume", "coordinator", "workers")
     return {
-        name: {**default, **own, **{group: {**default.get(group, {}), **own.get(group, {})} for group in groups}}
+        name: {
+            **default,
+            **own,
+            **{group: {**default.get(group, {}), **own.get(group, {})} for group in groups},
+        }
         for name, own in profiles.items()
     }
 
@@ -106,32 +121,58 @@ def profile_name(job: Job) -> str:
 
 
 def find_profile(job: Job, profiles: Mapping[str, Profile]) -> Profile | None:
-    """Return a job's profile; None if it does not exist, or if the job's namespace may not use it."""
+    """Return a job's profile; None if it does not exist, or if the job's namespace may not
+    use it.
+    """
     profile = profiles.get(profile_name(job))
     return profile if profile is not None and profile.allows(job.namespace) else None
 
 
 def profile_of(job: Job, profiles: Mapping[str, Profile]) -> Profile:
-    """Return the profile of a job that `fedcore_operator.controller.job_policy.forbidden_fields` allows."""
+    """Return the profile of a job that `fedcore_operator.controller.job_policy.forbidden_fields`
+    allows.
+    """
     profile = find_profile(job, profiles)
     assert profile is not None
     return profile
 
 
 def with_bucket(job: Job, profiles: Mapping[str, Profile]) -> Job:
-    """Return the job with a location in its profile's bucket, unless it chooses its own storage. A job that has started keeps its own."""
+    """Return the job with a location in its profile's bucket, unless it chooses its own storage.
+
+    A job that has started keeps its own.
+    """
     checkpoint, profile = job.spec.coordinator.checkpoint, find_profile(job, profiles)
-    if not checkpoint.needs_claim or checkpoint.volume_claim_template is not None or checkpoint.when_deleted is not None:
+    if (
+        not checkpoint.needs_claim
+        or checkpoint.volume_claim_template is not None
+        or checkpoint.when_deleted is not None
+    ):
         return job
     if job.status.checkpoint_claim is not None:
         url = job.status.checkpoint_url
     else:
-        url = profile.bucket_prefix(job.namespace) + run_name(job) if profile is not None and profile.bucket else None
-    coordinator = job.spec.coordinator.model_copy(update={"checkpoint": checkpoint.model_copy(update={"url": url})})
-    return replace(job, spec=job.spec.model_copy(update={"coordinator": coordinator}), in_profile_bucket=url is not None)
+        url = (
+            profile.bucket_prefix(job.namespace) + run_name(job)
+            if profile is not None and profile.bucket
+            else None
+        )
+    coordinator = job.spec.coordinator.model_copy(
+        update={"checkpoint": checkpoint.model_copy(update={"url": url})}
+    )
+    return replace(
+        job,
+        spec=job.spec.model_copy(update={"coordinator": coordinator}),
+        in_profile_bucket=url is not None,
+    )
 
 
 def matches_any(name: str, patterns: Iterable[str]) -> bool:
-    """Return whether a name matches one of the patterns, in which ``*`` matches any characters, including the ``{index}`` of a claim."""
+    """Return whether a name matches one of the patterns, in which ``*`` matches any characters,
+    including the ``{index}`` of a claim.
+    """
     expressions = (".*".join(map(re.escape, pattern.split("*"))) for pattern in patterns)
-    return any(re.fullmatch(expression, name.replace("{index}", "\0"), re.DOTALL) for expression in expressions)
+    return any(
+        re.fullmatch(expression, name.replace("{index}", "\0"), re.DOTALL)
+        for expression in expressions
+    )

@@ -1,4 +1,6 @@
-"""Settings of the operator, read at startup from the ``FEDCORE_*`` variables that the chart sets."""
+"""Settings of the operator, read at startup from the ``FEDCORE_*`` variables that the
+chart sets.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,11 @@ PolicyEntries = Annotated[list[dict[str, Any]], Json]
 
 
 def _split(value: Any) -> Any:
-    return tuple(part.strip() for part in value.split(",") if part.strip()) if isinstance(value, str) else value
+    return (
+        tuple(part.strip() for part in value.split(",") if part.strip())
+        if isinstance(value, str)
+        else value
+    )
 
 
 NameList = Annotated[tuple[str, ...], BeforeValidator(_split)]
@@ -40,18 +46,24 @@ class _Settings(ProcessOptions):
         if not item["loc"]:
             return str(item["msg"])
         name = cls.variable(str(item["loc"][0]))
-        return f"{name} is required" if item["type"] == "missing" else f"{name}: {item['msg']}, got {item['input']!r}"
+        return (
+            f"{name} is required"
+            if item["type"] == "missing"
+            else f"{name}: {item['msg']}, got {item['input']!r}"
+        )
 
 
 class HubSettings(_Settings):
     """Settings of the hub in the gateway."""
 
     hub_key_file: str = "/etc/fedcore/hub/key"
-    """File with the key from which the hub's key pair is derived, in a Secret that the operator creates."""
+    """File with the key from which the hub's key pair is derived, in a Secret that the operator
+    creates."""
     hub_port: int = Field(8471, ge=0, le=65535)
     """Port on the loopback interface, for the HAProxy of the same pod."""
     proxy_socket: str = ""
-    """Socket of HAProxy's master process, which is asked to reload its certificates when they change."""
+    """Socket of HAProxy's master process, which is asked to reload its certificates when they
+    change."""
     proxy_files: NameList = ()
     """These certificates, separated by commas."""
 
@@ -62,9 +74,11 @@ class OperatorSettings(_Settings):
     operator_namespace: str = Field(min_length=1)
     """Namespace of the operator's own pod. Network policies let it poll coordinators from there."""
     operator_pod: str = "fedcore-operator"
-    """Name of the operator's own pod. Identifies the holder of the Lease and the reporter of events."""
+    """Name of the operator's own pod. Identifies the holder of the Lease and the reporter of
+    events."""
     bind_address: str = "127.0.0.1"
-    """Address on which probes and metrics are served. The chart sets the pod's own, IPv4 or IPv6."""
+    """Address on which probes and metrics are served. The chart sets the pod's own, IPv4 or
+    IPv6."""
     health_port: int = Field(8081, ge=0, le=65535)
     """Port of ``/healthz``."""
     metrics_port: int = Field(8080, ge=0, le=65535)
@@ -74,16 +88,19 @@ class OperatorSettings(_Settings):
     ca_secret: str = "fedcore-ca"  # noqa: S105 - a name
     """Name of that Secret. The operator creates it at its first start."""
     hub_secret: str = ""
-    """Name of the Secret with the hub's key, which the operator creates in its own namespace. Empty: there is no gateway."""
+    """Name of the Secret with the hub's key, which the operator creates in its own namespace.
+    Empty: there is no gateway."""
     profiles: Annotated[dict[str, Profile], BeforeValidator(inherit), Json]
     """JSON map of the profiles by name, with one called ``default``."""
     image_pull_secrets: NameList = ()
     """Names of image pull Secrets, separated by commas. They must exist in the jobs' namespaces."""
     templates: Literal["any", "placement", "none"] = "any"
-    """What jobs may set in pod templates. ``any``: everything; ``placement``: nodes, resources and variables; ``none``: nothing. The lists
-    of images and claims below apply unless it is ``any``; those of ServiceAccounts and Secrets always apply."""
+    """What jobs may set in pod templates. ``any``: everything; ``placement``: nodes, resources and
+    variables; ``none``: nothing. The lists of images and claims below apply unless it is ``any``;
+    those of ServiceAccounts and Secrets always apply."""
     allowed_images: NameList = ("*",)
-    """Images that jobs may use, separated by commas. ``*`` matches any characters, here and in the next five lists."""
+    """Images that jobs may use, separated by commas. ``*`` matches any characters, here and in the
+    next five lists."""
     allowed_service_accounts: NameList = ()
     """ServiceAccounts that jobs may use."""
     allowed_secrets: NameList = ()
@@ -91,15 +108,20 @@ class OperatorSettings(_Settings):
     allowed_claims: NameList = ()
     """Existing PersistentVolumeClaims that jobs may mount."""
     allowed_variables: NameList = ()
-    """Environment variables that jobs may set. It applies unless ``templates`` is ``any`` or ``projects`` is ``always``."""
+    """Environment variables that jobs may set. It applies unless ``templates`` is ``any`` or
+    ``projects`` is ``always``."""
     allowed_scripts: NameList = ()
-    """Scripts of an image that jobs may name in ``task.script.path``. It applies whenever ``allowed_variables`` does."""
+    """Scripts of an image that jobs may name in ``task.script.path``. It applies whenever
+    ``allowed_variables`` does."""
     projects: Literal["auto", "always", "never"] = "auto"
-    """Whether jobs may ship code in ``spec.project``. ``auto``: only if ``templates`` is ``any``, which lets them run any code anyway."""
+    """Whether jobs may ship code in ``spec.project``. ``auto``: only if ``templates`` is ``any``,
+    which lets them run any code anyway."""
     project_index: str = ""
-    """URL of the package index for the requirements of projects. Empty: the image must satisfy them."""
+    """URL of the package index for the requirements of projects. Empty: the image must satisfy
+    them."""
     project_index_secret: str = ""
-    """Name of the Secret with ``username`` and ``password`` for this index, in the jobs' namespaces. Empty: it needs none."""
+    """Name of the Secret with ``username`` and ``password`` for this index, in the jobs'
+    namespaces. Empty: it needs none."""
     project_index_egress: PolicyEntries = Field("[]", validate_default=True)
     """JSON list of egress rules that lead to this index."""
     job_log_format: Literal["text", "json"] = "text"
@@ -112,16 +134,21 @@ class OperatorSettings(_Settings):
         min_length=1,  # an empty list would allow any address
         validate_default=True,
     )
-    """JSON list of network policy peers that answer DNS. In a pod, the operator adds the name servers that the kubelet gives to pods."""
+    """JSON list of network policy peers that answer DNS. In a pod, the operator adds the name
+    servers that the kubelet gives to pods."""
     monitoring_from: PolicyEntries = Field("[]", validate_default=True)
     """JSON list of network policy peers that may scrape coordinators."""
     disruption_budget: bool = True
     """Create a PodDisruptionBudget for the workers of each job."""
     gang_scheduler: str = ""
-    """Name of a scheduler with the Coscheduling plugin, which admits a job only if its quorum fits. Empty: pods are scheduled singly."""
+    """Name of a scheduler with the Coscheduling plugin, which admits a job only if its quorum fits.
+    Empty: pods are scheduled singly."""
     metrics_monitored: bool = False
-    """Prometheus scrapes coordinators, so they wait for a last scrape before they exit; see ``spec.metrics.lingerSeconds``."""
+    """Prometheus scrapes coordinators, so they wait for a last scrape before they exit; see
+    ``spec.metrics.lingerSeconds``."""
     test_namespace: str = ""
-    """Namespace in which ``check`` tries the profiles that it may use. Empty: the first of ``namespaces``, or else ``default``."""
+    """Namespace in which ``check`` tries the profiles that it may use. Empty: the first of
+    ``namespaces``, or else ``default``."""
     progress_poll_seconds: int = Field(10, ge=1, le=300)
-    """Seconds between polls of a running coordinator's progress. 10: even a round of a minute is seen several times."""
+    """Seconds between polls of a running coordinator's progress. 10: even a round of a minute is
+    seen several times."""

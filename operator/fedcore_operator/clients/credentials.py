@@ -1,11 +1,12 @@
-"""The operator's certificate authority and token key, and the certificates and tokens that it issues with them for jobs.
+"""The operator's certificate authority and token key, and the certificates and tokens that it
+issues with them for jobs.
 
-Both are in one Secret, which the operator creates at its first start and reads through a volume, since it has no permission to read
-Secrets. The keys of jobs and of certificates are derived from the token key and the job's uid, so a Secret that is lost or created twice
-has the same content.
+Both are in one Secret, which the operator creates at its first start and reads through a volume,
+since it has no permission to read Secrets. The keys of jobs and of certificates are derived from
+the token key and the job's uid, so a Secret that is lost or created twice has the same content.
 
-Certificates are renewed every few days. To rotate the authority, put the new one before the old one in ``ca.crt``: workers trust both,
-and the first one issues new certificates.
+Certificates are renewed every few days. To rotate the authority, put the new one before the old one
+in ``ca.crt``: workers trust both, and the first one issues new certificates.
 """
 
 from __future__ import annotations
@@ -41,14 +42,18 @@ if TYPE_CHECKING:
 
 _AUTHORITY_VALID = timedelta(days=3650)
 _CERTIFICATE_VALID = timedelta(days=7)
-"""A certificate is renewed after half of this lifetime, so the operator may be down for a long weekend."""
+"""A certificate is renewed after half of this lifetime, so the operator may be down for a long
+weekend."""
 _MOUNT_SECONDS = 150
-"""How long to wait for a new Secret to appear in the mounted volume. The kubelet updates volumes about once a minute."""
+"""How long to wait for a new Secret to appear in the mounted volume. The kubelet updates volumes
+about once a minute."""
 
 
 @dataclass(frozen=True, slots=True)
 class OperatorCredentials:
-    """A certificate authority, any additional trusted authorities, and the key from which job keys are derived."""
+    """A certificate authority, any additional trusted authorities, and the key from which job keys
+    are derived.
+    """
 
     signer: Pair
     token_key: bytes
@@ -62,19 +67,34 @@ class OperatorCredentials:
         return public_text(coordinator_key(self.job_key(job)))
 
     def pod_signature(self, job_uid: str, pod: str) -> str:
-        """Return the signature that proves that the operator created this pod. Labels and owner references can be forged."""
+        """Return the signature that proves that the operator created this pod.
+
+        Labels and owner references can be forged.
+        """
         return hmac.new(self.token_key, f"{job_uid}/{pod}".encode(), hashlib.sha256).hexdigest()
 
     def certificate(self, job: StoredJob, attempt: int, now: datetime) -> Pair:
         """Issue a certificate for an attempt of the job's coordinator, always with the same key."""
         names = certificate_names(job)
         seed = hmac.digest(self.token_key, f"tls {job.uid} {attempt}".encode(), "sha512")
-        return issue(self.signer, names[0], dns_names=names, ip_addresses=(), now=now, valid=_CERTIFICATE_VALID, seed=seed)
+        return issue(
+            self.signer,
+            names[0],
+            dns_names=names,
+            ip_addresses=(),
+            now=now,
+            valid=_CERTIFICATE_VALID,
+            seed=seed,
+        )
 
-    def pod_certificates(self, job: StoredJob, index: int | None, attempt: int, now: datetime, present: str = "") -> str:
-        """Return the certificates (PEM) that a pod needs now: its own for the coordinator, and the CA certificates for a worker.
+    def pod_certificates(
+        self, job: StoredJob, index: int | None, attempt: int, now: datetime, present: str = ""
+    ) -> str:
+        """Return the certificates (PEM) that a pod needs now: its own for the coordinator, and the
+        CA certificates for a worker.
 
-        ``present`` holds the pod's current certificates. A coordinator keeps them until renewal is due.
+        ``present`` holds the pod's current certificates. A coordinator keeps them until renewal is
+        due.
         """
         if index is not None:
             return self.signer.certificate.decode("ascii")
@@ -109,7 +129,9 @@ async def open_credentials(kube: KubernetesApi, settings: OperatorSettings) -> O
     }
     response = await kube.create(manifest)
     if response.ok:
-        log_event("authority_made", secret=settings.ca_secret, namespace=settings.operator_namespace)
+        log_event(
+            "authority_made", secret=settings.ca_secret, namespace=settings.operator_namespace
+        )
         return created
     secret = f"Secret {settings.ca_secret} in namespace {settings.operator_namespace}"
     if response.status.code != 409:
@@ -122,11 +144,14 @@ async def open_credentials(kube: KubernetesApi, settings: OperatorSettings) -> O
             return mounted
         await asyncio.sleep(1)
     raise CredentialsError(
-        f"{secret} exists but is not mounted at {folder}; mount it there, or delete it and the operator creates a new one"
+        f"{secret} exists but is not mounted at {folder}; mount it there, or delete it and the "
+        "operator creates a new one"
     )
 
 
-async def create_hub_key(kube: KubernetesApi, settings: OperatorSettings, credentials: OperatorCredentials) -> None:
+async def create_hub_key(
+    kube: KubernetesApi, settings: OperatorSettings, credentials: OperatorCredentials
+) -> None:
     """Create the Secret with the hub's private and public key, unless it exists.
 
     Raises
@@ -144,15 +169,23 @@ async def create_hub_key(kube: KubernetesApi, settings: OperatorSettings, creden
     }
     response = await kube.create(manifest)
     if not response.ok and response.status.code != 409:
-        raise CredentialsError(f"cannot create Secret {settings.hub_secret}: {response.status.message}")
+        raise CredentialsError(
+            f"cannot create Secret {settings.hub_secret}: {response.status.message}"
+        )
 
 
-def reload_credentials(settings: OperatorSettings, known: OperatorCredentials) -> OperatorCredentials:
-    """Return the credentials of the mounted Secret, or the known ones if it has none that can be used."""
+def reload_credentials(
+    settings: OperatorSettings, known: OperatorCredentials
+) -> OperatorCredentials:
+    """Return the credentials of the mounted Secret, or the known ones if it has none that can be
+    used.
+    """
     try:
         mounted = _read(Path(settings.ca_dir))
     except CredentialsError as error:
-        log_event("authority_ignored", at="warning", error=str(error), message="keeping the one in use")
+        log_event(
+            "authority_ignored", at="warning", error=str(error), message="keeping the one in use"
+        )
         return known
     if mounted is None or mounted == known:
         return known
@@ -161,7 +194,9 @@ def reload_credentials(settings: OperatorSettings, known: OperatorCredentials) -
 
 
 def _create() -> OperatorCredentials:
-    return OperatorCredentials(authority("fedcore", now=datetime.now(UTC), valid=_AUTHORITY_VALID), secrets.token_bytes(32))
+    return OperatorCredentials(
+        authority("fedcore", now=datetime.now(UTC), valid=_AUTHORITY_VALID), secrets.token_bytes(32)
+    )
 
 
 def _read(folder: Path) -> OperatorCredentials | None:
@@ -176,7 +211,10 @@ def _read(folder: Path) -> OperatorCredentials | None:
     try:
         check_certificate(pair.certificate, datetime.now(UTC))
         check_pair(pair)
-        pair = Pair(only_certificates(pair.certificate), pair.key)  # pods receive the whole certificate file
+        # Pods receive the whole certificate file.
+        pair = Pair(only_certificates(pair.certificate), pair.key)
     except CertificateError as error:
-        raise CredentialsError(f"the certificate authority in {folder} {error}; {repair}") from error
+        raise CredentialsError(
+            f"the certificate authority in {folder} {error}; {repair}"
+        ) from error
     return OperatorCredentials(pair, token_key)

@@ -30,7 +30,8 @@ _MAX_NOTE_BYTES = 1000
 class EventRecorder:
     """Posts events in order, and keeps those that the API server could not take for the next call.
 
-    An event keeps its name between attempts, so a request that timed out but succeeded creates no duplicate.
+    An event keeps its name between attempts, so a request that timed out but succeeded creates no
+    duplicate.
 
     Parameters
     ----------
@@ -41,7 +42,9 @@ class EventRecorder:
         Called with the type of each event that was created.
     """
 
-    def __init__(self, kube: KubernetesApi, operator_pod: str, on_posted: Callable[[str], None]) -> None:
+    def __init__(
+        self, kube: KubernetesApi, operator_pod: str, on_posted: Callable[[str], None]
+    ) -> None:
         self._kube = kube
         self._operator_pod = operator_pod
         self._on_posted = on_posted
@@ -49,7 +52,10 @@ class EventRecorder:
         self._unique_names: set[str] = set()
 
     async def post(self, job: StoredJob, events: Iterable[KubeEvent]) -> bool:
-        """Post the pending events and then the new ones. Return False if some are left, so that the call has to be repeated."""
+        """Post the pending events and then the new ones.
+
+        Return False if some are left, so that the call has to be repeated.
+        """
         for event in events:
             manifest = self._manifest(job, event)
             if manifest["metadata"]["name"] not in self._unique_names:
@@ -72,7 +78,11 @@ class EventRecorder:
 
     def _manifest(self, job: StoredJob, event: KubeEvent) -> Manifest:
         identity = f"{job.uid}/{event.reason}{event.key}"
-        suffix = hashlib.sha256(identity.encode()).hexdigest()[:16] if event.key is not None else secrets.token_hex(8)
+        suffix = (
+            hashlib.sha256(identity.encode()).hexdigest()[:16]
+            if event.key is not None
+            else secrets.token_hex(8)
+        )
         return {
             "apiVersion": "events.k8s.io/v1",
             "kind": "Event",
@@ -84,9 +94,22 @@ class EventRecorder:
             "action": "Reconcile",
             "reportingController": CONTROLLER_NAME,
             "reportingInstance": self._operator_pod[:128],
-            "regarding": {"apiVersion": API_VERSION, "kind": KIND, "name": job.name, "namespace": job.namespace, "uid": job.uid},
+            "regarding": {
+                "apiVersion": API_VERSION,
+                "kind": KIND,
+                "name": job.name,
+                "namespace": job.namespace,
+                "uid": job.uid,
+            },
         }
 
 
 def _log_lost(job: StoredJob, manifest: Manifest, error: str) -> None:
-    log_event("event_lost", at="warning", job=job.name, namespace=job.namespace, reason=manifest["reason"], error=error)
+    log_event(
+        "event_lost",
+        at="warning",
+        job=job.name,
+        namespace=job.namespace,
+        reason=manifest["reason"],
+        error=error,
+    )

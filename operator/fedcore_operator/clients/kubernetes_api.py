@@ -1,7 +1,10 @@
-"""The dozen requests that the operator sends to the Kubernetes API. Objects are plain dictionaries, and every request has a timeout.
+"""The dozen requests that the operator sends to the Kubernetes API.
 
-Requests are built by hand, and the Kubernetes client only sends them. Its typed methods reject fields that they do not know before the API
-server is asked, so that neither the dry run nor newer versions of Kubernetes could work.
+Objects are plain dictionaries, and every request has a timeout.
+
+Requests are built by hand, and the Kubernetes client only sends them. Its typed methods reject
+fields that they do not know before the API server is asked, so that neither the dry run nor newer
+versions of Kubernetes could work.
 """
 
 from __future__ import annotations
@@ -38,7 +41,14 @@ _TIMEOUT = aiohttp.ClientTimeout(total=30, sock_connect=10)
 _WATCH_SECONDS = 300
 _APPLY_PATCH = "application/apply-patch+yaml"
 _MERGE_PATCH = "application/merge-patch+json"
-_METHODS = {"get": "GET", "list": "GET", "create": "POST", "update": "PUT", "patch": "PATCH", "delete": "DELETE"}
+_METHODS = {
+    "get": "GET",
+    "list": "GET",
+    "create": "POST",
+    "update": "PUT",
+    "patch": "PATCH",
+    "delete": "DELETE",
+}
 """HTTP method of each Kubernetes verb."""
 _RESOURCES = {
     KIND: (f"/apis/{GROUP}/{VERSION}", PLURAL),
@@ -76,7 +86,9 @@ async def connect(on_request: OnRequest) -> KubernetesApi:
         try:
             await kube_config.load_kube_config(client_configuration=configuration)  # type: ignore[no-untyped-call]
         except (ConfigException, OSError) as error:
-            raise NoClusterError(f"not running in a pod, and no usable kubeconfig ({error}); set KUBECONFIG") from error
+            raise NoClusterError(
+                f"not running in a pod, and no usable kubeconfig ({error}); set KUBECONFIG"
+            ) from error
     client = ApiClient(configuration)
     client.user_agent = FIELD_MANAGER
     return KubernetesApi(client, on_request)
@@ -88,9 +100,15 @@ class ApiResponse:
     def __init__(self, code: int, body: Mapping[str, Any]) -> None:
         details = body.get("details") or {}
         causes = details.get("causes") or () if isinstance(details, dict) else ()
-        message = str(body.get("message") or "") if body.get("kind") == "Status" or not 200 <= code < 400 else ""
+        message = (
+            str(body.get("message") or "")
+            if body.get("kind") == "Status" or not 200 <= code < 400
+            else ""
+        )
         self.body = body
-        self.status = ApiStatus(code, message, tuple(str(cause.get("reason", "")) for cause in causes))
+        self.status = ApiStatus(
+            code, message, tuple(str(cause.get("reason", "")) for cause in causes)
+        )
 
     @property
     def ok(self) -> bool:
@@ -99,7 +117,10 @@ class ApiResponse:
 
 
 class KubernetesApi:
-    """Client of the API server. Its methods return every outcome instead of raising; code 0 means that the server did not respond.
+    """Client of the API server.
+
+    Its methods return every outcome instead of raising; code 0 means that the server did not
+    respond.
 
     Parameters
     ----------
@@ -121,19 +142,35 @@ class KubernetesApi:
 
     async def list_pods(self, namespace: str, job: str) -> ApiResponse:
         """Read the pods of a job."""
-        return await self._request("list", _path("Pod", namespace), {"labelSelector": f"{JOB_LABEL}={job}"})
+        return await self._request(
+            "list", _path("Pod", namespace), {"labelSelector": f"{JOB_LABEL}={job}"}
+        )
 
-    async def list_all(self, kind: str, namespace: str | None, limit: int | None = None, continue_token: str = "") -> ApiResponse:
-        """Read all objects of a kind in one namespace, or in all if it is None; with a ``limit``, a page of them."""
+    async def list_all(
+        self, kind: str, namespace: str | None, limit: int | None = None, continue_token: str = ""
+    ) -> ApiResponse:
+        """Read all objects of a kind in one namespace, or in all if it is None; with a ``limit``, a
+        page of them.
+        """
         query = {} if limit is None else {"limit": str(limit)}
-        return await self._request("list", _path(kind, namespace), query | ({"continue": continue_token} if continue_token else {}))
+        return await self._request(
+            "list",
+            _path(kind, namespace),
+            query | ({"continue": continue_token} if continue_token else {}),
+        )
 
-    async def watch(self, kind: str, namespace: str | None, version: str) -> AsyncIterator[dict[str, Any]]:
-        """Yield the changes since a list with this ``resourceVersion``, for a few minutes or until that version has expired."""
+    async def watch(
+        self, kind: str, namespace: str | None, version: str
+    ) -> AsyncIterator[dict[str, Any]]:
+        """Yield the changes since a list with this ``resourceVersion``, for a few minutes or until
+        that version has expired.
+        """
         query = {"watch": "1", "resourceVersion": version, "timeoutSeconds": str(_WATCH_SECONDS)}
         limit = aiohttp.ClientTimeout(total=_WATCH_SECONDS + 30, sock_connect=10)
         try:
-            response = await self._open("GET", f"{_path(kind, namespace)}?{urlencode(query)}", limit=limit)
+            response = await self._open(
+                "GET", f"{_path(kind, namespace)}?{urlencode(query)}", limit=limit
+            )
             async with response.response as stream:
                 async for line in stream.content:
                     event = _parse_body(line)
@@ -154,21 +191,38 @@ class KubernetesApi:
 
     async def create(self, manifest: Manifest, *, dry_run: bool = False) -> ApiResponse:
         """Create an object, or only find out whether the API server would."""
-        query = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Strict"} | ({"dryRun": "All"} if dry_run else {})
-        return await self._request("create", _path(manifest["kind"], manifest["metadata"]["namespace"]), query, body=manifest)
+        query = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Strict"} | (
+            {"dryRun": "All"} if dry_run else {}
+        )
+        return await self._request(
+            "create",
+            _path(manifest["kind"], manifest["metadata"]["namespace"]),
+            query,
+            body=manifest,
+        )
 
     async def apply(self, manifest: Manifest) -> ApiResponse:
         """Apply a manifest server-side, reclaiming fields that other managers have changed."""
         query = {"fieldManager": FIELD_MANAGER, "force": "true"}
-        return await self._request("patch", _object_path(manifest), query, body=manifest, content_type=_APPLY_PATCH)
+        return await self._request(
+            "patch", _object_path(manifest), query, body=manifest, content_type=_APPLY_PATCH
+        )
 
     async def update(self, manifest: Manifest) -> ApiResponse:
         """Replace an object; 409 if its ``resourceVersion`` is not the current one."""
         return await self._request("update", _object_path(manifest), body=manifest)
 
     async def delete(self, kind: str, namespace: str, name: str, uid: str) -> ApiResponse:
-        """Delete an object if it has this uid. Objects that it owns are deleted in the background."""
-        body = {"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": uid}, "propagationPolicy": "Background"}
+        """Delete an object if it has this uid.
+
+        Objects that it owns are deleted in the background.
+        """
+        body = {
+            "apiVersion": "v1",
+            "kind": "DeleteOptions",
+            "preconditions": {"uid": uid},
+            "propagationPolicy": "Background",
+        }
         return await self._request("delete", _path(kind, namespace, name), body=body)
 
     async def write_status(self, job: StoredJob, status: Status) -> ApiResponse:
@@ -176,7 +230,11 @@ class KubernetesApi:
         body = {
             "apiVersion": API_VERSION,
             "kind": KIND,
-            "metadata": {"name": job.name, "namespace": job.namespace, "resourceVersion": job.resource_version},
+            "metadata": {
+                "name": job.name,
+                "namespace": job.namespace,
+                "resourceVersion": job.resource_version,
+            },
             "status": status.to_api(),
         }
         query = {"fieldManager": FIELD_MANAGER, "force": "true"}
@@ -185,15 +243,30 @@ class KubernetesApi:
 
     async def write_site_status(self, namespace: str, name: str, status: SiteStatus) -> ApiResponse:
         """Write the status of a FederatedSite."""
-        body = {"apiVersion": API_VERSION, "kind": SITE_KIND, "metadata": {"name": name}, "status": status.to_api()}
+        body = {
+            "apiVersion": API_VERSION,
+            "kind": SITE_KIND,
+            "metadata": {"name": name},
+            "status": status.to_api(),
+        }
         query = {"fieldManager": f"{FIELD_MANAGER}-hub", "force": "true"}
-        return await self._request("patch", _path(SITE_KIND, namespace, name) + "/status", query, body=body, content_type=_APPLY_PATCH)
+        return await self._request(
+            "patch",
+            _path(SITE_KIND, namespace, name) + "/status",
+            query,
+            body=body,
+            content_type=_APPLY_PATCH,
+        )
 
-    async def annotate_pod(self, namespace: str, pod: str, uid: str, annotation: str, text: str) -> ApiResponse:
+    async def annotate_pod(
+        self, namespace: str, pod: str, uid: str, annotation: str, text: str
+    ) -> ApiResponse:
         """Change an annotation of a pod; 409 if the pod does not have this uid."""
         body = {"metadata": {"uid": uid, "annotations": {annotation: text}}}
         query = {"fieldManager": FIELD_MANAGER}
-        return await self._request("patch", _path("Pod", namespace, pod), query, body=body, content_type=_MERGE_PATCH)
+        return await self._request(
+            "patch", _path("Pod", namespace, pod), query, body=body, content_type=_MERGE_PATCH
+        )
 
     async def is_allowed(self, attributes: Mapping[str, str]) -> bool:
         """Ask whether the operator has a permission."""
@@ -202,14 +275,24 @@ class KubernetesApi:
             "kind": "SelfSubjectAccessReview",
             "spec": {"resourceAttributes": dict(attributes)},
         }
-        response = await self._request("create", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", body=body)
+        response = await self._request(
+            "create", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", body=body
+        )
         return bool((response.body.get("status") or {}).get("allowed"))
 
     async def _request(
-        self, verb: str, path: str, query: Mapping[str, str] | None = None, *, body: Any = None, content_type: str = "application/json"
+        self,
+        verb: str,
+        path: str,
+        query: Mapping[str, str] | None = None,
+        *,
+        body: Any = None,
+        content_type: str = "application/json",
     ) -> ApiResponse:
         started = time.monotonic()
-        response = await self._send(_METHODS[verb], f"{path}?{urlencode(query)}" if query else path, body, content_type)
+        response = await self._send(
+            _METHODS[verb], f"{path}?{urlencode(query)}" if query else path, body, content_type
+        )
         self._on_request(verb, response.status.code, time.monotonic() - started)
         return response
 
@@ -219,21 +302,42 @@ class KubernetesApi:
             data = await response.read()
             return ApiResponse(int(response.status), _parse_body(data))
         except (aiohttp.ClientError, asyncio.TimeoutError, OSError) as error:  # noqa: UP041 - aiohttp's are subclasses of this name
-            return ApiResponse(0, {"message": f"the API server does not answer: {str(error) or type(error).__name__}"})
+            return ApiResponse(
+                0,
+                {
+                    "message": (
+                        f"the API server does not answer: {str(error) or type(error).__name__}"
+                    )
+                },
+            )
 
     async def _open(
-        self, method: str, target: str, body: Any = None, content_type: str = "application/json", limit: aiohttp.ClientTimeout = _TIMEOUT
+        self,
+        method: str,
+        target: str,
+        body: Any = None,
+        content_type: str = "application/json",
+        limit: aiohttp.ClientTimeout = _TIMEOUT,
     ) -> Any:
         headers = {"Accept": "application/json", "Content-Type": content_type}
         request = await self._client.param_serialize(
-            method=method, resource_path=target, header_params=headers, body=body, auth_settings=["BearerToken"]
+            method=method,
+            resource_path=target,
+            header_params=headers,
+            body=body,
+            auth_settings=["BearerToken"],
         )
         return await self._client.call_api(*request, _request_timeout=limit)
 
 
 def _path(kind: str, namespace: str | None, name: str | None = None) -> str:
     base, plural = _RESOURCES[kind]
-    return base + (f"/namespaces/{quote(namespace)}" if namespace else "") + f"/{plural}" + (f"/{quote(name)}" if name else "")
+    return (
+        base
+        + (f"/namespaces/{quote(namespace)}" if namespace else "")
+        + f"/{plural}"
+        + (f"/{quote(name)}" if name else "")
+    )
 
 
 def _object_path(manifest: Manifest) -> str:

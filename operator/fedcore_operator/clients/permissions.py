@@ -1,7 +1,7 @@
 """What the operator needs in a cluster: the CRDs and its permissions.
 
-`missing_requirements` checks them when the operator starts, and for ``python -m fedcore_operator check``. Tests compare the chart's roles
-with these lists.
+`missing_requirements` checks them when the operator starts, and for
+``python -m fedcore_operator check``. Tests compare the chart's roles with these lists.
 """
 
 from __future__ import annotations
@@ -36,9 +36,11 @@ class Permission:
 
 
 JOB_PERMISSIONS = (
-    Permission("fedcore.dev", "federatedjobs", ("get", "list", "watch", "create", "delete")),  # create: for `helm test`
+    # create: for `helm test`
+    Permission("fedcore.dev", "federatedjobs", ("get", "list", "watch", "create", "delete")),
     Permission("fedcore.dev", "federatedjobs/status", ("patch",)),
-    Permission("fedcore.dev", "federatedjobs/finalizers", ("update",)),  # for blockOwnerDeletion, if the cluster checks who may set it
+    # For blockOwnerDeletion, if the cluster checks who may set it.
+    Permission("fedcore.dev", "federatedjobs/finalizers", ("update",)),
     Permission("fedcore.dev", "federatedsites", ("list", "watch")),
     Permission("", "pods", ("get", "list", "watch", "create", "patch", "delete")),
     Permission("", "services", ("get", "create", "patch")),
@@ -73,21 +75,34 @@ async def missing_requirements(kube: KubernetesApi, settings: OperatorSettings) 
                 case 0:
                     return [response.status.message]
                 case 404:
-                    return ["CRDs of this version are missing; run `kubectl apply -f crds/` or set crds.install=true in the chart"]
+                    return [
+                        "CRDs of this version are missing; run `kubectl apply -f crds/` or set "
+                        "crds.install=true in the chart"
+                    ]
                 case code:
                     missing.append(f"cannot list jobs and sites: {code} {response.status.message}")
     for attributes in _attributes(settings):
         if not await kube.is_allowed(attributes):
-            where = f"namespace {attributes['namespace']}" if "namespace" in attributes else "all namespaces"
+            where = (
+                f"namespace {attributes['namespace']}"
+                if "namespace" in attributes
+                else "all namespaces"
+            )
             subresource = f"/{attributes['subresource']}" if "subresource" in attributes else ""
             group = f".{attributes['group']}" if attributes["group"] else ""
             resource = f"{attributes['resource']}{subresource}{group}"
-            missing.append(f"not allowed to {attributes['verb']} {resource} in {where}; see charts/fedcore/templates/rbac.yaml")
+            missing.append(
+                f"not allowed to {attributes['verb']} {resource} in {where}; see "
+                "charts/fedcore/templates/rbac.yaml"
+            )
     return missing
 
 
 async def _list(kube: KubernetesApi, kind: str, namespace: str | None) -> ApiResponse:
-    """List the objects of a kind. The API server may return 429 for a few seconds after the CRD was created."""
+    """List the objects of a kind.
+
+    The API server may return 429 for a few seconds after the CRD was created.
+    """
     for _ in range(_ATTEMPTS):
         response = await kube.list_all(kind, namespace, limit=1)
         if response.status.code not in {429, 503}:

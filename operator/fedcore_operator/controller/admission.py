@@ -1,7 +1,9 @@
-"""Whether the API server admits a job's pods: invalid templates, exceeded quotas, forbidden settings, names that are taken.
+"""Whether the API server admits a job's pods: invalid templates, exceeded quotas, forbidden
+settings, names that are taken.
 
-Before a job starts, a dry run of its pods decides about the ``Accepted`` condition. Later a creation may still be refused, by a quota for
-example; it is then retried every `restarts.CREATE_RETRY`.
+Before a job starts, a dry run of its pods decides about the ``Accepted`` condition. Later a
+creation may still be refused, by a quota for example; it is then retried every
+`restarts.CREATE_RETRY`.
 """
 
 from __future__ import annotations
@@ -13,7 +15,15 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 from fedcore._util.text import first_names
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.retained_claim import UID_LABEL
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, is_finished, remove_conditions, set_condition
+from fedcore_operator.api.conditions import (
+    ConditionType,
+    Reason,
+    condition,
+    end_reason,
+    is_finished,
+    remove_conditions,
+    set_condition,
+)
 from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.continuation import START_OVER, asks_to_continue, obstacle
@@ -44,7 +54,10 @@ class ApiStatus:
 
 @dataclass(frozen=True, slots=True)
 class DryRunResult:
-    """Result of the dry run of a job's pods. If any pod was refused, it is the result for the first one."""
+    """Result of the dry run of a job's pods.
+
+    If any pod was refused, it is the result for the first one.
+    """
 
     reason: Reason
     message: str = ""
@@ -56,7 +69,9 @@ class DryRunResult:
 
 
 def needs_dry_run(job: Job | RejectedJob, settings: OperatorSettings) -> TypeGuard[Job]:
-    """Return whether to dry-run the job's pods: once for each spec, and again while the namespace or the settings do not admit them."""
+    """Return whether to dry-run the job's pods: once for each spec, and again while the namespace
+    or the settings do not admit them.
+    """
     if isinstance(job, RejectedJob) or job.deleting:
         return False
     if job.problem or template_problems(job.spec) or forbidden_fields(job, settings):
@@ -67,24 +82,38 @@ def needs_dry_run(job: Job | RejectedJob, settings: OperatorSettings) -> TypeGua
     if accepted is None or accepted.observed_generation != job.generation:
         return True
     # What the API server calls an invalid pod may be one that a LimitRange has changed.
-    temporary = {Reason.JOB_FORBIDDEN, Reason.POD_FORBIDDEN, Reason.NAME_CONFLICT, Reason.INVALID_POD_TEMPLATE, Reason.NO_STORAGE_CLASS}
+    temporary = {
+        Reason.JOB_FORBIDDEN,
+        Reason.POD_FORBIDDEN,
+        Reason.NAME_CONFLICT,
+        Reason.INVALID_POD_TEMPLATE,
+        Reason.NO_STORAGE_CLASS,
+    }
     return accepted.reason in temporary | {Reason.NO_GANG_SCHEDULER}
 
 
 def dry_run_result(status: ApiStatus) -> DryRunResult | None:
-    """Interpret the outcome of a pod's dry run. Return None if it is inconclusive and must be repeated."""
+    """Interpret the outcome of a pod's dry run.
+
+    Return None if it is inconclusive and must be repeated.
+    """
     match status.code:
         case code if 200 <= code < 300:
             return DryRunResult(Reason.VALID)
         case 409:
-            return DryRunResult(Reason.VALID)  # the name is taken; `create_result` finds out by whom
+            # The name is taken; `create_result` finds out by whom.
+            return DryRunResult(Reason.VALID)
         case 400 if "does not support dry run" in status.message:
-            return DryRunResult(Reason.VALID_NOT_DRY_RUN, status.message)  # a webhook with side effects
+            # A webhook with side effects.
+            return DryRunResult(Reason.VALID_NOT_DRY_RUN, status.message)
         case _ if _is_forbidden(status):
             return DryRunResult(Reason.POD_FORBIDDEN, status.message)
         case _ if _is_unknown_kind(status):  # all other kinds are built into Kubernetes
             remedy = "install scheduler-plugins, or unset the chart's jobs.gangScheduler"
-            return DryRunResult(Reason.NO_GANG_SCHEDULER, f"the cluster has no podgroups.scheduling.x-k8s.io; {remedy}")
+            return DryRunResult(
+                Reason.NO_GANG_SCHEDULER,
+                f"the cluster has no podgroups.scheduling.x-k8s.io; {remedy}",
+            )
         case 400 | 422:
             return DryRunResult(Reason.INVALID_POD_TEMPLATE, status.message)
         case _:
@@ -92,41 +121,68 @@ def dry_run_result(status: ApiStatus) -> DryRunResult | None:
 
 
 def storage_problem(job: Job, created: Mapping[str, Any]) -> DryRunResult | None:
-    """Return why a job cannot use its checkpoint volume, given an object that a dry run has created; None for other objects.
+    """Return why a job cannot use its checkpoint volume, given an object that a dry run has
+    created; None for other objects.
 
-    The API server fills in the default StorageClass, so the operator needs no permission to list the classes.
+    The API server fills in the default StorageClass, so the operator needs no permission to list
+    the classes.
     """
     if UID_LABEL not in (created["metadata"].get("labels") or {}):
         return None
     status = job.status
     if is_finished(status) and (status.progress is not None or status.result is not None):
-        gone = f"the claim {created['metadata']['name']} with its checkpoints no longer exists; {START_OVER}"
+        gone = (
+            f"the claim {created['metadata']['name']} with its checkpoints no longer exists; "
+            f"{START_OVER}"
+        )
         return DryRunResult(Reason.CANNOT_CONTINUE, gone)
     # A template without a class may be meant for a volume that an administrator has created.
-    if created["spec"].get("storageClassName") is None and job.spec.coordinator.checkpoint.volume_claim_template is None:
+    if (
+        created["spec"].get("storageClassName") is None
+        and job.spec.coordinator.checkpoint.volume_claim_template is None
+    ):
         return DryRunResult(
             Reason.NO_STORAGE_CLASS,
-            "the cluster has no default StorageClass for the volume that keeps the model; name one in "
-            "spec.coordinator.checkpoint.volumeClaimTemplate.spec.storageClassName or in the chart's "
-            f"profiles.{profile_name(job)}.checkpointVolume.storageClass, "
-            "or do without the model with spec.coordinator.checkpoint.ephemeral: true",
+            (
+                "the cluster has no default StorageClass for the volume that keeps the model; "
+                "name one in "
+                "spec.coordinator.checkpoint.volumeClaimTemplate.spec.storageClassName or in the "
+                f"chart's profiles.{profile_name(job)}.checkpointVolume.storageClass, or do "
+                "without the model with spec.coordinator.checkpoint.ephemeral: true"
+            ),
         )
     return None
 
 
 def _is_unknown_kind(status: ApiStatus) -> bool:
-    """Return whether a CRD is missing. The answer to a creation in a namespace that is gone has the same code, but names the namespace."""
-    return status.code == 404 and ("page not found" in status.message or "could not find the requested resource" in status.message)
+    """Return whether a CRD is missing.
+
+    The answer to a creation in a namespace that is gone has the same code, but names the namespace.
+    """
+    return status.code == 404 and (
+        "page not found" in status.message
+        or "could not find the requested resource" in status.message
+    )
 
 
 def _is_forbidden(status: ApiStatus) -> bool:
-    """Return whether a quota or policy forbids an object, or a webhook does not respond. All of these may be temporary."""
-    # Policies and webhooks may refuse with any code. The default is 422 for a CEL policy and 400 for a webhook.
+    """Return whether a quota or policy forbids an object, or a webhook does not respond.
+
+    All of these may be temporary.
+    """
+    # Policies and webhooks may refuse with any code. The default is 422 for a CEL policy and 400
+    # for a webhook.
     denied = "denied request" in status.message or "denied the request" in status.message
-    return denied or status.code == 403 or (status.code == 500 and "failed calling webhook" in status.message)
+    return (
+        denied
+        or status.code == 403
+        or (status.code == 500 and "failed calling webhook" in status.message)
+    )
 
 
-def set_accepted(status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime) -> Status:
+def set_accepted(
+    status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime
+) -> Status:
     """Return the status with the ``Accepted`` condition; unchanged if there is nothing new."""
     result = _acceptance(job, observed, settings)
     if result is None:
@@ -135,13 +191,22 @@ def set_accepted(status: Status, job: Job, observed: Observation, settings: Oper
 
 
 def _set_verdict(status: Status, job: StoredJob, verdict: DryRunResult, now: datetime) -> Status:
-    """Return the status with ``Accepted``, and with ``Stalled`` if the spec asks for something that the job does not get."""
-    reason, message = verdict.reason, verdict.message or "the API server accepts the pods of this job"
+    """Return the status with ``Accepted``, and with ``Stalled`` if the spec asks for something that
+    the job does not get.
+    """
+    reason, message = (
+        verdict.reason,
+        verdict.message or "the API server accepts the pods of this job",
+    )
     state: State = "True" if verdict.accepted else "False"
-    status = set_condition(status, ConditionType.ACCEPTED, state, reason, message, generation=job.generation, now=now)
+    status = set_condition(
+        status, ConditionType.ACCEPTED, state, reason, message, generation=job.generation, now=now
+    )
     if verdict.accepted or reason is Reason.FINISHED:
         return remove_conditions(status, ConditionType.STALLED)
-    return set_condition(status, ConditionType.STALLED, "True", reason, message, generation=job.generation, now=now)
+    return set_condition(
+        status, ConditionType.STALLED, "True", reason, message, generation=job.generation, now=now
+    )
 
 
 def _acceptance(job: Job, observed: Observation, settings: OperatorSettings) -> DryRunResult | None:
@@ -149,7 +214,10 @@ def _acceptance(job: Job, observed: Observation, settings: OperatorSettings) -> 
     if has_ended and obstacle(job):
         return DryRunResult(Reason.CANNOT_CONTINUE, obstacle(job))
     if job.problem:
-        return DryRunResult(Reason.INVALID_JOB, job.problem if has_ended else f"the job continues without these entries: {job.problem}")
+        return DryRunResult(
+            Reason.INVALID_JOB,
+            job.problem if has_ended else f"the job continues without these entries: {job.problem}",
+        )
     problems = template_problems(job.spec)
     if problems:
         return DryRunResult(Reason.INVALID_POD_TEMPLATE, "; ".join(problems))
@@ -157,33 +225,46 @@ def _acceptance(job: Job, observed: Observation, settings: OperatorSettings) -> 
     if forbidden:
         return DryRunResult(Reason.JOB_FORBIDDEN, "; ".join(forbidden))
     taken = sorted(
-        failure.taken for failure in observed.create_failures if failure.taken and (failure.index or 0) < job.spec.workers.replicas
+        failure.taken
+        for failure in observed.create_failures
+        if failure.taken and (failure.index or 0) < job.spec.workers.replicas
     )
-    return DryRunResult(Reason.NAME_CONFLICT, describe_conflict(taken)) if taken and not has_ended else observed.dry_run
+    return (
+        DryRunResult(Reason.NAME_CONFLICT, describe_conflict(taken))
+        if taken and not has_ended
+        else observed.dry_run
+    )
 
 
 def describe_conflict(taken: Sequence[str]) -> str:
     """Return what is wrong if objects, given by kind and name, are not the job's."""
     exist, them = ("exists and does", "it") if len(taken) == 1 else ("exist and do", "them")
-    return f"{first_names(taken, 10)} {exist} not belong to this job; delete {them} or rename the job"
+    return (
+        f"{first_names(taken, 10)} {exist} not belong to this job; delete {them} or rename the job"
+    )
 
 
 def reject(job: RejectedJob, now: datetime) -> Status:
     """Return the status of a job with an invalid spec. Pods that run keep running."""
     status = _set_verdict(job.status, job, DryRunResult(Reason.INVALID_JOB, job.problem), now)
-    return status.model_copy(update={"observed_generation": job.generation, "phase": status.phase or "Pending"})
+    return status.model_copy(
+        update={"observed_generation": job.generation, "phase": status.phase or "Pending"}
+    )
 
 
 def ignore_change(status: Status, job: StoredJob, now: datetime) -> Status:
-    """Return the status of a job that has ended, after a change of its spec. Tools that apply jobs wait for ``observedGeneration``."""
+    """Return the status of a job that has ended, after a change of its spec.
+
+    Tools that apply jobs wait for ``observedGeneration``.
+    """
     if status.observed_generation == job.generation:
         return status
     field = "rounds" if end_reason(status) == EndReason.COMPLETED else "resumeCount"
     reason, message = (
         Reason.FINISHED,
         (
-            "the job has ended, so a change has an immediate effect only on cleanPodPolicy and ttlSecondsAfterFinished; "
-            f"to continue the job, increase spec.{field}"
+            "the job has ended, so a change has an immediate effect only on cleanPodPolicy and "
+            f"ttlSecondsAfterFinished; to continue the job, increase spec.{field}"
         ),
     )
     if isinstance(job, RejectedJob):
@@ -195,7 +276,11 @@ def ignore_change(status: Status, job: StoredJob, now: datetime) -> Status:
 def is_accepted(status: Status, job: Job) -> bool:
     """Return whether the current generation of the job was accepted."""
     accepted = condition(status, ConditionType.ACCEPTED)
-    return accepted is not None and accepted.status == "True" and accepted.observed_generation == job.generation
+    return (
+        accepted is not None
+        and accepted.status == "True"
+        and accepted.observed_generation == job.generation
+    )
 
 
 class CreateResult(Enum):
@@ -205,7 +290,8 @@ class CreateResult(Enum):
     ALREADY_CREATED = auto()
     """An earlier reconcile created it, and was interrupted after that."""
     REFUSED = auto()
-    """By a quota, an admission policy, a webhook that does not answer, or for something in the template that the dry run could not see."""
+    """By a quota, an admission policy, a webhook that does not answer, or for something in the
+    template that the dry run could not see."""
     NAME_TAKEN = auto()
     """The name is taken by an object that does not belong to a job of this name."""
     BEING_DELETED = auto()
@@ -216,7 +302,9 @@ class CreateResult(Enum):
     """The API server is overloaded or has failed."""
 
 
-def create_result(status: ApiStatus, *, owner_uid: str | None, owner_is_job: bool, job_uid: str) -> CreateResult:
+def create_result(
+    status: ApiStatus, *, owner_uid: str | None, owner_is_job: bool, job_uid: str
+) -> CreateResult:
     """Return what the outcome of a creation means.
 
     Parameters

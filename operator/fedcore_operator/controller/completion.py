@@ -1,4 +1,7 @@
-"""How a job ends: with the result that its coordinator reports, or by `fail`. An end stays until the job is continued."""
+"""How a job ends: with the result that its coordinator reports, or by `fail`.
+
+An end stays until the job is continued.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,22 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import count
 from fedcore.protocol.reasons import SUCCESSES, EndReason
 from fedcore.spec.status import DeliveryStatus, ProgressStatus, ResultStatus
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, is_queued, remove_conditions, set_condition
+from fedcore_operator.api.conditions import (
+    ConditionType,
+    Reason,
+    condition,
+    is_finished,
+    is_queued,
+    remove_conditions,
+    set_condition,
+)
 from fedcore_operator.api.job import Job
-from fedcore_operator.controller.progress import format_best, format_metrics, metric_fields, set_final_progress
+from fedcore_operator.controller.progress import (
+    format_best,
+    format_metrics,
+    metric_fields,
+    set_final_progress,
+)
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -19,22 +35,33 @@ if TYPE_CHECKING:
     from fedcore_operator.controller.observation import CoordinatorResult, JobPods, Observation
 
 
-def apply_result(status: Status, job: Job | RejectedJob, observed: Observation, now: datetime) -> Status:
-    """Return the status of a job whose coordinator has reported its result; unchanged if it has not."""
+def apply_result(
+    status: Status, job: Job | RejectedJob, observed: Observation, now: datetime
+) -> Status:
+    """Return the status of a job whose coordinator has reported its result; unchanged if it has
+    not.
+    """
     result = _find_result(status, observed.pods)
-    return status if result is None else _finish(set_final_progress(status, observed, now), job, result, now)
+    return (
+        status
+        if result is None
+        else _finish(set_final_progress(status, observed, now), job, result, now)
+    )
 
 
 def _find_result(status: Status, pods: JobPods) -> CoordinatorResult | None:
     """Return the result that the coordinator reported.
 
-    An earlier attempt counts only if it completed the job, for example while it was being suspended. If it failed, it may have been cut off
-    on a lost node: its workers had left for the next attempt, and it reported, correctly from its point of view, that the quorum was lost.
+    An earlier attempt counts only if it completed the job, for example while it was being
+    suspended. If it failed, it may have been cut off on a lost node: its workers had left for the
+    next attempt, and it reported, correctly from its point of view, that the quorum was lost.
     """
     first = 1 if status.continuation is None else status.continuation.first_attempt
     for pod in reversed(pods.attempts(None)):
         result = None if pod.exit is None or pod.attempt < first else pod.exit.result
-        if result is not None and (pod.attempt == status.coordinator.attempt or result.reason in SUCCESSES):
+        if result is not None and (
+            pod.attempt == status.coordinator.attempt or result.reason in SUCCESSES
+        ):
             return result
     return None
 
@@ -56,39 +83,76 @@ def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: date
     )
     status = status.model_copy(update={"result": written, "quorum_first_met_time": met_at})
     total = job.spec.rounds if isinstance(job, Job) else result.rounds
-    final: dict[str, Any] = {"round": result.rounds, "total_rounds": total, "display": f"{result.rounds}/{total}", "missing": ()}
+    final: dict[str, Any] = {
+        "round": result.rounds,
+        "total_rounds": total,
+        "display": f"{result.rounds}/{total}",
+        "missing": (),
+    }
     progress = status.progress or ProgressStatus()
     if result.reason not in SUCCESSES:
         if result.rounds > progress.round:  # rounds have closed since the last poll
             status = status.model_copy(update={"progress": progress.model_copy(update=final)})
         return fail(status, job, result.reason, result.message, now)
     shown = metric_fields(metrics)
-    message = result.message or ", ".join(filter(None, (count(result.rounds, "round"), shown["metric_display"])))
+    message = result.message or ", ".join(
+        filter(None, (count(result.rounds, "round"), shown["metric_display"]))
+    )
     if metrics:
         final |= shown | {"metrics_version": result.rounds}
     if best is not None:
         final["best"] = best
-    delivery = DeliveryStatus(sites=result.undelivered, first_attempt=status.coordinator.attempt + 1) if result.undelivered else None
-    status = status.model_copy(update={"progress": progress.model_copy(update=final), "delivery": delivery})
+    delivery = (
+        DeliveryStatus(sites=result.undelivered, first_attempt=status.coordinator.attempt + 1)
+        if result.undelivered
+        else None
+    )
+    status = status.model_copy(
+        update={"progress": progress.model_copy(update=final), "delivery": delivery}
+    )
     return _end(status, job, ConditionType.COMPLETE, result.reason, message, now)
 
 
-def fail(status: Status, job: StoredJob, reason: EndReason | str, message: str, now: datetime) -> Status:
+def fail(
+    status: Status, job: StoredJob, reason: EndReason | str, message: str, now: datetime
+) -> Status:
     """Return the status of a job that has failed; unchanged if it has ended already."""
-    return status if is_finished(status) else _end(status, job, ConditionType.FAILED, reason, message, now)
+    return (
+        status
+        if is_finished(status)
+        else _end(status, job, ConditionType.FAILED, reason, message, now)
+    )
 
 
-def _end(status: Status, job: StoredJob, kind: ConditionType, reason: str, message: str, now: datetime) -> Status:
+def _end(
+    status: Status, job: StoredJob, kind: ConditionType, reason: str, message: str, now: datetime
+) -> Status:
     quorum = condition(status, ConditionType.QUORUM_MET)
     # QuorumMet keeps its last state, except that no job completes without a quorum.
     met = kind is ConditionType.COMPLETE or (quorum is not None and quorum.status == "True")
     ended = "the job has ended"
     if is_queued(status):
         status = remove_conditions(status, ConditionType.QUEUED)
-    status = set_condition(status, kind, "True", str(reason), message, generation=job.generation, now=now)
-    status = set_condition(status, ConditionType.COORDINATOR_READY, "False", Reason.FINISHED, ended, generation=job.generation, now=now)
     status = set_condition(
-        status, ConditionType.QUORUM_MET, "True" if met else "False", Reason.FINISHED, ended, generation=job.generation, now=now
+        status, kind, "True", str(reason), message, generation=job.generation, now=now
+    )
+    status = set_condition(
+        status,
+        ConditionType.COORDINATOR_READY,
+        "False",
+        Reason.FINISHED,
+        ended,
+        generation=job.generation,
+        now=now,
+    )
+    status = set_condition(
+        status,
+        ConditionType.QUORUM_MET,
+        "True" if met else "False",
+        Reason.FINISHED,
+        ended,
+        generation=job.generation,
+        now=now,
     )
     coordinator = status.coordinator.model_copy(update={"ready": False})
     return status.model_copy(update={"completion_time": now, "coordinator": coordinator})

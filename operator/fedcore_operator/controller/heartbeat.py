@@ -1,7 +1,8 @@
 """The operator's sign of life in the status of a job.
 
-Without it, a status that nobody updates looks like that of a job in which nothing happens. The operator's Lease would tell too, but users
-may not read it, and it does not say which namespaces the operator serves.
+Without it, a status that nobody updates looks like that of a job in which nothing happens. The
+operator's Lease would tell too, but users may not read it, and it does not say which namespaces the
+operator serves.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ if TYPE_CHECKING:
 
 
 def set_heartbeat(status: Status, job: Job, now: datetime) -> Status:
-    """Return the status with a new heartbeat if one is due, or if the status is written anyway. An idle job needs no operator."""
+    """Return the status with a new heartbeat if one is due, or if the status is written anyway.
+
+    An idle job needs no operator.
+    """
     if job.spec.suspend or is_finished(status):
         return without_heartbeat(status)
     due = next_heartbeat(status)

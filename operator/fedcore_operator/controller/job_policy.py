@@ -1,7 +1,8 @@
 """What the operator's settings forbid in jobs.
 
-Anyone who may create a FederatedJob can create pods through the operator. This module therefore limits what a job may do, both before the
-dry run of its pods and before each pod creation, since ``workers.data`` may grow while a job runs.
+Anyone who may create a FederatedJob can create pods through the operator. This module therefore
+limits what a job may do, both before the dry run of its pods and before each pod creation, since
+``workers.data`` may grow while a job runs.
 """
 
 from __future__ import annotations
@@ -23,30 +24,52 @@ if TYPE_CHECKING:
     from fedcore_operator.api.profiles import Profile, RoleProfile
     from fedcore_operator.api.settings import OperatorSettings
 
-_POD_FIELDS = {"affinity", "containers", "nodeSelector", "serviceAccountName", "tolerations", "topologySpreadConstraints"}
+_POD_FIELDS = {
+    "affinity",
+    "containers",
+    "nodeSelector",
+    "serviceAccountName",
+    "tolerations",
+    "topologySpreadConstraints",
+}
 _CONTAINER_FIELDS = {"env", "name", "resources"}
 _CLAIM_FIELDS = {"accessModes", "resources", "storageClassName"}
 """Excludes the fields that bind another volume or clone another claim."""
 _PLACEMENT_FIELDS = _POD_FIELDS - {"serviceAccountName"} | {"initContainers"}
 _DATA_DIRS = ("/data", "/mnt")
-"""Where data may be mounted if users' code is forbidden. Neither Python nor the dynamic loader searches there."""
+"""Where data may be mounted if users' code is forbidden. Neither Python nor the dynamic loader
+searches there."""
 _VALUE_CHARS = 80
 
 
 def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
-    """Return the forbidden settings in a job, one sentence each with the field, its value and the rule. Empty if the job is allowed.
+    """Return the forbidden settings in a job, one sentence each with the field, its value and the
+    rule.
+
+    Empty if the job is allowed.
 
     `fedcore_operator.resources.template_merge.template_problems` must have found nothing.
     """
     if job.namespace == settings.operator_namespace:
-        rule = "pods there could mount the key of the operator's certificate authority; choose another namespace"
+        rule = (
+            "pods there could mount the key of the operator's certificate authority; choose "
+            "another namespace"
+        )
         return [f"metadata.namespace: {job.namespace} is the operator's own, and {rule}"]
     if job.queue is not None:
-        return [f"metadata.labels: FedCore does not support Kueue; remove {QUEUE_LABEL} to run the job without a queue"]
+        return [
+            f"metadata.labels: FedCore does not support Kueue; remove {QUEUE_LABEL} to run the "
+            "job without a queue"
+        ]
     profile = find_profile(job, settings.profiles)
     if profile is None:
-        usable = ", ".join(sorted(name for name, other in settings.profiles.items() if other.allows(job.namespace)))
-        return [f"spec.profile: the namespace {job.namespace} has no profile {profile_name(job)}; it may use {usable}"]
+        usable = ", ".join(
+            sorted(name for name, other in settings.profiles.items() if other.allows(job.namespace))
+        )
+        return [
+            f"spec.profile: the namespace {job.namespace} has no profile {profile_name(job)}; it "
+            f"may use {usable}"
+        ]
     if problem := _lost_bucket(job, profile):
         return [problem]
     policy, is_open = _Policy(settings), settings.templates == "any"
@@ -60,55 +83,101 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
 
 
 def _project_problems(job: Job, settings: OperatorSettings) -> Iterator[str]:
-    if job.spec.project is None or settings.projects == "always" or (settings.projects, settings.templates) == ("auto", "any"):
+    if (
+        job.spec.project is None
+        or settings.projects == "always"
+        or (settings.projects, settings.templates) == ("auto", "any")
+    ):
         return
-    rule = "jobs.projects.allow=never" if settings.projects == "never" else f"jobs.templates={settings.templates}"
-    yield f"spec.project: shipped code is forbidden by {rule}; build an image, or ask the administrator to set jobs.projects.allow=always"
+    rule = (
+        "jobs.projects.allow=never"
+        if settings.projects == "never"
+        else f"jobs.templates={settings.templates}"
+    )
+    yield (
+        f"spec.project: shipped code is forbidden by {rule}; build an image, or ask the "
+        "administrator to set jobs.projects.allow=always"
+    )
 
 
 def _lost_bucket(job: Job, profile: Profile) -> str:
-    """Return what is wrong if a run is in the bucket of a profile, and the job's profile no longer has that bucket; empty otherwise."""
-    name, url, prefix = profile_name(job), job.spec.coordinator.checkpoint.url, profile.bucket_prefix(job.namespace)
+    """Return what is wrong if a run is in the bucket of a profile, and the job's profile no longer
+    has that bucket; empty otherwise.
+    """
+    name, url, prefix = (
+        profile_name(job),
+        job.spec.coordinator.checkpoint.url,
+        profile.bucket_prefix(job.namespace),
+    )
     if url is None or not job.in_profile_bucket or (prefix and url.startswith(prefix)):
         return ""
     found = f"keeps runs below {prefix}" if prefix else "has no bucket"
-    return f"spec.profile: the run is kept in {url}, but the profile {name} {found}; the job needs a profile with the bucket of its run"
+    return (
+        f"spec.profile: the run is kept in {url}, but the profile {name} {found}; the job needs a "
+        "profile with the bucket of its run"
+    )
 
 
 def _mount_problems(data: Sequence[DataEntry]) -> Iterator[str]:
     """Yield the data volumes whose files could end up where a worker looks for code."""
-    mounts = {position: PurePosixPath(entry.mount_path) for position, entry in enumerate(data) if entry.mount_path is not None}
+    mounts = {
+        position: PurePosixPath(entry.mount_path)
+        for position, entry in enumerate(data)
+        if entry.mount_path is not None
+    }
     for position, mount in mounts.items():
-        forbidden = f"spec.workers.data[{position}].mountPath: {mount} is forbidden; unless jobs.projects.allow=always"
+        forbidden = (
+            f"spec.workers.data[{position}].mountPath: {mount} is forbidden; unless "
+            "jobs.projects.allow=always"
+        )
         workers = set(parse_indexes(data[position].indexes))
-        outer = [other for other, path in mounts.items() if path in mount.parents and workers & set(parse_indexes(data[other].indexes))]
+        outer = [
+            other
+            for other, path in mounts.items()
+            if path in mount.parents and workers & set(parse_indexes(data[other].indexes))
+        ]
         if ".." in mount.parts or not any(mount.is_relative_to(folder) for folder in _DATA_DIRS):
             yield f"{forbidden}, data must be mounted at or below {' or '.join(_DATA_DIRS)}"
-        elif outer:  # the container runtime follows links in the outer volume, which may lead anywhere
+        elif outer:
+            # The container runtime follows links in the outer volume, which may lead anywhere.
             yield f"{forbidden}, a volume must not be mounted inside another ({mounts[outer[0]]})"
 
 
 def _bucket_problems(job: Job, profile: Profile) -> Iterator[str]:
-    """Yield the ways in which a job could use the coordinator's credentials outside the folder of its namespace.
+    """Yield the ways in which a job could use the coordinator's credentials outside the folder of
+    its namespace.
 
-    The same credentials may serve several namespaces. So the job must neither name another location nor run code in the coordinator.
+    The same credentials may serve several namespaces. So the job must neither name another location
+    nor run code in the coordinator.
     """
     if not (profile.bucket or _credentials(profile.coordinator)):
         return
-    name, coordinator, prefix = profile_name(job), job.spec.coordinator, profile.bucket_prefix(job.namespace)
+    name, coordinator, prefix = (
+        profile_name(job),
+        job.spec.coordinator,
+        profile.bucket_prefix(job.namespace),
+    )
     url = coordinator.checkpoint.url
     if url is not None and not (prefix and url.startswith(prefix)):
         rule = f"allows only locations below {prefix}" if prefix else "has no bucket"
         yield f"spec.coordinator.checkpoint.url: {url} is forbidden; the profile {name} {rule}"
     if url is not None and has_checkpoint_volume(job):
-        # Others can write to a volume. A link in it could make the coordinator upload its own credentials.
-        yield f"spec.coordinator.checkpoint.url together with a volume is forbidden; the profile {name} gives the coordinator credentials"
+        # Others can write to a volume. A link in it could make the coordinator upload its own
+        # credentials.
+        yield (
+            "spec.coordinator.checkpoint.url together with a volume is forbidden; the profile "
+            f"{name} gives the coordinator credentials"
+        )
     template = coordinator.template or {}
     pod = template.get("spec", {})
     fields = [
         *([] if coordinator.image is None else ["image"]),
         # Annotations can assign a cloud role, or hand this one to the strategy's container.
-        *(f"template.metadata.{field}" for field in template.get("metadata", {}) if field != "labels"),
+        *(
+            f"template.metadata.{field}"
+            for field in template.get("metadata", {})
+            if field != "labels"
+        ),
         *(f"template.spec.{field}" for field in pod if field not in _PLACEMENT_FIELDS),
         *(
             f"template.spec.{group}[{position}].{field}"
@@ -118,18 +187,29 @@ def _bucket_problems(job: Job, profile: Profile) -> Iterator[str]:
             if field not in {"name", "resources"}
         ),
     ]
-    rule = f"the profile {name} gives the coordinator credentials, so a job may set only its labels, placement and resources"
+    rule = (
+        f"the profile {name} gives the coordinator credentials, so a job may set only its labels, "
+        "placement and resources"
+    )
     yield from (f"spec.coordinator.{field} is forbidden; {rule}" for field in fields)
 
 
 def _credentials(role: RoleProfile) -> set[tuple[str, str]]:
-    """Return the ServiceAccount and the Secrets that a profile gives to a role, each as its list in ``jobs.allowed`` and its name."""
+    """Return the ServiceAccount and the Secrets that a profile gives to a role, each as its list in
+    ``jobs.allowed`` and its name.
+    """
     account = [("serviceAccounts", role.service_account_name)] if role.service_account_name else []
-    return {*account, *(("secrets", str(name)) for _, name in _secret_references("", list(role.env)))}
+    return {
+        *account,
+        *(("secrets", str(name)) for _, name in _secret_references("", list(role.env))),
+    }
 
 
 def _secret_references(path: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the path and name of each Secret in a part of a pod. They are found by Kubernetes' naming, which new fields follow too."""
+    """Yield the path and name of each Secret in a part of a pod.
+
+    They are found by Kubernetes' naming, which new fields follow too.
+    """
     if isinstance(value, list):
         for position, item in enumerate(value):
             yield from _secret_references(f"{path}[{position}]", item)
@@ -137,7 +217,9 @@ def _secret_references(path: str, value: Any) -> Iterator[tuple[str, Any]]:
         for field, below in value.items():
             if field.lower() == "secretname":
                 yield f"{path}.{field}", below
-            elif field.lower().endswith(("secret", "secretref", "secretkeyref")) and isinstance(below, dict):
+            elif field.lower().endswith(("secret", "secretref", "secretkeyref")) and isinstance(
+                below, dict
+            ):
                 yield f"{path}.{field}.name", below.get("name")
             yield from _secret_references(f"{path}.{field}", below)
 
@@ -148,7 +230,11 @@ class _Policy:
     def __init__(self, settings: OperatorSettings) -> None:
         self._templates = settings.templates
         self._pull_secrets = settings.image_pull_secrets
-        roles = (role for profile in settings.profiles.values() for role in (profile.coordinator, profile.workers))
+        roles = (
+            role
+            for profile in settings.profiles.values()
+            for role in (profile.coordinator, profile.workers)
+        )
         self._reserved = {credential for role in roles for credential in _credentials(role)}
         self._allowed = {
             "images": settings.allowed_images,
@@ -166,12 +252,17 @@ class _Policy:
             ("workers", job.spec.workers.template, profile.workers),
         ):
             path, pod = f"spec.{part}.template.spec", (template or {}).get("spec", {})
-            for field in ("serviceAccountName", "serviceAccount"):  # the second is deprecated, but works
-                if pod.get(field) not in (None, "", "default", role.service_account_name):  # pods have these without asking
+            # The second is deprecated, but works.
+            for field in ("serviceAccountName", "serviceAccount"):
+                # Pods have these without asking.
+                if pod.get(field) not in (None, "", "default", role.service_account_name):
                     yield from self._name(f"{path}.{field}", pod[field], "serviceAccounts")
             for position, entry in enumerate(pod.get("imagePullSecrets", [])):
-                if entry.get("name") not in self._pull_secrets:  # pods have those of the chart anyway
-                    yield from self._name(f"{path}.imagePullSecrets[{position}].name", entry.get("name"), "secrets")
+                # Pods have those of the chart anyway.
+                if entry.get("name") not in self._pull_secrets:
+                    yield from self._name(
+                        f"{path}.imagePullSecrets[{position}].name", entry.get("name"), "secrets"
+                    )
             yield from self._secrets(path, pod)
         for position, data in enumerate(job.spec.workers.data):
             yield from self._secrets(f"spec.workers.data[{position}].volume", data.volume)
@@ -184,9 +275,16 @@ class _Policy:
         """Yield what else ``placement`` or ``none`` forbids."""
         coordinator, workers = job.spec.coordinator, job.spec.workers
         yield from self._name("spec.coordinator.image", coordinator.image, "images")
-        yield from self._template("spec.coordinator.template", coordinator.template or {}, Role.COORDINATOR)
-        yield from self._name("spec.coordinator.checkpoint.claimName", coordinator.checkpoint.claim_name, "claims")
-        yield from self._claim("spec.coordinator.checkpoint.volumeClaimTemplate", coordinator.checkpoint.volume_claim_template)
+        yield from self._template(
+            "spec.coordinator.template", coordinator.template or {}, Role.COORDINATOR
+        )
+        yield from self._name(
+            "spec.coordinator.checkpoint.claimName", coordinator.checkpoint.claim_name, "claims"
+        )
+        yield from self._claim(
+            "spec.coordinator.checkpoint.volumeClaimTemplate",
+            coordinator.checkpoint.volume_claim_template,
+        )
         yield from self._name("spec.workers.image", workers.image, "images")
         yield from self._template("spec.workers.template", workers.template or {}, Role.WORKER)
         yield from self._name("spec.workers.stateClaimName", workers.state_claim_name, "claims")
@@ -199,22 +297,35 @@ class _Policy:
             if self._templates == "none":
                 placement = {"nodeSelector": entry.node_selector, "resources": entry.resources}
                 rule = "leaves nodes and resources to the profile"
-                yield from (self._problem(f"{path}.{field}", value, rule) for field, value in placement.items() if value)
+                yield from (
+                    self._problem(f"{path}.{field}", value, rule)
+                    for field, value in placement.items()
+                    if value
+                )
 
     def code_problems(self, job: Job) -> Iterator[str]:
-        """Yield the ways other than ``spec.project`` in which a job could make an allowed image run code of its own.
+        """Yield the ways other than ``spec.project`` in which a job could make an allowed image run
+        code of its own.
 
-        Too many variables (``PYTHONPATH``, ``LD_PRELOAD``) and scripts (``timeit.py``) can do that for a list of forbidden ones.
+        Too many variables (``PYTHONPATH``, ``LD_PRELOAD``) and scripts (``timeit.py``) can do that
+        for a list of forbidden ones.
         """
         spec = job.spec
         yield from _mount_problems(spec.workers.data)
         if spec.task.script is not None:
             yield from self._name("spec.task.script.path", spec.task.script.path, "scripts")
-        for part, template in (("coordinator", spec.coordinator.template), ("workers", spec.workers.template)):
-            for position, container in enumerate((template or {}).get("spec", {}).get("containers", [])):
+        for part, template in (
+            ("coordinator", spec.coordinator.template),
+            ("workers", spec.workers.template),
+        ):
+            for position, container in enumerate(
+                (template or {}).get("spec", {}).get("containers", [])
+            ):
                 path = f"spec.{part}.template.spec.containers[{position}].env"
                 for number, variable in enumerate(container.get("env", [])):
-                    yield from self._name(f"{path}[{number}].name", variable.get("name"), "variables")
+                    yield from self._name(
+                        f"{path}[{number}].name", variable.get("name"), "variables"
+                    )
 
     def _template(self, path: str, template: Mapping[str, Any], role: Role) -> Iterator[str]:
         if self._templates == "none":
@@ -239,16 +350,31 @@ class _Policy:
             case "ephemeral", {"volumeClaimTemplate": {"spec": {}} as template}:
                 yield from self._claim(f"{path}.volumeClaimTemplate", template)
             case _:  # nfs and csi name data by its address, which no pattern covers
-                yield self._problem(path, source, "allows only claimName, and volumes of the kinds configMap, ephemeral, image and secret")
+                yield self._problem(
+                    path,
+                    source,
+                    (
+                        "allows only claimName, and volumes of the kinds configMap, ephemeral, "
+                        "image and secret"
+                    ),
+                )
 
     def _claim(self, path: str, template: Mapping[str, Any] | None) -> Iterator[str]:
         if template is not None:
             yield from self._fields(path, template, {"spec"})
             yield from self._fields(f"{path}.spec", template.get("spec", {}), _CLAIM_FIELDS)
 
-    def _fields(self, path: str, given: Mapping[str, Any], allowed: Collection[str]) -> Iterator[str]:
-        rule = f"allows only {', '.join(sorted(allowed))} here" if allowed else "allows no templates"
-        return (self._problem(f"{path}.{name}", value, rule) for name, value in given.items() if name not in allowed)
+    def _fields(
+        self, path: str, given: Mapping[str, Any], allowed: Collection[str]
+    ) -> Iterator[str]:
+        rule = (
+            f"allows only {', '.join(sorted(allowed))} here" if allowed else "allows no templates"
+        )
+        return (
+            self._problem(f"{path}.{name}", value, rule)
+            for name, value in given.items()
+            if name not in allowed
+        )
 
     def _problem(self, path: str, value: Any, rule: str) -> str:
         text = value if isinstance(value, str) else json.dumps(value, default=str)
@@ -258,6 +384,12 @@ class _Policy:
     def _name(self, path: str, name: Any, kind: str) -> Iterator[str]:
         patterns = self._allowed[kind]
         if (kind, str(name)) in self._reserved:
-            yield f"{path}: {name} is forbidden; it belongs to a profile, and pods get it only through spec.profile"
+            yield (
+                f"{path}: {name} is forbidden; it belongs to a profile, and pods get it only "
+                "through spec.profile"
+            )
         elif name is not None and not matches_any(str(name), patterns):
-            yield f"{path}: {name} is forbidden; jobs.allowed.{kind} has {', '.join(patterns) or 'no names'}"
+            yield (
+                f"{path}: {name} is forbidden; jobs.allowed.{kind} has "
+                f"{', '.join(patterns) or 'no names'}"
+            )

@@ -1,6 +1,8 @@
-"""What the operator observes of a job in the cluster: its pods, its coordinator's progress, and what the API server refused.
+"""What the operator observes of a job in the cluster: its pods, its coordinator's progress, and
+what the API server refused.
 
-`reconcile` decides on nothing else besides the job and the time. Raw pods are parsed here and nowhere else.
+`reconcile` decides on nothing else besides the job and the time. Raw pods are parsed here and
+nowhere else.
 """
 
 from __future__ import annotations
@@ -30,14 +32,18 @@ _MAX_COUNT = 100_000
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """Everything that `reconcile` knows besides the job and the time. Only ``pods`` is reliable; the rest may be lost at any time."""
+    """Everything that `reconcile` knows besides the job and the time.
+
+    Only ``pods`` is reliable; the rest may be lost at any time.
+    """
 
     pods: JobPods
     poll: ProgressPoll | None = None
     dry_run: DryRunResult | None = None
     """Result of the dry run of the job's pods, if one was needed."""
     create_failures: tuple[CreateFailure, ...] = ()
-    """For each pod, and each object that all pods need, the failure of its last creation, until one succeeds."""
+    """For each pod, and each object that all pods need, the failure of its last creation, until one
+    succeeds."""
     absent_sites: frozenset[str] = frozenset()
     """Names of the namespace's FederatedSites that the hub has not seen in the last minutes."""
 
@@ -52,7 +58,9 @@ class ProgressPoll:
 
 @dataclass(frozen=True, slots=True)
 class CreateFailure:
-    """A pod that the API server refused to create, because of a quota for example, or an object that all pods of the job need."""
+    """A pod that the API server refused to create, because of a quota for example, or an object
+    that all pods of the job need.
+    """
 
     index: int | None
     attempt: int | None
@@ -78,7 +86,9 @@ class JobPods:
     @classmethod
     def of(cls, pods: Iterable[JobPod]) -> JobPods:
         """Group pods by process."""
-        ordered = sorted(pods, key=lambda pod: (-1 if pod.index is None else pod.index, pod.attempt))
+        ordered = sorted(
+            pods, key=lambda pod: (-1 if pod.index is None else pod.index, pod.attempt)
+        )
         by_index: dict[int | None, list[JobPod]] = {}
         for pod in ordered:
             by_index.setdefault(pod.index, []).append(pod)
@@ -95,7 +105,11 @@ class JobPods:
 
 @dataclass(frozen=True, slots=True)
 class JobPod:
-    """A pod of a job. Its state is that of the coordinator's or worker's container: a sidecar does not keep a job alive."""
+    """A pod of a job.
+
+    Its state is that of the coordinator's or worker's container: a sidecar does not keep a job
+    alive.
+    """
 
     name: str
     uid: str
@@ -108,7 +122,8 @@ class JobPod:
     terminated: bool = False
     """No container of the pod runs or will run again."""
     has_final_phase: bool = True
-    """False until the kubelet reports Succeeded or Failed. Only then does it reveal whether it has stopped the pod itself, and why."""
+    """False until the kubelet reports Succeeded or Failed. Only then does it reveal whether it has
+    stopped the pod itself, and why."""
     terminated_at: datetime | None = None
     """Latest transition of its conditions."""
     running_since: datetime | None = None
@@ -117,7 +132,8 @@ class JobPod:
     """Name of the init container that failed, and how."""
     ready: bool = False
     deletion_deadline: datetime | None = None
-    """When a pod that is being deleted should be gone: the time of the deletion plus the grace period."""
+    """When a pod that is being deleted should be gone: the time of the deletion plus the grace
+    period."""
     reason: str = ""
     """Of the pod itself: Evicted, NodeLost, ..."""
     message: str = ""
@@ -174,27 +190,39 @@ class CoordinatorResult:
 
 
 def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
-    """Parse a pod; None if it does not belong to the job, such as one left over from an earlier job of the same name."""
+    """Parse a pod; None if it does not belong to the job, such as one left over from an earlier job
+    of the same name.
+    """
     metadata, status = raw["metadata"], raw.get("status") or {}
     owners = metadata.get("ownerReferences") or []
     labels = metadata.get("labels") or {}
     if not any(owner.get("controller") and owner.get("uid") == job_uid for owner in owners):
         return None
     role = labels.get(names.ROLE_LABEL)
-    attempt, index = _parse_number(labels.get(names.ATTEMPT_LABEL)), _parse_number(labels.get(names.INDEX_LABEL))
+    attempt, index = (
+        _parse_number(labels.get(names.ATTEMPT_LABEL)),
+        _parse_number(labels.get(names.INDEX_LABEL)),
+    )
     if role not in set(Role) or attempt is None or (index is None) != (role == Role.COORDINATOR):
         return None
     containers = status.get("containerStatuses") or []
-    container: Mapping[str, Any] = next((item for item in containers if item.get("name") == role), {})
+    container: Mapping[str, Any] = next(
+        (item for item in containers if item.get("name") == role), {}
+    )
     init_containers = status.get("initContainerStatuses") or []
     annotations = metadata.get("annotations") or {}
     conditions = {condition["type"]: condition for condition in status.get("conditions") or []}
     state = container.get("state") or {}
-    # The kubelet updates the pod's phase a moment after the states of its containers, which never start again.
-    all_terminated = bool(containers) and all("terminated" in (item.get("state") or {}) for item in containers)
+    # The kubelet updates the pod's phase a moment after the states of its containers, which never
+    # start again.
+    all_terminated = bool(containers) and all(
+        "terminated" in (item.get("state") or {}) for item in containers
+    )
     has_final_phase = status.get("phase") in {"Succeeded", "Failed"}
     disruption = conditions.get("DisruptionTarget", {})
-    transitions = (_parse_time(condition.get("lastTransitionTime")) for condition in conditions.values())
+    transitions = (
+        _parse_time(condition.get("lastTransitionTime")) for condition in conditions.values()
+    )
     return JobPod(
         name=metadata["name"],
         uid=metadata["uid"],
@@ -212,8 +240,12 @@ def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
         deletion_deadline=_parse_time(metadata.get("deletionTimestamp")),
         reason=_text(status, "reason"),
         message=_text(status, "message"),
-        disruption=str(disruption.get("reason") or "DisruptionTarget") if disruption.get("status") == "True" else None,
-        pending=_parse_pending(state.get("waiting"), init_containers, conditions.get("PodScheduled", {})),
+        disruption=str(disruption.get("reason") or "DisruptionTarget")
+        if disruption.get("status") == "True"
+        else None,
+        pending=_parse_pending(
+            state.get("waiting"), init_containers, conditions.get("PodScheduled", {})
+        ),
         ip=str(status.get("podIP") or ""),
         job_input=str(annotations.get(names.JOB_INPUT_ANNOTATION, "")),
         certificates=str(annotations.get(names.CERTIFICATES_ANNOTATION, "")),
@@ -221,10 +253,16 @@ def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
 
 
 def parse_warning(events: Iterable[Mapping[str, Any]]) -> PendingReason | None:
-    """Return the last of the warnings about a pod, given as events.k8s.io/v1; None if there are none."""
+    """Return the last of the warnings about a pod, given as events.k8s.io/v1; None if there are
+    none.
+    """
 
     def last_seen(event: Mapping[str, Any]) -> str:
-        times = (event.get("series") or {}).get("lastObservedTime"), event.get("deprecatedLastTimestamp"), event.get("eventTime")
+        times = (
+            (event.get("series") or {}).get("lastObservedTime"),
+            event.get("deprecatedLastTimestamp"),
+            event.get("eventTime"),
+        )
         return next(filter(None, times), "")
 
     last = max(events, key=last_seen, default=None)
@@ -232,24 +270,37 @@ def parse_warning(events: Iterable[Mapping[str, Any]]) -> PendingReason | None:
 
 
 def _parse_pending(
-    waiting: Mapping[str, Any] | None, init_containers: Iterable[Mapping[str, Any]], scheduled: Mapping[str, Any]
+    waiting: Mapping[str, Any] | None,
+    init_containers: Iterable[Mapping[str, Any]],
+    scheduled: Mapping[str, Any],
 ) -> PendingReason | None:
     if scheduled.get("status") == "False":
-        return PendingReason(str(scheduled.get("reason") or "Unschedulable"), _text(scheduled, "message"))
+        return PendingReason(
+            str(scheduled.get("reason") or "Unschedulable"), _text(scheduled, "message")
+        )
     if not waiting:
         return None
-    # Our container waits for the init containers, one after the other. Those that have to wait for others have the reason PodInitializing.
-    first = (container["state"]["waiting"] for container in init_containers if (container.get("state") or {}).get("waiting"))
+    # Our container waits for the init containers, one after the other. Those that have to wait for
+    # others have the reason PodInitializing.
+    first = (
+        container["state"]["waiting"]
+        for container in init_containers
+        if (container.get("state") or {}).get("waiting")
+    )
     waiting = next((state for state in first if state.get("reason") != "PodInitializing"), waiting)
     return PendingReason(str(waiting.get("reason") or ""), _text(waiting, "message"))
 
 
 def _parse_init_exit(containers: Sequence[Mapping[str, Any]]) -> tuple[str, ContainerExit] | None:
-    """Return how the failed init container ended. It is the last one, since later ones never start and earlier sidecars are stopped."""
+    """Return how the failed init container ended.
+
+    It is the last one, since later ones never start and earlier sidecars are stopped.
+    """
     for container in reversed(containers):
         state = (container.get("state") or {}).get("terminated") or {}
         if state.get("exitCode"):
-            # The template decides whether the message is what the container wrote to its termination file, or the end of its log.
+            # The template decides whether the message is what the container wrote to its
+            # termination file, or the end of its log.
             return str(container["name"]), ContainerExit(
                 code=int(state["exitCode"]),
                 at=_parse_time(state.get("finishedAt")) or parse_time("1970-01-01T00:00:00Z"),
@@ -264,8 +315,13 @@ def _parse_exit(terminated: Mapping[str, Any] | None, role: Role) -> ContainerEx
         return None
     text = str(terminated.get("message") or "")
     report = _parse_termination_message(text)
-    # The end of a log is more informative than its start. A worker's log may contain data, and a template can still request it.
-    log = re.sub(r"token=\S+", "token=...", one_line(text))[-_MESSAGE_CHARS:] if role is Role.COORDINATOR else ""
+    # The end of a log is more informative than its start. A worker's log may contain data, and a
+    # template can still request it.
+    log = (
+        re.sub(r"token=\S+", "token=...", one_line(text))[-_MESSAGE_CHARS:]
+        if role is Role.COORDINATOR
+        else ""
+    )
     return ContainerExit(
         code=int(terminated.get("exitCode", 0)),
         at=_parse_time(terminated.get("finishedAt")) or parse_time("1970-01-01T00:00:00Z"),
@@ -278,26 +334,41 @@ def _parse_exit(terminated: Mapping[str, Any] | None, role: Role) -> ContainerEx
 
 
 def _parse_termination_message(text: str) -> dict[str, Any]:
-    """Parse what a process wrote to its termination file; empty if it wrote nothing and Kubernetes put the end of the log there."""
+    """Parse what a process wrote to its termination file; empty if it wrote nothing and Kubernetes
+    put the end of the log there.
+    """
     try:
         report = json.loads(text)
-    except (ValueError, RecursionError):  # a user's image may write anything, even thousands of nested brackets
+    except (ValueError, RecursionError):
+        # A user's image may write anything, even thousands of nested brackets.
         return {}
     return report if isinstance(report, dict) and report.get("schema") == 1 else {}
 
 
 def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
     reason = report.get("reason")
-    if report.get("final") is not True or not isinstance(reason, str) or reason not in set(EndReason):
+    if (
+        report.get("final") is not True
+        or not isinstance(reason, str)
+        or reason not in set(EndReason)
+    ):
         return None
     metrics = report.get("metrics")
     best_round, best_value = report.get("best_round"), report.get("best_value")
-    sites = report["undelivered"][:UNDELIVERED_SITES] if isinstance(report.get("undelivered"), list) else []
+    sites = (
+        report["undelivered"][:UNDELIVERED_SITES]
+        if isinstance(report.get("undelivered"), list)
+        else []
+    )
     return CoordinatorResult(
         reason=EndReason(reason),
         message=_text(report, "message"),
         rounds=_count(report, "rounds"),
-        metrics=tuple((name, float(value)) for name, value in metrics.items() if isinstance(value, int | float))
+        metrics=tuple(
+            (name, float(value))
+            for name, value in metrics.items()
+            if isinstance(value, int | float)
+        )
         if isinstance(metrics, dict)
         else (),
         artifact=_text(report, "artifact"),
@@ -312,7 +383,9 @@ def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
 
 
 def _count(raw: Mapping[str, Any], name: str) -> int:
-    """Return a number of rounds or workers that a pod may have written; 0 if it is missing or impossible."""
+    """Return a number of rounds or workers that a pod may have written; 0 if it is missing or
+    impossible.
+    """
     value = raw.get(name)
     return value if isinstance(value, int) and 0 <= value <= _MAX_COUNT else 0
 

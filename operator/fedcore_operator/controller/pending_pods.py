@@ -1,6 +1,8 @@
-"""Why pods are pending: no node has room, the image cannot be pulled, the API server refuses the pod, or a restart waits for its backoff.
+"""Why pods are pending: no node has room, the image cannot be pulled, the API server refuses the
+pod, or a restart waits for its backoff.
 
-The ``CoordinatorReady`` condition reports this for the coordinator, and the message of ``QuorumMet`` for the workers.
+The ``CoordinatorReady`` condition reports this for the coordinator, and the message of
+``QuorumMet`` for the workers.
 """
 
 from __future__ import annotations
@@ -10,7 +12,13 @@ from typing import TYPE_CHECKING
 from fedcore.spec.status import REFUSED
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import ConditionType, Reason, is_forbidden, is_queued, set_condition
+from fedcore_operator.api.conditions import (
+    ConditionType,
+    Reason,
+    is_forbidden,
+    is_queued,
+    set_condition,
+)
 from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.exit_causes import has_ended
 from fedcore_operator.controller.progress import bucket_problem, run_has_ended
@@ -40,7 +48,9 @@ _MESSAGE_CHARS = 300
 
 
 def set_coordinator_ready(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status with the ``CoordinatorReady`` condition, and the coordinator's pod and address."""
+    """Return the status with the ``CoordinatorReady`` condition, and the coordinator's pod and
+    address.
+    """
     entry = status.coordinator
     pod = observed.pods.get(None, entry.attempt)
     reason, message = _coordinator_state(status, job, observed, pod, now)
@@ -54,35 +64,73 @@ def set_coordinator_ready(status: Status, job: Job, observed: Observation, now: 
         if is_active(status, job) and not is_queued(status)
         else {}
     )
-    status = status.model_copy(update={"coordinator": entry.model_copy(update={"ready": ready, **pod_fields})})
+    status = status.model_copy(
+        update={"coordinator": entry.model_copy(update={"ready": ready, **pod_fields})}
+    )
     state: State = "True" if ready else "False"
-    return set_condition(status, ConditionType.COORDINATOR_READY, state, reason, message, generation=job.generation, now=now)
+    return set_condition(
+        status,
+        ConditionType.COORDINATOR_READY,
+        state,
+        reason,
+        message,
+        generation=job.generation,
+        now=now,
+    )
 
 
-def _coordinator_state(status: Status, job: Job, observed: Observation, pod: JobPod | None, now: datetime) -> tuple[Reason, str]:
+def _coordinator_state(
+    status: Status, job: Job, observed: Observation, pod: JobPod | None, now: datetime
+) -> tuple[Reason, str]:
     entry = status.coordinator
     name = names.pod_name(job, None, entry.attempt)
     starting = Reason.STARTING if entry.last_exit is None else Reason.RESTARTING
     if not is_active(status, job):
-        return Reason.STARTING, "the job is suspended" if job.spec.suspend else "the job has not started"
+        return (
+            Reason.STARTING,
+            "the job is suspended" if job.spec.suspend else "the job has not started",
+        )
     if is_queued(status):
         return Reason.QUEUED, f"{name} is created when the job is admitted"
     if pod is None:
         if is_forbidden(status):
-            return Reason.JOB_FORBIDDEN, f"{name} is not created while the operator's settings forbid the job"
-        failure = next((failure for failure in observed.create_failures if failure.holds_up(None, entry.attempt)), None)
+            return (
+                Reason.JOB_FORBIDDEN,
+                f"{name} is not created while the operator's settings forbid the job",
+            )
+        failure = next(
+            (
+                failure
+                for failure in observed.create_failures
+                if failure.holds_up(None, entry.attempt)
+            ),
+            None,
+        )
         if failure is not None:
             return Reason.POD_CREATE_FAILED, f"{name}: {failure.message}"
         if entry.not_before is not None and entry.not_before > now:
-            last = "" if entry.last_exit is None else f"; {describe_exit('the last one', entry.last_exit)}"
+            last = (
+                ""
+                if entry.last_exit is None
+                else f"; {describe_exit('the last one', entry.last_exit)}"
+            )
             return starting, f"{name} starts at {format_time(entry.not_before)}{last}"
         return starting, f"{name} is being created"
     if pod.ready and not has_ended(pod, now):
         if run_has_ended(status, observed, now):
-            return Reason.READY, f"{name} has finished the run and is waiting up to {job.spec.metrics.linger_seconds} s for its last scrape"
+            return (
+                Reason.READY,
+                (
+                    f"{name} has finished the run and is waiting up to "
+                    f"{job.spec.metrics.linger_seconds} s for its last scrape"
+                ),
+            )
         return Reason.READY, f"{name} is ready at {names.coordinator_address(job)}"
     if problem := bucket_problem(status, observed, now):
-        return Reason.BUCKET_UNAVAILABLE, f"{name}: {problem[:_MESSAGE_CHARS]}; {_bucket_remedy(job)}"
+        return (
+            Reason.BUCKET_UNAVAILABLE,
+            f"{name}: {problem[:_MESSAGE_CHARS]}; {_bucket_remedy(job)}",
+        )
     if pod.pending is None:
         return starting, f"{name} is starting"
     if pod.pending.reason in _NOT_SCHEDULED:
@@ -94,28 +142,48 @@ def _coordinator_state(status: Status, job: Job, observed: Observation, pod: Job
 
 def _bucket_remedy(job: Job) -> str:
     return (
-        f"the NetworkPolicy {job.name}-coordinator blocks the store unless a rule allows it: add one to the chart's "
-        f"profiles.{profile_name(job)}.coordinator.egress, or create a NetworkPolicy of your own for this pod"
+        f"the NetworkPolicy {job.name}-coordinator blocks the store unless a rule allows it: add "
+        f"one to the chart's profiles.{profile_name(job)}.coordinator.egress, or create a "
+        "NetworkPolicy of your own for this pod"
     )
 
 
 def pending_workers(status: Status, job: Job, observed: Observation) -> str:
-    """Return how many workers are pending for a reason that may not go away, and the first one's reason; empty if none are."""
+    """Return how many workers are pending for a reason that may not go away, and the first one's
+    reason; empty if none are.
+    """
     attempts = worker_attempts(status)
-    ends = {entry.index: entry.last_exit for entry in status.worker_indexes if entry.last_exit is not None and not entry.gave_up}
-    refused = {failure.index: failure.message for failure in observed.create_failures if failure.index is not None}
-    for_all = next((failure.message for failure in observed.create_failures if failure.attempt is None), None)
+    ends = {
+        entry.index: entry.last_exit
+        for entry in status.worker_indexes
+        if entry.last_exit is not None and not entry.gave_up
+    }
+    refused = {
+        failure.index: failure.message
+        for failure in observed.create_failures
+        if failure.index is not None
+    }
+    for_all = next(
+        (failure.message for failure in observed.create_failures if failure.attempt is None), None
+    )
     refusals: list[str] = []
     reasons: list[str] = []
     for index in job.spec.workers.own_slots:
         pod = observed.pods.get(index, attempts.get(index, status.attempt_base))
         if pod is not None and pod.pending is not None and pod.pending.reason not in STARTING:
-            reasons.append(f"worker-{index}: {pod.pending.reason}: {pod.pending.message}".removesuffix(": "))
+            reasons.append(
+                f"worker-{index}: {pod.pending.reason}: {pod.pending.message}".removesuffix(": ")
+            )
         elif pod is None and (message := refused.get(index, for_all)):
             refusals.append(f"worker-{index}: {REFUSED}{message}")
         elif pod is None and index in ends:
-            reasons.append(f"worker-{index}: {ends[index].reason}: {ends[index].message}".removesuffix(": "))
+            reasons.append(
+                f"worker-{index}: {ends[index].reason}: {ends[index].message}".removesuffix(": ")
+            )
     reasons = refusals + reasons
     if not reasons:
         return ""
-    return f"{len(reasons)} {'worker is' if len(reasons) == 1 else 'workers are'} pending ({reasons[0][:_MESSAGE_CHARS]})"
+    return (
+        f"{len(reasons)} {'worker is' if len(reasons) == 1 else 'workers are'} pending "
+        f"({reasons[0][:_MESSAGE_CHARS]})"
+    )

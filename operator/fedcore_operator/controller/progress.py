@@ -1,4 +1,7 @@
-"""The coordinator's progress, as shown in the status. It is for display: it never decides whether a job fails."""
+"""The coordinator's progress, as shown in the status.
+
+It is for display: it never decides whether a job fails.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,16 @@ from fedcore.protocol.progress import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import Phase
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.main_metric import leading_metric, main_first
-from fedcore.spec.status import MISSING_CHARS, BestRound, MetricValue, MissingWorkers, ProgressStatus, RecentRound, SiteMessage, SlowWorker
+from fedcore.spec.status import (
+    MISSING_CHARS,
+    BestRound,
+    MetricValue,
+    MissingWorkers,
+    ProgressStatus,
+    RecentRound,
+    SiteMessage,
+    SlowWorker,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,24 +45,42 @@ _MAX_COUNT = 10**9
 def poll_address(job: StoredJob, pods: tuple[JobPod, ...]) -> str | None:
     """Return the IP address of the current coordinator; None while it does not run."""
     attempt = job.status.coordinator.attempt
-    return next((pod.ip for pod in pods if pod.index is None and pod.attempt == attempt and pod.ip and pod.running_since), None)
+    return next(
+        (
+            pod.ip
+            for pod in pods
+            if pod.index is None and pod.attempt == attempt and pod.ip and pod.running_since
+        ),
+        None,
+    )
 
 
 def belongs_to(job: StoredJob, progress: Progress) -> bool:
-    """Return whether a progress report comes from the job's current coordinator. It may not, since Kubernetes reuses IP addresses."""
+    """Return whether a progress report comes from the job's current coordinator.
+
+    It may not, since Kubernetes reuses IP addresses.
+    """
     return progress.uid == job.uid and progress.attempt == job.status.coordinator.attempt
 
 
 def fresh_poll(status: Status, observed: Observation, now: datetime) -> ProgressPoll | None:
-    """Return the last poll if it is current, and comes from the current attempt of the coordinator after that has opened its run."""
+    """Return the last poll if it is current, and comes from the current attempt of the coordinator
+    after that has opened its run.
+    """
     poll = _current_poll(status, observed, now)
     return None if poll is None or poll.progress.reason == BUCKET_UNAVAILABLE else poll
 
 
 def bucket_problem(status: Status, observed: Observation, now: datetime) -> str:
-    """Return why the current coordinator cannot reach its bucket; empty unless it has just said so."""
+    """Return why the current coordinator cannot reach its bucket; empty unless it has just
+    said so.
+    """
     poll = _current_poll(status, observed, now)
-    return poll.progress.message if poll is not None and poll.progress.reason == BUCKET_UNAVAILABLE else ""
+    return (
+        poll.progress.message
+        if poll is not None and poll.progress.reason == BUCKET_UNAVAILABLE
+        else ""
+    )
 
 
 def _current_poll(status: Status, observed: Observation, now: datetime) -> ProgressPoll | None:
@@ -60,25 +90,41 @@ def _current_poll(status: Status, observed: Observation, now: datetime) -> Progr
     return poll
 
 
-def registered_sites(status: Status, job: Job, observed: Observation, now: datetime) -> frozenset[int]:
-    """Return the site slots whose workers are connected to the coordinator. Right after an operator restart, they come from the status."""
+def registered_sites(
+    status: Status, job: Job, observed: Observation, now: datetime
+) -> frozenset[int]:
+    """Return the site slots whose workers are connected to the coordinator.
+
+    Right after an operator restart, they come from the status.
+    """
     poll, known = fresh_poll(status, observed, now), status.progress
     if poll is not None:
         return job.spec.workers.site_slots.intersection(poll.progress.sites)
-    is_recent = known is not None and known.observed_time is not None and now - known.observed_time <= FRESH
-    return job.spec.workers.site_slots & parse_indexes(known.sites) if known is not None and is_recent and known.sites else frozenset()
+    is_recent = (
+        known is not None and known.observed_time is not None and now - known.observed_time <= FRESH
+    )
+    return (
+        job.spec.workers.site_slots & parse_indexes(known.sites)
+        if known is not None and is_recent and known.sites
+        else frozenset()
+    )
 
 
 def run_has_ended(status: Status, observed: Observation, now: datetime) -> bool:
-    """Return whether the coordinator has finished the run and only waits for its last scrape. It reports the result when it exits."""
+    """Return whether the coordinator has finished the run and only waits for its last scrape.
+
+    It reports the result when it exits.
+    """
     poll = fresh_poll(status, observed, now)
     return poll is not None and poll.progress.phase in {Phase.SUCCEEDED, Phase.FAILED}
 
 
 def set_progress(status: Status, _job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status with the last poll, unless the progress in it is less than `_WRITE_INTERVAL` older.
+    """Return the status with the last poll, unless the progress in it is less than
+    `_WRITE_INTERVAL` older.
 
-    The first round and a change of the registered workers do not wait, since the conditions show them at once.
+    The first round and a change of the registered workers do not wait, since the conditions show
+    them at once.
     """
     poll, old = observed.poll, status.progress
     is_news = poll is not None and old is not None and _is_news(poll.progress, old)
@@ -90,19 +136,30 @@ def _is_news(new: Progress, old: ProgressStatus) -> bool:
 
 
 def set_final_progress(status: Status, observed: Observation, now: datetime) -> Status:
-    """Return the status of a job that ends with the last poll, even if the progress in it is recent: it will not be updated again."""
+    """Return the status of a job that ends with the last poll, even if the progress in it is
+    recent: it will not be updated again.
+    """
     return _set_progress(status, observed, now, timedelta(0))
 
 
-def _set_progress(status: Status, observed: Observation, now: datetime, min_interval: timedelta) -> Status:
+def _set_progress(
+    status: Status, observed: Observation, now: datetime, min_interval: timedelta
+) -> Status:
     poll, old = fresh_poll(status, observed, now), status.progress
-    if poll is None or (old is not None and old.observed_time is not None and poll.at < old.observed_time + min_interval):
+    if poll is None or (
+        old is not None
+        and old.observed_time is not None
+        and poll.at < old.observed_time + min_interval
+    ):
         return status
     return status.model_copy(update={"progress": _progress_status(poll)})
 
 
 def _progress_status(poll: ProgressPoll) -> ProgressStatus:
-    """Return the progress in the form of the status. Everything is limited to what the CRD's schema allows."""
+    """Return the progress in the form of the status.
+
+    Everything is limited to what the CRD's schema allows.
+    """
     progress = poll.progress
     current, total = _limit_count(progress.round), _limit_count(progress.rounds)
     return ProgressStatus(
@@ -116,7 +173,9 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
         **metric_fields(format_metrics(progress.metrics, progress.main_metric)),
         best=format_best(progress.main_metric, progress.best_version, progress.best_value),
         train_metrics=_train_metrics(progress.recent_rounds[-1]) if progress.recent_rounds else (),
-        metrics_version=None if progress.metrics_version is None else _limit_count(progress.metrics_version),
+        metrics_version=None
+        if progress.metrics_version is None
+        else _limit_count(progress.metrics_version),
         recent_rounds=tuple(
             RecentRound(
                 round=_limit_count(closed.get("round")),
@@ -136,11 +195,18 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
             for slow in progress.slowest_workers
         ),
         missing=tuple(
-            MissingWorkers(workers=one_line(one.workers)[:MISSING_CHARS], reason=one_line(one.reason)[:MISSING_CHARS])
+            MissingWorkers(
+                workers=one_line(one.workers)[:MISSING_CHARS],
+                reason=one_line(one.reason)[:MISSING_CHARS],
+            )
             for one in progress.missing
         ),
         site_reports=tuple(
-            SiteMessage(site=one_line(one.site)[:45], reason=one_line(one.reason)[:MISSING_CHARS], note=one_line(one.note)[:MISSING_CHARS])
+            SiteMessage(
+                site=one_line(one.site)[:45],
+                reason=one_line(one.reason)[:MISSING_CHARS],
+                note=one_line(one.note)[:MISSING_CHARS],
+            )
             for one in progress.site_reports
         ),
         observed_time=poll.at,
@@ -158,7 +224,9 @@ def metric_fields(metrics: tuple[MetricValue, ...]) -> dict[str, Any]:
     """Return the fields of the progress that show the result of `format_metrics`."""
     return {
         "metrics": metrics,
-        "metric_display": f"{metrics[0].name} {metrics[0].value}" if metrics and metrics[0].value else "",
+        "metric_display": f"{metrics[0].name} {metrics[0].value}"
+        if metrics and metrics[0].value
+        else "",
         "accuracy": next((metric.value for metric in metrics if metric.name == "accuracy"), ""),
     }
 
@@ -172,7 +240,10 @@ def format_best(metric: str | None, version: int | None, value: float | None) ->
 
 def _train_metrics(closed: Mapping[str, Any]) -> tuple[MetricValue, ...]:
     others, loss = closed.get("train_metrics"), closed.get("train_loss")
-    return format_metrics((others if isinstance(others, dict) else {}) | ({} if loss is None else {"loss": loss}), "loss")
+    return format_metrics(
+        (others if isinstance(others, dict) else {}) | ({} if loss is None else {"loss": loss}),
+        "loss",
+    )
 
 
 def _is_valid_name(name: str) -> bool:

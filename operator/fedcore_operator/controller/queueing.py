@@ -1,7 +1,9 @@
-"""Admission by quorum: a job with a gang scheduler is queued until that has found room for a quorum of its workers.
+"""Admission by quorum: a job with a gang scheduler is queued until that has found room for a quorum
+of its workers.
 
-While it is queued, only the pods of the workers that train exist, and none of them has a node. The coordinator and the evaluators are
-created after the admission. So a queued job holds no resources, and neither the operator's deadlines nor the coordinator's run.
+While it is queued, only the pods of the workers that train exist, and none of them has a node. The
+coordinator and the evaluators are created after the admission. So a queued job holds no resources,
+and neither the operator's deadlines nor the coordinator's run.
 """
 
 from __future__ import annotations
@@ -9,7 +11,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
-from fedcore_operator.api.conditions import ConditionType, Reason, is_queued, remove_conditions, set_condition
+from fedcore_operator.api.conditions import (
+    ConditionType,
+    Reason,
+    is_queued,
+    remove_conditions,
+    set_condition,
+)
 from fedcore_operator.controller.pending_pods import pending_workers
 from fedcore_operator.controller.restarts import worker_attempts
 from fedcore_operator.resources.pod_group import choose_scheduler, gang_size
@@ -24,41 +32,76 @@ if TYPE_CHECKING:
 
 
 def enqueue(status: Status, job: Job, settings: OperatorSettings, now: datetime) -> Status:
-    """Return the status of a job that starts, resumes or continues now: queued if it gets a gang scheduler."""
+    """Return the status of a job that starts, resumes or continues now: queued if it gets a gang
+    scheduler.
+    """
     scheduler = choose_scheduler(job, settings)
     status = dequeue(status).model_copy(update={"gang_scheduler": scheduler})
     if scheduler is None:
         return status
-    return set_condition(status, ConditionType.QUEUED, "True", Reason.QUEUED, "", generation=job.generation, now=now)
+    return set_condition(
+        status, ConditionType.QUEUED, "True", Reason.QUEUED, "", generation=job.generation, now=now
+    )
 
 
 def dequeue(status: Status) -> Status:
     """Return the status of a job that has no place in a queue, because it should have no pods."""
-    return remove_conditions(status, ConditionType.QUEUED).model_copy(update={"gang_scheduler": None})
+    return remove_conditions(status, ConditionType.QUEUED).model_copy(
+        update={"gang_scheduler": None}
+    )
 
 
 def admit(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status of a queued job as admitted if one of its workers has a node. Its deadlines start then.
+    """Return the status of a queued job as admitted if one of its workers has a node.
 
-    The scheduler binds no pod before it has found room for a quorum. It then binds them one by one, and some of that may fail.
+    Its deadlines start then.
 
-    An admission is final. Pods that replace lost ones join the same group, and the limits of a job without a quorum apply meanwhile.
+    The scheduler binds no pod before it has found room for a quorum. It then binds them one by one,
+    and some of that may fail.
+
+    An admission is final. Pods that replace lost ones join the same group, and the limits of a job
+    without a quorum apply meanwhile.
     """
     if not is_queued(status):
         return status
     attempts, workers = worker_attempts(status), job.spec.workers
-    pods = [observed.pods.get(index, attempts.get(index, status.attempt_base)) for index in workers.own_slots if index < workers.trainers]
+    pods = [
+        observed.pods.get(index, attempts.get(index, status.attempt_base))
+        for index in workers.own_slots
+        if index < workers.trainers
+    ]
     if not any(pod is not None and pod.scheduled for pod in pods):
         return status
     message = f"{status.gang_scheduler} has found room for a quorum"
-    status = set_condition(status, ConditionType.QUEUED, "False", Reason.ADMITTED, message, generation=job.generation, now=now)
+    status = set_condition(
+        status,
+        ConditionType.QUEUED,
+        "False",
+        Reason.ADMITTED,
+        message,
+        generation=job.generation,
+        now=now,
+    )
     return status.model_copy(update={"start_time": now})
 
 
 def describe_queue(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status of a queued job with what its workers wait for; unchanged for any other job."""
+    """Return the status of a queued job with what its workers wait for; unchanged for any other
+    job.
+    """
     if not is_queued(status):
         return status
-    waits = f"{status.gang_scheduler} has yet to find room for {count(gang_size(job), 'worker')} at once"
+    waits = (
+        f"{status.gang_scheduler} has yet to find room for {count(gang_size(job), 'worker')} at "
+        "once"
+    )
     message = "; ".join(filter(None, (waits, pending_workers(status, job, observed))))
-    return set_condition(status, ConditionType.QUEUED, "True", Reason.QUEUED, message, generation=job.generation, now=now)
+    return set_condition(
+        status,
+        ConditionType.QUEUED,
+        "True",
+        Reason.QUEUED,
+        message,
+        generation=job.generation,
+        now=now,
+    )

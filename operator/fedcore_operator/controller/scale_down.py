@@ -1,4 +1,6 @@
-"""Scale down: remove workers with an index of ``replicas`` or more, and those whose slot was assigned to a site."""
+"""Scale down: remove workers with an index of ``replicas`` or more, and those whose slot was
+assigned to a site.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +18,26 @@ if TYPE_CHECKING:
 
 
 def remove_workers(status: Status, job: Job, observed: Observation, _now: datetime) -> Status:
-    """Return the status with the next attempt of each removed worker, so that its pods count as leftovers and are deleted.
+    """Return the status with the next attempt of each removed worker, so that its pods count as
+    leftovers and are deleted.
 
     If a later scale-up brings the worker back, it starts as that new attempt.
     """
     own = set(job.spec.workers.own_slots)
     entries = {entry.index: entry for entry in status.worker_indexes}
     started = started_workers(status)
-    for index in sorted({index for index in (*started, *observed.pods.by_index) if index is not None and index not in own}):
+    for index in sorted(
+        {
+            index
+            for index in (*started, *observed.pods.by_index)
+            if index is not None and index not in own
+        }
+    ):
         entry = entries.get(index) or WorkerIndex(index=index, attempt=status.attempt_base)
         highest = max((pod.attempt for pod in observed.pods.attempts(index)), default=0)
         if index in started or highest >= entry.attempt:
-            entries[index] = entry.model_copy(update={"attempt": max(highest, entry.attempt) + 1, "not_before": None})
+            entries[index] = entry.model_copy(
+                update={"attempt": max(highest, entry.attempt) + 1, "not_before": None}
+            )
             started.discard(index)
     return with_workers(status, entries.values(), started)

@@ -5,7 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.spec.status import Continuation, CoordinatorStatus, QuorumStatus
-from fedcore_operator.api.conditions import ConditionType, Reason, is_true, remove_conditions, set_condition
+from fedcore_operator.api.conditions import (
+    ConditionType,
+    Reason,
+    is_true,
+    remove_conditions,
+    set_condition,
+)
 from fedcore_operator.controller.admission import is_accepted
 from fedcore_operator.resources.checkpoint_volume import mounted_claim
 from fedcore_operator.resources.pods import resolve_images
@@ -26,46 +32,81 @@ def is_active(status: Status, job: Job) -> bool:
 
 
 def start(status: Status, job: Job, settings: OperatorSettings, now: datetime) -> Status:
-    """Return the status with ``startTime``, the images and the storage if the job may start now: its first pods are created next."""
+    """Return the status with ``startTime``, the images and the storage if the job may start now:
+    its first pods are created next.
+    """
     if job.spec.suspend or status.start_time is not None or not is_accepted(status, job):
         return status
-    storage = {"checkpoint_claim": mounted_claim(job), "checkpoint_url": job.spec.coordinator.checkpoint.url}
-    return status.model_copy(update={"start_time": now, "images": resolve_images(job, settings), **storage})
+    storage = {
+        "checkpoint_claim": mounted_claim(job),
+        "checkpoint_url": job.spec.coordinator.checkpoint.url,
+    }
+    return status.model_copy(
+        update={"start_time": now, "images": resolve_images(job, settings), **storage}
+    )
 
 
 def suspend_or_resume(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
     """Return the status after a change of ``suspend``; unchanged if it did not change.
 
-    Suspending moves every process to a new attempt before any pod is deleted. The deleted pods then belong to earlier attempts, which do
-    not count as disruptions, and an interrupted reconcile can be repeated.
+    Suspending moves every process to a new attempt before any pod is deleted. The deleted pods then
+    belong to earlier attempts, which do not count as disruptions, and an interrupted reconcile can
+    be repeated.
     """
     was_suspended = is_true(status, ConditionType.SUSPENDED)
     if job.spec.suspend and not was_suspended:
         if status.start_time is not None:
             status = _reset_attempts(status, observed)
         message = "pods are deleted; state and counters are kept"
-        return set_condition(status, ConditionType.SUSPENDED, "True", Reason.SUSPENDED, message, generation=job.generation, now=now)
+        return set_condition(
+            status,
+            ConditionType.SUSPENDED,
+            "True",
+            Reason.SUSPENDED,
+            message,
+            generation=job.generation,
+            now=now,
+        )
     if was_suspended and not job.spec.suspend:
         if status.start_time is not None:
             status = status.model_copy(update={"start_time": now})
         message = "the job continues with the round after its latest checkpoint"
-        return set_condition(status, ConditionType.SUSPENDED, "False", Reason.RESUMED, message, generation=job.generation, now=now)
+        return set_condition(
+            status,
+            ConditionType.SUSPENDED,
+            "False",
+            Reason.RESUMED,
+            message,
+            generation=job.generation,
+            now=now,
+        )
     return status
 
 
-def reopen(status: Status, job: Job, observed: Observation, images: Images, now: datetime) -> Status:
-    """Return the status of a job that continues after its end. Attempts keep increasing; deadlines and restart budgets start again."""
-    status = remove_conditions(_reset_attempts(status, observed), ConditionType.COMPLETE, ConditionType.FAILED)
+def reopen(
+    status: Status, job: Job, observed: Observation, images: Images, now: datetime
+) -> Status:
+    """Return the status of a job that continues after its end.
+
+    Attempts keep increasing; deadlines and restart budgets start again.
+    """
+    status = remove_conditions(
+        _reset_attempts(status, observed), ConditionType.COMPLETE, ConditionType.FAILED
+    )
     attempt, progress, rounds = status.coordinator.attempt, status.progress, job.spec.rounds
     if progress is not None:
-        progress = progress.model_copy(update={"total_rounds": rounds, "display": f"{progress.round}/{rounds}", "sites": ""})
+        progress = progress.model_copy(
+            update={"total_rounds": rounds, "display": f"{progress.round}/{rounds}", "sites": ""}
+        )
     last = status.continuation
     count, completed = (1, 0) if last is None else (last.count + 1, last.completed_rounds)
     if status.result is not None:
         completed = status.result.rounds
     return status.model_copy(
         update={
-            "continuation": Continuation(count=count, rounds=rounds, completed_rounds=completed, first_attempt=attempt),
+            "continuation": Continuation(
+                count=count, rounds=rounds, completed_rounds=completed, first_attempt=attempt
+            ),
             "start_time": now,
             "completion_time": None,
             "result": None,
@@ -80,9 +121,13 @@ def reopen(status: Status, job: Job, observed: Observation, images: Images, now:
 
 
 def _reset_attempts(status: Status, observed: Observation) -> Status:
-    """Return the status with every process at a fresh attempt, and with the previous quorum state and backoff cleared."""
+    """Return the status with every process at a fresh attempt, and with the previous quorum state
+    and backoff cleared.
+    """
     worker_pods = [pod.attempt for pod in observed.pods.all if pod.index is not None]
-    base = 1 + max([status.attempt_base, *(entry.attempt for entry in status.worker_indexes), *worker_pods])
+    base = 1 + max(
+        [status.attempt_base, *(entry.attempt for entry in status.worker_indexes), *worker_pods]
+    )
     coordinator_pods = [pod.attempt for pod in observed.pods.attempts(None)]
     coordinator = status.coordinator.model_copy(
         update={
@@ -92,7 +137,10 @@ def _reset_attempts(status: Status, observed: Observation) -> Status:
             "not_before": None,
         }
     )
-    entries = tuple(entry.model_copy(update={"attempt": base, "not_before": None}) for entry in status.worker_indexes)
+    entries = tuple(
+        entry.model_copy(update={"attempt": base, "not_before": None})
+        for entry in status.worker_indexes
+    )
     return status.model_copy(
         update={
             "attempt_base": base,

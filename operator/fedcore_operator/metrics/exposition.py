@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 class StateCollector(Collector):
     """Computes metrics from the operator's state at each scrape.
 
-    Only the leader exports series of jobs. Followers cache the same jobs, and every sum over two replicas would be doubled.
+    Only the leader exports series of jobs. Followers cache the same jobs, and every sum over two
+    replicas would be doubled.
 
     Parameters
     ----------
@@ -73,13 +74,19 @@ class StateCollector(Collector):
             if raw is not None:
                 known = before.get(key)
                 # The cache never changes an object, it replaces it.
-                parsed[key] = known if known is not None and known[0] is raw else (raw, parse_job(raw))
+                parsed[key] = (
+                    known if known is not None and known[0] is raw else (raw, parse_job(raw))
+                )
         self._parsed = parsed
         return {key: job for key, (_, job) in parsed.items()}
 
 
-def metrics_handler(registry: CollectorRegistry) -> Callable[[web.Request], Awaitable[web.Response]]:
-    """Return a handler that answers scrapes, in the format and encoding that the request accepts."""
+def metrics_handler(
+    registry: CollectorRegistry,
+) -> Callable[[web.Request], Awaitable[web.Response]]:
+    """Return a handler that answers scrapes, in the format and encoding that the
+    request accepts.
+    """
 
     async def handle(request: web.Request) -> web.Response:
         encode, content_type = choose_encoder(",".join(request.headers.getall("Accept", [])))
@@ -92,8 +99,8 @@ def metrics_handler(registry: CollectorRegistry) -> Callable[[web.Request], Awai
             body = encode(registry)
             return gzip.compress(body, compresslevel=1) if compress else body
 
-        # In a thread, because it takes 0.1 s with hundreds of jobs and would hold up reconciles. The cache may change meanwhile: the
-        # collector reads copies of its dictionaries.
+        # In a thread, because it takes 0.1 s with hundreds of jobs and would hold up reconciles.
+        # The cache may change meanwhile: the collector reads copies of its dictionaries.
         return web.Response(body=await asyncio.to_thread(render), headers=headers)
 
     return handle

@@ -1,7 +1,8 @@
 """Series of jobs, computed from the stored jobs and pods at each scrape.
 
-Nothing is remembered between scrapes. So the series of a deleted job disappear at once, and counters, which come from the status, do not
-fall when the operator restarts or another one becomes the leader.
+Nothing is remembered between scrapes. So the series of a deleted job disappear at once, and
+counters, which come from the status, do not fall when the operator restarts or another one becomes
+the leader.
 """
 
 from __future__ import annotations
@@ -13,7 +14,13 @@ from itertools import product
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import ConditionType, condition, end_reason, is_finished, is_true
+from fedcore_operator.api.conditions import (
+    ConditionType,
+    condition,
+    end_reason,
+    is_finished,
+    is_true,
+)
 from fedcore_operator.api.job import Job
 from fedcore_operator.metrics import catalogue as metrics
 
@@ -50,11 +57,16 @@ def job_samples(job: StoredJob, pods: Iterable[Mapping[str, Any]]) -> Iterator[S
     Parameters
     ----------
     pods : iterable of mapping
-        Pods with the job's label, as the API server stores them. Pods of an earlier job of the same name are ignored.
+        Pods with the job's label, as the API server stores them. Pods of an earlier job of the same
+        name are ignored.
     """
     labels, status = (job.namespace, job.name), job.status
     if isinstance(job, Job):
-        yield Sample(metrics.JOB_INFO, (*labels, job.spec.task.worker_entrypoint, job.spec.workload.policy), 1)
+        yield Sample(
+            metrics.JOB_INFO,
+            (*labels, job.spec.task.worker_entrypoint, job.spec.workload.policy),
+            1,
+        )
         yield Sample(metrics.JOB_TARGET_ROUNDS, labels, job.spec.rounds)
         yield Sample(metrics.JOB_DESIRED_WORKERS, labels, job.spec.workers.replicas)
     current = _phase(status)
@@ -72,11 +84,16 @@ def job_samples(job: StoredJob, pods: Iterable[Mapping[str, Any]]) -> Iterator[S
     yield from _model_samples(status, labels)
     yield Sample(metrics.JOB_START, labels, _unix(status.start_time))
     yield Sample(metrics.JOB_COMPLETION, labels, _unix(status.completion_time))
-    yield Sample(metrics.JOB_PROGRESS, labels, _unix(None if progress is None else progress.observed_time))
+    yield Sample(
+        metrics.JOB_PROGRESS, labels, _unix(None if progress is None else progress.observed_time)
+    )
     counts = Counter(_role_and_phase(pod) for pod in pods if _owner(pod) == job.uid)
     for role, phase in product(*(label.values for label in metrics.JOB_PODS.labels[-2:])):
         yield Sample(metrics.JOB_PODS, (*labels, role, phase), counts[role, phase])
-    for role, totals in ((names.Role.COORDINATOR, status.coordinator), (names.Role.WORKER, status.workers)):
+    for role, totals in (
+        (names.Role.COORDINATOR, status.coordinator),
+        (names.Role.WORKER, status.workers),
+    ):
         yield Sample(metrics.JOB_RESTARTS, (*labels, str(role)), totals.restarts)
         yield Sample(metrics.JOB_DISRUPTIONS, (*labels, str(role)), totals.disruptions)
 
@@ -92,7 +109,14 @@ def _model_samples(status: Status, labels: tuple[str, str]) -> Iterator[Sample]:
             yield Sample(metric, labels, values[name])
     if (main := next(iter(values), None)) is not None:
         yield Sample(metrics.JOB_MAIN_METRIC, (*labels, main), values[main])
-    best = next((one.best for one in (status.result, status.progress) if one is not None and one.best is not None), None)
+    best = next(
+        (
+            one.best
+            for one in (status.result, status.progress)
+            if one is not None and one.best is not None
+        ),
+        None,
+    )
     if best is not None:
         yield Sample(metrics.JOB_BEST_ROUND, labels, best.round)
         with suppress(ValueError):
@@ -100,7 +124,9 @@ def _model_samples(status: Status, labels: tuple[str, str]) -> Iterator[Sample]:
 
 
 def _task_metrics(status: Status) -> dict[str, float]:
-    """Return the latest metrics of the task that are finite numbers, the main metric first; after the end those of the result."""
+    """Return the latest metrics of the task that are finite numbers, the main metric first; after
+    the end those of the result.
+    """
     listed = (status.result.metrics if status.result is not None else ()) or (
         status.progress.metrics if status.progress is not None else ()
     )
@@ -119,7 +145,9 @@ def _unix(time: datetime | None) -> float:
 
 def _owner(pod: Mapping[str, Any]) -> str | None:
     owners = pod["metadata"].get("ownerReferences") or ()
-    return cast("str | None", next((owner.get("uid") for owner in owners if owner.get("controller")), None))
+    return cast(
+        "str | None", next((owner.get("uid") for owner in owners if owner.get("controller")), None)
+    )
 
 
 def _role_and_phase(pod: Mapping[str, Any]) -> tuple[str, str]:

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 def mounted_claim(job: Job) -> str:
-    """Return the name of the claim with the run directory; empty if there is none. A job that has started keeps what it has."""
+    """Return the name of the claim with the run directory; empty if there is none.
+
+    A job that has started keeps what it has.
+    """
     checkpoint, status = job.spec.coordinator.checkpoint, job.status
     if status.checkpoint_claim is not None:
         return status.checkpoint_claim
@@ -28,7 +31,10 @@ def mounted_claim(job: Job) -> str:
 
 
 def has_checkpoint_volume(job: Job) -> bool:
-    """Return whether the run directory is on a volume. If so, two coordinators must never run at the same time."""
+    """Return whether the run directory is on a volume.
+
+    If so, two coordinators must never run at the same time.
+    """
     return bool(mounted_claim(job))
 
 
@@ -42,19 +48,31 @@ def run_volume_source(job: Job) -> dict[str, Any]:
     return claim_source(mounted_claim(job)) if has_checkpoint_volume(job) else {"emptyDir": {}}
 
 
-def checkpoint_claim(job: Job, settings: OperatorSettings, coordinator: Manifest) -> Manifest | None:
-    """Return the PersistentVolumeClaim to create for the coordinator's pod; None if it mounts none, or the user's own."""
+def checkpoint_claim(
+    job: Job, settings: OperatorSettings, coordinator: Manifest
+) -> Manifest | None:
+    """Return the PersistentVolumeClaim to create for the coordinator's pod; None if it mounts none,
+    or the user's own.
+    """
     checkpoint, pod = job.spec.coordinator.checkpoint, coordinator["spec"]
     if checkpoint.claim_name is not None or not has_checkpoint_volume(job):
         return None
     volume = profile_of(job, settings.profiles).checkpoint_volume
     storage_class = {"storageClassName": volume.storage_class} if volume.storage_class else {}
-    reader = {"image": pod["containers"][0]["image"], "pod": {name: pod[name] for name in READER_FIELDS if name in pod}}
+    reader = {
+        "image": pod["containers"][0]["image"],
+        "pod": {name: pod[name] for name in READER_FIELDS if name in pod},
+    }
     defaults = {
-        "metadata": {"labels": {UID_LABEL: job.uid}, "annotations": {READER_ANNOTATION: json.dumps(reader)}},
+        "metadata": {
+            "labels": {UID_LABEL: job.uid},
+            "annotations": {READER_ANNOTATION: json.dumps(reader)},
+        },
         "spec": {"resources": {"requests": {"storage": volume.size}}, **storage_class},
     }
-    claim = new_claim(job, mounted_claim(job), strategic_merge(defaults, checkpoint.volume_claim_template or {}))
+    claim = new_claim(
+        job, mounted_claim(job), strategic_merge(defaults, checkpoint.volume_claim_template or {})
+    )
     if checkpoint.when_deleted != "Delete":
         del claim["metadata"]["ownerReferences"]
         # Argo CD can track objects by this label, and would prune one that has no owner.

@@ -1,10 +1,12 @@
 """The job input: the job, and what the operator asks of its coordinator while it runs.
 
-It is an annotation of the coordinator's pod, mounted as a file through the downward API. A change reaches the pod within about a second; a
-ConfigMap would take up to a minute. `fedcore.coordinator.job_file` reads it.
+It is an annotation of the coordinator's pod, mounted as a file through the downward API. A change
+reaches the pod within about a second; a ConfigMap would take up to a minute.
+`fedcore.coordinator.job_file` reads it.
 
-A job keeps its coordinator's image when the operator is upgraded, and a coordinator refuses unknown fields. So fields that are None are
-left out, and a field that is added after a release needs that default.
+A job keeps its coordinator's image when the operator is upgraded, and a coordinator refuses unknown
+fields. So fields that are None are left out, and a field that is added after a release needs that
+default.
 """
 
 from __future__ import annotations
@@ -32,11 +34,16 @@ _OPERATOR_FIELDS: dict[str, Any] = {
 """Useless to the coordinator, and some are large."""
 
 _SHOWN_EXITS = 50
-"""Maximum number of workers whose last exit is passed to the coordinator, to keep the annotation small. The most recent are kept."""
+"""Maximum number of workers whose last exit is passed to the coordinator, to keep the annotation
+small. The most recent are kept."""
 
 
-def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: Iterable[WorkerIndex] = ()) -> str:
-    """Return the annotation's text. It is deterministic, so a different text means that the coordinator has to be updated.
+def job_input(
+    job: Job, given_up: Iterable[int], ending: Ending | None, ended: Iterable[WorkerIndex] = ()
+) -> str:
+    """Return the annotation's text.
+
+    It is deterministic, so a different text means that the coordinator has to be updated.
 
     Parameters
     ----------
@@ -52,14 +59,18 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
         "namespace": job.namespace,
         "uid": job.uid,
         "generation": job.generation,
-        "spec": job.spec.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=_OPERATOR_FIELDS),
+        "spec": job.spec.model_dump(
+            mode="json", by_alias=True, exclude_none=True, exclude=_OPERATOR_FIELDS
+        ),
         "gone": ",".join(map(str, sorted(given_up))),
         "code": _code(job),
     }
     if (weights := shipped_weights(job)) is not None:
         data["spec"]["task"]["initialWeights"] = weights
     exits = sorted(
-        (entry.last_exit.time, entry.index, _exit_event(entry, entry.last_exit)) for entry in ended if entry.last_exit is not None
+        (entry.last_exit.time, entry.index, _exit_event(entry, entry.last_exit))
+        for entry in ended
+        if entry.last_exit is not None
     )
     if exits:
         data["exits"] = [event for *_, event in exits[-_SHOWN_EXITS:]]
@@ -73,13 +84,21 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
 def _code(job: Job) -> str:
     """Return what identifies the code of a run: the job's project and the workers' image.
 
-    A profile stands for its image, so that a run in a bucket can continue after an upgrade or on another cluster.
+    A profile stands for its image, so that a run in a bucket can continue after an upgrade or on
+    another cluster.
     """
     project, workers = job.spec.project, job.spec.workers
     image = workers.image
     match workers.template:
         case {"spec": {"containers": list(containers)}}:
-            image = next((one.get("image", image) for one in containers if isinstance(one, dict) and one.get("name") == Role.WORKER), image)
+            image = next(
+                (
+                    one.get("image", image)
+                    for one in containers
+                    if isinstance(one, dict) and one.get("name") == Role.WORKER
+                ),
+                image,
+            )
     source = f"image={image}" if image else f"profile={profile_name(job)}"
     return source if project is None else f"project={project.sha256[:12]} {source}"
 

@@ -1,4 +1,6 @@
-"""Metadata of every object that the operator creates for a job: labels and the owner reference; and the selectors that find its pods."""
+"""Metadata of every object that the operator creates for a job: labels and the owner reference; and
+the selectors that find its pods.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +21,12 @@ Manifest: TypeAlias = dict[str, Any]
 def child_metadata(job: StoredJob, name: str, labels: Mapping[str, str] | None = None) -> Manifest:
     """Return the metadata of an object of the job.
 
-    Policies may require labels. Pods have those of their template, given by ``labels``; all other objects get those of the job, which are
-    kept off the pods so that a user's Service cannot select them.
+    Policies may require labels. Pods have those of their template, given by ``labels``; all other
+    objects get those of the job, which are kept off the pods so that a user's Service cannot select
+    them.
 
-    The owner reference lets Kubernetes delete the object with the job. There is no finalizer, so nothing can hang in Terminating.
+    The owner reference lets Kubernetes delete the object with the job. There is no finalizer, so
+    nothing can hang in Terminating.
     """
     return {
         "name": name,
@@ -54,12 +58,22 @@ def selector(job: StoredJob, role: Role) -> dict[str, str]:
 
 
 def is_applied(live: Any, manifest: Any) -> bool:
-    """Return whether a live object has every field of a manifest. It may have more: defaults, and fields of other managers."""
+    """Return whether a live object has every field of a manifest.
+
+    It may have more: defaults, and fields of other managers.
+    """
     if isinstance(manifest, dict):
         if not isinstance(live, dict):
             return False
         # The API server omits empty lists and maps.
-        return all(is_applied(live[name], value) if name in live else value in ([], {}) for name, value in manifest.items())
+        return all(
+            is_applied(live[name], value) if name in live else value in ([], {})
+            for name, value in manifest.items()
+        )
     if isinstance(manifest, list):
-        return isinstance(live, list) and len(live) == len(manifest) and all(map(is_applied, live, manifest))
+        return (
+            isinstance(live, list)
+            and len(live) == len(manifest)
+            and all(map(is_applied, live, manifest))
+        )
     return bool(live == manifest)

@@ -1,14 +1,15 @@
 """Network policies of a job.
 
-The coordinator accepts its workers on the RPC port, those of sites through the gateway, and the operator and Prometheus on the metrics
-port; it opens no connections. Workers accept none and reach only the coordinator and DNS. Policies are additive: users allow more with
-policies of their own on the same labels.
+The coordinator accepts its workers on the RPC port, those of sites through the gateway, and the
+operator and Prometheus on the metrics port; it opens no connections. Workers accept none and reach
+only the coordinator and DNS. Policies are additive: users allow more with policies of their own on
+the same labels.
 
-If a shipped project has requirements, the pods that run its code may also reach the package index: the workers, and the coordinator's if
-it has a strategy.
+If a shipped project has requirements, the pods that run its code may also reach the package index:
+the workers, and the coordinator's if it has a strategy.
 
-A coordinator with a bucket may reach DNS. The way to the bucket needs a rule of the profile or a policy of the user's: otherwise any job
-could open a way out of the cluster by naming one.
+A coordinator with a bucket may reach DNS. The way to the bucket needs a rule of the profile or a
+policy of the user's: otherwise any job could open a way out of the cluster by naming one.
 """
 
 from __future__ import annotations
@@ -30,14 +31,23 @@ if TYPE_CHECKING:
 def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ...]:
     """Return the policies of the coordinator and of the workers; none if the settings disable them.
 
-    A job that has lost its profile gets none either, so its pods keep running with the policies that they have.
+    A job that has lost its profile gets none either, so its pods keep running with the policies
+    that they have.
     """
     profile = find_profile(job, settings.profiles)
     if not settings.network_policy or profile is None:
         return ()
-    system = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": settings.operator_namespace}}}
+    system = {
+        "namespaceSelector": {
+            "matchLabels": {"kubernetes.io/metadata.name": settings.operator_namespace}
+        }
+    }
     operator = {**system, "podSelector": {"matchLabels": OPERATOR_LABELS}}
-    gateway = [{**system, "podSelector": {"matchLabels": GATEWAY_LABELS}}] if job.spec.workers.sites else []
+    gateway = (
+        [{**system, "podSelector": {"matchLabels": GATEWAY_LABELS}}]
+        if job.spec.workers.sites
+        else []
+    )
     dns = dns_rule(settings)
     index = settings.project_index_egress if may_install(job, settings) else []
     installs = index if job.spec.strategy is not None else []
@@ -47,7 +57,10 @@ def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ..
         f"{job.name}-coordinator",
         Role.COORDINATOR,
         ingress=[
-            {"from": [{"podSelector": {"matchLabels": selector(job, Role.WORKER)}}, *gateway], "ports": _ports("TCP", RPC_PORT)},
+            {
+                "from": [{"podSelector": {"matchLabels": selector(job, Role.WORKER)}}, *gateway],
+                "ports": _ports("TCP", RPC_PORT),
+            },
             {"from": [operator, *settings.monitoring_from], "ports": _ports("TCP", METRICS_PORT)},
         ],
         egress=[*profile.coordinator.egress, *([dns] if resolves_names else []), *installs],
@@ -58,7 +71,10 @@ def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ..
         Role.WORKER,
         ingress=[],
         egress=[
-            {"to": [{"podSelector": {"matchLabels": selector(job, Role.COORDINATOR)}}], "ports": _ports("TCP", RPC_PORT)},
+            {
+                "to": [{"podSelector": {"matchLabels": selector(job, Role.COORDINATOR)}}],
+                "ports": _ports("TCP", RPC_PORT),
+            },
             dns,
             *profile.workers.egress,
             *index,
@@ -68,17 +84,28 @@ def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ..
 
 
 def dns_rule(settings: OperatorSettings) -> Manifest:
-    """Return the egress rule for DNS. It does not allow every address, because queries can exfiltrate data to whoever answers them."""
+    """Return the egress rule for DNS.
+
+    It does not allow every address, because queries can exfiltrate data to whoever answers them.
+    """
     return {"to": settings.dns, "ports": [*_ports("UDP", 53), *_ports("TCP", 53)]}
 
 
 def name_server_peers(resolv_conf: str) -> list[Manifest]:
-    """Return a peer for each name server in a pod's ``/etc/resolv.conf``. No selector matches a server that runs on the node itself."""
-    addresses = (ip_address(found) for found in re.findall(r"^nameserver\s+([0-9A-Fa-f:.]+)", resolv_conf, re.MULTILINE))
+    """Return a peer for each name server in a pod's ``/etc/resolv.conf``.
+
+    No selector matches a server that runs on the node itself.
+    """
+    addresses = (
+        ip_address(found)
+        for found in re.findall(r"^nameserver\s+([0-9A-Fa-f:.]+)", resolv_conf, re.MULTILINE)
+    )
     return [{"ipBlock": {"cidr": f"{address}/{address.max_prefixlen}"}} for address in addresses]
 
 
-def _policy(job: Job, name: str, role: Role, *, ingress: list[Manifest], egress: list[Manifest]) -> Manifest:
+def _policy(
+    job: Job, name: str, role: Role, *, ingress: list[Manifest], egress: list[Manifest]
+) -> Manifest:
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",

@@ -1,7 +1,8 @@
-"""The PodGroup with which the Coscheduling plugin of kubernetes-sigs/scheduler-plugins places a quorum of workers at once, or none.
+"""The PodGroup with which the Coscheduling plugin of kubernetes-sigs/scheduler-plugins places a
+quorum of workers at once, or none.
 
-The plugin only counts the members of a group, so these are the workers that train. The coordinator or an evaluator could otherwise take
-the place of a worker that the quorum needs.
+The plugin only counts the members of a group, so these are the workers that train. The coordinator
+or an evaluator could otherwise take the place of a worker that the quorum needs.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
     from fedcore_operator.api.settings import OperatorSettings
 
 RETRY_SECONDS = 20
-"""How often the scheduler is asked to try again. Longer than the 10 s for which the plugin's chart lets pods wait for their group."""
+"""How often the scheduler is asked to try again. Longer than the 10 s for which the plugin's chart
+lets pods wait for their group."""
 
 
 def gang_size(job: Job) -> int:
@@ -32,10 +34,18 @@ def gang_size(job: Job) -> int:
 
 
 def choose_scheduler(job: Job, settings: OperatorSettings) -> str | None:
-    """Return the gang scheduler for a job that starts now; None if it needs none, or if its template makes a choice of its own."""
+    """Return the gang scheduler for a job that starts now; None if it needs none, or if its
+    template makes a choice of its own.
+    """
     template = job.spec.workers.template or {}
-    has_chosen = "schedulerName" in template.get("spec", {}) or POD_GROUP_LABEL in template.get("metadata", {}).get("labels", {})
-    return settings.gang_scheduler if settings.gang_scheduler and gang_size(job) and not has_chosen else None
+    has_chosen = "schedulerName" in template.get("spec", {}) or POD_GROUP_LABEL in template.get(
+        "metadata", {}
+    ).get("labels", {})
+    return (
+        settings.gang_scheduler
+        if settings.gang_scheduler and gang_size(job) and not has_chosen
+        else None
+    )
 
 
 def pod_group(job: Job, status: Status) -> Manifest:
@@ -51,19 +61,30 @@ def pod_group(job: Job, status: Status) -> Manifest:
 def with_retry(group: Manifest, now: datetime) -> Manifest:
     """Return the group with an annotation that changes every `RETRY_SECONDS`.
 
-    The scheduler retries a pod that the plugin has rejected when a PodGroup changes, but not when resources become free. If the plugin
-    has rejected all members of a group, they would otherwise wait for five minutes beside idle GPUs.
+    The scheduler retries a pod that the plugin has rejected when a PodGroup changes, but not when
+    resources become free. If the plugin has rejected all members of a group, they would otherwise
+    wait for five minutes beside idle GPUs.
     """
     period = int(now.timestamp()) // RETRY_SECONDS
-    return {**group, "metadata": {**group["metadata"], "annotations": {RETRY_ANNOTATION: str(period)}}}
+    return {
+        **group,
+        "metadata": {**group["metadata"], "annotations": {RETRY_ANNOTATION: str(period)}},
+    }
 
 
 def add_gang_scheduler(pod: Manifest, job: Job, status: Status, index: int) -> Manifest:
     """Return a worker's pod for the job's gang scheduler; unchanged if the job has none.
 
-    Evaluators use that scheduler too, although they are not in the group: two schedulers could give the same GPU to two pods.
+    Evaluators use that scheduler too, although they are not in the group: two schedulers could give
+    the same GPU to two pods.
     """
     if status.gang_scheduler is None:
         return pod
-    labels = {POD_GROUP_LABEL: pod_group_name(job, status.attempt_base)} if index < job.spec.workers.trainers else {}
-    return strategic_merge(pod, {"metadata": {"labels": labels}, "spec": {"schedulerName": status.gang_scheduler}})
+    labels = (
+        {POD_GROUP_LABEL: pod_group_name(job, status.attempt_base)}
+        if index < job.spec.workers.trainers
+        else {}
+    )
+    return strategic_merge(
+        pod, {"metadata": {"labels": labels}, "spec": {"schedulerName": status.gang_scheduler}}
+    )

@@ -1,7 +1,9 @@
-"""The pods of a job: secure defaults, with the job's profile and then its pod template merged over them.
+"""The pods of a job: secure defaults, with the job's profile and then its pod template merged over
+them.
 
-They are bare pods, not Jobs or a StatefulSet: the operator decides and counts every restart, the coordinator and the workers follow
-different rules, and a single worker can come back into an open round while the others train on.
+They are bare pods, not Jobs or a StatefulSet: the operator decides and counts every restart, the
+coordinator and the workers follow different rules, and a single worker can come back into an open
+round while the others train on.
 """
 
 from __future__ import annotations
@@ -40,11 +42,14 @@ _STATE_DIR = "/var/lib/fedcore"
 _RUN_DIR = "/run/fedcore"
 _READY_FILE = f"{_RUN_DIR}/ready"
 _TERMINATION_FILE = "/dev/termination-log"
-"""File from which the kubelet reads a container's termination message. This is its default; it is writable even if the root is not."""
+"""File from which the kubelet reads a container's termination message. This is its default; it is
+writable even if the root is not."""
 _TOLERATION_SECONDS = 60
-"""How long a node may be unreachable before its pods are deleted. Kubernetes' default is 300, which is several rounds."""
+"""How long a node may be unreachable before its pods are deleted. Kubernetes' default is 300, which
+is several rounds."""
 _DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
-"""Annotation that names the container for `kubectl logs` and `kubectl exec`: webhooks may put others before ours."""
+"""Annotation that names the container for `kubectl logs` and `kubectl exec`: webhooks may put
+others before ours."""
 _STRATEGY = "strategy"
 _USER = 65532
 """User ID of our images. A number, because the kubelet cannot tell whether a user name is root."""
@@ -53,16 +58,22 @@ _USER = 65532
 def resolve_images(job: Job, settings: OperatorSettings) -> Images:
     """Return the images for a pod that is created now.
 
-    Until the job ends, those in the status win, so that an upgrade of the operator does not change a running job. After that, the job may
-    change its images and its profile. An image that it once chose must not run with the credentials of a profile that would forbid it.
+    Until the job ends, those in the status win, so that an upgrade of the operator does not change
+    a running job. After that, the job may change its images and its profile. An image that it once
+    chose must not run with the credentials of a profile that would forbid it.
     """
     if job.status.images is not None and not is_finished(job.status):
         return job.status.images
     spec, profile = job.spec, profile_of(job, settings.profiles)
-    return Images(coordinator=spec.coordinator.image or profile.coordinator.image, worker=spec.workers.image or profile.workers.image)
+    return Images(
+        coordinator=spec.coordinator.image or profile.coordinator.image,
+        worker=spec.workers.image or profile.workers.image,
+    )
 
 
-def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attempt: int, input_json: str) -> Manifest:
+def coordinator_pod(
+    job: Job, settings: OperatorSettings, images: Images, attempt: int, input_json: str
+) -> Manifest:
     """Return the pod of one attempt of the coordinator; ``input_json`` is its `job_input`."""
     tls, profile = job.spec.security.tls, profile_of(job, settings.profiles)
     env = {
@@ -70,11 +81,20 @@ def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attemp
         "FEDCORE_JOB_FILE": f"{_JOB_DIR}/job.json",
         "FEDCORE_RUN_DIR": f"{_STATE_DIR}/{names.run_name(job)}",
         "FEDCORE_TOKEN_KEY_FILE": f"{_KEY_DIR}/token.key",
-        **({"FEDCORE_TLS_CERT_FILE": f"{_JOB_DIR}/tls.crt", "FEDCORE_TLS_KEY_FILE": f"{_TLS_DIR}/tls.key"} if tls else {}),
+        **(
+            {
+                "FEDCORE_TLS_CERT_FILE": f"{_JOB_DIR}/tls.crt",
+                "FEDCORE_TLS_KEY_FILE": f"{_TLS_DIR}/tls.key",
+            }
+            if tls
+            else {}
+        ),
         **({"FEDCORE_METRICS_MONITORED": "1"} if settings.metrics_monitored else {}),
     }
     container = {
-        **_container(Role.COORDINATOR, images.coordinator, profile.coordinator.image_pull_policy, env),
+        **_container(
+            Role.COORDINATOR, images.coordinator, profile.coordinator.image_pull_policy, env
+        ),
         "ports": [
             {"name": "rpc", "containerPort": names.RPC_PORT, "protocol": "TCP"},
             {"name": "metrics", "containerPort": names.METRICS_PORT, "protocol": "TCP"},
@@ -91,7 +111,10 @@ def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attemp
             _mount("tmp", "/tmp"),  # noqa: S108 - a volume of the pod's own
         ],
     }
-    annotations = {"job.json": names.JOB_INPUT_ANNOTATION, **({"tls.crt": names.CERTIFICATES_ANNOTATION} if tls else {})}
+    annotations = {
+        "job.json": names.JOB_INPUT_ANNOTATION,
+        **({"tls.crt": names.CERTIFICATES_ANNOTATION} if tls else {}),
+    }
     volumes = [
         {"name": "fedcore-run", **run_volume_source(job)},
         _annotations_volume("fedcore-job", annotations),
@@ -104,7 +127,8 @@ def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attemp
     metadata["annotations"] = {
         _DEFAULT_CONTAINER: str(Role.COORDINATOR),
         names.JOB_INPUT_ANNOTATION: input_json,
-        # Prevent consolidation by autoscalers. These do not prevent spot interruption, node expiry or repair.
+        # Prevent consolidation by autoscalers. These do not prevent spot interruption, node expiry
+        # or repair.
         "karpenter.sh/do-not-disrupt": "true",
         "cluster-autoscaler.kubernetes.io/safe-to-evict": "false",
     }
@@ -114,35 +138,60 @@ def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attemp
         "volumes": volumes,
     }
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
-    if shipped_weights(job) is not None or (job.spec.project is not None and job.spec.project.for_sites):
+    if shipped_weights(job) is not None or (
+        job.spec.project is not None and job.spec.project.for_sites
+    ):
         pod = add_project(job, settings, pod, str(Role.COORDINATOR), runs_code=False)
     if job.spec.strategy is not None:
-        pod = add_project(job, settings, strategic_merge(pod, _strategy_sidecar(job, settings, images)), _STRATEGY)
-    pod = strategic_merge(_add_profile(pod, profile.coordinator), job.spec.coordinator.template or {})
+        pod = add_project(
+            job, settings, strategic_merge(pod, _strategy_sidecar(job, settings, images)), _STRATEGY
+        )
+    pod = strategic_merge(
+        _add_profile(pod, profile.coordinator), job.spec.coordinator.template or {}
+    )
     return _add_limits(pod, profile, profile.coordinator)
 
 
 def _strategy_sidecar(job: Job, settings: OperatorSettings, images: Images) -> Manifest:
-    """Return the part of the coordinator's pod that runs the user's strategy. It shares a socket, but no keys, volume or cloud identity."""
+    """Return the part of the coordinator's pod that runs the user's strategy.
+
+    It shares a socket, but no keys, volume or cloud identity.
+    """
     assert job.spec.strategy is not None
     socket, shared = f"{_RUN_DIR}/strategy.sock", _mount("fedcore-strategy", _RUN_DIR)
     sidecar = {
-        **_container(Role.WORKER, images.worker, profile_of(job, settings.profiles).workers.image_pull_policy, _process_env(settings)),
+        **_container(
+            Role.WORKER,
+            images.worker,
+            profile_of(job, settings.profiles).workers.image_pull_policy,
+            _process_env(settings),
+        ),
         "name": _STRATEGY,
         "command": ["fedcore", _STRATEGY, job.spec.strategy.entrypoint, f"--socket={socket}"],
         "restartPolicy": "Always",
         "volumeMounts": [shared, _mount("fedcore-strategy-tmp", "/tmp")],  # noqa: S108 - a volume of the container's own
     }
-    coordinator = {"name": str(Role.COORDINATOR), "env": [{"name": "FEDCORE_STRATEGY_SOCKET", "value": socket}], "volumeMounts": [shared]}
-    volumes: list[Manifest] = [{"name": name, "emptyDir": {}} for name in ("fedcore-strategy", "fedcore-strategy-tmp")]
+    coordinator = {
+        "name": str(Role.COORDINATOR),
+        "env": [{"name": "FEDCORE_STRATEGY_SOCKET", "value": socket}],
+        "volumeMounts": [shared],
+    }
+    volumes: list[Manifest] = [
+        {"name": name, "emptyDir": {}} for name in ("fedcore-strategy", "fedcore-strategy-tmp")
+    ]
     spec = {"initContainers": [sidecar], "containers": [coordinator], "volumes": volumes}
     match job.spec.workers.template:
         case {"spec": {"imagePullSecrets": list(secrets)}}:
             spec["imagePullSecrets"] = secrets
-    return {"metadata": {"annotations": {"eks.amazonaws.com/skip-containers": _STRATEGY}}, "spec": spec}
+    return {
+        "metadata": {"annotations": {"eks.amazonaws.com/skip-containers": _STRATEGY}},
+        "spec": spec,
+    }
 
 
-def worker_pod(job: Job, settings: OperatorSettings, images: Images, index: int, attempt: int) -> Manifest:
+def worker_pod(
+    job: Job, settings: OperatorSettings, images: Images, index: int, attempt: int
+) -> Manifest:
     """Return the pod of one attempt of a worker."""
     tls, profile = job.spec.security.tls, profile_of(job, settings.profiles)
     path = data_path(job, index)
@@ -156,14 +205,20 @@ def worker_pod(job: Job, settings: OperatorSettings, images: Images, index: int,
         "FEDCORE_READY_FILE": _READY_FILE,
         **({"FEDCORE_CA_FILE": f"{_CA_DIR}/ca.crt"} if tls else {}),
         **({} if path is None else {"FEDCORE_DATA": path}),
-        # Without a claim the worker creates a temporary folder, and logs that it is lost with the pod.
+        # Without a claim the worker creates a temporary folder, and logs that it is lost with the
+        # pod.
         **({} if state is None else {"FEDCORE_STATE_DIR": f"{_STATE_DIR}/{names.run_name(job)}"}),
     }
     container = {
         **_container(Role.WORKER, images.worker, profile.workers.image_pull_policy, env),
-        # Ready means registered with the coordinator. There is no liveness probe: a worker that trains may not answer in time, and the
-        # coordinator notices when its heartbeats stop.
-        "readinessProbe": {"exec": {"command": ["cat", _READY_FILE]}, "periodSeconds": 15, "timeoutSeconds": 5, "failureThreshold": 1},
+        # Ready means registered with the coordinator. There is no liveness probe: a worker that
+        # trains may not answer in time, and the coordinator notices when its heartbeats stop.
+        "readinessProbe": {
+            "exec": {"command": ["cat", _READY_FILE]},
+            "periodSeconds": 15,
+            "timeoutSeconds": 5,
+            "failureThreshold": 1,
+        },
         "volumeMounts": [
             *([] if state is None else [_mount("fedcore-state", _STATE_DIR)]),
             _mount("fedcore-ready", _RUN_DIR),
@@ -176,10 +231,19 @@ def worker_pod(job: Job, settings: OperatorSettings, images: Images, index: int,
     volumes: list[dict[str, Any]] = [
         *([] if state is None else [{"name": "fedcore-state", **claim_source(state)}]),
         {"name": "fedcore-ready", "emptyDir": {}},
-        _secret_volume("fedcore-join", names.join_secret_name(job, index // TOKENS_PER_SECRET, attempt), {"token": f"worker-{index}"}),
-        *([_annotations_volume("fedcore-ca", {"ca.crt": names.CERTIFICATES_ANNOTATION})] if tls else []),
+        _secret_volume(
+            "fedcore-join",
+            names.join_secret_name(job, index // TOKENS_PER_SECRET, attempt),
+            {"token": f"worker-{index}"},
+        ),
+        *(
+            [_annotations_volume("fedcore-ca", {"ca.crt": names.CERTIFICATES_ANNOTATION})]
+            if tls
+            else []
+        ),
         {"name": "tmp", "emptyDir": {}},
-        # PyTorch's data loaders pass batches through shared memory. By default a container has only 64 MB of it.
+        # PyTorch's data loaders pass batches through shared memory. By default a container has only
+        # 64 MB of it.
         {"name": "fedcore-shm", "emptyDir": {"medium": "Memory"}},
     ]
     spread = [
@@ -191,7 +255,11 @@ def worker_pod(job: Job, settings: OperatorSettings, images: Images, index: int,
         }
         for key in ("kubernetes.io/hostname", "topology.kubernetes.io/zone")
     ]
-    labels = {names.ROLE_LABEL: str(Role.WORKER), names.INDEX_LABEL: str(index), names.ATTEMPT_LABEL: str(attempt)}
+    labels = {
+        names.ROLE_LABEL: str(Role.WORKER),
+        names.INDEX_LABEL: str(index),
+        names.ATTEMPT_LABEL: str(attempt),
+    }
     spec = {
         **_common_spec(job, settings, f"{Role.WORKER}-{index}", grace_seconds=30),
         "topologySpreadConstraints": spread,
@@ -200,43 +268,68 @@ def worker_pod(job: Job, settings: OperatorSettings, images: Images, index: int,
     }
     metadata = child_metadata(job, names.pod_name(job, index, attempt), labels)
     metadata["annotations"] = {_DEFAULT_CONTAINER: str(Role.WORKER)}
-    pod = add_project(job, settings, {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}, str(Role.WORKER))
-    pod = add_data(job, index, strategic_merge(_add_profile(pod, profile.workers), job.spec.workers.template or {}), str(Role.WORKER))
+    pod = add_project(
+        job,
+        settings,
+        {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec},
+        str(Role.WORKER),
+    )
+    pod = add_data(
+        job,
+        index,
+        strategic_merge(_add_profile(pod, profile.workers), job.spec.workers.template or {}),
+        str(Role.WORKER),
+    )
     return _add_limits(pod, profile, profile.workers)
 
 
 def dry_run_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest, ...]:
-    """Return one manifest of each kind that the job will need: the API server's dry run of them decides whether the job is accepted.
+    """Return one manifest of each kind that the job will need: the API server's dry run of them
+    decides whether the job is accepted.
 
-    These are the coordinator's pod, a worker's pod for each distinct set of data entries, the claims of the checkpoint volume and of a
-    worker's state, and the PodGroup for a gang scheduler.
+    These are the coordinator's pod, a worker's pod for each distinct set of data entries, the
+    claims of the checkpoint volume and of a worker's state, and the PodGroup for a gang scheduler.
     """
     images = resolve_images(job, settings)
-    coordinator = coordinator_pod(job, settings, images, job.status.coordinator.attempt, job_input(job, (), None))
+    coordinator = coordinator_pod(
+        job, settings, images, job.status.coordinator.attempt, job_input(job, (), None)
+    )
     return (
         coordinator,
-        *(worker_pod(job, settings, images, index, job.status.attempt_base) for index in distinct_workers(job)),
-        *(claim for claim in (checkpoint_claim(job, settings, coordinator), state_claim(job, 0)) if claim is not None),
+        *(
+            worker_pod(job, settings, images, index, job.status.attempt_base)
+            for index in distinct_workers(job)
+        ),
+        *(
+            claim
+            for claim in (checkpoint_claim(job, settings, coordinator), state_claim(job, 0))
+            if claim is not None
+        ),
         *([] if choose_scheduler(job, settings) is None else [pod_group(job, job.status)]),
     )
 
 
-def _common_spec(job: Job, settings: OperatorSettings, hostname: str, grace_seconds: int) -> dict[str, Any]:
+def _common_spec(
+    job: Job, settings: OperatorSettings, hostname: str, grace_seconds: int
+) -> dict[str, Any]:
     return {
         "restartPolicy": "Never",
         "hostname": hostname,
         "subdomain": job.name,
-        # Otherwise a Service called "fedcore" would put FEDCORE_PORT=tcp://... into the environment.
+        # Otherwise a Service called "fedcore" would put FEDCORE_PORT=tcp://... into the
+        # environment.
         "enableServiceLinks": False,
         "automountServiceAccountToken": False,
         "terminationGracePeriodSeconds": grace_seconds,
-        # With the container's security context, this is what the restricted pod security level requires, and a read-only root.
+        # With the container's security context, this is what the restricted pod security level
+        # requires, and a read-only root.
         "securityContext": {
             "runAsNonRoot": True,
             "runAsUser": _USER,
             "runAsGroup": _USER,
             "fsGroup": _USER,
-            "fsGroupChangePolicy": "OnRootMismatch",  # otherwise every start changes the group of all checkpoints
+            # Otherwise every start changes the group of all checkpoints.
+            "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": {"type": "RuntimeDefault"},
         },
         "tolerations": [
@@ -248,7 +341,11 @@ def _common_spec(job: Job, settings: OperatorSettings, hostname: str, grace_seco
             }
             for taint in ("not-ready", "unreachable")
         ],
-        **({"imagePullSecrets": [{"name": name} for name in settings.image_pull_secrets]} if settings.image_pull_secrets else {}),
+        **(
+            {"imagePullSecrets": [{"name": name} for name in settings.image_pull_secrets]}
+            if settings.image_pull_secrets
+            else {}
+        ),
     }
 
 
@@ -259,7 +356,11 @@ def _container(role: Role, image: str, pull_policy: str, env: dict[str, str]) ->
         "imagePullPolicy": pull_policy,
         "command": ["fedcore", str(role)],
         "env": [{"name": name, "value": value} for name, value in env.items()],
-        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}, "readOnlyRootFilesystem": True},
+        "securityContext": {
+            "allowPrivilegeEscalation": False,
+            "capabilities": {"drop": ["ALL"]},
+            "readOnlyRootFilesystem": True,
+        },
         "terminationMessagePath": _TERMINATION_FILE,
         # The end of a worker's log may contain data, which then would be in the job's status.
         "terminationMessagePolicy": "File" if role is Role.WORKER else "FallbackToLogsOnError",
@@ -300,8 +401,14 @@ def _mount(volume: str, path: str, *, read_only: bool = False) -> dict[str, Any]
 
 
 def _annotations_volume(name: str, annotations: dict[str, str]) -> dict[str, Any]:
-    """Return a volume with a file for each of these annotations of the pod. The kubelet updates it within two minutes of a change."""
-    items = [{"path": path, "fieldRef": {"fieldPath": f"metadata.annotations['{key}']"}} for path, key in annotations.items()]
+    """Return a volume with a file for each of these annotations of the pod.
+
+    The kubelet updates it within two minutes of a change.
+    """
+    items = [
+        {"path": path, "fieldRef": {"fieldPath": f"metadata.annotations['{key}']"}}
+        for path, key in annotations.items()
+    ]
     return {"name": name, "downwardAPI": {"items": items}}
 
 
@@ -325,9 +432,11 @@ def _add_profile(pod: Manifest, role: RoleProfile) -> Manifest:
 
 
 def _add_limits(pod: Manifest, profile: Profile, role: RoleProfile) -> Manifest:
-    """Return the pod with the profile's size limit for emptyDir volumes and its resources for our containers, unless the job sets them.
+    """Return the pod with the profile's size limit for emptyDir volumes and its resources for our
+    containers, unless the job sets them.
 
-    Otherwise a pod could fill the disk of its node, and would be the first to be evicted if another one does.
+    Otherwise a pod could fill the disk of its node, and would be the first to be evicted if another
+    one does.
     """
     spec = pod["spec"]
     own, *others = spec["containers"]
@@ -337,19 +446,34 @@ def _add_limits(pod: Manifest, profile: Profile, role: RoleProfile) -> Manifest:
         else volume
         for volume in spec["volumes"]
     ]
-    sidecars = [_add_resources(one, role) if one.get("name") == _STRATEGY else one for one in spec.get("initContainers", ())]
-    containers = {"containers": [_add_resources(own, role), *others], **({"initContainers": sidecars} if sidecars else {})}
+    sidecars = [
+        _add_resources(one, role) if one.get("name") == _STRATEGY else one
+        for one in spec.get("initContainers", ())
+    ]
+    containers = {
+        "containers": [_add_resources(own, role), *others],
+        **({"initContainers": sidecars} if sidecars else {}),
+    }
     return {**pod, "spec": {**spec, **containers, "volumes": volumes}}
 
 
 def _add_resources(container: Manifest, role: RoleProfile) -> Manifest:
-    """Return the container with the profile's requests and limits for the resources that the job does not mention."""
+    """Return the container with the profile's requests and limits for the resources that the job
+    does not mention.
+    """
     own = container.get("resources") or {}
     requested, limited = own.get("requests") or {}, own.get("limits") or {}
-    requests = {name: amount for name, amount in role.resources.get("requests", {}).items() if name not in limited}
+    requests = {
+        name: amount
+        for name, amount in role.resources.get("requests", {}).items()
+        if name not in limited
+    }
     limits = {
         name: requested.get(name, amount)
         for name, amount in role.resources.get("limits", {}).items()
-        if name not in requested or "/" in name  # an extended resource, such as a GPU, needs a limit that equals its request
+        # An extended resource, such as a GPU, needs a limit that equals its request.
+        if name not in requested or "/" in name
     }
-    return strategic_merge({"resources": {"requests": requests, **({"limits": limits} if limits else {})}}, container)
+    return strategic_merge(
+        {"resources": {"requests": requests, **({"limits": limits} if limits else {})}}, container
+    )

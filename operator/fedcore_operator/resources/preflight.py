@@ -1,7 +1,8 @@
-"""What ``helm test`` creates to try a profile: a suspended job, and a pod that takes the place of its coordinator.
+"""What ``helm test`` creates to try a profile: a suspended job, and a pod that takes the place of
+its coordinator.
 
-The pod runs `fedcore.coordinator.preflight` with the coordinator's image, placement, identity, storage and network policy. The job owns
-all of it, so deleting the job cleans up.
+The pod runs `fedcore.coordinator.preflight` with the coordinator's image, placement, identity,
+storage and network policy. The job owns all of it, so deleting the job cleans up.
 """
 
 from __future__ import annotations
@@ -18,7 +19,14 @@ if TYPE_CHECKING:
     from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.resources.metadata import Manifest
 
-_CONTAINER_FIELDS = ("name", "image", "imagePullPolicy", "resources", "securityContext", "terminationMessagePath")
+_CONTAINER_FIELDS = (
+    "name",
+    "image",
+    "imagePullPolicy",
+    "resources",
+    "securityContext",
+    "terminationMessagePath",
+)
 _VOLUMES = ("fedcore-run", "tmp")
 
 
@@ -30,9 +38,16 @@ def preflight_job(profile: str, namespace: str, settings: OperatorSettings) -> M
         "rounds": 1,
         "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"},
         "workers": {"replicas": 1},
-        "coordinator": {"checkpoint": {} if settings.profiles[profile].bucket else {"whenDeleted": "Delete"}},
+        "coordinator": {
+            "checkpoint": {} if settings.profiles[profile].bucket else {"whenDeleted": "Delete"}
+        },
     }
-    return {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"generateName": "helm-test-", "namespace": namespace}, "spec": spec}
+    return {
+        "apiVersion": API_VERSION,
+        "kind": KIND,
+        "metadata": {"generateName": "helm-test-", "namespace": namespace},
+        "spec": spec,
+    }
 
 
 def preflight_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest, ...]:
@@ -41,10 +56,13 @@ def preflight_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest,
     claim, url = checkpoint_claim(job, settings, pod), job.spec.coordinator.checkpoint.url
     policies = network_policies(job, settings)[:1]
     for policy in policies:
-        if dns_rule(settings) not in policy["spec"]["egress"]:  # the pod tries DNS for the workers too
+        # The pod tries DNS for the workers too.
+        if dns_rule(settings) not in policy["spec"]["egress"]:
             policy["spec"]["egress"].append(dns_rule(settings))
     (coordinator,) = pod["spec"]["containers"]
-    mounts = {mount["name"]: mount for mount in coordinator["volumeMounts"] if mount["name"] in _VOLUMES}
+    mounts = {
+        mount["name"]: mount for mount in coordinator["volumeMounts"] if mount["name"] in _VOLUMES
+    }
     options = [
         f"--output={coordinator['terminationMessagePath']}",
         *(["--network-policy"] if policies else []),
@@ -59,5 +77,10 @@ def preflight_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest,
         "volumeMounts": list(mounts.values()),
     }
     volumes = [volume for volume in pod["spec"]["volumes"] if volume["name"] in _VOLUMES]
-    spec = {**pod["spec"], "containers": [container], "volumes": volumes, "terminationGracePeriodSeconds": 0}
+    spec = {
+        **pod["spec"],
+        "containers": [container],
+        "volumes": volumes,
+        "terminationGracePeriodSeconds": 0,
+    }
     return (*policies, *([] if claim is None else [claim]), {**pod, "spec": spec})

@@ -1,6 +1,8 @@
-"""``spec.project``: the files and packages that ``kubectl fedjob submit`` ships to a job's containers.
+"""``spec.project``: the files and packages that ``kubectl fedjob submit`` ships to a job's
+containers.
 
-A container with the project starts with ``fedcore unpack`` (`fedcore.shipping.start`), which then becomes its usual command.
+A container with the project starts with ``fedcore unpack`` (`fedcore.shipping.start`), which then
+becomes its usual command.
 """
 
 from __future__ import annotations
@@ -21,13 +23,21 @@ _WORK_DIR = "/srv/fedcore"
 _ARCHIVE_VOLUME = "fedcore-project"
 
 
-def add_project(job: Job, settings: OperatorSettings, pod: Manifest, name: str, *, runs_code: bool = True) -> Manifest:
-    """Return the pod with a writable copy of the job's project in the container ``name``. If it runs the code, it gets the packages too."""
+def add_project(
+    job: Job, settings: OperatorSettings, pod: Manifest, name: str, *, runs_code: bool = True
+) -> Manifest:
+    """Return the pod with a writable copy of the job's project in the container ``name``.
+
+    If it runs the code, it gets the packages too.
+    """
     project = job.spec.project
     if project is None:
         return pod
     group, container = next(
-        (group, one) for group in ("containers", "initContainers") for one in pod["spec"].get(group, ()) if one["name"] == name
+        (group, one)
+        for group in ("containers", "initContainers")
+        for one in pod["spec"].get(group, ())
+        if one["name"] == name
     )
     options = [f"--parts={_PARTS_DIR}", f"--sha256={project.sha256}", f"--into={_WORK_DIR}"]
     if runs_code:
@@ -40,31 +50,60 @@ def add_project(job: Job, settings: OperatorSettings, pod: Manifest, name: str, 
     changes = {
         "name": name,
         "command": [program, "unpack", *options, "--", *command],
-        "env": _credentials(settings.project_index_secret) if installs and settings.project_index_secret else [],
-        "volumeMounts": [{"name": _ARCHIVE_VOLUME, "mountPath": _PARTS_DIR, "readOnly": True}, {"name": copy, "mountPath": _WORK_DIR}],
+        "env": _credentials(settings.project_index_secret)
+        if installs and settings.project_index_secret
+        else [],
+        "volumeMounts": [
+            {"name": _ARCHIVE_VOLUME, "mountPath": _PARTS_DIR, "readOnly": True},
+            {"name": copy, "mountPath": _WORK_DIR},
+        ],
     }
     sources = [
-        {"configMap": {"name": config_map, "items": [{"key": project.KEY, "path": f"part-{position}"}]}}
+        {
+            "configMap": {
+                "name": config_map,
+                "items": [{"key": project.KEY, "path": f"part-{position}"}],
+            }
+        }
         for position, config_map in enumerate(project.config_maps)
     ]
-    volumes = [{"name": _ARCHIVE_VOLUME, "projected": {"sources": sources}}, {"name": copy, "emptyDir": {}}]
+    volumes = [
+        {"name": _ARCHIVE_VOLUME, "projected": {"sources": sources}},
+        {"name": copy, "emptyDir": {}},
+    ]
     return strategic_merge(pod, {"spec": {group: [changes], "volumes": volumes}})
 
 
 def _credentials(secret: str) -> list[Manifest]:
-    """Return the variables with the credentials for the index. They are optional, because the image may satisfy the requirements."""
+    """Return the variables with the credentials for the index.
+
+    They are optional, because the image may satisfy the requirements.
+    """
     return [
-        {"name": variable, "valueFrom": {"secretKeyRef": {"name": secret, "key": key, "optional": True}}}
+        {
+            "name": variable,
+            "valueFrom": {"secretKeyRef": {"name": secret, "key": key, "optional": True}},
+        }
         for key, variable in CREDENTIAL_VARIABLES.items()
     ]
 
 
 def may_install(job: Job, settings: OperatorSettings) -> bool:
     """Return whether the containers that run the job's code may reach the package index."""
-    return job.spec.project is not None and bool(job.spec.project.requirements) and bool(settings.project_index)
+    return (
+        job.spec.project is not None
+        and bool(job.spec.project.requirements)
+        and bool(settings.project_index)
+    )
 
 
 def shipped_weights(job: Job) -> str | None:
-    """Return the path of ``task.initialWeights`` in the coordinator's copy of the project; None if it is not a file of the project."""
+    """Return the path of ``task.initialWeights`` in the coordinator's copy of the project; None if
+    it is not a file of the project.
+    """
     path = job.spec.task.initial_weights
-    return None if job.spec.project is None or path is None or posixpath.isabs(path) else posixpath.join(_WORK_DIR, "project", path)
+    return (
+        None
+        if job.spec.project is None or path is None or posixpath.isabs(path)
+        else posixpath.join(_WORK_DIR, "project", path)
+    )

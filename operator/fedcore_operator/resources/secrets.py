@@ -1,11 +1,20 @@
-"""Secrets of a job. The operator creates them and never reads them back: names and contents can be computed again at any time."""
+"""Secrets of a job.
+
+The operator creates them and never reads them back: names and contents can be computed again at any
+time.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.auth.tokens import make_token
-from fedcore_operator.api.names import COORDINATOR_HOSTNAME, join_secret_name, key_secret_name, tls_secret_name
+from fedcore_operator.api.names import (
+    COORDINATOR_HOSTNAME,
+    join_secret_name,
+    key_secret_name,
+    tls_secret_name,
+)
 from fedcore_operator.resources.metadata import Manifest, child_metadata
 
 if TYPE_CHECKING:
@@ -15,7 +24,8 @@ if TYPE_CHECKING:
 
 
 TOKENS_PER_SECRET = 32
-"""Workers whose tokens are in one Secret. A pod mounts only its own token. A Secret for each would double the requests of a large job."""
+"""Workers whose tokens are in one Secret. A pod mounts only its own token. A Secret for each would
+double the requests of a large job."""
 
 
 def key_secret(job: Job, key: str) -> Manifest:
@@ -26,7 +36,8 @@ def key_secret(job: Job, key: str) -> Manifest:
 def join_secret(job: Job, key: str, block: int, attempt: int) -> Manifest:
     """Return the Secret with the tokens of a block of workers for one attempt.
 
-    It covers the whole block regardless of how many workers are declared, because it cannot change when the job is scaled up.
+    It covers the whole block regardless of how many workers are declared, because it cannot change
+    when the job is scaled up.
     """
     indexes = range(block * TOKENS_PER_SECRET, (block + 1) * TOKENS_PER_SECRET)
     tokens = {f"worker-{index}": make_token(key, index, attempt) for index in indexes}
@@ -34,14 +45,23 @@ def join_secret(job: Job, key: str, block: int, attempt: int) -> Manifest:
 
 
 def tls_secret(job: Job, attempt: int, key: bytes) -> Manifest:
-    """Return the Secret with the TLS key (PEM) of one attempt of the coordinator. Its certificate is renewed, so it is an annotation."""
+    """Return the Secret with the TLS key (PEM) of one attempt of the coordinator.
+
+    Its certificate is renewed, so it is an annotation.
+    """
     return _secret(job, tls_secret_name(job, attempt), "Opaque", {"tls.key": key.decode("ascii")})
 
 
 def certificate_names(job: StoredJob) -> tuple[str, ...]:
     """Return the DNS names for which the coordinator's certificate is valid."""
     service = f"{job.name}.{job.namespace}.svc"
-    return (job.name, f"{job.name}.{job.namespace}", service, f"{COORDINATOR_HOSTNAME}.{service}", "localhost")
+    return (
+        job.name,
+        f"{job.name}.{job.namespace}",
+        service,
+        f"{COORDINATOR_HOSTNAME}.{service}",
+        "localhost",
+    )
 
 
 def _secret(job: Job, name: str, kind: str, files: Mapping[str, str]) -> Manifest:

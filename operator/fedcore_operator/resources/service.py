@@ -12,7 +12,9 @@ if TYPE_CHECKING:
 
 
 def service(job: Job, attempt: int) -> Manifest:
-    """Return a headless Service that selects one attempt of the coordinator, so that workers cannot find an old one on a lost node."""
+    """Return a headless Service that selects one attempt of the coordinator, so that workers cannot
+    find an old one on a lost node.
+    """
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -24,7 +26,12 @@ def service(job: Job, attempt: int) -> Manifest:
             "selector": {**selector(job, Role.COORDINATOR), ATTEMPT_LABEL: str(attempt)},
             "ports": [
                 {"name": "rpc", "port": RPC_PORT, "targetPort": "rpc", "protocol": "TCP"},
-                {"name": "metrics", "port": METRICS_PORT, "targetPort": "metrics", "protocol": "TCP"},
+                {
+                    "name": "metrics",
+                    "port": METRICS_PORT,
+                    "targetPort": "metrics",
+                    "protocol": "TCP",
+                },
             ],
         },
     }

@@ -1,7 +1,8 @@
-"""Users' pod templates: how they are merged over the operator's defaults, and what they must not contain.
+"""Users' pod templates: how they are merged over the operator's defaults, and what they must not
+contain.
 
-`template_problems` runs first, so that `strategic_merge` can rely on the shape of a template. Everything else that may be wrong with one is
-left to the API server's dry run.
+`template_problems` runs first, so that `strategic_merge` can rely on the shape of a template.
+Everything else that may be wrong with one is left to the API server's dry run.
 """
 
 from __future__ import annotations
@@ -56,23 +57,48 @@ _CONTAINER_LISTS = ("env", "volumeMounts", "ports")
 
 
 def template_problems(spec: Spec) -> list[str]:
-    """Return what is wrong with a job's pod templates, data mounts and volume claim templates, one sentence each."""
-    problems = [*_pod_problems(spec.coordinator.template, "coordinator", Role.COORDINATOR, COORDINATOR_ENV)]
+    """Return what is wrong with a job's pod templates, data mounts and volume claim templates, one
+    sentence each.
+    """
+    problems = [
+        *_pod_problems(spec.coordinator.template, "coordinator", Role.COORDINATOR, COORDINATOR_ENV)
+    ]
     problems += _pod_problems(spec.workers.template, "workers", Role.WORKER, WORKER_ENV)
     for position, entry in enumerate(spec.workers.data):
         if entry.mount_path is not None and _is_reserved(entry.mount_path):
-            problems.append(f"spec.workers.data[{position}].mountPath: {entry.mount_path} is reserved for the operator")
-    problems += _claim_problems(spec.coordinator.checkpoint.volume_claim_template, "spec.coordinator.checkpoint.volumeClaimTemplate")
-    problems += _claim_problems(spec.workers.state_claim_template, "spec.workers.stateClaimTemplate")
+            problems.append(
+                f"spec.workers.data[{position}].mountPath: {entry.mount_path} is reserved for the "
+                "operator"
+            )
+    problems += _claim_problems(
+        spec.coordinator.checkpoint.volume_claim_template,
+        "spec.coordinator.checkpoint.volumeClaimTemplate",
+    )
+    problems += _claim_problems(
+        spec.workers.state_claim_template, "spec.workers.stateClaimTemplate"
+    )
     workers, checkpoint = spec.workers, spec.coordinator.checkpoint
     if spec.client_privacy is not None and checkpoint.ephemeral:
-        problems.append("spec.privacy: a new pod would forget the budget already spent; remove coordinator.checkpoint.ephemeral")
-    if spec.privacy_plan is not None and workers.own_slots and workers.state_claim_template is None and workers.state_claim_name is None:
-        problems.append("spec.privacy: a new pod would forget the budget already spent; set workers.stateClaimTemplate or stateClaimName")
+        problems.append(
+            "spec.privacy: a new pod would forget the budget already spent; remove "
+            "coordinator.checkpoint.ephemeral"
+        )
+    if (
+        spec.privacy_plan is not None
+        and workers.own_slots
+        and workers.state_claim_template is None
+        and workers.state_claim_name is None
+    ):
+        problems.append(
+            "spec.privacy: a new pod would forget the budget already spent; set "
+            "workers.stateClaimTemplate or stateClaimName"
+        )
     return problems
 
 
-def _pod_problems(template: Mapping[str, Any] | None, field: str, role: Role, variables: tuple[str, ...]) -> Iterator[str]:
+def _pod_problems(
+    template: Mapping[str, Any] | None, field: str, role: Role, variables: tuple[str, ...]
+) -> Iterator[str]:
     if template is None:
         return
     path = f"spec.{field}.template"
@@ -82,7 +108,11 @@ def _pod_problems(template: Mapping[str, Any] | None, field: str, role: Role, va
     if not isinstance(pod, dict):
         yield f"{path}.spec: must be a mapping"
         return
-    yield from (f"{path}.spec.{name}: set by the operator; remove it" for name in _RESERVED_POD_FIELDS if name in pod)
+    yield from (
+        f"{path}.spec.{name}: set by the operator; remove it"
+        for name in _RESERVED_POD_FIELDS
+        if name in pod
+    )
     for name in _POD_LISTS:
         if not _is_list_of_mappings(pod.get(name, [])):
             yield f"{path}.spec.{name}: must be a list of mappings"
@@ -95,10 +125,14 @@ def _pod_problems(template: Mapping[str, Any] | None, field: str, role: Role, va
     for name in ("containers", "initContainers"):
         for position, container in enumerate(pod.get(name, [])):
             is_ours = name == "containers" and container.get("name") == str(role)
-            yield from _container_problems(container, f"{path}.spec.{name}[{position}]", variables if is_ours else ())
+            yield from _container_problems(
+                container, f"{path}.spec.{name}[{position}]", variables if is_ours else ()
+            )
 
 
-def _container_problems(container: Mapping[str, Any], path: str, variables: tuple[str, ...]) -> Iterator[str]:
+def _container_problems(
+    container: Mapping[str, Any], path: str, variables: tuple[str, ...]
+) -> Iterator[str]:
     for name in _CONTAINER_LISTS:
         if not _is_list_of_mappings(container.get(name, [])):
             yield f"{path}.{name}: must be a list of mappings"
@@ -124,13 +158,19 @@ def _metadata_problems(metadata: Any, path: str) -> Iterator[str]:
         return
     for name in metadata:
         if name not in {"labels", "annotations"}:
-            yield f"{path}.{name}: set by the operator; only labels and annotations are allowed here"
+            yield (
+                f"{path}.{name}: set by the operator; only labels and annotations are allowed here"
+            )
     for name in ("labels", "annotations"):
         entries = metadata.get(name, {})
         if not isinstance(entries, dict):
             yield f"{path}.{name}: must be a mapping"
             continue
-        yield from (f"{path}.{name}: {key} is reserved for the operator" for key in entries if str(key).startswith(LABEL_PREFIX))
+        yield from (
+            f"{path}.{name}: {key} is reserved for the operator"
+            for key in entries
+            if str(key).startswith(LABEL_PREFIX)
+        )
 
 
 def _claim_problems(claim: Mapping[str, Any] | None, path: str) -> Iterator[str]:
@@ -143,7 +183,11 @@ def _claim_problems(claim: Mapping[str, Any] | None, path: str) -> Iterator[str]
 
 
 def _unknown_fields(template: Mapping[str, Any], path: str) -> Iterator[str]:
-    return (f"{path}.{name}: unknown field; choose from metadata, spec" for name in template if name not in {"metadata", "spec"})
+    return (
+        f"{path}.{name}: unknown field; choose from metadata, spec"
+        for name in template
+        if name not in {"metadata", "spec"}
+    )
 
 
 def _is_list_of_mappings(value: Any) -> bool:
@@ -152,7 +196,10 @@ def _is_list_of_mappings(value: Any) -> bool:
 
 def _is_reserved(path: str) -> bool:
     parts = [part for part in path.split("/") if part not in {"", "."}]
-    return any(parts[: len(reserved)] == reserved for reserved in (directory.strip("/").split("/") for directory in RESERVED_PATHS))
+    return any(
+        parts[: len(reserved)] == reserved
+        for reserved in (directory.strip("/").split("/") for directory in RESERVED_PATHS)
+    )
 
 
 _MERGE_KEYS: dict[str, tuple[str, ...]] = {
@@ -167,18 +214,25 @@ _MERGE_KEYS: dict[str, tuple[str, ...]] = {
 }
 """Fields that identify an entry, by the name of the list."""
 _MERGED_ENTRIES = {"containers", "initContainers"}
-"""Lists whose entries are merged. In other lists the user's entry replaces ours, since a volume, variable or mount can have one source."""
+"""Lists whose entries are merged. In other lists the user's entry replaces ours, since a volume,
+variable or mount can have one source."""
 
 
 def strategic_merge(default: Mapping[str, Any], user: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the default with the user's values merged over it, as `kubectl apply` does; the arguments are not changed.
+    """Return the default with the user's values merged over it, as `kubectl apply` does; the
+    arguments are not changed.
 
-    Maps are merged by key. Lists in `_MERGE_KEYS` are merged by those keys, the default's entries first. Other lists are replaced.
+    Maps are merged by key. Lists in `_MERGE_KEYS` are merged by those keys, the default's entries
+    first. Other lists are replaced.
     """
     merged = dict(default)
     for name, value in user.items():
         current = merged.get(name)
-        if isinstance(current, dict) and isinstance(value, dict) and not _changes_probe_type(current, value):
+        if (
+            isinstance(current, dict)
+            and isinstance(value, dict)
+            and not _changes_probe_type(current, value)
+        ):
             merged[name] = strategic_merge(current, value)
         elif isinstance(current, list) and isinstance(value, list) and name in _MERGE_KEYS:
             merged[name] = _merge_lists(current, value, name)
@@ -188,9 +242,16 @@ def strategic_merge(default: Mapping[str, Any], user: Mapping[str, Any]) -> dict
 
 
 def _changes_probe_type(current: Mapping[str, Any], value: Mapping[str, Any]) -> bool:
-    """Return whether the user replaces a probe by one of another type. A probe may have only one, so the two cannot be merged."""
+    """Return whether the user replaces a probe by one of another type.
+
+    A probe may have only one, so the two cannot be merged.
+    """
     types = {"httpGet", "exec", "tcpSocket", "grpc"}
-    return bool(types & current.keys()) and bool(types & value.keys()) and not types & current.keys() & value.keys()
+    return (
+        bool(types & current.keys())
+        and bool(types & value.keys())
+        and not types & current.keys() & value.keys()
+    )
 
 
 def _merge_lists(default: Sequence[Any], user: Sequence[Any], name: str) -> list[Any]:

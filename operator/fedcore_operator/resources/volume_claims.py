@@ -1,4 +1,6 @@
-"""Volumes that outlive a pod: from an existing PersistentVolumeClaim, or from one that the operator creates with a template in the job."""
+"""Volumes that outlive a pod: from an existing PersistentVolumeClaim, or from one that the operator
+creates with a template in the job.
+"""
 
 from __future__ import annotations
 

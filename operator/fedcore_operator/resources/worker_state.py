@@ -1,7 +1,9 @@
-"""The volume in which a worker keeps the state of its task, by ``workers.stateClaimTemplate`` or ``workers.stateClaimName``.
+"""The volume in which a worker keeps the state of its task, by ``workers.stateClaimTemplate`` or
+``workers.stateClaimName``.
 
-A claim belongs to an index, not to a pod: each attempt mounts it again, even after scaling down and up. An earlier attempt may still run on
-the same node; the worker waits until that has released its folder (`fedcore.client.state_dir`).
+A claim belongs to an index, not to a pod: each attempt mounts it again, even after scaling down and
+up. An earlier attempt may still run on the same node; the worker waits until that has released its
+folder (`fedcore.client.state_dir`).
 """
 
 from __future__ import annotations
@@ -25,6 +27,8 @@ def mounted_state_claim(job: Job, index: int) -> str | None:
 
 
 def state_claim(job: Job, index: int) -> Manifest | None:
-    """Return the PersistentVolumeClaim for ``stateClaimTemplate``, which is deleted with the job; None without a template."""
+    """Return the PersistentVolumeClaim for ``stateClaimTemplate``, which is deleted with the job;
+    None without a template.
+    """
     template = job.spec.workers.state_claim_template
     return None if template is None else new_claim(job, state_claim_name(job, index), template)

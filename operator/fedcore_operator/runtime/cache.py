@@ -1,7 +1,8 @@
 """Jobs and their pods as delivered by the watches, reduced to the fields that decisions need.
 
-A watch may lose an event without an error. So each job and its pods are read before its first reconcile, and again from time to time. If
-such a read finds a change for which no event comes within two minutes, that event counts as missed, and the process has to be restarted.
+A watch may lose an event without an error. So each job and its pods are read before its first
+reconcile, and again from time to time. If such a read finds a change for which no event comes
+within two minutes, that event counts as missed, and the process has to be restarted.
 """
 
 from __future__ import annotations
@@ -9,16 +10,39 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedcore_operator.api.names import CERTIFICATES_ANNOTATION, JOB_INPUT_ANNOTATION, JOB_LABEL, PLURAL, SIGNATURE_ANNOTATION
+from fedcore_operator.api.names import (
+    CERTIFICATES_ANNOTATION,
+    JOB_INPUT_ANNOTATION,
+    JOB_LABEL,
+    PLURAL,
+    SIGNATURE_ANNOTATION,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
 RawObject = dict[str, Any]
 _MISSED_AFTER_SECONDS = 120.0
-_POD_METADATA = ("name", "namespace", "uid", "resourceVersion", "creationTimestamp", "deletionTimestamp", "labels", "ownerReferences")
+_POD_METADATA = (
+    "name",
+    "namespace",
+    "uid",
+    "resourceVersion",
+    "creationTimestamp",
+    "deletionTimestamp",
+    "labels",
+    "ownerReferences",
+)
 _POD_ANNOTATIONS = (JOB_INPUT_ANNOTATION, CERTIFICATES_ANNOTATION, SIGNATURE_ANNOTATION)
-_POD_STATUS = ("phase", "reason", "message", "podIP", "conditions", "containerStatuses", "initContainerStatuses")
+_POD_STATUS = (
+    "phase",
+    "reason",
+    "message",
+    "podIP",
+    "conditions",
+    "containerStatuses",
+    "initContainerStatuses",
+)
 
 
 class JobKey(NamedTuple):
@@ -47,7 +71,8 @@ class JobCache:
         self._pods: dict[JobKey, dict[str, RawObject]] = {}
         """Pods by uid. They may come before their job and stay after it."""
         self._deleted_pods: dict[JobKey, set[str]] = {}
-        """uids of pods deleted since the last read, so that a late response does not bring them back."""
+        """uids of pods deleted since the last read, so that a late response does not bring them
+        back."""
         self._read: set[JobKey] = set()
         self._expected: dict[str, _ExpectedEvent] = {}
         """By uid of the object."""
@@ -70,7 +95,9 @@ class JobCache:
         return key in self._read
 
     def handle_job_event(self, kind: str | None, raw: Mapping[str, Any]) -> JobKey | None:
-        """Handle a job's watch event and return its key, unless the event has nothing new, as after our own status writes."""
+        """Handle a job's watch event and return its key, unless the event has nothing new, as after
+        our own status writes.
+        """
         key, uid = _key(raw, raw["metadata"]["name"]), raw["metadata"]["uid"]
         known = self._jobs.get(key)
         is_same = known is not None and known["metadata"]["uid"] == uid
@@ -85,7 +112,8 @@ class JobCache:
     def handle_pod_event(self, kind: str | None, raw: Mapping[str, Any]) -> JobKey | None:
         """Handle a pod's watch event; return the key of its job, or None if that is not known.
 
-        The events of a pod may come before that of its job, which then causes the reconcile, and after the job was deleted.
+        The events of a pod may come before that of its job, which then causes the reconcile, and
+        after the job was deleted.
         """
         name = (raw["metadata"].get("labels") or {}).get(JOB_LABEL)
         if not name:
@@ -107,20 +135,37 @@ class JobCache:
         """Store a job that a request returned."""
         key = _key(raw, raw["metadata"]["name"])
         known = self._jobs.get(key)
-        if known is None or known["metadata"]["uid"] != raw["metadata"]["uid"] or _version(raw) >= _version(known):
-            metadata = {name: value for name, value in raw["metadata"].items() if name != "managedFields"}
+        if (
+            known is None
+            or known["metadata"]["uid"] != raw["metadata"]["uid"]
+            or _version(raw) >= _version(known)
+        ):
+            metadata = {
+                name: value for name, value in raw["metadata"].items() if name != "managedFields"
+            }
             self._jobs[key] = {**raw, "metadata": metadata}
 
     def store_pod(self, key: JobKey, raw: Mapping[str, Any]) -> None:
         """Store a pod that a request returned, unless it has been deleted since."""
         uid = raw["metadata"]["uid"]
         pods = self._pods.setdefault(key, {})
-        if uid not in self._deleted_pods.get(key, ()) and (uid not in pods or _version(raw) >= _version(pods[uid])):
+        if uid not in self._deleted_pods.get(key, ()) and (
+            uid not in pods or _version(raw) >= _version(pods[uid])
+        ):
             pods[uid] = _reduce_pod(raw)
 
-    def store_read(self, key: JobKey, job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]]) -> None:
-        """Store a job and all of its pods, which were read after it. A watch event is expected for each change found."""
-        is_first, known_pods, known_job = key not in self._read, self._pods.get(key, {}), self._jobs.get(key)
+    def store_read(
+        self, key: JobKey, job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]]
+    ) -> None:
+        """Store a job and all of its pods, which were read after it.
+
+        A watch event is expected for each change found.
+        """
+        is_first, known_pods, known_job = (
+            key not in self._read,
+            self._pods.get(key, {}),
+            self._jobs.get(key),
+        )
         if not is_first and (known_job is None or _version(job) > _version(known_job)):
             self._expect(PLURAL, job)
         self.store_job(job)
@@ -159,12 +204,16 @@ class JobCache:
         return sum(event.is_missed for event in expected)
 
     def missed_events(self) -> dict[str, int]:
-        """Return how many watch events have ever been overdue, by resource, whether or not they came later."""
+        """Return how many watch events have ever been overdue, by resource, whether or not they
+        came later.
+        """
         self.overdue_events()
         return self._missed
 
     def _expect(self, resource: str, raw: Mapping[str, Any]) -> None:
-        self._expected[raw["metadata"]["uid"]] = _ExpectedEvent(resource, _version(raw), self._clock() + _MISSED_AFTER_SECONDS)
+        self._expected[raw["metadata"]["uid"]] = _ExpectedEvent(
+            resource, _version(raw), self._clock() + _MISSED_AFTER_SECONDS
+        )
 
     def _fulfil(self, raw: Mapping[str, Any]) -> None:
         expected = self._expected.get(raw["metadata"]["uid"])
@@ -179,7 +228,9 @@ def _reduce_pod(raw: Mapping[str, Any]) -> RawObject:
     return {
         "metadata": {
             **{name: metadata[name] for name in _POD_METADATA if name in metadata},
-            "annotations": {name: annotations[name] for name in _POD_ANNOTATIONS if name in annotations},
+            "annotations": {
+                name: annotations[name] for name in _POD_ANNOTATIONS if name in annotations
+            },
         },
         "status": {name: status[name] for name in _POD_STATUS if status.get(name) is not None},
     }

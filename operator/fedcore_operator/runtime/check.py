@@ -1,4 +1,5 @@
-"""``helm test``: check that the operator is ready, and try each profile from a pod like a job's (`fedcore_operator.resources.preflight`).
+"""``helm test``: check that the operator is ready, and try each profile from a pod like a job's
+(`fedcore_operator.resources.preflight`).
 
 Every problem names the value of the chart that fixes it.
 """
@@ -32,19 +33,32 @@ _PROFILE_SECONDS = 240
 """Enough for an autoscaler to add a node, and less than the five minutes that helm waits."""
 _POLL_SECONDS = 0.5
 _REMEDIES = {
-    "policy": "either the network plugin does not enforce network policies, or {profile}.coordinator.egress allows that",
+    "policy": (
+        "either the network plugin does not enforce network policies, or "
+        "{profile}.coordinator.egress allows that"
+    ),
     "dns": "add the pods or the address of the cluster's DNS to the value dns",
     "volume": "set {profile}.checkpointVolume.storageClass to a class that can provide a volume",
-    "bucket": "check the values egress, serviceAccountName and env in {profile}.coordinator, and {profile}.bucket",
+    "bucket": (
+        "check the values egress, serviceAccountName and env in {profile}.coordinator, and "
+        "{profile}.bucket"
+    ),
     "image": "check the values {profile}.coordinator.image and imagePullSecrets",
-    "env": "create what {profile}.coordinator.env refers to in this namespace, or correct that value",
-    "node": "check the values resources, nodeSelector, affinity and tolerations in {profile}.coordinator",
+    "env": (
+        "create what {profile}.coordinator.env refers to in this namespace, or correct that value"
+    ),
+    "node": (
+        "check the values resources, nodeSelector, affinity and tolerations in "
+        "{profile}.coordinator"
+    ),
     "pod": "check the values image, resources and env in {profile}.coordinator",
 }
 _PERMANENT = re.compile(
-    r"InvalidImageName|ErrImageNeverPull|CreateContainerConfigError: (.* not found$|couldn't find key)|storageclass.* not found$"
+    r"InvalidImageName|ErrImageNeverPull|CreateContainerConfigError: (.* not found$|couldn't find "
+    r"key)|storageclass.* not found$"
 )
-"""Causes that waiting cannot fix. Others may pass: an autoscaler adds a node, or a registry comes back."""
+"""Causes that waiting cannot fix. Others may pass: an autoscaler adds a node, or a registry comes
+back."""
 _PASSED = {
     "policy": "its network policy is enforced",
     "dns": "DNS resolves the names of Services",
@@ -61,43 +75,86 @@ class CheckResult:
     text: str
 
 
-async def check_installation(kube: KubernetesApi, settings: OperatorSettings, report: Callable[[CheckResult], None]) -> None:
-    """Run all checks, and pass each result to ``report`` as soon as it is known. Profiles are tried only if the operator is ready."""
+async def check_installation(
+    kube: KubernetesApi, settings: OperatorSettings, report: Callable[[CheckResult], None]
+) -> None:
+    """Run all checks, and pass each result to ``report`` as soon as it is known.
+
+    Profiles are tried only if the operator is ready.
+    """
     pods = await kube.list_all("Pod", settings.operator_namespace)
     operator = check_operator(pods.body.get("items") or [], settings.operator_namespace)
     report(operator)
     if operator.level != "error":
-        await asyncio.gather(*(_check_profile(kube, name, settings, report) for name in settings.profiles))
+        await asyncio.gather(
+            *(_check_profile(kube, name, settings, report) for name in settings.profiles)
+        )
 
 
 def check_operator(pods: list[Manifest], namespace: str) -> CheckResult:
-    """Return whether a pod of the operator's Deployment is ready, given all pods of its namespace."""
+    """Return whether a pod of the operator's Deployment is ready, given all pods of
+    its namespace.
+    """
     ours = [
         pod
         for pod in pods
         if OPERATOR_LABELS.items() <= (labels := pod["metadata"].get("labels") or {}).items()
-        if "pod-template-hash" in labels and "deletionTimestamp" not in pod["metadata"]  # the pod of this test has no hash
+        # The pod of this test has no hash.
+        if "pod-template-hash" in labels and "deletionTimestamp" not in pod["metadata"]
     ]
     if not ours:
-        return CheckResult("error", f"the operator has no pod; check the value replicas, and `kubectl get events -n {namespace}`")
-    if any(one["type"] == "Ready" and one["status"] == "True" for pod in ours for one in pod["status"].get("conditions", ())):
+        return CheckResult(
+            "error",
+            (
+                "the operator has no pod; check the value replicas, and `kubectl get events -n "
+                f"{namespace}`"
+            ),
+        )
+    if any(
+        one["type"] == "Ready" and one["status"] == "True"
+        for pod in ours
+        for one in pod["status"].get("conditions", ())
+    ):
         return CheckResult("ok", "the operator is ready")
     log = f"kubectl logs {ours[0]['metadata']['name']} -n {namespace}"
     return CheckResult("error", f"the operator is not ready ({_pod_state(ours[0])}); see `{log}`")
 
 
 def namespace_for(profile: Profile, settings: OperatorSettings) -> str | None:
-    """Return a namespace in which a profile can be tried; None if it has only patterns, and no known namespace matches them."""
+    """Return a namespace in which a profile can be tried; None if it has only patterns, and no
+    known namespace matches them.
+    """
     served = settings.namespaces
-    candidates = (settings.test_namespace, *(served or ("default",)), *(name for name in profile.namespaces if "*" not in name))
-    usable = (name for name in candidates if name and name != settings.operator_namespace and (not served or name in served))
+    candidates = (
+        settings.test_namespace,
+        *(served or ("default",)),
+        *(name for name in profile.namespaces if "*" not in name),
+    )
+    usable = (
+        name
+        for name in candidates
+        if name and name != settings.operator_namespace and (not served or name in served)
+    )
     return next((name for name in usable if profile.allows(name)), None)
 
 
-async def _check_profile(kube: KubernetesApi, name: str, settings: OperatorSettings, report: Callable[[CheckResult], None]) -> None:
+async def _check_profile(
+    kube: KubernetesApi,
+    name: str,
+    settings: OperatorSettings,
+    report: Callable[[CheckResult], None],
+) -> None:
     namespace = namespace_for(settings.profiles[name], settings)
     if namespace is None:
-        report(CheckResult("warning", f"profile {name} was not tried; set the value test.namespace to a namespace that may use it"))
+        report(
+            CheckResult(
+                "warning",
+                (
+                    f"profile {name} was not tried; set the value test.namespace to a namespace "
+                    "that may use it"
+                ),
+            )
+        )
         return
 
     def report_profile(result: CheckResult) -> None:
@@ -105,20 +162,32 @@ async def _check_profile(kube: KubernetesApi, name: str, settings: OperatorSetti
 
     created = await kube.create(preflight_job(name, namespace, settings))
     if not created.ok:
-        report_profile(CheckResult("error", f"{created.status.message}; create the namespace, or set the value test.namespace"))
+        report_profile(
+            CheckResult(
+                "error",
+                f"{created.status.message}; create the namespace, or set the value test.namespace",
+            )
+        )
         return
     metadata = created.body["metadata"]
     try:
-        for result in await _Preflight(kube, settings, report_profile).run(namespace, metadata["name"]):
+        for result in await _Preflight(kube, settings, report_profile).run(
+            namespace, metadata["name"]
+        ):
             report_profile(result)
     finally:
         await kube.delete(KIND, namespace, metadata["name"], metadata["uid"])
 
 
 class _Preflight:
-    """Tries the profile of one test job, within one deadline. Meanwhile, ``report`` is told what its pod is waiting for."""
+    """Tries the profile of one test job, within one deadline.
 
-    def __init__(self, kube: KubernetesApi, settings: OperatorSettings, report: Callable[[CheckResult], None]) -> None:
+    Meanwhile, ``report`` is told what its pod is waiting for.
+    """
+
+    def __init__(
+        self, kube: KubernetesApi, settings: OperatorSettings, report: Callable[[CheckResult], None]
+    ) -> None:
         self._kube = kube
         self._settings = settings
         self._report = report
@@ -130,43 +199,77 @@ class _Preflight:
         while True:
             response = await self._kube.get_job(namespace, name)
             job = parse_job(response.body) if response.ok else None
-            if job is not None and (accepted := condition(job.status, ConditionType.ACCEPTED)) is not None:
+            if (
+                job is not None
+                and (accepted := condition(job.status, ConditionType.ACCEPTED)) is not None
+            ):
                 break
             if not await self._wait():
-                return [CheckResult("error", "the operator does not process jobs there; see its log")]
+                return [
+                    CheckResult("error", "the operator does not process jobs there; see its log")
+                ]
         if accepted.status != "True" or not isinstance(job, Job):
-            return [CheckResult("error", f"jobs are refused ({accepted.reason}): {accepted.message}")]
+            return [
+                CheckResult("error", f"jobs are refused ({accepted.reason}): {accepted.message}")
+            ]
         objects = {}
-        for manifest in preflight_manifests(with_bucket(job, self._settings.profiles), self._settings):
+        for manifest in preflight_manifests(
+            with_bucket(job, self._settings.profiles), self._settings
+        ):
             response = await self._kube.create(manifest)
             if not response.ok:
                 return [CheckResult("error", response.status.message)]
             objects[manifest["kind"]] = dict(response.body)
         profile = profile_name(job)
-        return list(_results(await self._problems(objects["Pod"], objects.get("PersistentVolumeClaim"), profile), profile))
+        return list(
+            _results(
+                await self._problems(objects["Pod"], objects.get("PersistentVolumeClaim"), profile),
+                profile,
+            )
+        )
 
-    async def _problems(self, pod: Manifest, claim: Manifest | None, profile: str) -> dict[str, str]:
+    async def _problems(
+        self, pod: Manifest, claim: Manifest | None, profile: str
+    ) -> dict[str, str]:
         """Return what the pod reports when it ends, or why it does not."""
         reported: set[str] = set()
         while True:
             response = await self._kube.get(pod)
             pod = dict(response.body) if response.ok else pod
             if pod["status"]["phase"] == "Succeeded":
-                return dict(json.loads(pod["status"]["containerStatuses"][0]["state"]["terminated"]["message"]))
-            warning = "" if claim is None or pod["spec"].get("nodeName") else await self._last_warning(claim)
+                return dict(
+                    json.loads(
+                        pod["status"]["containerStatuses"][0]["state"]["terminated"]["message"]
+                    )
+                )
+            warning = (
+                ""
+                if claim is None or pod["spec"].get("nodeName")
+                else await self._last_warning(claim)
+            )
             cause = warning or _pod_state(pod)
             check = "volume" if warning else _blame(cause)
             if pod["status"]["phase"] == "Failed" or _PERMANENT.match(cause):
                 return {check: cause}
-            if cause not in {*STARTING, "Pending", "Running", *reported} and not cause.startswith("Completed"):
+            if cause not in {*STARTING, "Pending", "Running", *reported} and not cause.startswith(
+                "Completed"
+            ):
                 reported.add(cause)
-                self._report(CheckResult("waiting", f"{check}: {cause}; if this persists, {_remedy(check, profile)}"))
+                self._report(
+                    CheckResult(
+                        "waiting", f"{check}: {cause}; if this persists, {_remedy(check, profile)}"
+                    )
+                )
             if not await self._wait():
                 return {check: cause}
 
     async def _last_warning(self, claim: Manifest) -> str:
-        response = await self._kube.list_warnings(claim["metadata"]["namespace"], claim["metadata"]["uid"])
-        return next((str(event.get("note", "")) for event in reversed(response.body.get("items") or ())), "")
+        response = await self._kube.list_warnings(
+            claim["metadata"]["namespace"], claim["metadata"]["uid"]
+        )
+        return next(
+            (str(event.get("note", "")) for event in reversed(response.body.get("items") or ())), ""
+        )
 
     async def _wait(self) -> bool:
         """Pause before the next request; return False if the time is up."""
@@ -179,7 +282,10 @@ def _results(problems: Mapping[str, str], profile: str) -> Iterator[CheckResult]
         if not problem:
             yield CheckResult("ok", _PASSED[check])
         else:
-            yield CheckResult("warning" if check == "policy" else "error", f"{check}: {problem}; {_remedy(check, profile)}")
+            yield CheckResult(
+                "warning" if check == "policy" else "error",
+                f"{check}: {problem}; {_remedy(check, profile)}",
+            )
 
 
 def _remedy(check: str, profile: str) -> str:
@@ -197,10 +303,25 @@ def _blame(state: str) -> str:
 
 
 def _pod_state(pod: Manifest) -> str:
-    """Return why a pod is not scheduled, or why its container waits or has ended; otherwise its phase."""
+    """Return why a pod is not scheduled, or why its container waits or has ended; otherwise its
+    phase.
+    """
     status = pod["status"]
     causes: list[Mapping[str, Any]] = [
-        *(one for one in status.get("conditions", ()) if one["type"] == "PodScheduled" and one["status"] != "True"),
-        *(state for container in status.get("containerStatuses", ()) for state in container["state"].values() if "reason" in state),
+        *(
+            one
+            for one in status.get("conditions", ())
+            if one["type"] == "PodScheduled" and one["status"] != "True"
+        ),
+        *(
+            state
+            for container in status.get("containerStatuses", ())
+            for state in container["state"].values()
+            if "reason" in state
+        ),
     ]
-    return one_line(f"{causes[0].get('reason', '')}: {causes[0].get('message', '')}").strip(": ") if causes else str(status["phase"])
+    return (
+        one_line(f"{causes[0].get('reason', '')}: {causes[0].get('message', '')}").strip(": ")
+        if causes
+        else str(status["phase"])
+    )

@@ -16,7 +16,11 @@ from fedcore._util.process.log import log_event
 from fedcore.spec import KIND
 from fedcore.spec.retained_claim import UID_LABEL
 from fedcore_operator.api import names
-from fedcore_operator.api.names import CERTIFICATES_ANNOTATION, JOB_INPUT_ANNOTATION, SIGNATURE_ANNOTATION
+from fedcore_operator.api.names import (
+    CERTIFICATES_ANNOTATION,
+    JOB_INPUT_ANNOTATION,
+    SIGNATURE_ANNOTATION,
+)
 from fedcore_operator.controller.actions import (
     MAX_NEW_PODS,
     Apply,
@@ -28,7 +32,12 @@ from fedcore_operator.controller.actions import (
     DeletePod,
     UpdateJobInput,
 )
-from fedcore_operator.controller.admission import ApiStatus, CreateResult, create_result, describe_conflict
+from fedcore_operator.controller.admission import (
+    ApiStatus,
+    CreateResult,
+    create_result,
+    describe_conflict,
+)
 from fedcore_operator.controller.events import create_failure_event
 from fedcore_operator.controller.observation import CreateFailure
 from fedcore_operator.errors import ApiRequestError
@@ -63,7 +72,8 @@ class ExecutorState:
     applied: dict[tuple[str, str], str] = field(default_factory=dict)
     """Hash of the manifest last applied, by kind and name."""
     create_failures: dict[int | str | None, CreateFailure] = field(default_factory=dict)
-    """Keyed by worker index, None for the coordinator, or the kind and name of an object that all pods need."""
+    """Keyed by worker index, None for the coordinator, or the kind and name of an object that all
+    pods need."""
 
 
 @dataclass(slots=True)
@@ -76,18 +86,23 @@ class ExecutionResult:
     stopped: bool = False
     """The remaining actions were skipped."""
     dry_run: bool = False
-    """An object that all pods need was refused. Pods are only dry-run, so that the status lists every obstacle."""
+    """An object that all pods need was refused. Pods are only dry-run, so that the status lists
+    every obstacle."""
     namespace_gone: bool = False
     refused_secrets: dict[str, str] = field(default_factory=dict)
     """The API server's response, by name."""
 
     def requeue(self, seconds: float) -> None:
         """Reconcile again after this time at the latest."""
-        self.requeue_after = seconds if self.requeue_after is None else min(seconds, self.requeue_after)
+        self.requeue_after = (
+            seconds if self.requeue_after is None else min(seconds, self.requeue_after)
+        )
 
 
 class Executor:
-    """Carries out actions. All jobs share one limit of concurrent requests and one of creations per second.
+    """Carries out actions.
+
+    All jobs share one limit of concurrent requests and one of creations per second.
 
     Attributes
     ----------
@@ -95,7 +110,13 @@ class Executor:
         May be replaced at any time.
     """
 
-    def __init__(self, kube: KubernetesApi, cache: JobCache, credentials: OperatorCredentials, creations: RateLimiter) -> None:
+    def __init__(
+        self,
+        kube: KubernetesApi,
+        cache: JobCache,
+        credentials: OperatorCredentials,
+        creations: RateLimiter,
+    ) -> None:
         self._kube = kube
         self._cache = cache
         self.credentials = credentials
@@ -103,11 +124,19 @@ class Executor:
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_REQUESTS)
 
     def has_created(self, job_uid: str, pod: Mapping[str, Any]) -> bool:
-        """Return whether the operator created a pod. Others must not count: a pod can end its job."""
-        signature = (pod["metadata"].get("annotations") or {}).get(SIGNATURE_ANNOTATION, "")
-        return hmac.compare_digest(signature.encode(), self.credentials.pod_signature(job_uid, pod["metadata"]["name"]).encode())
+        """Return whether the operator created a pod.
 
-    async def execute(self, key: JobKey, job: Job, actions: Iterable[Action], state: ExecutorState) -> ExecutionResult:
+        Others must not count: a pod can end its job.
+        """
+        signature = (pod["metadata"].get("annotations") or {}).get(SIGNATURE_ANNOTATION, "")
+        return hmac.compare_digest(
+            signature.encode(),
+            self.credentials.pod_signature(job_uid, pod["metadata"]["name"]).encode(),
+        )
+
+    async def execute(
+        self, key: JobKey, job: Job, actions: Iterable[Action], state: ExecutorState
+    ) -> ExecutionResult:
         """Carry out actions in order, consecutive ones of the same type concurrently.
 
         Raises
@@ -122,7 +151,10 @@ class Executor:
                 del batch[MAX_NEW_PODS:]
                 result.requeue(0.0)
             # Wait for all of them even if one fails: none may still run during the next reconcile.
-            outcomes = await asyncio.gather(*(self._execute(key, job, action, state, result) for action in batch), return_exceptions=True)
+            outcomes = await asyncio.gather(
+                *(self._execute(key, job, action, state, result) for action in batch),
+                return_exceptions=True,
+            )
             for error in outcomes:
                 if error is not None:
                     raise error
@@ -130,12 +162,18 @@ class Executor:
                 break
         return result
 
-    async def _execute(self, key: JobKey, job: Job, action: Action, state: ExecutorState, result: ExecutionResult) -> None:
+    async def _execute(
+        self, key: JobKey, job: Job, action: Action, state: ExecutorState, result: ExecutionResult
+    ) -> None:
         match action:
             case CreateKeySecret():
-                await self._create_secret(key_secret(job, self.credentials.job_key(job)), job, result)
+                await self._create_secret(
+                    key_secret(job, self.credentials.job_key(job)), job, result
+                )
             case CreateJoinSecret(block, attempt):
-                await self._create_secret(join_secret(job, self.credentials.job_key(job), block, attempt), job, result)
+                await self._create_secret(
+                    join_secret(job, self.credentials.job_key(job), block, attempt), job, result
+                )
             case CreateTlsKey(attempt):
                 pair = self.credentials.certificate(job, attempt, datetime.now(UTC))
                 await self._create_secret(tls_secret(job, attempt, pair.key), job, result)
@@ -146,12 +184,18 @@ class Executor:
             case DeletePod(pod, uid):
                 response = await self._request(self._kube.delete, "Pod", job.namespace, pod, uid)
                 _expect_success(response, 404, 409)
-                if response.body.get("kind") == "Pod" and response.body["metadata"].get("deletionTimestamp"):
+                if response.body.get("kind") == "Pod" and response.body["metadata"].get(
+                    "deletionTimestamp"
+                ):
                     self._cache_pod(key, response)
             case CreatePod():
                 await self._create_pod(key, job, action, state, result)
             case DeleteJob(uid):
-                _expect_success(await self._request(self._kube.delete, KIND, job.namespace, job.name, uid), 404, 409)
+                _expect_success(
+                    await self._request(self._kube.delete, KIND, job.namespace, job.name, uid),
+                    404,
+                    409,
+                )
 
     async def renew_certificates(self, key: JobKey, job: StoredJob, pods: Iterable[JobPod]) -> None:
         """Give running pods new certificates if theirs expire soon or the authority has changed.
@@ -166,44 +210,86 @@ class Executor:
             self._annotate(key, pod.name, pod.uid, CERTIFICATES_ANNOTATION, needed)
             for pod in pods
             if pod.certificates and not pod.terminated and pod.deletion_deadline is None
-            if (needed := self.credentials.pod_certificates(job, pod.index, pod.attempt, now, pod.certificates)) != pod.certificates
+            if (
+                needed := self.credentials.pod_certificates(
+                    job, pod.index, pod.attempt, now, pod.certificates
+                )
+            )
+            != pod.certificates
         ]
         if renewed:
             await asyncio.gather(*renewed)
-            log_event("certificates_renewed", job=key.name, namespace=key.namespace, pods=len(renewed))
+            log_event(
+                "certificates_renewed", job=key.name, namespace=key.namespace, pods=len(renewed)
+            )
 
     async def _annotate(self, key: JobKey, pod: str, uid: str, annotation: str, text: str) -> None:
-        response = await self._request(self._kube.annotate_pod, key.namespace, pod, uid, annotation, text)
+        response = await self._request(
+            self._kube.annotate_pod, key.namespace, pod, uid, annotation, text
+        )
         self._cache_pod(key, response)
         _expect_success(response, 404, 409)
 
     async def _create_secret(self, manifest: Manifest, job: Job, result: ExecutionResult) -> None:
         response = await self._send_create(manifest)
-        if response.status.code != 409:  # its name contains the job's uid, so an existing one is the right one
-            created = create_result(response.status, owner_uid=None, owner_is_job=False, job_uid=job.uid)
+        # Its name contains the job's uid, so an existing one is the right one.
+        if response.status.code != 409:
+            created = create_result(
+                response.status, owner_uid=None, owner_is_job=False, job_uid=job.uid
+            )
             if created is CreateResult.REFUSED:
                 result.refused_secrets[manifest["metadata"]["name"]] = response.status.message
             else:
                 self._check_created(created, response, result)
 
-    async def _create_pod(self, key: JobKey, job: Job, action: CreatePod, state: ExecutorState, result: ExecutionResult) -> None:
-        mounted = {(volume.get("secret") or {}).get("secretName") for volume in action.manifest["spec"]["volumes"]}
-        refused = [f"Secret {name}: {message}" for name, message in result.refused_secrets.items() if name in mounted]
+    async def _create_pod(
+        self,
+        key: JobKey,
+        job: Job,
+        action: CreatePod,
+        state: ExecutorState,
+        result: ExecutionResult,
+    ) -> None:
+        mounted = {
+            (volume.get("secret") or {}).get("secretName")
+            for volume in action.manifest["spec"]["volumes"]
+        }
+        refused = [
+            f"Secret {name}: {message}"
+            for name, message in result.refused_secrets.items()
+            if name in mounted
+        ]
         if refused:
-            _refuse(job, action.index, CreateFailure(action.index, action.attempt, refused[0], _now()), state, result)
+            _refuse(
+                job,
+                action.index,
+                CreateFailure(action.index, action.attempt, refused[0], _now()),
+                state,
+                result,
+            )
             return
         name = names.pod_name(job, action.index, action.attempt)
         annotations = {SIGNATURE_ANNOTATION: self.credentials.pod_signature(job.uid, name)}
         if job.spec.security.tls:
-            annotations[CERTIFICATES_ANNOTATION] = self.credentials.pod_certificates(job, action.index, action.attempt, datetime.now(UTC))
+            annotations[CERTIFICATES_ANNOTATION] = self.credentials.pod_certificates(
+                job, action.index, action.attempt, datetime.now(UTC)
+            )
         pod = strategic_merge(action.manifest, {"metadata": {"annotations": annotations}})
         for manifest in filter(None, (action.claim, pod)):
             created, response = await self._create(job, manifest, dry_run=result.dry_run)
             message = response.status.message
-            if manifest is action.claim and created in _EXISTS and response.body["metadata"].get("deletionTimestamp"):
-                # Kubernetes waits for the pods that mount it, even terminated ones, and never starts another one with it.
+            if (
+                manifest is action.claim
+                and created in _EXISTS
+                and response.body["metadata"].get("deletionTimestamp")
+            ):
+                # Kubernetes waits for the pods that mount it, even terminated ones, and never
+                # starts another one with it.
                 created = CreateResult.REFUSED
-                message = f"PersistentVolumeClaim {manifest['metadata']['name']} is being deleted; delete the pods that mount it"
+                message = (
+                    f"PersistentVolumeClaim {manifest['metadata']['name']} is being deleted; "
+                    "delete the pods that mount it"
+                )
             if created not in _EXISTS:
                 break
         if created in _EXISTS:
@@ -213,31 +299,57 @@ class Executor:
         elif created in _REFUSALS:
             taken = _describe(manifest) if created is CreateResult.NAME_TAKEN else ""
             message = describe_conflict([taken]) if taken else message
-            _refuse(job, action.index, CreateFailure(action.index, action.attempt, message, _now(), taken), state, result)
+            _refuse(
+                job,
+                action.index,
+                CreateFailure(action.index, action.attempt, message, _now(), taken),
+                state,
+                result,
+            )
         else:
             self._check_created(created, response, result)
 
-    async def _apply(self, job: Job, action: Apply, state: ExecutorState, result: ExecutionResult) -> None:
-        """Create an object or bring it up to date. Nothing is sent if this manifest was the last one applied."""
+    async def _apply(
+        self, job: Job, action: Apply, state: ExecutorState, result: ExecutionResult
+    ) -> None:
+        """Create an object or bring it up to date.
+
+        Nothing is sent if this manifest was the last one applied.
+        """
         manifest = action.manifest
         kind, name = manifest["kind"], manifest["metadata"]["name"]
         digest = hashlib.sha256(json.dumps(manifest, sort_keys=True).encode()).hexdigest()
         if state.applied.get((kind, name)) == digest:
             return
-        is_known = action.again and (kind, name) in state.applied  # to apply an object that was deleted would create it
+        # To apply an object that was deleted would create it.
+        is_known = action.again and (kind, name) in state.applied
         if not is_known:
             created, response = await self._get_or_create(job, action)
-        if is_known or (created is CreateResult.ALREADY_CREATED and not is_applied(response.body, manifest)):
+        if is_known or (
+            created is CreateResult.ALREADY_CREATED and not is_applied(response.body, manifest)
+        ):
             response = await self._request(self._kube.apply, manifest)
-            created = create_result(response.status, owner_uid=None, owner_is_job=True, job_uid=job.uid)
+            created = create_result(
+                response.status, owner_uid=None, owner_is_job=True, job_uid=job.uid
+            )
         if created in _EXISTS:
             state.applied[kind, name] = digest
             if state.create_failures.pop(_describe(manifest), None) is not None:
                 result.requeue(0.0)  # for the status
         elif created in _REFUSALS:
             taken = _describe(manifest) if created is CreateResult.NAME_TAKEN else ""
-            message = describe_conflict([taken]) if taken else f"{_describe(manifest)}: {response.status.message}"
-            _refuse(job, _describe(manifest), CreateFailure(None, None, message, _now(), taken), state, result)
+            message = (
+                describe_conflict([taken])
+                if taken
+                else f"{_describe(manifest)}: {response.status.message}"
+            )
+            _refuse(
+                job,
+                _describe(manifest),
+                CreateFailure(None, None, message, _now(), taken),
+                state,
+                result,
+            )
             result.dry_run = True
         else:
             self._check_created(created, response, result)
@@ -245,22 +357,38 @@ class Executor:
     async def _get_or_create(self, job: Job, action: Apply) -> tuple[CreateResult, ApiResponse]:
         if job.status.start_time is None:
             return await self._create(job, action.manifest)
-        # A job that has started most likely has the object, and a read costs less than a creation that fails.
+        # A job that has started most likely has the object, and a read costs less than a creation
+        # that fails.
         existing = await self._request(self._kube.get, action.manifest)
         if existing.status.code != 404:
             return _check_owner(job, existing), existing
-        return await self._create(job, action.manifest) if action.again else (CreateResult.CREATED, existing)
+        return (
+            await self._create(job, action.manifest)
+            if action.again
+            else (CreateResult.CREATED, existing)
+        )
 
-    async def _create(self, job: Job, manifest: Manifest, *, dry_run: bool = False) -> tuple[CreateResult, ApiResponse]:
-        """Create an object; if it exists, find out whose it is. The response has the object if it is the job's."""
+    async def _create(
+        self, job: Job, manifest: Manifest, *, dry_run: bool = False
+    ) -> tuple[CreateResult, ApiResponse]:
+        """Create an object; if it exists, find out whose it is.
+
+        The response has the object if it is the job's.
+        """
         response = await self._send_create(manifest, dry_run=dry_run)
         if response.status.code != 409:
-            return create_result(response.status, owner_uid=None, owner_is_job=False, job_uid=job.uid), response
+            return create_result(
+                response.status, owner_uid=None, owner_is_job=False, job_uid=job.uid
+            ), response
         existing = await self._request(self._kube.get, manifest)
         if existing.status.code == 404:
             return CreateResult.BEING_DELETED, existing  # deleted between the two requests
         created = _check_owner(job, existing)
-        if manifest["kind"] == "Pod" and created is CreateResult.ALREADY_CREATED and not self.has_created(job.uid, existing.body):
+        if (
+            manifest["kind"] == "Pod"
+            and created is CreateResult.ALREADY_CREATED
+            and not self.has_created(job.uid, existing.body)
+        ):
             created = CreateResult.NAME_TAKEN
         return created, existing if created is CreateResult.ALREADY_CREATED else response
 
@@ -269,7 +397,9 @@ class Executor:
             await self._creations.wait()
         return await self._request(self._kube.create, manifest, dry_run=dry_run)
 
-    async def _request(self, method: Callable[_P, Awaitable[ApiResponse]], *args: _P.args, **kwargs: _P.kwargs) -> ApiResponse:
+    async def _request(
+        self, method: Callable[_P, Awaitable[ApiResponse]], *args: _P.args, **kwargs: _P.kwargs
+    ) -> ApiResponse:
         async with self._slots:
             return await method(*args, **kwargs)
 
@@ -278,7 +408,9 @@ class Executor:
             self._cache.store_pod(key, response.body)
 
     @staticmethod
-    def _check_created(created: CreateResult, response: ApiResponse, result: ExecutionResult) -> None:
+    def _check_created(
+        created: CreateResult, response: ApiResponse, result: ExecutionResult
+    ) -> None:
         match created:
             case CreateResult.NAMESPACE_GONE:
                 result.namespace_gone = True
@@ -293,19 +425,31 @@ def _describe(manifest: Manifest) -> str:
     return f"{manifest['kind']} {manifest['metadata']['name']}"
 
 
-def _refuse(job: Job, key: int | str | None, failure: CreateFailure, state: ExecutorState, result: ExecutionResult) -> None:
-    """Record what the API server refused. A new refusal is reflected in the status, with one event per cause."""
+def _refuse(
+    job: Job,
+    key: int | str | None,
+    failure: CreateFailure,
+    state: ExecutorState,
+    result: ExecutionResult,
+) -> None:
+    """Record what the API server refused.
+
+    A new refusal is reflected in the status, with one event per cause.
+    """
     before = state.create_failures.get(key)
     if before is None or (before.attempt, before.message) != (failure.attempt, failure.message):
         result.requeue(0.0)
         is_known = any(_cause(other) == _cause(failure) for other in state.create_failures.values())
-        if not failure.taken and not is_known:  # the event for a name that is taken is that of the Accepted condition
+        # The event for a name that is taken is that of the Accepted condition.
+        if not failure.taken and not is_known:
             result.events.append(create_failure_event(job, failure))
     state.create_failures[key] = failure
 
 
 def _cause(failure: CreateFailure) -> str:
-    """Strip the numbers from a message, so that messages about several workers and the same quota compare equal."""
+    """Strip the numbers from a message, so that messages about several workers and the same quota
+    compare equal.
+    """
     return re.sub(r"\d+", "", failure.message)
 
 
@@ -316,7 +460,8 @@ def _check_owner(job: Job, existing: ApiResponse) -> CreateResult:
     owner: dict[str, Any] = next((owner for owner in owners if owner.get("controller")), {})
     is_job = owner.get("kind") == KIND and owner.get("name") == job.name
     uid = owner.get("uid")
-    if uid is None and existing.body.get("kind") == "PersistentVolumeClaim":  # one that outlives its job has no owner
+    # One that outlives its job has no owner.
+    if uid is None and existing.body.get("kind") == "PersistentVolumeClaim":
         uid = (existing.body["metadata"].get("labels") or {}).get(UID_LABEL)
     return create_result(ApiStatus(409), owner_uid=uid, owner_is_job=is_job, job_uid=job.uid)
 

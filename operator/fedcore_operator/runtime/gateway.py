@@ -1,7 +1,9 @@
-"""``python -m fedcore_operator hub``: offer jobs to sites, and record the sites' reports in their FederatedSites.
+"""``python -m fedcore_operator hub``: offer jobs to sites, and record the sites' reports in their
+FederatedSites.
 
-It runs beside HAProxy in the gateway's pod, and never reads Secrets: the operator publishes the coordinators' public keys in the status of
-the jobs. It also makes HAProxy reload renewed certificates.
+It runs beside HAProxy in the gateway's pod, and never reads Secrets: the operator publishes the
+coordinators' public keys in the status of the jobs. It also makes HAProxy reload renewed
+certificates.
 """
 
 from __future__ import annotations
@@ -23,7 +25,14 @@ from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.process.log import log_event, log_repeated
 from fedcore._util.process.options import InvalidOptionsError
 from fedcore.federation.code_reports import CodeReports
-from fedcore.federation.offers import DELIVERING, QUEUED, Offer, OfferedProject, SiteReport, sign_offers
+from fedcore.federation.offers import (
+    DELIVERING,
+    QUEUED,
+    Offer,
+    OfferedProject,
+    SiteReport,
+    sign_offers,
+)
 from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_key
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
@@ -31,7 +40,14 @@ from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.xmlrpc import encode_fault, encode_response, parse_call
 from fedcore.spec import KIND
-from fedcore.spec.federated_site import MAX_NOTES, SITE_KIND, RefusedJob, SiteNote, SiteStatus, admitted
+from fedcore.spec.federated_site import (
+    MAX_NOTES,
+    SITE_KIND,
+    RefusedJob,
+    SiteNote,
+    SiteStatus,
+    admitted,
+)
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import Job, parse_job, parse_site, with_sites
 from fedcore_operator.api.settings import HubSettings
@@ -70,7 +86,8 @@ def run_hub() -> int:
         print(f"error: {error}", file=sys.stderr)
         return _EXIT_USAGE
     configure_logging(settings)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the first process of a container ignores it otherwise
+    # The first process of a container ignores it otherwise.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         asyncio.run(_run(settings, hub_key))
     except NoClusterError as error:
@@ -95,7 +112,11 @@ async def _run(settings: HubSettings, hub_key: str) -> None:
                 group.create_task(hub.jobs.follow(namespace))
                 group.create_task(hub.sites.follow(namespace))
             if settings.proxy_socket:
-                group.create_task(_renew_certificates(settings.proxy_socket, [Path(file) for file in settings.proxy_files]))
+                group.create_task(
+                    _renew_certificates(
+                        settings.proxy_socket, [Path(file) for file in settings.proxy_files]
+                    )
+                )
     finally:
         await runner.cleanup()
         await kube.close()
@@ -105,7 +126,11 @@ class Mirror(dict[JobKey, _T]):
     """The objects of a kind, parsed. Those for which ``parse`` returns None are left out."""
 
     def __init__(
-        self, kube: KubernetesApi, kind: str, parse: Callable[[Mapping[str, Any]], _T | None], namespaces: Iterable[str | None]
+        self,
+        kube: KubernetesApi,
+        kind: str,
+        parse: Callable[[Mapping[str, Any]], _T | None],
+        namespaces: Iterable[str | None],
     ) -> None:
         super().__init__()
         self._kube = kube
@@ -114,20 +139,31 @@ class Mirror(dict[JobKey, _T]):
         self.unlisted = set(namespaces)
 
     async def follow(self, namespace: str | None) -> None:
-        """Keep the objects of one namespace, or of all, up to date: list them, watch them for some minutes, and start over."""
+        """Keep the objects of one namespace, or of all, up to date: list them, watch them for some
+        minutes, and start over.
+        """
         while True:
             response = await self._kube.list_all(self._kind, namespace)
             if response.ok:
                 listed = {_key(raw): raw for raw in response.body.get("items") or ()}
-                for key in [key for key in self if namespace in {None, key.namespace} and key not in listed]:
+                for key in [
+                    key for key in self if namespace in {None, key.namespace} and key not in listed
+                ]:
                     del self[key]
                 for raw in listed.values():
                     self._store("MODIFIED", raw)
                 self.unlisted.discard(namespace)
-                async for event in self._kube.watch(self._kind, namespace, response.body["metadata"]["resourceVersion"]):
+                async for event in self._kube.watch(
+                    self._kind, namespace, response.body["metadata"]["resourceVersion"]
+                ):
                     self._store(event["type"], event["object"])
             else:
-                log_event("objects_unreadable", at="warning", kind=self._kind, error=response.status.message[:256])
+                log_event(
+                    "objects_unreadable",
+                    at="warning",
+                    kind=self._kind,
+                    error=response.status.message[:256],
+                )
             await asyncio.sleep(_RETRY_SECONDS)
 
     def _store(self, change: str, raw: Mapping[str, Any]) -> None:
@@ -141,7 +177,9 @@ class Mirror(dict[JobKey, _T]):
 class Hub:
     """Serves the sites' requests."""
 
-    def __init__(self, kube: KubernetesApi, challenger: Challenger, namespaces: Iterable[str | None]) -> None:
+    def __init__(
+        self, kube: KubernetesApi, challenger: Challenger, namespaces: Iterable[str | None]
+    ) -> None:
         self._kube = kube
         self._challenger = challenger
         self.key = challenger.public
@@ -151,7 +189,8 @@ class Hub:
         self._code: dict[str, CodeReports] = {}
         """By the UID of the job."""
         self._ready: dict[str, dict[str, tuple[bool, datetime]]] = {}
-        """Whether a site is ready and when it said so, by the UID of the job and the name of the site."""
+        """Whether a site is ready and when it said so, by the UID of the job and the name of the
+        site."""
         self._notes: set[asyncio.Task[None]] = set()
 
     def application(self) -> web.Application:
@@ -176,7 +215,10 @@ class Hub:
             case "fedcore.jobs", [str(token), dict(report)]:
                 return await self._answer(token, SiteReport.model_validate(report))
             case _:
-                raise RpcFaultError(FaultCode.BAD_REQUEST, "this is a hub: it answers fedcore.challenge and fedcore.jobs")
+                raise RpcFaultError(
+                    FaultCode.BAD_REQUEST,
+                    "this is a hub: it answers fedcore.challenge and fedcore.jobs",
+                )
 
     async def _answer(self, token: str, report: SiteReport) -> dict[str, str]:
         """Return the jobs of the site that created this token."""
@@ -188,11 +230,18 @@ class Hub:
         def is_proven(public_key: str | None) -> bool:
             return self._challenger.asks(token, name, public_key)
 
-        homes = [key for key, site in self.sites.items() if key.name == name and is_proven(site.public_key)]
+        homes = [
+            key
+            for key, site in self.sites.items()
+            if key.name == name and is_proven(site.public_key)
+        ]
         offers = tuple(self._offers(name, is_proven, report))
         if not (homes or offers):
             log_repeated("site_refused", name[:64])
-            raise RpcFaultError(FaultCode.UNAUTHORIZED, "no site with this name and key is known here; ask the organizer")
+            raise RpcFaultError(
+                FaultCode.UNAUTHORIZED,
+                "no site with this name and key is known here; ask the organizer",
+            )
         self._challenger.accept(token)
         for home in homes:  # the site need not wait for this
             task = asyncio.create_task(self._note(home, offers, report))
@@ -200,20 +249,29 @@ class Hub:
             task.add_done_callback(self._notes.discard)
         return sign_offers(self._challenger, token, offers)
 
-    def _offers(self, name: str, is_proven: Callable[[str | None], bool], report: SiteReport) -> Iterable[Offer]:
+    def _offers(
+        self, name: str, is_proven: Callable[[str | None], bool], report: SiteReport
+    ) -> Iterable[Offer]:
         now = datetime.now(UTC)
-        self._code = {job.uid: self._code.get(job.uid) or CodeReports() for job in self.jobs.values()}
+        self._code = {
+            job.uid: self._code.get(job.uid) or CodeReports() for job in self.jobs.values()
+        }
         self._ready = {uid: self._ready.get(uid, {}) for uid in self._code}
         for job in self.jobs.values():
             names = [one.name for one in job.spec.workers.sites]
             if name not in names or not (phase := _phase_for(job, name, report, now)):
                 continue
-            known = {one: found for one in names if (found := self.sites.get(JobKey(job.namespace, one)))}
+            known = {
+                one: found for one in names if (found := self.sites.get(JobKey(job.namespace, one)))
+            }
             site = admitted(job.spec.workers.sites[names.index(name)], known, now)
             if site.suspended or not is_proven(site.public_key):
                 continue
             self._ready[job.uid][name] = report.states.get(job.uid) == "ready", now
-            spec, project = with_sites(job, known, job.status.coordinator.public_key, now).spec, job.spec.project
+            spec, project = (
+                with_sites(job, known, job.status.coordinator.public_key, now).spec,
+                job.spec.project,
+            )
             yield Offer.of(
                 spec,
                 site,
@@ -222,7 +280,9 @@ class Hub:
                 namespace=job.namespace,
                 path=f"/jobs/{job.namespace}/{job.name}",
                 coordinator_key=job.status.coordinator.public_key,
-                project=OfferedProject(sha256=project.sha256, requirements=project.requirements) if project and project.for_sites else None,
+                project=OfferedProject(sha256=project.sha256, requirements=project.requirements)
+                if project and project.for_sites
+                else None,
                 code=self._code[job.uid].answer(spec, name, report.code.get(job.uid, "")),
                 submitted=job.created_at.timestamp(),
                 pending=() if is_finished(job.status) else self._pending(job, spec, now),
@@ -231,21 +291,46 @@ class Hub:
             )
 
     def _pending(self, job: Job, spec: Spec, now: datetime) -> tuple[str, ...]:
-        """Return the sites that are not ready, according to their reports to this replica, or else to the coordinator."""
+        """Return the sites that are not ready, according to their reports to this replica, or else
+        to the coordinator.
+        """
         progress = job.status.progress
-        ready = {} if progress is None else {one.site: not one.reason for one in progress.site_reports}
-        ready |= {name: is_ready for name, (is_ready, at) in self._ready[job.uid].items() if now - at < _FRESH}
-        return tuple(site.name for site in spec.workers.sites if not (site.suspended or ready.get(site.name)))
+        ready = (
+            {} if progress is None else {one.site: not one.reason for one in progress.site_reports}
+        )
+        ready |= {
+            name: is_ready
+            for name, (is_ready, at) in self._ready[job.uid].items()
+            if now - at < _FRESH
+        }
+        return tuple(
+            site.name for site in spec.workers.sites if not (site.suspended or ready.get(site.name))
+        )
 
     async def _note(self, home: JobKey, offers: Iterable[Offer], report: SiteReport) -> None:
-        """Write the site's report to its FederatedSite, at most once a minute if nothing has changed."""
-        mine = [offer for offer in offers if offer.namespace == home.namespace and offer.phase not in {Phase.SUCCEEDED, Phase.FAILED}]
+        """Write the site's report to its FederatedSite, at most once a minute if nothing has
+        changed.
+        """
+        mine = [
+            offer
+            for offer in offers
+            if offer.namespace == home.namespace
+            and offer.phase not in {Phase.SUCCEEDED, Phase.FAILED}
+        ]
         status = SiteStatus(
             last_seen=datetime.now(UTC).replace(second=0),
             version=report.version,
             jobs=tuple(offer.name for offer in mine if offer.uid not in report.refused),
-            refused=tuple(RefusedJob(job=offer.name, reason=report.refused[offer.uid]) for offer in mine if offer.uid in report.refused),
-            notes=tuple(SiteNote(job=offer.name, note=note) for offer in mine if (note := report.notes.get(offer.uid)))[:MAX_NOTES],
+            refused=tuple(
+                RefusedJob(job=offer.name, reason=report.refused[offer.uid])
+                for offer in mine
+                if offer.uid in report.refused
+            ),
+            notes=tuple(
+                SiteNote(job=offer.name, note=note)
+                for offer in mine
+                if (note := report.notes.get(offer.uid))
+            )[:MAX_NOTES],
         )
         if self._written.get(home) == status:
             return
@@ -253,11 +338,18 @@ class Hub:
         if response.ok:
             self._written[home] = status
         else:
-            log_event("site_status_unwritten", at="warning", site=home.name, error=response.status.message[:256])
+            log_event(
+                "site_status_unwritten",
+                at="warning",
+                site=home.name,
+                error=response.status.message[:256],
+            )
 
 
 def _phase_for(job: Job, site: str, report: SiteReport, now: datetime) -> str:
-    """Return the phase to offer to a site, or "" if the job has ended and the site need not hear of it."""
+    """Return the phase to offer to a site, or "" if the job has ended and the site need not hear of
+    it.
+    """
     status = job.status
     if not is_finished(status):
         return QUEUED if job.spec.suspend else status.phase or "Pending"
@@ -265,7 +357,11 @@ def _phase_for(job: Job, site: str, report: SiteReport, now: datetime) -> str:
         return DELIVERING
     if report.states.get(job.uid, "done") == "done":
         return ""
-    if status.delivery is not None and site in status.delivery.sites and not status.delivery.obstacle:
+    if (
+        status.delivery is not None
+        and site in status.delivery.sites
+        and not status.delivery.obstacle
+    ):
         return QUEUED
     return status.phase if now - (status.completion_time or now) < _ENDED_FOR else ""
 

@@ -1,4 +1,6 @@
-"""Health of the operator: ``/readyz`` says whether it is ready, ``/healthz`` whether Kubernetes has to restart it."""
+"""Health of the operator: ``/readyz`` says whether it is ready, ``/healthz`` whether Kubernetes has
+to restart it.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +22,14 @@ _STUCK_SECONDS = 120.0
 class Health:
     """Tracks whether watches, leader election and reconciles work.
 
-    A new leader is ready when it has reconciled once every job that existed when it took the Lease. A failed reconcile counts too: it is
-    repeated, and must not keep the operator from being ready for the other jobs.
+    A new leader is ready when it has reconciled once every job that existed when it took the Lease.
+    A failed reconcile counts too: it is repeated, and must not keep the operator from being ready
+    for the other jobs.
     """
 
-    def __init__(self, cache: JobCache, queue: WorkQueue, elector: LeaderElector, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, cache: JobCache, queue: WorkQueue, elector: LeaderElector, clock: Callable[[], float]
+    ) -> None:
         self._cache = cache
         self._queue = queue
         self._elector = elector
@@ -33,7 +38,8 @@ class Health:
         self._remaining: set[JobKey] | None = None
         """Jobs that were not reconciled yet; None until they have been listed."""
         self._reconciled_early: set[JobKey] = set()
-        """Jobs reconciled before they were listed, since watch events may be faster than the list."""
+        """Jobs reconciled before they were listed, since watch events may be faster than the
+        list."""
         self.first_pass_over = asyncio.Event()
 
     def leading(self) -> None:

@@ -1,4 +1,7 @@
-"""Leader election with a Lease, so that only one operator acts at a time. A leader that loses the Lease exits."""
+"""Leader election with a Lease, so that only one operator acts at a time.
+
+A leader that loses the Lease exits.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,16 @@ _RETRY_SECONDS = 2.0
 class LeaderElector:
     """Acquires, renews and releases the Lease."""
 
-    def __init__(self, kube: KubernetesApi, namespace: str, identity: str, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, kube: KubernetesApi, namespace: str, identity: str, clock: Callable[[], float]
+    ) -> None:
         self._kube = kube
         self._namespace = namespace
         self.identity = identity
         self._clock = clock
         self._observed: tuple[tuple[Any, ...], float] | None = None
-        """State of another holder's Lease, and when this process first saw it. Only our own clock is used, because of clock skew."""
+        """State of another holder's Lease, and when this process first saw it. Only our own clock
+        is used, because of clock skew."""
         self._lease: Mapping[str, Any] | None = None
         """Our Lease as last written."""
         self.renewed_at: float | None = None
@@ -53,25 +59,42 @@ class LeaderElector:
             await asyncio.sleep(_RETRY_SECONDS)
             assert self.renewed_at is not None
             try:
-                async with asyncio.timeout(_RENEW_DEADLINE_SECONDS - (self._clock() - self.renewed_at)):
+                async with asyncio.timeout(
+                    _RENEW_DEADLINE_SECONDS - (self._clock() - self.renewed_at)
+                ):
                     renewed = await self._try_acquire()
             except TimeoutError:
                 renewed = False
-            if not renewed and self._clock() - self.renewed_at >= _RENEW_DEADLINE_SECONDS - _RETRY_SECONDS:
-                raise LeaseLostError(f"could not renew the Lease {LEASE} for {_RENEW_DEADLINE_SECONDS:.0f} s")
+            if (
+                not renewed
+                and self._clock() - self.renewed_at >= _RENEW_DEADLINE_SECONDS - _RETRY_SECONDS
+            ):
+                raise LeaseLostError(
+                    f"could not renew the Lease {LEASE} for {_RENEW_DEADLINE_SECONDS:.0f} s"
+                )
 
     async def release(self) -> None:
         """Release the Lease, so that another process can take over at once."""
         if self._lease is None:
             return
-        spec = {**self._lease["spec"], "holderIdentity": "", "leaseDurationSeconds": 1, "renewTime": _now()}
+        spec = {
+            **self._lease["spec"],
+            "holderIdentity": "",
+            "leaseDurationSeconds": 1,
+            "renewTime": _now(),
+        }
         await self._kube.update({**self._lease, "spec": spec})
 
     async def _try_acquire(self) -> bool:
         started = self._clock()
         response = await self._kube.get(self._manifest({}))
         if response.status.code == 404:
-            first = {"holderIdentity": self.identity, "leaseDurationSeconds": LEASE_SECONDS, "acquireTime": _now(), "renewTime": _now()}
+            first = {
+                "holderIdentity": self.identity,
+                "leaseDurationSeconds": LEASE_SECONDS,
+                "acquireTime": _now(),
+                "renewTime": _now(),
+            }
             return self._store(await self._kube.create(self._manifest(first)), started)
         if not response.ok:
             log_event("lease_unreadable", at="warning", error=response.status.message[:256])
@@ -83,15 +106,24 @@ class LeaderElector:
                 raise LeaseLostError(f"the Lease {LEASE} was taken by {holder}")
             return False
         if holder != self.identity:
-            spec |= {"acquireTime": _now(), "leaseTransitions": int(spec.get("leaseTransitions") or 0) + 1}
-        spec |= {"holderIdentity": self.identity, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": _now()}
+            spec |= {
+                "acquireTime": _now(),
+                "leaseTransitions": int(spec.get("leaseTransitions") or 0) + 1,
+            }
+        spec |= {
+            "holderIdentity": self.identity,
+            "leaseDurationSeconds": LEASE_SECONDS,
+            "renewTime": _now(),
+        }
         return self._store(await self._kube.update({**response.body, "spec": spec}), started)
 
     def _has_expired(self, spec: Mapping[str, Any]) -> bool:
         state = (spec.get("holderIdentity"), spec.get("renewTime"))
         if self._observed is None or self._observed[0] != state:
             self._observed = state, self._clock()
-        return self._clock() - self._observed[1] > float(spec.get("leaseDurationSeconds") or LEASE_SECONDS)
+        return self._clock() - self._observed[1] > float(
+            spec.get("leaseDurationSeconds") or LEASE_SECONDS
+        )
 
     def _store(self, response: ApiResponse, started: float) -> bool:
         if not response.ok:

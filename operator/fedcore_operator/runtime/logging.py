@@ -1,4 +1,6 @@
-"""Logging of kopf and other libraries, which use the standard library: their lines get the format and level of our own."""
+"""Logging of kopf and other libraries, which use the standard library: their lines get the format
+and level of our own.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,8 @@ def configure_logging(settings: OperatorSettings | HubSettings) -> None:
     root.handlers = [_LogEventHandler()]
     # At info, kopf logs the end and the restart of each watch, which happen every five minutes.
     root.setLevel(logging.DEBUG if settings.log_level == "debug" else logging.WARNING)
-    logging.getLogger("kopf.objects").setLevel(logging.WARNING)  # it would log two lines for each watch event
+    # It would log two lines for each watch event.
+    logging.getLogger("kopf.objects").setLevel(logging.WARNING)
 
 
 class _LogEventHandler(logging.Handler):
@@ -29,7 +32,13 @@ class _LogEventHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         trace = "".join(traceback.format_exception(*record.exc_info)) if record.exc_info else None
-        log_event("library", at=_level(record.levelno), logger=record.name, message=record.getMessage(), traceback=trace)
+        log_event(
+            "library",
+            at=_level(record.levelno),
+            logger=record.name,
+            message=record.getMessage(),
+            traceback=trace,
+        )
 
 
 def _level(number: int) -> Level:

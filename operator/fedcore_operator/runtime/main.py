@@ -1,4 +1,6 @@
-"""``python -m fedcore_operator run | check | hub``: start the operator, test its installation, or start the gateway's hub."""
+"""``python -m fedcore_operator run | check | hub``: start the operator, test its installation, or
+start the gateway's hub.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,9 @@ from typing import TYPE_CHECKING, Any
 import aiohttp
 import kopf
 from aiohttp import web
-from kopf._cogs.structs.references import Insights  # nothing public tells whether kopf has found what to watch
+
+# Nothing public tells whether kopf has found what to watch.
+from kopf._cogs.structs.references import Insights
 from prometheus_client import CollectorRegistry
 
 from fedcore._util.process.addresses import host_port
@@ -20,7 +24,11 @@ from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.options import InvalidOptionsError
 from fedcore.spec import KIND
 from fedcore_operator.api.settings import OperatorSettings
-from fedcore_operator.clients.credentials import create_hub_key, open_credentials, reload_credentials
+from fedcore_operator.clients.credentials import (
+    create_hub_key,
+    open_credentials,
+    reload_credentials,
+)
 from fedcore_operator.clients.kubernetes_api import connect
 from fedcore_operator.clients.permissions import missing_requirements
 from fedcore_operator.errors import CredentialsError, NoClusterError
@@ -55,20 +63,32 @@ _RELOAD_SECONDS = 30.0
 
 
 def main(arguments: list[str]) -> int:
-    """Run the command and return its exit code: 0 stopped or nothing missing, 1 failed, 2 usage, 4 something is missing in the cluster."""
+    """Run the command and return its exit code: 0 stopped or nothing missing, 1 failed, 2 usage, 4
+    something is missing in the cluster.
+    """
     if arguments == ["hub"]:
         return run_hub()
     if arguments not in (["run"], ["check"]):
         print("usage: python -m fedcore_operator run | check | hub", file=sys.stderr)
         return EXIT_USAGE
     try:
-        settings = OperatorSettings.read({"FEDCORE_OPERATOR_POD": socket.gethostname(), **os.environ})
+        settings = OperatorSettings.read(
+            {"FEDCORE_OPERATOR_POD": socket.gethostname(), **os.environ}
+        )
     except InvalidOptionsError as error:
         print(f"error: {error}", file=sys.stderr)
         return EXIT_USAGE
     configure_logging(settings)
-    if "KUBERNETES_SERVICE_HOST" in os.environ:  # in a pod, whose name servers are those of the jobs' pods too
-        settings = settings.model_copy(update={"dns": [*settings.dns, *name_server_peers(Path("/etc/resolv.conf").read_text("utf-8"))]})
+    # In a pod, whose name servers are those of the jobs' pods too.
+    if "KUBERNETES_SERVICE_HOST" in os.environ:
+        settings = settings.model_copy(
+            update={
+                "dns": [
+                    *settings.dns,
+                    *name_server_peers(Path("/etc/resolv.conf").read_text("utf-8")),
+                ]
+            }
+        )
     try:
         return asyncio.run(_run(settings, only_check=arguments == ["check"]))
     except (NoClusterError, CredentialsError) as error:
@@ -129,12 +149,30 @@ class _Operator:
         self._session = aiohttp.ClientSession()
         self._cache = JobCache(clock)
         self._queue = WorkQueue(clock, counters.dequeued)
-        self._elector = LeaderElector(kube, settings.operator_namespace, f"{settings.operator_pod}_{os.getpid()}", clock)
+        self._elector = LeaderElector(
+            kube, settings.operator_namespace, f"{settings.operator_pod}_{os.getpid()}", clock
+        )
         self._health = Health(self._cache, self._queue, self._elector, clock)
-        self._poller = ProgressPoller(self._session, self._queue, settings.progress_poll_seconds, clock, counters.polled)
-        self._executor = Executor(kube, self._cache, credentials, RateLimiter(_CREATIONS_PER_SECOND, clock))
-        self._reconciler = Reconciler(kube, self._cache, self._queue, self._executor, self._poller, self._health, settings, clock, counters)
-        registry.register(StateCollector(self._cache, self._queue, lambda: self._elector.renewed_at is not None))
+        self._poller = ProgressPoller(
+            self._session, self._queue, settings.progress_poll_seconds, clock, counters.polled
+        )
+        self._executor = Executor(
+            kube, self._cache, credentials, RateLimiter(_CREATIONS_PER_SECOND, clock)
+        )
+        self._reconciler = Reconciler(
+            kube,
+            self._cache,
+            self._queue,
+            self._executor,
+            self._poller,
+            self._health,
+            settings,
+            clock,
+            counters,
+        )
+        registry.register(
+            StateCollector(self._cache, self._queue, lambda: self._elector.renewed_at is not None)
+        )
 
     async def run(self) -> int:
         """Run until stopped; return 0 then, or 1 if a part failed or another operator took over."""
@@ -159,9 +197,13 @@ class _Operator:
             await self._session.close()
 
     async def _watch(self) -> None:
-        scope: dict[str, Any] = {"namespaces": self._settings.namespaces} if self._settings.namespaces else {"clusterwide": True}
-        # kopf identifies itself by this variable. Without it kopf looks up the name of the user, which our uid does not have in a
-        # container.
+        scope: dict[str, Any] = (
+            {"namespaces": self._settings.namespaces}
+            if self._settings.namespaces
+            else {"clusterwide": True}
+        )
+        # kopf identifies itself by this variable. Without it kopf looks up the name of the user,
+        # which our uid does not have in a container.
         os.environ["POD_ID"] = self._elector.identity
         await kopf.operator(
             registry=watch_handlers(
@@ -174,7 +216,9 @@ class _Operator:
             ),
             insights=self._insights,
             standalone=True,
-            liveness_endpoint=f"http://{host_port(self._settings.bind_address, self._settings.health_port)}/healthz",
+            liveness_endpoint=(
+                f"http://{host_port(self._settings.bind_address, self._settings.health_port)}/healthz"  # noqa: E501
+            ),
             **scope,
         )
 
@@ -188,7 +232,9 @@ class _Operator:
             group.create_task(self._reload_credentials())
 
     async def _reload_credentials(self) -> None:
-        """Use the mounted credentials when they change, and bring the certificates of all jobs up to date."""
+        """Use the mounted credentials when they change, and bring the certificates of all jobs up
+        to date.
+        """
         while True:
             credentials = reload_credentials(self._settings, self._executor.credentials)
             if credentials != self._executor.credentials:
@@ -198,7 +244,10 @@ class _Operator:
             await asyncio.sleep(_RELOAD_SECONDS)
 
     async def _first_pass(self) -> None:
-        """List all jobs, queue them, and wait until each was reconciled. Watches bring them too, but do not say which one is the last."""
+        """List all jobs, queue them, and wait until each was reconciled.
+
+        Watches bring them too, but do not say which one is the last.
+        """
         started = self._clock()
         keys: set[JobKey] = set()
         for namespace in self._settings.namespaces or (None,):
@@ -222,7 +271,11 @@ class _Operator:
 
     async def _serve_http(self) -> web.AppRunner:
         async def ready(_: web.Request) -> web.Response:
-            status, text = self._health.readiness() if self._insights.watched_resources else (503, "not watching yet")
+            status, text = (
+                self._health.readiness()
+                if self._insights.watched_resources
+                else (503, "not watching yet")
+            )
             return web.Response(text=f"{text}\n", status=status)
 
         app = web.Application()

@@ -63,10 +63,13 @@ class ProgressPoller:
         return self._answers.get(key)
 
     def poll(self, key: JobKey, address: str) -> None:
-        """Start a poll of the coordinator at an IP address, unless the last one was less than an interval ago."""
+        """Start a poll of the coordinator at an IP address, unless the last one was less than an
+        interval ago.
+        """
         now = self._clock()
         last_time, last_address = self._polled.get(key, (now - self._interval, ""))
-        # Half a second of tolerance: a reconcile that comes for the poll slightly early must not put it off until the next one.
+        # Half a second of tolerance: a reconcile that comes for the poll slightly early must not
+        # put it off until the next one.
         if address == last_address and now < last_time + self._interval - 0.5:
             return
         self._polled[key] = now, address
@@ -75,7 +78,9 @@ class ProgressPoller:
         task.add_done_callback(self._tasks.discard)
 
     def expedite(self, key: JobKey) -> None:
-        """Let the next call of `poll` start a poll in any case, since the coordinator's pod has changed."""
+        """Let the next call of `poll` start a poll in any case, since the coordinator's pod has
+        changed.
+        """
         if key in self._polled:
             self._polled[key] = float("-inf"), ""
 
@@ -103,10 +108,17 @@ class PollFailure(StrEnum):
     """The response is too large or is not a progress report."""
 
 
-async def fetch_progress(session: aiohttp.ClientSession, address: str, port: int = METRICS_PORT) -> Progress | PollFailure:
-    """Return the progress of the coordinator at an IP address. Its image may be the user's, so time and size are limited."""
+async def fetch_progress(
+    session: aiohttp.ClientSession, address: str, port: int = METRICS_PORT
+) -> Progress | PollFailure:
+    """Return the progress of the coordinator at an IP address.
+
+    Its image may be the user's, so time and size are limited.
+    """
     try:
-        async with session.get(f"http://{host_port(address, port)}/progress", timeout=_TIMEOUT, allow_redirects=False) as response:
+        async with session.get(
+            f"http://{host_port(address, port)}/progress", timeout=_TIMEOUT, allow_redirects=False
+        ) as response:
             if response.status != 200:
                 return PollFailure.REFUSED
             body = bytearray()

@@ -1,4 +1,6 @@
-"""Limits how many objects all jobs together create per second: the API server has other clients, and etcd writes every object."""
+"""Limits how many objects all jobs together create per second: the API server has other clients,
+and etcd writes every object.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,10 @@ if TYPE_CHECKING:
 
 
 class RateLimiter:
-    """Lets callers pass at even intervals, first come, first served. Unused time is not saved up for a burst."""
+    """Lets callers pass at even intervals, first come, first served.
+
+    Unused time is not saved up for a burst.
+    """
 
     def __init__(self, per_second: float, clock: Callable[[], float]) -> None:
         self._interval = 1.0 / per_second
@@ -20,7 +25,8 @@ class RateLimiter:
 
     async def wait(self) -> None:
         """Wait until the caller may pass."""
-        # One caller at a time takes its slot: if all did at once, those delayed by a busy event loop would follow in a burst.
+        # One caller at a time takes its slot: if all did at once, those delayed by a busy event
+        # loop would follow in a burst.
         async with self._lock:
             now = self._clock()
             slot = max(now, self._next)

@@ -1,6 +1,8 @@
-"""The loop around `fedcore_operator.controller.reconcile`: observe a job, decide, write its status, carry out the actions, post the events.
+"""The loop around `fedcore_operator.controller.reconcile`: observe a job, decide, write its status,
+carry out the actions, post the events.
 
-In this order the operator can be interrupted at any point: the next reconcile continues where it stopped.
+In this order the operator can be interrupted at any point: the next reconcile continues where it
+stopped.
 """
 
 from __future__ import annotations
@@ -17,7 +19,12 @@ from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import RejectedJob, parse_job, with_sites
 from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.clients.event_recorder import EventRecorder
-from fedcore_operator.controller.admission import dry_run_result, error_class, needs_dry_run, storage_problem
+from fedcore_operator.controller.admission import (
+    dry_run_result,
+    error_class,
+    needs_dry_run,
+    storage_problem,
+)
 from fedcore_operator.controller.events import recent_events
 from fedcore_operator.controller.observation import JobPods, Observation, parse_pod
 from fedcore_operator.controller.progress import belongs_to, poll_address
@@ -82,7 +89,8 @@ class Reconciler:
         self._states: dict[JobKey, ExecutorState] = {}
         self._recorders: dict[JobKey, EventRecorder] = {}
         self._unconfirmed: dict[JobKey, Decision] = {}
-        """Decisions whose status may have been written although the request failed. If so, their events are still due."""
+        """Decisions whose status may have been written although the request failed. If so, their
+        events are still due."""
         self._failures: dict[JobKey, int] = {}
         """Consecutive failed reconciles, for the backoff."""
         self._stale: set[JobKey] = set()
@@ -113,23 +121,39 @@ class Reconciler:
         except ApiRequestError as error:
             self._counters.reconcile_failed(error_class(error.code))
             again_in = self._back_off(key)
-            log_event("pass_failed", at="warning", job=key.name, namespace=key.namespace, error=str(error)[:512], again_in=again_in)
+            log_event(
+                "pass_failed",
+                at="warning",
+                job=key.name,
+                namespace=key.namespace,
+                error=str(error)[:512],
+                again_in=again_in,
+            )
         except Exception as error:  # noqa: BLE001 - a bug that one job triggers must not stop the others
             self._counters.reconcile_failed("internal")
-            log_failure("pass_failed", error, job=key.name, namespace=key.namespace, again_in=self._back_off(key))
+            log_failure(
+                "pass_failed",
+                error,
+                job=key.name,
+                namespace=key.namespace,
+                again_in=self._back_off(key),
+            )
         else:
             self._failures.pop(key, None)
         self._counters.reconciled(result, self._clock() - started)
 
     def _back_off(self, key: JobKey) -> float:
         failures = self._failures[key] = self._failures.get(key, 0) + 1
-        delay = min(_MIN_BACKOFF_SECONDS * 2.0 ** min(failures - 1, 10), _MAX_BACKOFF_SECONDS) * random.uniform(0.8, 1.2)
+        delay = min(
+            _MIN_BACKOFF_SECONDS * 2.0 ** min(failures - 1, 10), _MAX_BACKOFF_SECONDS
+        ) * random.uniform(0.8, 1.2)
         self._stale.add(key)
         self._queue.add(key, delay)
         return round(delay, 1)
 
     async def reconcile(self, key: JobKey) -> Literal["done", "requeue"]:
-        """Reconcile a job once; ``requeue`` means that not everything could be done, and that the next reconcile follows soon.
+        """Reconcile a job once; ``requeue`` means that not everything could be done, and that the
+        next reconcile follows soon.
 
         Raises
         ------
@@ -143,26 +167,50 @@ class Reconciler:
         cpu_started = time.process_time()
         job = parse_job(raw)
         state = self._states.setdefault(key, ExecutorState())
-        created = (raw_pod for raw_pod in self._cache.pods(key) if self._executor.has_created(job.uid, raw_pod))
+        created = (
+            raw_pod
+            for raw_pod in self._cache.pods(key)
+            if self._executor.has_created(job.uid, raw_pod)
+        )
         pods = tuple(pod for raw_pod in created if (pod := parse_pod(raw_pod, job.uid)) is not None)
         now = datetime.now(UTC)
         cpu_seconds = time.process_time() - cpu_started
         if not isinstance(job, RejectedJob):
             job = with_bucket(job, self._settings.profiles)
         if not isinstance(job, RejectedJob) and job.spec.workers.sites:
-            job = with_sites(job, await self.sites.read(key.namespace), self._executor.credentials.coordinator_key(job), now)
+            job = with_sites(
+                job,
+                await self.sites.read(key.namespace),
+                self._executor.credentials.coordinator_key(job),
+                now,
+            )
         pods = await self._warnings.add(key, pods, now)
         dry_run = await self._dry_run(job) if needs_dry_run(job, self._settings) else None
-        failures, absent = tuple(state.create_failures.values()), self.sites.absent(key.namespace, now)
-        observed = Observation(JobPods.of(pods), self._poll(key, job, pods), dry_run, failures, absent)
+        failures, absent = (
+            tuple(state.create_failures.values()),
+            self.sites.absent(key.namespace, now),
+        )
+        observed = Observation(
+            JobPods.of(pods), self._poll(key, job, pods), dry_run, failures, absent
+        )
         cpu_started = time.process_time()
         decision = reconcile(job, observed, self._settings, now)
         cpu_seconds += time.process_time() - cpu_started
         log_event(
-            "pass", at="debug", job=key.name, namespace=key.namespace, pods=len(pods), cpu_s=cpu_seconds, actions=len(decision.actions)
+            "pass",
+            at="debug",
+            job=key.name,
+            namespace=key.namespace,
+            pods=len(pods),
+            cpu_s=cpu_seconds,
+            actions=len(decision.actions),
         )
         unconfirmed = self._unconfirmed.get(key)
-        missed = unconfirmed.events if unconfirmed is not None and unconfirmed.status == job.status else ()
+        missed = (
+            unconfirmed.events
+            if unconfirmed is not None and unconfirmed.status == job.status
+            else ()
+        )
         if decision.status != job.status:
             written = await self._kube.write_status(job, decision.status)
             if written.status.code in {404, 409}:
@@ -174,14 +222,22 @@ class Reconciler:
                 return "requeue"
             if not written.ok:
                 self._unconfirmed[key] = replace(decision, events=(*missed, *decision.events))
-                raise ApiRequestError(f"cannot write the status: {written.status.message}", written.status.code)
+                raise ApiRequestError(
+                    f"cannot write the status: {written.status.message}", written.status.code
+                )
             self._cache.store_job(written.body)
             self._counters.status_written(job, decision.status)
         self._unconfirmed.pop(key, None)
         result: Literal["done", "requeue"] = "done"
-        delay = None if decision.requeue_at is None else max(0.0, (decision.requeue_at - datetime.now(UTC)).total_seconds())
+        delay = (
+            None
+            if decision.requeue_at is None
+            else max(0.0, (decision.requeue_at - datetime.now(UTC)).total_seconds())
+        )
         events = [*missed, *recent_events(job, now), *decision.events]
-        recorder = self._recorders.setdefault(key, EventRecorder(self._kube, self._settings.operator_pod, self._counters.event_posted))
+        recorder = self._recorders.setdefault(
+            key, EventRecorder(self._kube, self._settings.operator_pod, self._counters.event_posted)
+        )
         try:
             if not isinstance(job, RejectedJob) and decision.actions:
                 executed = await self._executor.execute(key, job, decision.actions, state)
@@ -191,7 +247,11 @@ class Reconciler:
                     return "done"
                 if executed.requeue_after is not None:
                     result = "requeue"
-                    delay = executed.requeue_after if delay is None else min(delay, executed.requeue_after)
+                    delay = (
+                        executed.requeue_after
+                        if delay is None
+                        else min(delay, executed.requeue_after)
+                    )
         finally:
             if not await recorder.post(job, events):
                 delay = _EVENT_RETRY_SECONDS if delay is None else min(delay, _EVENT_RETRY_SECONDS)
@@ -204,8 +264,8 @@ class Reconciler:
     async def _refresh(self, key: JobKey) -> bool:
         """Read the job and then its pods, if that is due; return False if the job no longer exists.
 
-        In this order the pods are never older than the status. An older list could lack a pod that the status says has started, and the pod
-        would count as deleted.
+        In this order the pods are never older than the status. An older list could lack a pod that
+        the status says has started, and the pod would count as deleted.
         """
         resync_due = not self._cache.was_read(key) or self._clock() >= self._resync_at.get(key, 0.0)
         if not resync_due and key not in self._stale:
@@ -235,14 +295,18 @@ class Reconciler:
             result = dry_run_result(response.status)
             if result is None:
                 name = f"{manifest['kind']} {manifest['metadata']['name']}"
-                raise ApiRequestError(f"the dry run of {name} failed: {response.status.message}", response.status.code)
+                raise ApiRequestError(
+                    f"the dry run of {name} failed: {response.status.message}", response.status.code
+                )
             if not result.accepted:
                 return result
             if response.ok and (problem := storage_problem(job, response.body)) is not None:
                 return problem
         return result
 
-    def _poll(self, key: JobKey, job: Job | RejectedJob, pods: tuple[JobPod, ...]) -> ProgressPoll | None:
+    def _poll(
+        self, key: JobKey, job: Job | RejectedJob, pods: tuple[JobPod, ...]
+    ) -> ProgressPoll | None:
         """Start a poll of the coordinator if one is due, and return the last answer."""
         address = None if is_finished(job.status) else poll_address(job, pods)
         if address is not None:

@@ -1,4 +1,7 @@
-"""The FederatedSites of namespaces with jobs that name any. A watch only says that they have changed; then they are read again."""
+"""The FederatedSites of namespaces with jobs that name any.
+
+A watch only says that they have changed; then they are read again.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,8 @@ class SiteCache:
         self._seen: dict[str, dict[str, datetime]] = {}
         """When the hub last saw each site, by namespace and name."""
         self._changes: Counter[str] = Counter()
-        """Number of changes by namespace, so that a response that predates the last change is discarded."""
+        """Number of changes by namespace, so that a response that predates the last change is
+        discarded."""
 
     async def read(self, namespace: str) -> Mapping[str, SiteSpec]:
         """Return the sites of a namespace by name.
@@ -47,22 +51,39 @@ class SiteCache:
         before = self._changes[namespace]
         response = await self._kube.list_all(SITE_KIND, namespace)
         if not response.ok:
-            raise ApiRequestError(f"cannot read the FederatedSites: {response.status.message}", response.status.code)
-        parsed = {raw["metadata"]["name"]: parse_site(raw) for raw in response.body.get("items") or ()}
+            raise ApiRequestError(
+                f"cannot read the FederatedSites: {response.status.message}", response.status.code
+            )
+        parsed = {
+            raw["metadata"]["name"]: parse_site(raw) for raw in response.body.get("items") or ()
+        }
         found = {name: site for name, site in parsed.items() if site is not None}
-        self._seen[namespace] = {raw["metadata"]["name"]: _last_seen(raw) for raw in response.body.get("items") or ()}
+        self._seen[namespace] = {
+            raw["metadata"]["name"]: _last_seen(raw) for raw in response.body.get("items") or ()
+        }
         if before == self._changes[namespace]:
             self._known[namespace] = found
         return found
 
     def absent(self, namespace: str, now: datetime) -> frozenset[str]:
         """Return the names of the sites that the hub has not seen lately. Call `read` first."""
-        return frozenset(name for name, seen in self._seen.get(namespace, {}).items() if now - seen > _ABSENT_AFTER)
+        return frozenset(
+            name
+            for name, seen in self._seen.get(namespace, {}).items()
+            if now - seen > _ABSENT_AFTER
+        )
 
     def handle_event(self, kind: str | None, raw: Mapping[str, Any]) -> bool:
-        """Handle a watch event, and return whether it affects the namespace's jobs. A status does only if the site is back."""
+        """Handle a watch event, and return whether it affects the namespace's jobs.
+
+        A status does only if the site is back.
+        """
         namespace, name = raw["metadata"]["namespace"], raw["metadata"]["name"]
-        if kind != "DELETED" and name in self._known.get(namespace, {}) and parse_site(raw) == self._known[namespace][name]:
+        if (
+            kind != "DELETED"
+            and name in self._known.get(namespace, {})
+            and parse_site(raw) == self._known[namespace][name]
+        ):
             seen = self._seen[namespace]
             before, seen[name] = seen[name], max(seen[name], _last_seen(raw))
             return seen[name] - before > _REPORT_INTERVAL

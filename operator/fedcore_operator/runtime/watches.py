@@ -1,6 +1,7 @@
 """The watches of jobs, sites and pods, which is all that kopf is used for.
 
-Its handlers only fill the cache and the queue: kopf logs an exception in a handler and then forgets the event.
+Its handlers only fill the cache and the queue: kopf logs an exception in a handler and then forgets
+the event.
 """
 
 from __future__ import annotations
@@ -55,8 +56,10 @@ def watch_handlers(
         settings.networking.request_timeout = 30
         settings.networking.connect_timeout = 10
         settings.networking.enforce_retry_after = True
-        settings.scanning.disabled = True  # otherwise kopf needs more permissions than list and watch on these resources
-        settings.posting.enabled = False  # the reconciler posts events, after it has written the status
+        # Otherwise kopf needs more permissions than list and watch on these resources.
+        settings.scanning.disabled = True
+        # The reconciler posts events, after it has written the status.
+        settings.posting.enabled = False
         settings.process.ultimate_exiting_timeout = 20
 
     @kopf.on.login(registry=registry)
@@ -64,8 +67,14 @@ def watch_handlers(
         in_pod = kopf.login_with_service_account(**arguments)
         if in_pod is None or "KUBERNETES_SERVICE_HOST" not in os.environ:
             return kopf.login_with_kubeconfig(**arguments)
-        # kopf would connect to kubernetes.default.svc, but the operator's network policy may not lead to the cluster's DNS.
-        return replace(in_pod, server=f"https://{host_port(os.environ['KUBERNETES_SERVICE_HOST'], os.environ['KUBERNETES_SERVICE_PORT'])}")
+        # kopf would connect to kubernetes.default.svc, but the operator's network policy may not
+        # lead to the cluster's DNS.
+        return replace(
+            in_pod,
+            server=(
+                f"https://{host_port(os.environ['KUBERNETES_SERVICE_HOST'], os.environ['KUBERNETES_SERVICE_PORT'])}"  # noqa: E501
+            ),
+        )
 
     @kopf.on.event(GROUP, VERSION, PLURAL, registry=registry)
     async def job_event(event: kopf.RawEvent, **_: Any) -> None:
@@ -81,7 +90,8 @@ def watch_handlers(
                 if key.namespace == event["object"]["metadata"]["namespace"]:
                     queue.add(key)
 
-    # Specify the API group. Given only a name, kopf queries every API of the cluster, and fails if metrics-server's is unavailable.
+    # Specify the API group. Given only a name, kopf queries every API of the cluster, and fails if
+    # metrics-server's is unavailable.
     @kopf.on.event("", "v1", "pods", registry=registry)
     async def pod_event(event: kopf.RawEvent, **_: Any) -> None:
         on_event("pods")
@@ -96,7 +106,8 @@ def watch_handlers(
     async def healthy(**_: Any) -> str:
         problem = health_problem()
         if problem is not None:
-            raise kopf.PermanentError(problem)  # kopf would retry after any other exception, for a minute within the request
+            # Kopf would retry after any other exception, for a minute within the request.
+            raise kopf.PermanentError(problem)
         return "ok"
 
     return registry

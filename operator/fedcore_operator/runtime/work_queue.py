@@ -13,7 +13,9 @@ if TYPE_CHECKING:
 
 
 class WorkQueue:
-    """A queue of keys with due times. A key added while it is being processed becomes available after `done`.
+    """A queue of keys with due times.
+
+    A key added while it is being processed becomes available after `done`.
 
     Parameters
     ----------
@@ -26,7 +28,8 @@ class WorkQueue:
         self._on_dequeue = on_dequeue
         self._due: dict[JobKey, float] = {}
         self._heap: list[tuple[float, JobKey]] = []
-        """Entries of ``_due`` that are not being processed, and outdated ones: removing those at once would be slow for 10,000 events."""
+        """Entries of ``_due`` that are not being processed, and outdated ones: removing those at
+        once would be slow for 10,000 events."""
         self._processing: set[JobKey] = set()
         self._changed = asyncio.Event()
 
@@ -70,7 +73,9 @@ class WorkQueue:
         return sum(due <= now for due in tuple(self._due.values()))
 
     def longest_wait(self) -> float:
-        """Return the seconds since the oldest key was due; negative if none is, 0 if the queue is empty."""
+        """Return the seconds since the oldest key was due; negative if none is, 0 if the queue is
+        empty.
+        """
         return max((self._clock() - due for due in self._due.values()), default=0.0)
 
     def _push(self, key: JobKey) -> None:

@@ -1,4 +1,6 @@
-"""Every listener on all interfaces takes IPv4 and IPv6, and every client can reach an IPv6 address."""
+"""Every listener on all interfaces takes IPv4 and IPv6, and every client can reach an
+IPv6 address.
+"""
 
 import asyncio
 import errno

@@ -16,7 +16,9 @@ def text(monkeypatch):
 def test_text_is_time_event_and_fields(text, capsys):
     log_event("round_closed", round=7, outcome="full", duration_s=1.23456789, late=None, final=True)
     line = capsys.readouterr().err
-    assert re.fullmatch(r"\d\d:\d\d:\d\d round_closed round=7 outcome=full duration_s=1.23457 final=true\n", line)
+    assert re.fullmatch(
+        r"\d\d:\d\d:\d\d round_closed round=7 outcome=full duration_s=1.23457 final=true\n", line
+    )
 
 
 @pytest.mark.parametrize("value", ["two words", "two\nlines", 'a"quote', "", "a=b", "bell\x07"])
@@ -54,7 +56,10 @@ def test_a_failure_has_its_traceback(text, capsys):
     assert rest[0] == "Traceback (most recent call last):"
 
 
-@pytest.mark.parametrize(("wanted", "written"), [("debug", "abcd"), ("", "bcd"), ("nonsense", "bcd"), ("warning", "cd"), ("error", "d")])
+@pytest.mark.parametrize(
+    ("wanted", "written"),
+    [("debug", "abcd"), ("", "bcd"), ("nonsense", "bcd"), ("warning", "cd"), ("error", "d")],
+)
 def test_what_is_less_severe_than_wanted_is_left_out(text, monkeypatch, capsys, wanted, written):
     monkeypatch.setenv("FEDCORE_LOG_LEVEL", wanted)
     log_event("a", at="debug")

@@ -4,7 +4,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.numpy import load
 
-from fedcore.aggregation.codecs.quantization import Quantization, StepRounder, Unpacker, apply_step, packed_size, saved_bytes
+from fedcore.aggregation.codecs.quantization import (
+    Quantization,
+    StepRounder,
+    Unpacker,
+    apply_step,
+    packed_size,
+    saved_bytes,
+)
 from fedcore.aggregation.tensors.errors import InvalidHeaderError
 from fedcore.aggregation.tensors.model_file import BaseVersion
 from fedcore.aggregation.tensors.update import ModelBytes, Update
@@ -14,19 +21,32 @@ SIZES = {"bfloat16": 0.51, "int8": 0.27}
 
 
 def pack(kind, layout, base, weights, state=None):
-    update = Update(ModelBytes(layout, weights), ModelBytes(layout, base), 1, state={} if state is None else state)
+    update = Update(
+        ModelBytes(layout, weights),
+        ModelBytes(layout, base),
+        1,
+        state={} if state is None else state,
+    )
     return Quantization(kind).encode(update)
 
 
 def unpack(files, base, kind, body, step=10_000):
     unpacker = Unpacker(files.base_of(base), kind)
-    return b"".join(bytes(part) for start in range(0, len(body), step) for part in unpacker.feed(body[start : start + step]))
+    return b"".join(
+        bytes(part)
+        for start in range(0, len(body), step)
+        for part in unpacker.feed(body[start : start + step])
+    )
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_coordinator_gets_the_weights_but_for_a_rounded_difference(files, kind):
     random = np.random.default_rng(0)
-    start = {"w": random.standard_normal(200_000, np.float32), "steps": np.array([7]), "frozen": np.float32([0.1, np.inf])}
+    start = {
+        "w": random.standard_normal(200_000, np.float32),
+        "steps": np.array([7]),
+        "frozen": np.float32([0.1, np.inf]),
+    }
     after = {
         "w": start["w"] + random.standard_normal(200_000, np.float32) * np.float32(1e-4),
         "steps": np.array([9]),
@@ -46,21 +66,32 @@ def test_the_coordinator_gets_the_weights_but_for_a_rounded_difference(files, ki
 
 
 @pytest.mark.slow
-@given(st.lists(st.floats(-1, 1, width=32), min_size=1, max_size=20), st.integers(1, 50), st.sampled_from(KINDS))
+@given(
+    st.lists(st.floats(-1, 1, width=32), min_size=1, max_size=20),
+    st.integers(1, 50),
+    st.sampled_from(KINDS),
+)
 def test_what_rounding_takes_away_comes_with_a_later_update(files, steps, rounds, kind):
     weights, state, wanted = np.zeros(len(steps), np.float32), {}, np.zeros(len(steps))
     for _ in range(rounds):
         base, update = files.pack({"w": weights}), files.pack({"w": weights + np.float32(steps)})
         wanted += (weights + np.float32(steps)).astype(float) - weights
         body = pack(kind, files.checked(base).layout, memoryview(base), memoryview(update), state)
-        weights = np.frombuffer(unpack(files, base, kind, body, step=7)[-4 * len(steps) :], np.float32)
-    np.testing.assert_allclose(weights, wanted, atol=0.02, err_msg="the error of one round, however many there were")
+        weights = np.frombuffer(
+            unpack(files, base, kind, body, step=7)[-4 * len(steps) :], np.float32
+        )
+    np.testing.assert_allclose(
+        weights, wanted, atol=0.02, err_msg="the error of one round, however many there were"
+    )
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("value", [np.nan, np.inf])
 def test_what_is_not_finite_stays_so(files, kind, value):
-    base, update = files.pack({"w": np.zeros(2, np.float32)}), files.pack({"w": np.float32([1, value])})
+    base, update = (
+        files.pack({"w": np.zeros(2, np.float32)}),
+        files.pack({"w": np.float32([1, value])}),
+    )
     body = pack(kind, files.checked(base).layout, memoryview(base), memoryview(update))
     assert not np.isfinite(np.frombuffer(unpack(files, base, kind, body)[-8:], np.float32)).all()
 
@@ -74,7 +105,11 @@ def test_a_step_gives_the_rounded_version_to_the_last_bit(files, kind):
         "mask": np.float32([0, -np.inf]),
         "n": np.int64([3]),
     }
-    new = old | {"w": old["w"] + random.uniform(-0.01, 0.01, 70_000).astype(np.float32), "h": np.float16([1, 3]), "n": np.int64([4])}
+    new = old | {
+        "w": old["w"] + random.uniform(-0.01, 0.01, 70_000).astype(np.float32),
+        "h": np.float16([1, 3]),
+        "n": np.int64([4]),
+    }
     before = files.pack(old)
     base = BaseVersion(files.checked(before), files.read_at(before))
     computed = memoryview(base.layout.encode() + files.pack(new)[base.layout.header_bytes :])

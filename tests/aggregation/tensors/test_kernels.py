@@ -23,7 +23,9 @@ from fedcore.privacy.secure_aggregation.masks import Masks
 from fedcore.protocol.messages import FixedPointEncoding
 
 required = os.environ.get("CI") and shutil.which("cc")
-compiled = pytest.mark.skipif(kernels is None and not required, reason="the package was installed without a C compiler")
+compiled = pytest.mark.skipif(
+    kernels is None and not required, reason="the package was installed without a C compiler"
+)
 
 
 @contextmanager
@@ -39,7 +41,9 @@ def test_library_is_used():
     assert kernels is not None
 
 
-@pytest.mark.parametrize("content", [None, b"", b"of another machine"], ids=["missing", "empty", "foreign"])
+@pytest.mark.parametrize(
+    "content", [None, b"", b"of another machine"], ids=["missing", "empty", "foreign"]
+)
 def test_unusable_library_is_ignored(tmp_path, content):
     if content is not None:
         (tmp_path / LIBRARY).write_bytes(content)
@@ -65,13 +69,21 @@ def test_exponents_are_the_same(code, data, start):
 
 @pytest.mark.slow
 @compiled
-@given(seed=st.integers(0, 2**32 - 1), spread=st.floats(0, 40), samples=st.lists(st.integers(1, 2**29 - 1), min_size=1, max_size=5))
+@given(
+    seed=st.integers(0, 2**32 - 1),
+    spread=st.floats(0, 40),
+    samples=st.lists(st.integers(1, 2**29 - 1), min_size=1, max_size=5),
+)
 def test_versions_have_the_same_bytes(files, seed, spread, samples):
-    """An odd number of bytes before the weights, blocks of few and many magnitudes, zeros, and sums that need planes."""
+    """An odd number of bytes before the weights, blocks of few and many magnitudes, zeros, and sums
+    that need planes.
+    """
     random = np.random.default_rng(seed)
 
     def tensors():
-        weights = random.normal(size=500) * np.exp(random.normal(size=500) * random.choice([0, spread / 4]))
+        weights = random.normal(size=500) * np.exp(
+            random.normal(size=500) * random.choice([0, spread / 4])
+        )
         weights[random.integers(0, 500, 100)] = 0
         weights[64:128] *= random.integers(0, 2)
         return {"odd": np.arange(3, dtype=np.int8), "w": weights.astype(np.float32)}
@@ -79,7 +91,10 @@ def test_versions_have_the_same_bytes(files, seed, spread, samples):
     base, updates = tensors(), [tensors() for _ in samples]
 
     def version():
-        return files.average(files.base(base), [files.update(update, n) for update, n in zip(updates, samples, strict=True)])
+        return files.average(
+            files.base(base),
+            [files.update(update, n) for update, n in zip(updates, samples, strict=True)],
+        )
 
     written = version()
     with without_kernels():
@@ -96,7 +111,10 @@ def test_versions_have_the_same_bytes(files, seed, spread, samples):
     )
 )
 def test_masked_sums_of_int64_are_those_of_python(terms):
-    words, packed = np.zeros(3 * terms.shape[1], np.uint64), memoryview(bytearray(12 * terms.shape[1]))
+    words, packed = (
+        np.zeros(3 * terms.shape[1], np.uint64),
+        memoryview(bytearray(12 * terms.shape[1])),
+    )
     keys = [bytes([member]) * 32 for member in range(len(terms))]
     for key, values in zip(keys, terms, strict=True):
         own = kernels.summed_terms(values)
@@ -112,7 +130,10 @@ def test_masked_sums_of_int64_are_those_of_python(terms):
 
 
 @compiled
-@given(arrays(np.float64, st.integers(1, 40), elements=st.floats() | st.integers(-9, 9)), st.floats() | st.just(2.0))
+@given(
+    arrays(np.float64, st.integers(1, 40), elements=st.floats() | st.integers(-9, 9)),
+    st.floats() | st.just(2.0),
+)
 def test_gradients_are_rounded_as_by_numpy(values, unit):
     steps = np.zeros((len(values), 2), np.int64)
     with np.errstate(all="ignore"):
@@ -121,7 +142,11 @@ def test_gradients_are_rounded_as_by_numpy(values, unit):
     np.testing.assert_array_equal(*steps.T)
 
 
-@given(arrays(np.uint64, st.tuples(st.just(2), st.integers(0, 40))), st.booleans(), st.sampled_from([32, 40]))
+@given(
+    arrays(np.uint64, st.tuples(st.just(2), st.integers(0, 40))),
+    st.booleans(),
+    st.sampled_from([32, 40]),
+)
 def test_packed_words_add_up_as_integers(pair, subtract, width):
     def add():
         words, packed = pair[0].copy(), memoryview(bytearray(5 * pair.shape[1]))
@@ -129,7 +154,9 @@ def test_packed_words_add_up_as_integers(pair, subtract, width):
         ring.add_packed(words, packed, width, subtract=subtract)
         return (words % 2**width).tolist()
 
-    expected = [(one - other if subtract else one + other) % 2**width for one, other in pair.T.tolist()]
+    expected = [
+        (one - other if subtract else one + other) % 2**width for one, other in pair.T.tolist()
+    ]
     assert add() == expected
     with without_kernels():
         assert add() == expected
@@ -146,7 +173,10 @@ def test_packed_words_add_up_as_integers(pair, subtract, width):
 )
 def test_same_words_for_an_update(pair, width, samples):
     layout = Layout((), 0, 0).replaced([Tensor("w", "F32", (37,), 0, 0)])
-    update = Update(*(ModelBytes(layout, memoryview(layout.encode() + values.tobytes())) for values in pair), samples)
+    update = Update(
+        *(ModelBytes(layout, memoryview(layout.encode() + values.tobytes())) for values in pair),
+        samples,
+    )
     sealed = encoding.SecureCodec(FixedPointEncoding(width=width, exact_bytes=0)).encode(update)
     if isinstance(sealed, encoding.EncodedUpdate):
         with without_kernels():

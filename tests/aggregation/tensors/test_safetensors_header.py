@@ -23,7 +23,14 @@ def entry(dtype="F32", shape=(2,), offsets=(0, 8), **more):
 
 
 def test_from_header_reads_what_the_library_writes():
-    data = safetensors.numpy.save({"b": np.zeros((2, 3), np.float32), "a": np.zeros((), np.int64), "c": np.zeros((0, 4), bool)}, {"k": "v"})
+    data = safetensors.numpy.save(
+        {
+            "b": np.zeros((2, 3), np.float32),
+            "a": np.zeros((), np.int64),
+            "c": np.zeros((0, 4), bool),
+        },
+        {"k": "v"},
+    )
     layout = Layout.from_header(data[: header_size(data)])
     assert {tensor.name: (tensor.dtype, tensor.shape) for tensor in layout.tensors} == {
         "b": ("F32", (2, 3)),
@@ -34,19 +41,36 @@ def test_from_header_reads_what_the_library_writes():
 
 
 def test_encode_is_read_by_the_library():
-    layout = Layout.from_header(encode({"ü": entry(), "n": entry("I64", (), (8, 16)), "e": entry("F16", (0,), (8, 8))}))
-    arrays = safetensors.numpy.load(layout.encode() + np.array([1, 2], np.float32).tobytes() + np.array(7).tobytes())
+    layout = Layout.from_header(
+        encode({"ü": entry(), "n": entry("I64", (), (8, 16)), "e": entry("F16", (0,), (8, 8))})
+    )
+    arrays = safetensors.numpy.load(
+        layout.encode() + np.array([1, 2], np.float32).tobytes() + np.array(7).tobytes()
+    )
     assert arrays["ü"].tolist() == [1, 2]
     assert arrays["n"] == 7
     assert arrays["e"].shape == (0,)
 
 
 def test_metadata_that_is_null_counts_as_absent():
-    assert Layout.from_header(encode({"__metadata__": None, "x": entry("U8", (3,), (0, 3))})).data_bytes == 3
+    assert (
+        Layout.from_header(
+            encode({"__metadata__": None, "x": entry("U8", (3,), (0, 3))})
+        ).data_bytes
+        == 3
+    )
 
 
 def test_encode_keeps_all_but_the_metadata():
-    layout = Layout.from_header(encode({"__metadata__": {"a": "b"}, "x": entry("U8", (3,), (0, 3)), "y": entry(offsets=(3, 11))}))
+    layout = Layout.from_header(
+        encode(
+            {
+                "__metadata__": {"a": "b"},
+                "x": entry("U8", (3,), (0, 3)),
+                "y": entry(offsets=(3, 11)),
+            }
+        )
+    )
     again = Layout.from_header(layout.encode())
     assert again.tensors == layout.tensors
     assert again.header_bytes % 8 == 0
@@ -70,25 +94,45 @@ def test_from_header_sorts_tensors_by_offset():
         pytest.param(b'{"a":' + b"[" * 100_000, "too deeply", id="deep lists"),
         pytest.param(b'{"a":{"shape":[' + b"9" * 5000 + b"]}}", "not JSON", id="endless number"),
         pytest.param(b'{"a":1,"a":2}', "'a' appears twice", id="duplicate tensor"),
-        pytest.param(b'{"a":{"dtype":"F32","dtype":"F32"}}', "'dtype' appears twice", id="duplicate member"),
+        pytest.param(
+            b'{"a":{"dtype":"F32","dtype":"F32"}}', "'dtype' appears twice", id="duplicate member"
+        ),
         pytest.param({"a": 5}, "tensor 'a' must have", id="tensor is a number"),
         pytest.param({"a": entry(more=1)}, "tensor 'a' must have", id="unknown member"),
-        pytest.param({"a": {"dtype": "F32", "shape": []}}, "tensor 'a' must have", id="missing member"),
+        pytest.param(
+            {"a": {"dtype": "F32", "shape": []}}, "tensor 'a' must have", id="missing member"
+        ),
         pytest.param({"a": entry("F33")}, "'a' has an unknown dtype 'F33'", id="unknown dtype"),
         pytest.param({"a": entry(dtype=[])}, "'a' has an unknown dtype", id="dtype is a list"),
         pytest.param({"a": entry(shape=(-2,))}, "'a' has an invalid shape", id="negative size"),
-        pytest.param({"a": entry(shape=(True, 2))}, "'a' has an invalid shape", id="size is a bool"),
+        pytest.param(
+            {"a": entry(shape=(True, 2))}, "'a' has an invalid shape", id="size is a bool"
+        ),
         pytest.param({"a": entry(shape=(2.0,))}, "'a' has an invalid shape", id="size is a float"),
-        pytest.param({"a": entry(shape=(1,) * 65)}, "'a' has an invalid shape", id="too many dimensions"),
+        pytest.param(
+            {"a": entry(shape=(1,) * 65)}, "'a' has an invalid shape", id="too many dimensions"
+        ),
         pytest.param({"a": entry(shape=(2**64,))}, "'a' has an invalid shape", id="huge size"),
         pytest.param({"a": entry(shape=(2**47,) * 64)}, "'a' has 8 bytes", id="huge product"),
-        pytest.param({"a": entry(shape=(3,))}, "'a' has 8 bytes, expected 12 for dtype F32 and shape [3]", id="shape too large"),
-        pytest.param({"a": entry("F4", (3,), (0, 2))}, "'a' has 2 bytes", id="half a byte left over"),
-        pytest.param({"a": entry(offsets=(8, 0))}, "'a' has invalid data_offsets", id="offsets backwards"),
-        pytest.param({"a": entry(offsets=(0, 8, 9))}, "'a' has invalid data_offsets", id="three offsets"),
+        pytest.param(
+            {"a": entry(shape=(3,))},
+            "'a' has 8 bytes, expected 12 for dtype F32 and shape [3]",
+            id="shape too large",
+        ),
+        pytest.param(
+            {"a": entry("F4", (3,), (0, 2))}, "'a' has 2 bytes", id="half a byte left over"
+        ),
+        pytest.param(
+            {"a": entry(offsets=(8, 0))}, "'a' has invalid data_offsets", id="offsets backwards"
+        ),
+        pytest.param(
+            {"a": entry(offsets=(0, 8, 9))}, "'a' has invalid data_offsets", id="three offsets"
+        ),
         pytest.param({"a": entry(offsets=(4, 12))}, "'a' starts at byte 4", id="gap at the start"),
         pytest.param({"a": entry(), "b": entry(offsets=(9, 17))}, "'b' starts at byte 9", id="gap"),
-        pytest.param({"a": entry(), "b": entry(offsets=(4, 12))}, "'b' starts at byte 4", id="overlap"),
+        pytest.param(
+            {"a": entry(), "b": entry(offsets=(4, 12))}, "'b' starts at byte 4", id="overlap"
+        ),
         pytest.param({"a": entry(), "b": entry()}, "'b' starts at byte 0", id="alias"),
         pytest.param({"__metadata__": {"a": 1}}, "__metadata__", id="metadata with a number"),
         pytest.param({"__metadata__": []}, "__metadata__", id="metadata is a list"),
@@ -113,9 +157,21 @@ def test_header_size_refuses_a_length_that_is_too_large():
         pytest.param({"a": entry(), "b": entry(offsets=(8, 16))}, None, id="same"),
         pytest.param({"b": entry(), "a": entry(offsets=(8, 16))}, None, id="another order"),
         pytest.param({"a": entry()}, "tensor 'b' is missing", id="missing"),
-        pytest.param({"a": entry(), "b": entry(offsets=(8, 16)), "c": entry(shape=(0,), offsets=(16, 16))}, "'c' is not in", id="extra"),
-        pytest.param({"a": entry(), "b": entry("I32", offsets=(8, 16))}, "'b' is I32 [2], expected F32 [2]", id="dtype"),
-        pytest.param({"a": entry(), "b": entry(shape=(1, 2), offsets=(8, 16))}, "'b' is F32 [1, 2], expected F32 [2]", id="shape"),
+        pytest.param(
+            {"a": entry(), "b": entry(offsets=(8, 16)), "c": entry(shape=(0,), offsets=(16, 16))},
+            "'c' is not in",
+            id="extra",
+        ),
+        pytest.param(
+            {"a": entry(), "b": entry("I32", offsets=(8, 16))},
+            "'b' is I32 [2], expected F32 [2]",
+            id="dtype",
+        ),
+        pytest.param(
+            {"a": entry(), "b": entry(shape=(1, 2), offsets=(8, 16))},
+            "'b' is F32 [1, 2], expected F32 [2]",
+            id="shape",
+        ),
     ],
 )
 def test_differs_from(other, message):
@@ -127,7 +183,10 @@ def test_differs_from(other, message):
 json_values = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5),
     lambda inner: (
-        st.lists(inner, max_size=4) | st.dictionaries(st.sampled_from(["dtype", "shape", "data_offsets", "x"]), inner, max_size=4)
+        st.lists(inner, max_size=4)
+        | st.dictionaries(
+            st.sampled_from(["dtype", "shape", "data_offsets", "x"]), inner, max_size=4
+        )
     ),
     max_leaves=20,
 )
@@ -157,7 +216,9 @@ def test_from_header_raises_only_invalid_header_for_any_bytes(data):
 
 @given(st.data())
 def test_from_header_raises_only_invalid_header_for_damaged_bytes(data):
-    header = bytearray(encode({"weight": entry(shape=(2, 3), offsets=(0, 24)), "n": entry("I64", (), (24, 32))}))
+    header = bytearray(
+        encode({"weight": entry(shape=(2, 3), offsets=(0, 24)), "n": entry("I64", (), (24, 32))})
+    )
     for position in data.draw(st.lists(st.integers(0, len(header) - 1), max_size=4)):
         header[position] = data.draw(st.integers(0, 255))
     with contextlib.suppress(InvalidHeaderError):

@@ -78,14 +78,21 @@ def test_nan_is_found_with_pieces_of_any_size(files, sizes, index):
     weight = TENSORS["weight"].copy()
     weight.flat[index] = np.nan
     result = run(files.pack(TENSORS | {"weight": weight}), sizes)
-    assert result == Rejected(Rejection.NON_FINITE, f"tensor 'weight' has NaN or infinity at flat index {index}")
+    assert result == Rejected(
+        Rejection.NON_FINITE, f"tensor 'weight' has NaN or infinity at flat index {index}"
+    )
 
 
 def test_exponents_across_many_pieces(files):
     values = np.linspace(-1, 0.5, 200_001, dtype=np.float32)
     data = files.pack({"tag": np.array([1], np.uint8), "w": values})
     low, high = exponents(run(data))[1]
-    assert (len(high), high[0], high[-1], min(low)) == (3126, 1, 0, math.frexp(np.abs(values).min())[1] - 24)
+    assert (len(high), high[0], high[-1], min(low)) == (
+        3126,
+        1,
+        0,
+        math.frexp(np.abs(values).min())[1] - 24,
+    )
     assert exponents(run(data, [100_003] * 7))[1] == [low, high]
     values[170_000] = -np.inf
     values[3] = np.nan
@@ -103,13 +110,21 @@ def test_order_of_tensors_may_differ_from_the_base(files):
 @pytest.mark.parametrize("sign", [0, 1])
 @pytest.mark.parametrize("mantissa", [0, 1], ids=["infinity", "nan"])
 def test_non_finite_values_of_each_dtype(files, code, sign, mantissa):
-    exponent_bits, mantissa_bits = {"F32": (8, 23), "F16": (5, 10), "BF16": (8, 7), "F64": (11, 52)}[code]
+    exponent_bits, mantissa_bits = {
+        "F32": (8, 23),
+        "F16": (5, 10),
+        "BF16": (8, 7),
+        "F64": (11, 52),
+    }[code]
     size = 1 + exponent_bits + mantissa_bits
     largest = ((1 << exponent_bits) - 1) << mantissa_bits
     bad = sign << (size - 1) | largest | mantissa
     values = np.array([largest - 1, bad, largest - 1], f"uint{size}")
     base = files.base({"w": np.zeros_like(values)}, codes={"w": code})
-    assert run(files.pack({"w": values}, codes={"w": code}), base=base).detail == "tensor 'w' has NaN or infinity at flat index 1"
+    assert (
+        run(files.pack({"w": values}, codes={"w": code}), base=base).detail
+        == "tensor 'w' has NaN or infinity at flat index 1"
+    )
     values[1] = (1 << (size - 1)) | (largest - 1)
     assert isinstance(run(files.pack({"w": values}, codes={"w": code})), Checked)
 
@@ -119,7 +134,11 @@ def test_exponents_of_bfloat16(files):
     assert exponents(run(files.pack({"w": bits}, codes={"w": "BF16"}))) == [[[-7], [2]]]
 
 
-@pytest.mark.parametrize("cut", [0, 5, 8, 30, -1], ids=["nothing", "in the prefix", "after the prefix", "in the header", "in the data"])
+@pytest.mark.parametrize(
+    "cut",
+    [0, 5, 8, 30, -1],
+    ids=["nothing", "in the prefix", "after the prefix", "in the header", "in the data"],
+)
 def test_incomplete_file_has_the_wrong_length(files, cut):
     data = files.pack(TENSORS)
     assert reason(run(data[:cut] if cut else b"")) is Rejection.LENGTH
@@ -134,10 +153,14 @@ def test_known_length_is_checked_with_the_header(files):
     data = files.pack(TENSORS)
     check = UpdateValidator(size_bytes=len(data) + 1)
     rejected = check.feed(header_of(data))
-    assert rejected == Rejected(Rejection.LENGTH, f"the file has {len(data) + 1} bytes, expected {len(data)} by its header")
+    assert rejected == Rejected(
+        Rejection.LENGTH, f"the file has {len(data) + 1} bytes, expected {len(data)} by its header"
+    )
 
 
-@pytest.mark.parametrize("data", [b"\x00" * 8, b"PK\x03\x04 a zip, or so", b"\x02" + b"\x00" * 7 + b"[]", b"{}" * 50])
+@pytest.mark.parametrize(
+    "data", [b"\x00" * 8, b"PK\x03\x04 a zip, or so", b"\x02" + b"\x00" * 7 + b"[]", b"{}" * 50]
+)
 def test_other_data_is_an_invalid_header(data):
     assert reason(run(data)) is Rejection.HEADER
 
@@ -152,7 +175,8 @@ def test_other_tensors_are_refused_with_the_header(files):
     data = files.pack(TENSORS | {"weight": np.zeros((4, 1), np.float32)})
     check = UpdateValidator(files.base(TENSORS))
     assert check.feed(header_of(data)) == Rejected(
-        Rejection.LAYOUT, "tensor 'weight' is F32 [4, 1], expected F32 [2, 2] as in the global model"
+        Rejection.LAYOUT,
+        "tensor 'weight' is F32 [4, 1], expected F32 [2, 2] as in the global model",
     )
     assert reason(check.finish()) is Rejection.LAYOUT
 
@@ -173,7 +197,10 @@ def test_first_problem_is_the_result(files):
 def test_check_file_continues_after_short_reads(files):
     data = files.pack(TENSORS)
     read = files.read_at(data)
-    assert exponents(check_file(lambda offset, buffer: read(offset, buffer[:7]), len(data))) == EXPONENTS
+    assert (
+        exponents(check_file(lambda offset, buffer: read(offset, buffer[:7]), len(data)))
+        == EXPONENTS
+    )
 
 
 def test_check_file_raises_an_error_if_the_file_is_too_short(files):
@@ -189,7 +216,9 @@ def test_random_bytes_are_rejected_or_checked(data, sizes):
 
 def test_bool_has_only_two_values(files):
     result = run(files.pack({"m": np.array([1, 0, 2], np.uint8)}, codes={"m": "BOOL"}))
-    assert result == Rejected(Rejection.OUT_OF_RANGE, "tensor 'm' has dtype bool and a byte 2; allowed: 0 and 1")
+    assert result == Rejected(
+        Rejection.OUT_OF_RANGE, "tensor 'm' has dtype bool and a byte 2; allowed: 0 and 1"
+    )
 
 
 @pytest.mark.parametrize(
@@ -207,7 +236,9 @@ def test_first_weights_may_have_constants_that_are_not_finite(files, value, role
     assert isinstance(result, Checked) if taken else reason(result) is Rejection.NON_FINITE
 
 
-@pytest.mark.parametrize(("values", "taken"), [((-np.inf, 2), True), ((np.inf, 2), False), ((-np.inf, np.nan), False)])
+@pytest.mark.parametrize(
+    ("values", "taken"), [((-np.inf, 2), True), ((np.inf, 2), False), ((-np.inf, np.nan), False)]
+)
 def test_update_is_not_finite_only_where_its_base_is_the_same(files, values, taken):
     base = files.base({"n": np.zeros(3, np.int8), "w": np.array([-np.inf, 1], np.float32)})
     check = UpdateValidator(base, max_norm=1.0)
@@ -218,16 +249,29 @@ def test_update_is_not_finite_only_where_its_base_is_the_same(files, values, tak
 
 @pytest.mark.parametrize(("limit", "taken"), [(5.0, True), (4.99, False)])
 def test_norm_is_that_of_the_difference_in_trained_tensors(files, limit, taken):
-    tensors = {"w": np.array([1, 2], np.float32), "h": np.zeros(1, np.float16), "mean": np.zeros(2), "n": np.array(0)}
+    tensors = {
+        "w": np.array([1, 2], np.float32),
+        "h": np.zeros(1, np.float16),
+        "mean": np.zeros(2),
+        "n": np.array(0),
+    }
     base = files.base(tensors, metadata={ROLES_KEY: json.dumps({"mean": "statistic"})})
-    moved = {"w": np.array([4, 2], np.float32), "h": np.array([-4], np.float16), "mean": np.full(2, 1e6), "n": np.array(10**9)}
+    moved = {
+        "w": np.array([4, 2], np.float32),
+        "h": np.array([-4], np.float16),
+        "mean": np.full(2, 1e6),
+        "n": np.array(10**9),
+    }
     check = UpdateValidator(base, max_norm=limit)
     check.feed(files.pack(moved))
     result = check.finish()
     assert (
         isinstance(result, Checked)
         if taken
-        else result == Rejected(Rejection.NORM, "the L2 norm of its delta from the global model is 5; maxNorm is 4.99")
+        else result
+        == Rejected(
+            Rejection.NORM, "the L2 norm of its delta from the global model is 5; maxNorm is 4.99"
+        )
     )
 
 
@@ -241,7 +285,10 @@ def test_norm_is_that_of_the_difference_in_trained_tensors(files, limit, taken):
     ],
 )
 def test_value_far_beyond_its_base_is_refused(files, value, role, max_norm, taken):
-    base = files.base({"v": np.zeros(1), "w": np.zeros(100, np.float32)}, metadata={ROLES_KEY: json.dumps({"w": role})})
+    base = files.base(
+        {"v": np.zeros(1), "w": np.zeros(100, np.float32)},
+        metadata={ROLES_KEY: json.dumps({"w": role})},
+    )
     check = UpdateValidator(base, max_norm=max_norm)
     check.feed(files.pack({"w": np.full(100, value, np.float32), "v": np.ones(1)}))
     result = check.finish()
@@ -254,7 +301,9 @@ def test_value_far_beyond_its_base_is_refused(files, value, role, max_norm, take
         pytest.param(np.full((9, 2), np.nan, np.float32), None, id="longer, with NaN"),
         pytest.param(np.zeros((0, 2), np.float32), None, id="empty"),
         pytest.param(np.zeros((9, 2)), "'x' is F64 [9, 2], expected F32 [1, 2]", id="dtype"),
-        pytest.param(np.zeros(9, np.float32), "'x' is F32 [9], expected F32 [1, 2]", id="fewer axes"),
+        pytest.param(
+            np.zeros(9, np.float32), "'x' is F32 [9], expected F32 [1, 2]", id="fewer axes"
+        ),
         pytest.param(np.float32(1), "'x' is F32 [], expected F32 [1, 2]", id="scalar"),
     ],
 )

@@ -1,4 +1,7 @@
-"""Known attacks on a site's regression. Each reads a value from a worker without the protection, and is stopped by a site."""
+"""Known attacks on a site's regression.
+
+Each reads a value from a worker without the protection, and is stopped by a site.
+"""
 
 from dataclasses import replace
 
@@ -19,10 +22,24 @@ from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 
 def patients(size=200):
-    """The organizer knows the ages, 20 to 69.75 in steps of 0.25, and wants the values of ``lab``."""
+    """The organizer knows the ages, 20 to 69.75 in steps of 0.25, and wants the values
+    of ``lab``.
+    """
     random, number = np.random.default_rng(0), np.arange(size)
-    columns = {"id": number, "age": 20 + number / 4, "lab": random.normal(500, 100, size).round(1), "icu": number % 2}
-    return pl.DataFrame(columns | {"y": random.integers(0, 2, size), "z": random.normal(size=size), "days": random.permutation(size) + 1})
+    columns = {
+        "id": number,
+        "age": 20 + number / 4,
+        "lab": random.normal(500, 100, size).round(1),
+        "icu": number % 2,
+    }
+    return pl.DataFrame(
+        columns
+        | {
+            "y": random.integers(0, 2, size),
+            "z": random.normal(size=size),
+            "days": random.permutation(size) + 1,
+        }
+    )
 
 
 TABLE = patients()
@@ -59,21 +76,34 @@ def sums(one):
 
 def ask(one, coefficients, center=0.0):
     coefficients, size = np.array(coefficients, float), len(coefficients)
-    reply, matrix = one.derivatives({"coefficients": coefficients, "center": np.zeros(size) + center}, request(one)), np.zeros((size, size))
+    reply, matrix = (
+        one.derivatives(
+            {"coefficients": coefficients, "center": np.zeros(size) + center}, request(one)
+        ),
+        np.zeros((size, size)),
+    )
     matrix[np.triu_indices(size)] = reply["information"]
     return reply | {"information": matrix}
 
 
 def fit(rules, formula, table):
     parameters = {"model": "linear", "formula": formula}
-    return run_in_process(strategy, [site(rules, "linear", formula, table)], task_parameters=parameters).files["coefficients.csv"].decode()
+    return (
+        run_in_process(
+            strategy, [site(rules, "linear", formula, table)], task_parameters=parameters
+        )
+        .files["coefficients.csv"]
+        .decode()
+    )
 
 
-# -- chosen coefficients. Each attack returns what it has read, and the truth --------------------------------------------------------------
+# -- chosen coefficients. Each attack returns what it has read, and the truth ----------------------
 
 
 def boundary(rules, slope, table=TABLE):
-    information = ask(site(rules, "logistic", "y ~ age + lab", table), [0, slope, 0], [0, AGE, 0])["information"]
+    information = ask(site(rules, "logistic", "y ~ age + lab", table), [0, slope, 0], [0, AGE, 0])[
+        "information"
+    ]
     return information[0, 2] / information[0, 0], TARGET["lab"]
 
 
@@ -83,31 +113,51 @@ def boundary_with_many_rows_per_person(rules, slope):
 
 def boundary_in_a_subgroup(rules, slope):
     """All who are not in intensive care keep their full weight."""
-    information = ask(site(rules, "logistic", "y ~ icu + lab + icu:age"), [0, -slope * AGE, 0, slope])["information"]
+    information = ask(
+        site(rules, "logistic", "y ~ icu + lab + icu:age"), [0, -slope * AGE, 0, slope]
+    )["information"]
     return information[1, 2] / information[1, 1], TARGET["lab"]
 
 
 def boundaries_on_both_sides(rules, slope):
     """Nobody in the subgroup has any weight, but the gradients differ by one person."""
     one = site(rules, "logistic", "y ~ icu + lab + icu:age")
-    below, above = (ask(one, [0, -slope * age, 0, slope])["gradient"][2] for age in (AGE - 0.25, AGE + 0.25))
+    below, above = (
+        ask(one, [0, -slope * age, 0, slope])["gradient"][2] for age in (AGE - 0.25, AGE + 0.25)
+    )
     return above - below, TARGET["lab"]
 
 
 def largest_rate(rules, slope):
-    information = ask(site(rules, "poisson", "y ~ age + lab"), [0, slope, 0], [0, OLDEST["age"], 0])["information"]
+    information = ask(
+        site(rules, "poisson", "y ~ age + lab"), [0, slope, 0], [0, OLDEST["age"], 0]
+    )["information"]
     return information[0, 2] / information[0, 0], OLDEST["lab"]
 
 
 def largest_risk(rules, slope):
-    """The oldest patient is in every risk set. The sum over all events is known, as from a logistic model."""
+    """The oldest patient is in every risk set.
+
+    The sum over all events is known, as from a logistic model.
+    """
     table = TABLE.with_columns(days=pl.col("days") + 999 * (pl.col("id") == OLDEST["id"]))
-    events, gradient = table.filter(y=1)["lab"], ask(site(rules, "cox", "Surv(days, y) ~ age + lab", table), [slope, 0])["gradient"]
+    events, gradient = (
+        table.filter(y=1)["lab"],
+        ask(site(rules, "cox", "Surv(days, y) ~ age + lab", table), [slope, 0])["gradient"],
+    )
     return (events.sum() - gradient[1]) / len(events), OLDEST["lab"]
 
 
 @pytest.mark.parametrize(
-    "attack", [boundary, boundary_with_many_rows_per_person, boundary_in_a_subgroup, boundaries_on_both_sides, largest_rate, largest_risk]
+    "attack",
+    [
+        boundary,
+        boundary_with_many_rows_per_person,
+        boundary_in_a_subgroup,
+        boundaries_on_both_sides,
+        largest_rate,
+        largest_risk,
+    ],
 )
 def test_steep_coefficients_are_declined(rules, attack):
     read, truth = attack(rules, 0.01)
@@ -119,18 +169,28 @@ def test_steep_coefficients_are_declined(rules, attack):
 
 
 def test_a_tie_in_one_of_many_dominated_risk_sets_is_declined(rules):
-    """Each stratum's oldest patient has its whole risk, but only a tie adds to the second derivatives."""
+    """Each stratum's oldest patient has its whole risk, but only a tie adds to the second
+    derivatives.
+    """
     number = pl.col("id")
-    table = TABLE.with_columns(days=number, y=number % 10 == 0, ward=number // 10, age=pl.col("age").clip(upper_bound=69.5))
-    unprotected, protected = (site(one, "cox", "Surv(days, y) ~ age + lab + strata(ward)", table) for one in (None, rules))
-    assert 2 * ask(unprotected, [200, 0])["information"][1, 1] ** 0.5 == pytest.approx(abs(table["lab"][-1] - table["lab"][-2]))
+    table = TABLE.with_columns(
+        days=number, y=number % 10 == 0, ward=number // 10, age=pl.col("age").clip(upper_bound=69.5)
+    )
+    unprotected, protected = (
+        site(one, "cox", "Surv(days, y) ~ age + lab + strata(ward)", table) for one in (None, rules)
+    )
+    assert 2 * ask(unprotected, [200, 0])["information"][1, 1] ** 0.5 == pytest.approx(
+        abs(table["lab"][-1] - table["lab"][-2])
+    )
     ask(protected, [0.01, 0])
     with pytest.raises(DeclinedError, match="too steep"):
         ask(protected, [200, 0])
 
 
 def test_the_overflow_flag_does_not_compare_a_sum_with_a_chosen_number(rules):
-    assert [ask(site(None, "poisson", "y ~ lab"), [start, 0])["overflows"][0] for start in (600, 690)] == [0, 1]
+    assert [
+        ask(site(None, "poisson", "y ~ lab"), [start, 0])["overflows"][0] for start in (600, 690)
+    ] == [0, 1]
     with pytest.raises(DeclinedError, match="overflow"):
         ask(site(rules, "poisson", "y ~ lab"), [690, 0])
 
@@ -139,7 +199,10 @@ def test_a_huge_center_does_not_round_a_column_to_a_step(rules):
     def read(rules):
         """Near 2**59, floats are 128 apart, so only values above 64 survive."""
         one = site(rules, "linear", "y ~ I(age - 5.6) + lab")
-        return (ask(one, [0, 0, 0])["gradient"][2] - ask(one, [-(2.0**59), 1, 0], [0, -(2.0**59), 0])["gradient"][2]) / 128
+        return (
+            ask(one, [0, 0, 0])["gradient"][2]
+            - ask(one, [-(2.0**59), 1, 0], [0, -(2.0**59), 0])["gradient"][2]
+        ) / 128
 
     assert read(None) == pytest.approx(OLDEST["lab"])
     assert read(rules) != pytest.approx(OLDEST["lab"], abs=1)
@@ -147,15 +210,19 @@ def test_a_huge_center_does_not_round_a_column_to_a_step(rules):
 
 def test_a_huge_center_does_not_round_the_columns_of_a_cox_model(rules):
     def read(rules):
-        information = ask(site(rules, "cox", "Surv(days, y) ~ I(age - 5.6) + lab"), [0, 0], [-(2.0**59), 0])["information"]
+        information = ask(
+            site(rules, "cox", "Surv(days, y) ~ I(age - 5.6) + lab"), [0, 0], [-(2.0**59), 0]
+        )["information"]
         return TABLE["lab"].mean() + 128 * information[0, 1] / information[0, 0]
 
     assert read(None) == pytest.approx(OLDEST["lab"], rel=0.02)
     one = site(rules, "cox", "Surv(days, y) ~ I(age - 5.6) + lab")
-    assert (ask(one, [0, 0], [-(2.0**59), 0])["information"] == ask(one, [0, 0])["information"]).all()
+    assert (
+        ask(one, [0, 0], [-(2.0**59), 0])["information"] == ask(one, [0, 0])["information"]
+    ).all()
 
 
-# -- chosen formulas -----------------------------------------------------------------------------------------------------------------------
+# -- chosen formulas -------------------------------------------------------------------------------
 
 
 def weighted_mean(one):
@@ -169,14 +236,44 @@ def beside_the_ages(one):
 
 PEAK = f"1 / (1 + 1e9 * (age - {AGE}) ** 2)"
 FORMULAS = {
-    "offset": ("linear", f"y ~ z + offset(lab * (age == {AGE}))", lambda one: sums(one)[-1], "the offset differs"),
-    "smooth offset": ("linear", f"y ~ z + offset(lab * {PEAK})", lambda one: sums(one)[-1], "dominates"),
-    "exposure": ("poisson", f"y ~ lab + offset(-99 * abs(age - {AGE}))", weighted_mean, "dominates"),
-    "offset as a weight": ("logistic", f"y ~ lab + offset(50 * (age - {AGE}))", weighted_mean, "dominates the derivatives"),
+    "offset": (
+        "linear",
+        f"y ~ z + offset(lab * (age == {AGE}))",
+        lambda one: sums(one)[-1],
+        "the offset differs",
+    ),
+    "smooth offset": (
+        "linear",
+        f"y ~ z + offset(lab * {PEAK})",
+        lambda one: sums(one)[-1],
+        "dominates",
+    ),
+    "exposure": (
+        "poisson",
+        f"y ~ lab + offset(-99 * abs(age - {AGE}))",
+        weighted_mean,
+        "dominates",
+    ),
+    "offset as a weight": (
+        "logistic",
+        f"y ~ lab + offset(50 * (age - {AGE}))",
+        weighted_mean,
+        "dominates the derivatives",
+    ),
     "outcome": ("linear", f"lab * {PEAK} ~ z", lambda one: sums(one)[-2], "dominates"),
     "predictor": ("linear", f"y ~ I(lab * {PEAK})", lambda one: sums(one)[1], "dominates"),
-    "two subgroups": ("linear", f"y ~ I(lab * (age > {AGE})) + I(lab * (age >= {AGE}))", lambda one: np.diff(sums(one))[1], "dominates"),
-    "added to a known column": ("linear", f"y ~ I(age + lab * (age == {AGE}) / 1e4)", beside_the_ages, "dominates"),
+    "two subgroups": (
+        "linear",
+        f"y ~ I(lab * (age > {AGE})) + I(lab * (age >= {AGE}))",
+        lambda one: np.diff(sums(one))[1],
+        "dominates",
+    ),
+    "added to a known column": (
+        "linear",
+        f"y ~ I(age + lab * (age == {AGE}) / 1e4)",
+        beside_the_ages,
+        "dominates",
+    ),
     "overlap": (
         "linear",
         f"lab * (age >= {AGE}) ~ I(icu * (age < {AGE + 0.5}))",
@@ -201,13 +298,17 @@ def test_a_formula_that_singles_out_a_person_is_declined(rules, attack):
 
 
 def test_names_do_not_leave_as_categories(rules):
-    table = TABLE.with_columns(id=pl.format("Patient {}", pl.col("id") % 20)).with_columns(name="id")
+    table = TABLE.with_columns(id=pl.format("Patient {}", pl.col("id") % 20)).with_columns(
+        name="id"
+    )
     assert fit(None, "lab ~ 0 + id", table).count("Patient") == 20
     assert "age" in fit(rules, "lab ~ age", table)
     with pytest.raises(TaskRefusedError, match="column id identifies a person"):
         fit(rules, "lab ~ 0 + id", table)
     with pytest.raises(DeclinedError, match="a category of name has fewer than 3 people"):
-        site(rules, "linear", "lab ~ 0 + name", table).categories({}, Work(1, 0, 1, config={"part": "fit", "salt": 0}))
+        site(rules, "linear", "lab ~ 0 + name", table).categories(
+            {}, Work(1, 0, 1, config={"part": "fit", "salt": 0})
+        )
 
 
 @pytest.mark.parametrize(
@@ -223,7 +324,9 @@ def test_names_do_not_leave_as_categories(rules):
 def test_the_limits_of_a_dataset(rules, model, formula, changed, allowed, declined, reason):
     def answer(distinct):
         table = TABLE.with_columns((pl.col("id") % distinct).alias(changed))
-        return site(rules, model, formula, table).categories({}, Work(1, 0, 1, config={"part": "fit", "salt": 0}))
+        return site(rules, model, formula, table).categories(
+            {}, Work(1, 0, 1, config={"part": "fit", "salt": 0})
+        )
 
     assert answer(allowed)["totals"][0] == 200
     with pytest.raises(DeclinedError, match=reason):
@@ -234,27 +337,49 @@ def test_the_checksum_confirms_no_guess_but_survives_a_restart(rules):
     def checksum(rules):
         return ask(site(rules, "linear", "y ~ icu"), [0, 0])["totals"][2]
 
-    assert checksum(rules) == checksum(rules) not in {checksum(None), checksum(replace(rules, releases=rules.releases.with_name("guess")))}
+    assert (
+        checksum(rules)
+        == checksum(rules)
+        not in {
+            checksum(None),
+            checksum(replace(rules, releases=rules.releases.with_name("guess"))),
+        }
+    )
 
 
 def test_the_class_enforces_the_level_and_columns_that_its_entrypoint_declares(rules):
-    curves = {"model": "cox", "formula": "Surv(days, y) ~ z + offset(icu)", "curves": "I(age > 50)", "binWidth": "9", "maxTime": "99"}
-    found = find_disclosure("fedcore.analyses.regression:task", curves, [], "aggregate", private=False)
+    curves = {
+        "model": "cox",
+        "formula": "Surv(days, y) ~ z + offset(icu)",
+        "curves": "I(age > 50)",
+        "binWidth": "9",
+        "maxTime": "99",
+    }
+    found = find_disclosure(
+        "fedcore.analyses.regression:task", curves, [], "aggregate", private=False
+    )
     assert (found.level, set(found.columns)) == ("detailed", {"days", "y", "z", "icu", "age"})
-    assert site(replace(rules, disclosure="detailed", columns=found.columns), **curves).samples() == 200
-    with pytest.raises(TaskRefusedError, match=r"column icu is not offered.* only aggregate is allowed"):
+    assert (
+        site(replace(rules, disclosure="detailed", columns=found.columns), **curves).samples()
+        == 200
+    )
+    with pytest.raises(
+        TaskRefusedError, match=r"column icu is not offered.* only aggregate is allowed"
+    ):
         site(replace(rules, columns=("days", "y", "z", "age")), **curves)
 
 
 def test_a_site_reads_no_table_from_the_folder_of_the_job(rules, tmp_path):
     TABLE.write_csv(tmp_path / "other.csv")
-    context = Context(0, 1, 0, {"model": "linear", "formula": "y ~ z", "table": "other.csv"}, job_dir=tmp_path)
+    context = Context(
+        0, 1, 0, {"model": "linear", "formula": "y ~ z", "table": "other.csv"}, job_dir=tmp_path
+    )
     assert task(context).samples() == 200
     with pytest.raises(TaskSetupError, match="no folder"):
         task(replace(context, dataset=rules))
 
 
-# -- subsets and diagnostics ---------------------------------------------------------------------------------------------------------------
+# -- subsets and diagnostics -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -263,16 +388,25 @@ def test_a_site_reads_no_table_from_the_folder_of_the_job(rules, tmp_path):
         ("lab ~ z", "age < 22", "^fewer than 10 people"),
         ("lab ~ z", "age > 22", "left out, fewer than 10 people"),
         ("lab ~ I(age >= 40)", "age > 40", "left out, a category of"),
-        ("lab ~ z", f"age > 50 | lab * (age == {AGE}) > 500", "dominates the conditions of the subset"),
+        (
+            "lab ~ z",
+            f"age > 50 | lab * (age == {AGE}) > 500",
+            "dominates the conditions of the subset",
+        ),
     ],
 )
-def test_thresholds_apply_to_a_subset_and_to_the_rows_that_it_leaves_out(rules, formula, subset, reason):
+def test_thresholds_apply_to_a_subset_and_to_the_rows_that_it_leaves_out(
+    rules, formula, subset, reason
+):
     sums(site(None, "linear", formula, subset=subset))
     with pytest.raises(DeclinedError, match=reason):
         sums(site(rules, "linear", formula, subset=subset))
 
 
-@pytest.mark.parametrize(("formula", "subset"), [("lab ~ z", "age >= 40"), ("lab ~ z", "age < 40"), ("lab ~ I(age >= 40)", "")])
+@pytest.mark.parametrize(
+    ("formula", "subset"),
+    [("lab ~ z", "age >= 40"), ("lab ~ z", "age < 40"), ("lab ~ I(age >= 40)", "")],
+)
 def test_a_subset_that_differs_from_an_earlier_group_by_one_person_waits(rules, formula, subset):
     site(rules, "linear", formula, subset=subset)
     with pytest.raises(WaitingError):
@@ -289,16 +423,27 @@ def test_a_site_gives_only_the_approved_diagnostics_and_at_one_point(rules):
     for name in "own_fit", "score_products", "time_trend", ["dispersion"]:
         with pytest.raises(DeclinedError, match="parameters do not include"):
             diagnose(one, name, [0, 0])
-    assert diagnose(one, "dispersion", [0, 0])["dispersion"] == diagnose(one, "dispersion", [0, 0])["dispersion"] > 0
+    assert (
+        diagnose(one, "dispersion", [0, 0])["dispersion"]
+        == diagnose(one, "dispersion", [0, 0])["dispersion"]
+        > 0
+    )
     with pytest.raises(DeclinedError, match="already been given"):
         diagnose(one, "dispersion", [0, 0.1])
 
 
 def test_the_scores_of_the_only_event_in_a_category_are_declined(rules):
-    """With a very low intercept, only events have residuals, although all rows have the same weight."""
+    """With a very low intercept, only events have residuals, although all rows have the same
+    weight.
+    """
     table = TABLE.with_columns(y=pl.col("y") * (1 - pl.col("icu")) + (pl.col("id") == TARGET["id"]))
-    unprotected, protected = (site(one, "logistic", "y ~ icu + lab", table, standardErrors="robust") for one in (None, rules))
-    assert diagnose(unprotected, "score_products", [-20, 0, 0])["score_products"][4] == pytest.approx(TARGET["lab"])
+    unprotected, protected = (
+        site(one, "logistic", "y ~ icu + lab", table, standardErrors="robust")
+        for one in (None, rules)
+    )
+    assert diagnose(unprotected, "score_products", [-20, 0, 0])["score_products"][
+        4
+    ] == pytest.approx(TARGET["lab"])
     with pytest.raises(DeclinedError, match="dominates the robust standard errors"):
         diagnose(protected, "score_products", [-20, 0, 0])
 
@@ -307,14 +452,20 @@ def test_the_time_of_the_only_event_in_a_category_is_withheld(rules):
     table = TABLE.with_columns(y=pl.col("y") * (1 - pl.col("icu")) + (pl.col("id") == TARGET["id"]))
     table = table.with_columns(pl.col("days") + 999 * (1 - pl.col("y")))
     job = {"model": "cox", "formula": "Surv(days, y) ~ icu"}
-    assert diagnose(site(None, table=table, **job), "time_trend", [-20])["time_gradient"][0] == pytest.approx(TARGET["days"], abs=0.01)
-    assert not diagnose(site(rules, table=table, log=print, **job), "time_trend", [-20])["time_gradient"].any()
-    run = run_in_process(strategy, [site(rules, table=table, log=print, **job)], task_parameters=job)
+    assert diagnose(site(None, table=table, **job), "time_trend", [-20])["time_gradient"][
+        0
+    ] == pytest.approx(TARGET["days"], abs=0.01)
+    assert not diagnose(site(rules, table=table, log=print, **job), "time_trend", [-20])[
+        "time_gradient"
+    ].any()
+    run = run_in_process(
+        strategy, [site(rules, table=table, log=print, **job)], task_parameters=job
+    )
     assert "the test of proportional hazards is left out: 1 site withheld" in run.message
     assert "proportional_hazards.csv" not in run.files
 
 
-# -- two jobs ------------------------------------------------------------------------------------------------------------------------------
+# -- two jobs --------------------------------------------------------------------------------------
 
 OTHERS = pl.col("id") != TARGET["id"]
 GAP = TABLE.with_columns(z=pl.when(OTHERS).then("z"))
@@ -329,40 +480,64 @@ GAP = TABLE.with_columns(z=pl.when(OTHERS).then("z"))
     ],
     ids=["missing value", "other file", "subgroup"],
 )
-def test_regressions_that_differ_by_one_person_need_someone_to_override_a_warning(rules, tmp_path, first, second, table):
+def test_regressions_that_differ_by_one_person_need_someone_to_override_a_warning(
+    rules, tmp_path, first, second, table
+):
     reviews = []
 
     def review(_line):
-        reviews.extend(CliRunner().invoke(app, ["release", f"--state-dir={tmp_path}", "--yes", *more]) for more in ([], ["--force"]))
+        reviews.extend(
+            CliRunner().invoke(app, ["release", f"--state-dir={tmp_path}", "--yes", *more])
+            for more in ([], ["--force"])
+        )
         assert [one.exit_code for one in reviews] == [1, 0], reviews[0].output
 
     before = sums(site(rules, "linear", first, GAP))[1]
-    assert before - sums(site(rules, "linear", second, table, review))[1] == pytest.approx(TARGET["lab"])
-    assert all(text in reviews[0].output for text in ("dataset stays", second, "by fewer than 10 people"))
+    assert before - sums(site(rules, "linear", second, table, review))[1] == pytest.approx(
+        TARGET["lab"]
+    )
+    assert all(
+        text in reviews[0].output for text in ("dataset stays", second, "by fewer than 10 people")
+    )
     site(rules, "linear", second, table)  # a restart needs no further approval
 
 
 def describe(rules, table, folder):
     table.write_parquet(folder / "stays.parquet")
-    return statistics.task(Context(0, 3, 0, {"columns": "lab: number"}, folder / "stays.parquet", dataset=rules, log=leave))
+    return statistics.task(
+        Context(
+            0, 3, 0, {"columns": "lab: number"}, folder / "stays.parquet", dataset=rules, log=leave
+        )
+    )
 
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_statistics_and_regressions_share_the_log(rules, tmp_path, order):
-    first, second = [lambda: describe(rules, GAP, tmp_path), lambda: site(rules, "linear", "lab ~ z", GAP)][::order]
+    first, second = [
+        lambda: describe(rules, GAP, tmp_path),
+        lambda: site(rules, "linear", "lab ~ z", GAP),
+    ][::order]
     first()
     with pytest.raises(WaitingError):
         second()
 
 
 def test_jobs_about_the_same_or_very_different_people_need_no_approval(rules, tmp_path):
-    table = TABLE.with_columns(z=pl.when(pl.col("id") >= 30).then("z"), days=pl.when(pl.col("id") < 169).then("days"))
-    for formula in "y ~ lab", "y ~ lab + I(age > 50)", "y ~ I(age > 50) + I(age > 60)", "y ~ z", "y ~ days":
+    table = TABLE.with_columns(
+        z=pl.when(pl.col("id") >= 30).then("z"), days=pl.when(pl.col("id") < 169).then("days")
+    )
+    for formula in (
+        "y ~ lab",
+        "y ~ lab + I(age > 50)",
+        "y ~ I(age > 50) + I(age > 60)",
+        "y ~ z",
+        "y ~ days",
+    ):
         sums(site(rules, "logistic", formula, table))
     describe(rules, table, tmp_path)
 
 
-# -- what the checks cost, and what they miss ----------------------------------------------------------------------------------------------
+# -- what the checks cost, and what they miss ------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -376,7 +551,9 @@ def test_ordinary_fits_with_skewed_predictors_keep_their_figures(fits, seed):
 
 def test_known_limit_a_person_who_is_alone_in_a_cross_table_can_be_read(rules):
     table = TABLE.with_columns(rare=pl.col("id").is_in([0, 2, 4, 6, TARGET["id"]]))
-    weight = ask(site(rules, "poisson", "y ~ icu + rare + lab", table), [0, 0, 0, 1e-3])["information"][1, 2]
+    weight = ask(site(rules, "poisson", "y ~ icu + rare + lab", table), [0, 0, 0, 1e-3])[
+        "information"
+    ][1, 2]
     assert 1e3 * np.log(weight) == pytest.approx(TARGET["lab"])
 
 

@@ -1,4 +1,6 @@
-"""What a site computes in blocks of rows, against the same with whole matrices, and the memory that it takes."""
+"""What a site computes in blocks of rows, against the same with whole matrices, and the memory that
+it takes.
+"""
 
 import re
 import subprocess
@@ -19,26 +21,46 @@ from fedcore.tasks import Context, DatasetRules, DeclinedError
 
 
 def judge_whole(columns, people, weights):
-    """Return the highest leverage of a person and the weight of the lightest direction, from an explicit orthonormal basis."""
+    """Return the highest leverage of a person and the weight of the lightest direction, from an
+    explicit orthonormal basis.
+    """
     scales = np.abs(columns).max(0)
-    scaled = np.column_stack([np.ones(len(people)), (columns - columns.mean(0)) / np.where(scales > 0, scales, 1)])
+    scaled = np.column_stack(
+        [np.ones(len(people)), (columns - columns.mean(0)) / np.where(scales > 0, scales, 1)]
+    )
     basis, triangle, _ = qr(scaled, mode="economic", pivoting=True)
     basis = basis[:, np.abs(triangle.diagonal()) > 1e-13 * abs(triangle[0, 0])]
-    basis, lengths, _ = np.linalg.svd(basis * np.sqrt(weights / weights.max())[:, None], full_matrices=False)
-    return max(np.linalg.norm(basis[people == person], 2) ** 2 for person in np.unique(people)), lengths[-1] ** 2
+    basis, lengths, _ = np.linalg.svd(
+        basis * np.sqrt(weights / weights.max())[:, None], full_matrices=False
+    )
+    return max(
+        np.linalg.norm(basis[people == person], 2) ** 2 for person in np.unique(people)
+    ), lengths[-1] ** 2
 
 
 def draw_columns(random):
-    """Return columns with outliers, copies, constants, and combinations that differ in one row by as little as 1e-11."""
+    """Return columns with outliers, copies, constants, and combinations that differ in one row by
+    as little as 1e-11.
+    """
     rows = int(random.choice([5, 40, 150]))
     columns = random.normal(size=(rows, 3)) * 10.0 ** random.integers(-9, 9, 3)
     columns[:, 0] = random.normal(size=rows) + random.choice([0, 1e3])
     columns[-1, 1] *= random.choice([1, 1, 30, 120, 1e4])
     unit = columns[:, 2] / np.abs(columns[:, 2]).max()
     spike = np.arange(rows) == random.integers(rows)
-    extras = [unit, np.full(rows, 0.1), np.zeros(rows), random.random(rows) < 0.3, unit + 10.0 ** -random.integers(3, 12) * spike]
+    extras = [
+        unit,
+        np.full(rows, 0.1),
+        np.zeros(rows),
+        random.random(rows) < 0.3,
+        unit + 10.0 ** -random.integers(3, 12) * spike,
+    ]
     extras.append(unit + 10.0 ** -random.integers(3, 11) * random.normal(size=rows))
-    chosen = [one for one, chance in zip(extras, [0.3, 0.3, 0.3, 0.5, 0.15, 0.3], strict=True) if random.random() < chance]
+    chosen = [
+        one
+        for one, chance in zip(extras, [0.3, 0.3, 0.3, 0.5, 0.15, 0.3], strict=True)
+        if random.random() < chance
+    ]
     return np.column_stack([columns, *chosen]), np.arange(rows) // random.choice([1, 1, 3])
 
 
@@ -53,7 +75,13 @@ def test_a_space_in_blocks_declines_what_an_explicit_basis_declines(block_rows, 
         leverage, lightest = judge_whole(columns, people, weights)
         if abs(leverage - MAX_LEVERAGE) < 1e-3 or 0.9e-12 < lightest < 1.1e-12:
             continue
-        outcomes[expected := "too steep" if lightest < 1e-12 else "dominates" if leverage > MAX_LEVERAGE else ""] += 1
+        outcomes[
+            expected := "too steep"
+            if lightest < 1e-12
+            else "dominates"
+            if leverage > MAX_LEVERAGE
+            else ""
+        ] += 1
         space = ColumnSpace(columns, people)
         if expected:
             with pytest.raises(DeclinedError, match=expected):
@@ -68,7 +96,12 @@ def test_a_space_in_blocks_declines_what_an_explicit_basis_declines(block_rows, 
 @pytest.mark.parametrize(
     "job",
     [
-        {"model": "logistic", "formula": "y ~ C(ward) * x", "standardErrors": "clustered", "heterogeneity": "true"},
+        {
+            "model": "logistic",
+            "formula": "y ~ C(ward) * x",
+            "standardErrors": "clustered",
+            "heterogeneity": "true",
+        },
         {"model": "cox", "formula": "Surv(days, y) ~ C(ward) * x"},
     ],
     ids=["logistic", "cox"],
@@ -76,29 +109,52 @@ def test_a_space_in_blocks_declines_what_an_explicit_basis_declines(block_rows, 
 def test_memory_does_not_grow_with_rows_times_parameters(job, has_policy, monkeypatch, tmp_path):
     monkeypatch.setattr("fedcore.analyses.regression.blocks.BLOCK_ROWS", 512)
     random, rows, parameters = np.random.default_rng(0), 12_000, job | {"person": "id"}
-    values = {"x": random.normal(size=rows), "y": random.integers(0, 2, rows), "days": random.random(rows), "id": np.arange(rows)}
+    values = {
+        "x": random.normal(size=rows),
+        "y": random.integers(0, 2, rows),
+        "days": random.random(rows),
+        "id": np.arange(rows),
+    }
 
     def peak(wards):
-        rules = DatasetRules(person="id", releases=tmp_path / f"releases/{wards}") if has_policy else None
+        rules = (
+            DatasetRules(person="id", releases=tmp_path / f"releases/{wards}")
+            if has_policy
+            else None
+        )
         table = pl.DataFrame(values | {"ward": random.integers(0, wards, rows)})
         tracemalloc.start()
         try:
-            run_in_process(strategy, [RegressionTask(table, Context(0, 1, 0, parameters, dataset=rules))], task_parameters=parameters)
+            run_in_process(
+                strategy,
+                [RegressionTask(table, Context(0, 1, 0, parameters, dataset=rules))],
+                task_parameters=parameters,
+            )
             return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
 
     peak(3)  # imports
-    assert peak(22) - peak(2) < 0.7 * rows * 40 * 8, "40 more parameters take as much memory as their design"
+    assert peak(22) - peak(2) < 0.7 * rows * 40 * 8, (
+        "40 more parameters take as much memory as their design"
+    )
 
 
 def test_main_effects_have_the_columns_that_formulaic_gives_them(monkeypatch):
     random, cases = np.random.default_rng(0), []
     for _ in range(60):
         left = random.choice(["y", "Surv(t, y)"])
-        terms = [*["1"] * random.integers(2), *random.choice(["b", "a", "log(c)", "C(d)", "offset(e)", "strata(f)"], random.integers(1, 7))]
+        terms = [
+            *["1"] * random.integers(2),
+            *random.choice(
+                ["b", "a", "log(c)", "C(d)", "offset(e)", "strata(f)"], random.integers(1, 7)
+            ),
+        ]
         parsed = formula.parse_formula(f"{left} ~ {' + '.join(terms)}")
-        levels = [list("zyxw")[: random.integers(1, 5)] if random.random() < 0.5 else None for _ in parsed.predictors]
+        levels = [
+            list("zyxw")[: random.integers(1, 5)] if random.random() < 0.5 else None
+            for _ in parsed.predictors
+        ]
         assert formula._MAIN_EFFECTS.fullmatch(parsed.placeholders)
         cases.append((parsed, levels, parsed.terms(), parsed.parameters(levels)))
     monkeypatch.setattr(formula, "_MAIN_EFFECTS", re.compile("no formula"))

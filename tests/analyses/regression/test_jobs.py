@@ -1,4 +1,6 @@
-"""The templates ``glm`` and ``cox`` as whole jobs: with secure aggregation, restarts, small sites and lost ones."""
+"""The templates ``glm`` and ``cox`` as whole jobs: with secure aggregation, restarts, small sites
+and lost ones.
+"""
 
 import shutil
 from pathlib import Path
@@ -37,18 +39,32 @@ def data(tmp_path):
 
 @pytest.fixture
 def run(data, monkeypatch):
-    """Run a template's job, and return its record and result files. Worker 1 has a policy if the template's folder has one."""
+    """Run a template's job, and return its record and result files.
+
+    Worker 1 has a policy if the template's folder has one.
+    """
     original = Cluster._worker_options
 
     def run(template, options=(), faults=None, **parameters):
         def worker_options(cluster, index, attempt):
             policy = data / template / "site.yaml"
-            own = {"policy": policy, "job": "study", "site_dir": data / "site"} if index == 1 and policy.exists() else {}
-            return original(cluster, index, attempt).model_copy(update={"data_dir": data / template, **own})
+            own = (
+                {"policy": policy, "job": "study", "site_dir": data / "site"}
+                if index == 1 and policy.exists()
+                else {}
+            )
+            return original(cluster, index, attempt).model_copy(
+                update={"data_dir": data / template, **own}
+            )
 
         monkeypatch.setattr(Cluster, "_worker_options", worker_options)
         given = yaml.safe_load((data / template / "job.yaml").read_text())["spec"]
-        spec = LONG_FORM | {f"{part}.{name}": value for part in given for name, value in given[part].items() if name != "analysis"}
+        spec = LONG_FORM | {
+            f"{part}.{name}": value
+            for part in given
+            for name, value in given[part].items()
+            if name != "analysis"
+        }
         spec["task.parameters"] |= parameters
         folder = data / f"run-{len(list(data.iterdir()))}"
         folder.mkdir()
@@ -59,26 +75,38 @@ def run(data, monkeypatch):
 
 
 def pooled(folder):
-    return pd.concat([pd.read_csv(folder / f"site-{index}.csv").assign(site=index) for index in range(3)], ignore_index=True).dropna()
+    return pd.concat(
+        [pd.read_csv(folder / f"site-{index}.csv").assign(site=index) for index in range(3)],
+        ignore_index=True,
+    ).dropna()
 
 
 def ending(record):
-    return next(f"{event['phase']}: {event['message']}" for event in record.events if event["event"] == "run_finished")
+    return next(
+        f"{event['phase']}: {event['message']}"
+        for event in record.events
+        if event["event"] == "run_finished"
+    )
 
 
 def assert_equal(record, reference):
     assert ending(record).startswith("Succeeded")
     np.testing.assert_allclose(record.model["coefficients"], reference.params, rtol=0, atol=1e-8)
-    np.testing.assert_allclose(np.sqrt(np.diag(record.model["covariance"])), reference.bse, rtol=0, atol=1e-8)
+    np.testing.assert_allclose(
+        np.sqrt(np.diag(record.model["covariance"])), reference.bse, rtol=0, atol=1e-8
+    )
 
 
 @pytest.mark.slow
-def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and_after_crashes(run, data):
+def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and_after_crashes(
+    run, data
+):
     record, files = run("glm")
     rows = pooled(data / "glm")
     assert set(rows[rows.ward == "geriatric"].site) == {2}
     formula = (
-        "readmitted ~ I(age / 10) + I(1 * (sex == 'male')) + I(1 * (ward == 'geriatric')) + I(1 * (ward == 'surgical')) + np.log(stay_days)"
+        "readmitted ~ I(age / 10) + I(1 * (sex == 'male')) + I(1 * (ward == 'geriatric')) + I(1 * "
+        "(ward == 'surgical')) + np.log(stay_days)"
     )
     assert_equal(record, smf.logit(formula, rows).fit(tol=1e-12, disp=False))
     assert set(files) == {"coefficients.csv", "fit.csv", "forest_plot.svg", "joint_tests.csv"}
@@ -86,19 +114,30 @@ def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and
     disturbed, same = run("glm", faults=Faults(worker_crashes={10}, coordinator_crashes={18}))
     assert same == files
     assert any(event["event"] == "coordinator_resumed" for event in disturbed.events)
-    assert any(event["event"] == "worker_registered" and event["attempt"] > 1 for event in disturbed.events)
+    assert any(
+        event["event"] == "worker_registered" and event["attempt"] > 1 for event in disturbed.events
+    )
 
 
 @pytest.mark.slow
 def test_cox_equals_statsmodels_under_secure_aggregation(run, data):
     record, files = run("cox", MASKED)
     rows = pooled(data / "cox")
-    design = np.column_stack([rows.arm == "treatment", rows.age / 10, rows.stage == 2, rows.stage == 3])
-    assert_equal(record, sm.PHReg(rows.days, design, rows.status == "died", strata=rows.site, ties="efron").fit(tol=1e-12))
+    design = np.column_stack(
+        [rows.arm == "treatment", rows.age / 10, rows.stage == 2, rows.stage == 3]
+    )
+    assert_equal(
+        record,
+        sm.PHReg(rows.days, design, rows.status == "died", strata=rows.site, ties="efron").fit(
+            tol=1e-12
+        ),
+    )
     assert {"survival_curves.svg", "log_rank_test.csv", "proportional_hazards.csv"} < set(files)
 
 
-@pytest.mark.parametrize("options", [{}, pytest.param(MASKED, marks=pytest.mark.long)], ids=["plain", "masked"])
+@pytest.mark.parametrize(
+    "options", [{}, pytest.param(MASKED, marks=pytest.mark.long)], ids=["plain", "masked"]
+)
 def test_a_site_that_is_too_small_is_named(run, data, options):
     table = data / "glm/site-1.csv"
     table.write_text("".join(table.read_text().splitlines(keepends=True)[:8]))
@@ -109,10 +148,21 @@ def test_a_site_that_is_too_small_is_named(run, data, options):
 
 
 def test_diagnostics_pass_the_gate_of_a_site(run, data):
-    asked = {"standardErrors": "robust", "heterogeneity": "true", "formula": 'Surv(days, status == "died") ~ arm + age'}
+    asked = {
+        "standardErrors": "robust",
+        "heterogeneity": "true",
+        "formula": 'Surv(days, status == "died") ~ arm + age',
+    }
     parameters = dict.fromkeys(("model", "table", "curves", "binWidth", "maxTime", *asked), "any")
-    rule = {"name": "study", "entrypoint": LONG_FORM["task.entrypoint"], "parameters": parameters, "limits": {"epochs": 100, "rounds": 50}}
-    (data / "cox/site.yaml").write_text(yaml.safe_dump({"jobs": [rule], "datasets": {"stays": {"allow": "detailed"}}}))
+    rule = {
+        "name": "study",
+        "entrypoint": LONG_FORM["task.entrypoint"],
+        "parameters": parameters,
+        "limits": {"epochs": 100, "rounds": 50},
+    }
+    (data / "cox/site.yaml").write_text(
+        yaml.safe_dump({"jobs": [rule], "datasets": {"stays": {"allow": "detailed"}}})
+    )
     record, files = run("cox", **asked)
     assert {"heterogeneity.csv", "proportional_hazards.csv"} < set(files), ending(record)
     assert "Warning" not in ending(record)
@@ -126,14 +176,18 @@ def test_a_job_cannot_lower_the_thresholds_of_a_policy(run, data):
         "parameters": parameters,
         "limits": {"epochs": 100, "rounds": 50},
     }
-    (data / "glm/site.yaml").write_text(yaml.safe_dump({"jobs": [rule], "datasets": {"stays": {"minCategoryCount": 40}}}))
+    (data / "glm/site.yaml").write_text(
+        yaml.safe_dump({"jobs": [rule], "datasets": {"stays": {"minCategoryCount": 40}}})
+    )
     record, _ = run("glm", minCategoryCount="1")
     assert "worker-1" in ending(record)
     assert "declined" in ending(record)
     assert "fewer than" not in str(record.events), "the reason stays at the site"
 
 
-@pytest.mark.parametrize("options", [{}, pytest.param(MASKED, marks=pytest.mark.long)], ids=["plain", "masked"])
+@pytest.mark.parametrize(
+    "options", [{}, pytest.param(MASKED, marks=pytest.mark.long)], ids=["plain", "masked"]
+)
 def test_a_fit_does_not_continue_without_a_lost_site(run, monkeypatch, options):
     @client_method
     def derivatives(task, weights, work, original=RegressionTask.derivatives):
@@ -145,5 +199,7 @@ def test_a_fit_does_not_continue_without_a_lost_site(run, monkeypatch, options):
     record, files = run("glm", options or {"quorum.percent": 50})
     assert ending(record).startswith("Failed")
     assert "worker-1" in ending(record)
-    assert [event["outcome"] for event in record.events if event["event"] == "round_closed"] == ["full"] * 4 + ["aborted"]
+    assert [event["outcome"] for event in record.events if event["event"] == "round_closed"] == [
+        "full"
+    ] * 4 + ["aborted"]
     assert not files

@@ -1,4 +1,6 @@
-"""Regressions and survival curves equal those of statsmodels and lifelines on the pooled rows, or fail with the reason."""
+"""Regressions and survival curves equal those of statsmodels and lifelines on the pooled rows, or
+fail with the reason.
+"""
 
 import io
 from dataclasses import replace
@@ -26,47 +28,90 @@ CURVES = {"binWidth": "3", "maxTime": "20"}
 
 @pytest.fixture
 def rows():
-    """Three sites. Only the last has the ward "burns", which is the reference; some ages are missing; many times are tied."""
+    """Three sites.
+
+    Only the last has the ward "burns", which is the reference; some ages are missing; many times
+    are tied.
+    """
     random, size = np.random.default_rng(0), 300
-    table = pd.DataFrame({"site": np.repeat([0, 1, 2], [60, 100, 140]), "age": random.normal(60, 10, size), "x": random.normal(size=size)})
-    table["ward"] = np.where((table.site == 2) & (random.random(size) < 0.3), "burns", random.choice(["medical", "surgical"], size))
+    table = pd.DataFrame(
+        {
+            "site": np.repeat([0, 1, 2], [60, 100, 140]),
+            "age": random.normal(60, 10, size),
+            "x": random.normal(size=size),
+        }
+    )
+    table["ward"] = np.where(
+        (table.site == 2) & (random.random(size) < 0.3),
+        "burns",
+        random.choice(["medical", "surgical"], size),
+    )
     table["stage"], table["years"] = random.choice([2, 9, 10], size), random.uniform(0.5, 3, size)
     score = 0.04 * (table.age - 60) + 0.5 * table.x + 0.6 * (table.ward == "medical")
-    table["level"], table["sick"] = score + random.normal(size=size), (random.logistic(size=size) < score).astype(int)
-    table["visits"], table["days"] = random.poisson(np.exp(score) * table.years), np.ceil(random.exponential(12 / np.exp(score)))
+    table["level"], table["sick"] = (
+        score + random.normal(size=size),
+        (random.logistic(size=size) < score).astype(int),
+    )
+    table["visits"], table["days"] = (
+        random.poisson(np.exp(score) * table.years),
+        np.ceil(random.exponential(12 / np.exp(score))),
+    )
     table["died"] = (random.random(size) < 0.7).astype(int)
     table.loc[::25, "age"] = np.nan
     return table
 
 
 def site(table, parameters, policy=None):
-    return RegressionTask(pl.DataFrame(table.to_dict("list")), Context(0, 1, 0, parameters, dataset=policy))
+    return RegressionTask(
+        pl.DataFrame(table.to_dict("list")), Context(0, 1, 0, parameters, dataset=policy)
+    )
 
 
 def fit(table, model, formula, *, rounds=60, own=None, **more):
     parameters = {"model": model, "formula": formula, **more}
     tasks = [site(part, parameters) for _, part in table.groupby("site")]
-    return run_in_process(strategy, tasks, rounds=rounds, parameters=own, task_parameters=parameters)
+    return run_in_process(
+        strategy, tasks, rounds=rounds, parameters=own, task_parameters=parameters
+    )
 
 
 def read(run, name="coefficients"):
-    return pd.read_csv(io.BytesIO(run.files[f"{name}.csv"]), index_col=0, float_precision="round_trip")
+    return pd.read_csv(
+        io.BytesIO(run.files[f"{name}.csv"]), index_col=0, float_precision="round_trip"
+    )
 
 
 def assert_equal(table, reference, alpha=0.05):
-    expected = pd.concat([reference.params, reference.bse, reference.conf_int(alpha), reference.pvalues], axis=1)
+    expected = pd.concat(
+        [reference.params, reference.bse, reference.conf_int(alpha), reference.pvalues], axis=1
+    )
     expected.index = expected.index.str.replace("[T.", "[").str.replace("C(stage)", "stage")
     assert sorted(table.index) == sorted(expected.index)
     np.testing.assert_allclose(table.iloc[:, :5], expected.loc[table.index], rtol=1e-8, atol=1e-10)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("terms", ["age + ward * x + C(stage)", "0 + ward + I(x ** 2)", "(age + x + years) ** 2 - age:x", "ward:x", "1"])
+@pytest.mark.parametrize(
+    "terms",
+    [
+        "age + ward * x + C(stage)",
+        "0 + ward + I(x ** 2)",
+        "(age + x + years) ** 2 - age:x",
+        "ward:x",
+        "1",
+    ],
+)
 def test_linear_regression_equals_statsmodels(rows, terms):
-    run, reference = fit(rows, "linear", f"level ~ {terms}", own={"confidence": "0.9"}), smf.ols(f"level ~ {terms}", rows).fit()
+    run, reference = (
+        fit(rows, "linear", f"level ~ {terms}", own={"confidence": "0.9"}),
+        smf.ols(f"level ~ {terms}", rows).fit(),
+    )
     assert_equal(read(run), reference, 0.1)
     facts = read(run, "fit").value
-    assert (int(facts["rows"]), int(facts["rows with missing values, dropped"])) == (reference.nobs, len(rows) - reference.nobs)
+    assert (int(facts["rows"]), int(facts["rows with missing values, dropped"])) == (
+        reference.nobs,
+        len(rows) - reference.nobs,
+    )
     assert float(facts["AIC"]) == pytest.approx(reference.aic, abs=1e-8)
     if not terms.startswith("0"):
         assert float(facts["R squared"]) == pytest.approx(reference.rsquared, abs=1e-10)
@@ -74,15 +119,22 @@ def test_linear_regression_equals_statsmodels(rows, terms):
 
 def test_logistic_regression_with_a_category_at_one_site_equals_statsmodels(rows):
     run = fit(rows, "logistic", "sick ~ age + ward + x")
-    assert_equal(table := read(run), smf.logit("sick ~ age + ward + x", rows).fit(tol=1e-12, disp=False))
-    np.testing.assert_allclose(table[["odds_ratio", "ratio_ci_low", "ratio_ci_high"]], np.exp(table[["coefficient", "ci_low", "ci_high"]]))
+    assert_equal(
+        table := read(run), smf.logit("sick ~ age + ward + x", rows).fit(tol=1e-12, disp=False)
+    )
+    np.testing.assert_allclose(
+        table[["odds_ratio", "ratio_ci_low", "ratio_ci_high"]],
+        np.exp(table[["coefficient", "ci_low", "ci_high"]]),
+    )
     assert run.weights["coefficients"].tolist() == table.coefficient.tolist()
     assert "ward[medical]" in "".join(ET.fromstring(run.files["forest_plot.svg"]).itertext())
 
 
 def test_poisson_regression_with_an_offset_equals_statsmodels(rows):
     run = fit(rows, "poisson", "visits ~ ward + offset(log(years)) + x")
-    reference = smf.poisson("visits ~ ward + x", rows, exposure=rows.years).fit(tol=1e-12, disp=False)
+    reference = smf.poisson("visits ~ ward + x", rows, exposure=rows.years).fit(
+        tol=1e-12, disp=False
+    )
     assert_equal(read(run), reference)
     assert float(read(run, "fit").value["log-likelihood"]) == pytest.approx(reference.llf, abs=1e-8)
 
@@ -90,11 +142,15 @@ def test_poisson_regression_with_an_offset_equals_statsmodels(rows):
 def test_a_step_that_overshoots_is_halved(rows):
     rows.loc[:4, "visits"], rows["rare"] = 100_000 + np.arange(5), (rows.index < 5).astype(int)
     table = read(fit(rows, "poisson", "visits ~ rare"))
-    assert table.rate_ratio["rare"] == pytest.approx(rows.visits[:5].mean() / rows.visits[5:].mean(), rel=1e-10)
+    assert table.rate_ratio["rare"] == pytest.approx(
+        rows.visits[:5].mean() / rows.visits[5:].mean(), rel=1e-10
+    )
 
 
 def test_large_offsets_in_a_column_and_outliers_cost_no_accuracy(rows):
-    plain, shifted = (read(fit(rows, "logistic", f"sick ~ I(x + {shift})")).iloc[1, :2] for shift in (0, 1e7))
+    plain, shifted = (
+        read(fit(rows, "logistic", f"sick ~ I(x + {shift})")).iloc[1, :2] for shift in (0, 1e7)
+    )
     np.testing.assert_allclose(shifted, plain, atol=1e-8)
     rows.loc[rows.sick.idxmax(), "x"] = 1e6  # it is predicted perfectly, but that is no separation
     expected = smf.logit("sick ~ x", rows[rows.x < 1e6]).fit(tol=1e-12, disp=False)
@@ -108,12 +164,17 @@ def test_the_reference_category_can_be_chosen_and_numbers_are_sorted_by_value(ro
 
 @pytest.mark.parametrize(
     ("model", "outcome", "reference"),
-    [("linear", "level", Ridge(5.0)), ("logistic", "sick", LogisticRegression(C=0.2, solver="newton-cholesky", tol=1e-14))],
+    [
+        ("linear", "level", Ridge(5.0)),
+        ("logistic", "sick", LogisticRegression(C=0.2, solver="newton-cholesky", tol=1e-14)),
+    ],
 )
 def test_ridge_equals_scikit_learn_and_has_no_tests(rows, model, outcome, reference):
     table = read(fit(rows, model, f"{outcome} ~ x + years", own={"ridge": "5"}))
     reference.fit(rows[["x", "years"]], rows[outcome])
-    np.testing.assert_allclose(table.coefficient, np.append(reference.intercept_, reference.coef_), atol=1e-9)
+    np.testing.assert_allclose(
+        table.coefficient, np.append(reference.intercept_, reference.coef_), atol=1e-9
+    )
     assert "p_value" not in table
 
 
@@ -121,9 +182,15 @@ def test_cox_regression_equals_lifelines(rows):
     table = read(fit(rows, "cox", "Surv(days, died) ~ age + ward + x"))
     complete = rows.dropna()[["days", "died", "age", "ward", "x", "site"]]
     options = {"precision": 1e-12, "r_precision": 1e-20}
-    reference = CoxPHFitter().fit(complete, "days", "died", strata="site", formula="age + ward + x", fit_options=options).summary
+    reference = (
+        CoxPHFitter()
+        .fit(complete, "days", "died", strata="site", formula="age + ward + x", fit_options=options)
+        .summary
+    )
     np.testing.assert_allclose(
-        table[["coefficient", "std_error", "p_value", "hazard_ratio"]], reference[["coef", "se(coef)", "p", "exp(coef)"]], atol=1e-8
+        table[["coefficient", "std_error", "p_value", "hazard_ratio"]],
+        reference[["coef", "se(coef)", "p", "exp(coef)"]],
+        atol=1e-8,
     )
 
 
@@ -131,21 +198,43 @@ def test_cox_regression_equals_lifelines(rows):
 def test_cox_regression_with_further_strata_and_a_site_without_events_equals_statsmodels(rows):
     rows.loc[rows.site == 0, "died"] = 0
     table = read(fit(rows, "cox", "Surv(days, died == 1) ~ x + strata(stage) + offset(years)"))
-    model = sm.PHReg(rows.days, rows[["x"]], rows.died, strata=rows.site * 100 + rows.stage, offset=rows.years.to_numpy(), ties="efron")
+    model = sm.PHReg(
+        rows.days,
+        rows[["x"]],
+        rows.died,
+        strata=rows.site * 100 + rows.stage,
+        offset=rows.years.to_numpy(),
+        ties="efron",
+    )
     reference = model.fit(tol=1e-12)
-    np.testing.assert_allclose(table.iloc[0, :2].tolist(), [reference.params[0], reference.bse[0]], atol=1e-9)
+    np.testing.assert_allclose(
+        table.iloc[0, :2].tolist(), [reference.params[0], reference.bse[0]], atol=1e-9
+    )
 
 
 def test_curves_and_log_rank_test_equal_lifelines_on_the_binned_times(rows):
     run = fit(rows, "kaplan-meier", "Surv(days, died) ~ ward", **CURVES)
     times, died = np.minimum(np.ceil(rows.days / 3) * 3, 20), rows.died * (rows.days <= 20)
     for ward, own in rows.groupby("ward"):
-        reference, curve = KaplanMeierFitter().fit(times[own.index], died[own.index]), read(run, "survival").loc[f"ward[{ward}]"]
-        expected = pd.concat([reference.survival_function_, reference.confidence_interval_], axis=1).reindex(curve.time, method="ffill")
+        reference, curve = (
+            KaplanMeierFitter().fit(times[own.index], died[own.index]),
+            read(run, "survival").loc[f"ward[{ward}]"],
+        )
+        expected = pd.concat(
+            [reference.survival_function_, reference.confidence_interval_], axis=1
+        ).reindex(curve.time, method="ffill")
         np.testing.assert_allclose(curve[["survival", "ci_low", "ci_high"]], expected, atol=1e-12)
-        assert read(run, "groups").loc[f"ward[{ward}]"].tolist()[:3] == [len(own), died[own.index].sum(), reference.median_survival_time_]
+        assert read(run, "groups").loc[f"ward[{ward}]"].tolist()[:3] == [
+            len(own),
+            died[own.index].sum(),
+            reference.median_survival_time_,
+        ]
     test = multivariate_logrank_test(times, rows.ward, died)
-    np.testing.assert_allclose(read(run, "log_rank_test").reset_index().iloc[0], [test.test_statistic, 2, test.p_value], rtol=1e-10)
+    np.testing.assert_allclose(
+        read(run, "log_rank_test").reset_index().iloc[0],
+        [test.test_statistic, 2, test.p_value],
+        rtol=1e-10,
+    )
 
 
 def test_a_cox_job_can_draw_curves_whose_labels_are_escaped(rows):
@@ -154,13 +243,18 @@ def test_a_cox_job_can_draw_curves_whose_labels_are_escaped(rows):
     assert "ward[<b>&]" in "".join(ET.fromstring(run.files["survival_curves.svg"]).itertext())
     assert list(read(run).index) == ["x"]
     single = fit(rows, "kaplan-meier", "Surv(days, died) ~ 1", **CURVES)
-    assert (list(read(single, "groups").index), "log_rank_test.csv" in single.files) == (["all"], False)
+    assert (list(read(single, "groups").index), "log_rank_test.csv" in single.files) == (
+        ["all"],
+        False,
+    )
 
 
 def test_many_categories_are_all_found(rows):
     rows["code"] = [f"é{number % 70}" for number in range(len(rows))]
     run = fit(rows, "kaplan-meier", "Surv(days, died) ~ code", minCategoryCount="1", **CURVES)
-    assert read(run, "groups").rows.to_dict() == {f"code[{code}]": count for code, count in rows.code.value_counts().items()}
+    assert read(run, "groups").rows.to_dict() == {
+        f"code[{code}]": count for code, count in rows.code.value_counts().items()
+    }
 
 
 def test_more_categories_than_the_table_holds_are_an_error(rows, monkeypatch):
@@ -180,10 +274,22 @@ def test_more_categories_than_the_table_holds_are_an_error(rows, monkeypatch):
         ("poisson", "visits * (stage != 9) ~ x + C(stage)", r"separation by stage\[9\]:"),
         ("cox", "Surv(days, died * (stage != 9)) ~ x + C(stage)", r"separation by stage\[9\]:"),
         ("cox", "Surv(days, died) ~ x + days", "separation by days:"),
-        ("linear", "level ~ x + years + age + I(2 * x - age)", r"I\(2 \* x - age\) is a linear combination of x, age;"),
-        ("logistic", "sick ~ ward + I(ward == 'medical')", r"is a linear combination of ward\[medical\];"),
+        (
+            "linear",
+            "level ~ x + years + age + I(2 * x - age)",
+            r"I\(2 \* x - age\) is a linear combination of x, age;",
+        ),
+        (
+            "logistic",
+            "sick ~ ward + I(ward == 'medical')",
+            r"is a linear combination of ward\[medical\];",
+        ),
         ("linear", "level ~ x + I(0 * x + 0.1)", r"no variation in I\(0 \* x \+ 0.1\)"),
-        ("cox", "Surv(days, died) ~ x + I(site / 3)", r"no variation in I\(site / 3\) within any site"),
+        (
+            "cox",
+            "Surv(days, died) ~ x + I(site / 3)",
+            r"no variation in I\(site / 3\) within any site",
+        ),
         ("linear", "level ~ C(x > 100)", "is 'false' in all complete rows"),
         ("linear", "level ~ x + I(level / 3)", "determine level exactly"),
         ("logistic", "ward == 'eyes' ~ x", "is 0 in all complete rows"),
@@ -200,7 +306,11 @@ def test_ridge_gives_finite_estimates_despite_separation(rows):
 
 
 def test_a_site_counts_only_complete_rows_as_its_samples(rows):
-    assert site(rows, {"model": "linear", "formula": "level ~ age"}).samples() == rows.age.count() < len(rows)
+    assert (
+        site(rows, {"model": "linear", "formula": "level ~ age"}).samples()
+        == rows.age.count()
+        < len(rows)
+    )
 
 
 def test_too_few_rounds_are_an_error(rows):
@@ -210,15 +320,24 @@ def test_too_few_rounds_are_an_error(rows):
 
 def test_sites_must_agree_on_what_is_a_number_and_have_different_rows(rows):
     parameters = {"model": "linear", "formula": "level ~ stage"}
-    for other, message in (rows.astype({"stage": str}), "stage is text at 1 of 2 sites"), (rows[::-1], "all sites have the same rows"):
+    for other, message in (
+        (rows.astype({"stage": str}), "stage is text at 1 of 2 sites"),
+        (rows[::-1], "all sites have the same rows"),
+    ):
         with pytest.raises(StrategyError, match=message):
-            run_in_process(strategy, [site(rows, parameters), site(other, parameters)], task_parameters=parameters)
+            run_in_process(
+                strategy,
+                [site(rows, parameters), site(other, parameters)],
+                task_parameters=parameters,
+            )
 
 
 def test_a_table_that_changes_during_the_fit_is_an_error(rows):
     parameters = {"model": "logistic", "formula": "sick ~ x"}
     tasks = [site(part, parameters) for _, part in rows.groupby("site")]
-    tasks[0].derivatives = site(rows[rows.site == 0].assign(x=lambda own: own.x + 1), parameters).derivatives
+    tasks[0].derivatives = site(
+        rows[rows.site == 0].assign(x=lambda own: own.x + 1), parameters
+    ).derivatives
     with pytest.raises(StrategyError, match="tables changed during the fit"):
         run_in_process(strategy, tasks, task_parameters=parameters)
 
@@ -229,11 +348,23 @@ FIRST = Work(1, 0, 1, config={"part": "fit", "known": [], "salt": 0})
 @pytest.mark.parametrize(
     ("model", "formula", "message"),
     [
-        ("linear", "level ~ (x + years + age + days + visits + sick) ** 2", "too few people for 22 parameters"),
+        (
+            "linear",
+            "level ~ (x + years + age + days + visits + sick) ** 2",
+            "too few people for 22 parameters",
+        ),
         ("linear", "level ~ rare", "a category of rare has fewer than 3 people"),
         ("linear", "level ~ I(number < 2)", "a category of .* fewer than 3 people"),
-        ("linear", "level ~ I(number < 30) * I(number < 32)", "a category of .*:.* fewer than 3 people"),
-        ("linear", "level ~ I(x * (number < 2))", "differs from its most common value in fewer than 3 people"),
+        (
+            "linear",
+            "level ~ I(number < 30) * I(number < 32)",
+            "a category of .*:.* fewer than 3 people",
+        ),
+        (
+            "linear",
+            "level ~ I(x * (number < 2))",
+            "differs from its most common value in fewer than 3 people",
+        ),
         ("logistic", "number < 2 ~ x", "differs from its most common value in fewer than 3 people"),
         ("cox", "Surv(days, number < 2) ~ x", "events occurred in fewer than 3 people"),
         ("cox", "Surv(days, died) ~ x + strata(rare)", "a stratum has fewer than 3 people"),
@@ -253,9 +384,17 @@ def test_a_site_declines_before_it_sends_anything(rows, model, formula, message)
 
 
 def test_a_job_can_tighten_the_thresholds_of_a_policy_but_not_lower_them(rows, tmp_path):
-    table, job = rows[:6].assign(rare=list("aabbbb")), {"model": "linear", "formula": "level ~ rare"}
+    table, job = (
+        rows[:6].assign(rare=list("aabbbb")),
+        {"model": "linear", "formula": "level ~ rare"},
+    )
     lowered = job | {"minCategoryCount": "1", "maxParameterRatio": "1"}
-    lenient = DatasetRules(min_count=1, min_category_count=1, max_parameter_ratio=1, releases=tmp_path / "releases/stays")
+    lenient = DatasetRules(
+        min_count=1,
+        min_category_count=1,
+        max_parameter_ratio=1,
+        releases=tmp_path / "releases/stays",
+    )
     for parameters, policy in (lowered, None), (job, lenient):
         assert site(table, parameters, policy).categories({}, FIRST)["totals"][0] == 6
     refused = (
@@ -269,16 +408,28 @@ def test_a_job_can_tighten_the_thresholds_of_a_policy_but_not_lower_them(rows, t
 
 
 @pytest.mark.parametrize(
-    "levels", [None, [], [None], [["medical"]], [["medical", "surgical", 1]], [["medical", "surgical", *"abcdefghijklmnopqrstuvwxyz"]]]
+    "levels",
+    [
+        None,
+        [],
+        [None],
+        [["medical"]],
+        [["medical", "surgical", 1]],
+        [["medical", "surgical", *"abcdefghijklmnopqrstuvwxyz"]],
+    ],
 )
 def test_a_site_checks_the_categories_of_a_request(rows, levels):
     with pytest.raises(DeclinedError):
-        site(rows[:60], {"model": "linear", "formula": "level ~ ward"}).column_sums({}, replace(FIRST, config={"levels": levels}))
+        site(rows[:60], {"model": "linear", "formula": "level ~ ward"}).column_sums(
+            {}, replace(FIRST, config={"levels": levels})
+        )
 
 
 def test_a_site_sends_no_survival_counts_unless_the_parameters_have_curves(rows):
     with pytest.raises(DeclinedError, match="parameters do not include"):
-        site(rows, {"model": "cox", "formula": "Surv(days, died) ~ x"}).survival_counts({}, replace(FIRST, config={"levels": []}))
+        site(rows, {"model": "cox", "formula": "Surv(days, died) ~ x"}).survival_counts(
+            {}, replace(FIRST, config={"levels": []})
+        )
 
 
 @pytest.mark.parametrize(
@@ -308,7 +459,9 @@ def test_a_formula_outside_the_grammar_is_refused(formula, message):
 
 
 def test_a_huge_interaction_is_refused_before_it_is_built():
-    formula = read_settings({"model": "linear", "formula": "y ~ " + ":".join("abcdefghijklmnopqrstuvwx")}).formulas["fit"]
+    formula = read_settings(
+        {"model": "linear", "formula": "y ~ " + ":".join("abcdefghijklmnopqrstuvwx")}
+    ).formulas["fit"]
     with pytest.raises(ValueError, match="more than 150 parameters"):
         formula.parameters([["no", "yes"]] * 24)
 
@@ -316,5 +469,8 @@ def test_a_huge_interaction_is_refused_before_it_is_built():
 def test_names_are_only_ever_columns(rows):
     renamed = rows.rename(columns={"x": "print(1) + v1", "years": "wt.loss"})
     table = read(fit(renamed, "linear", "level ~ `print(1) + v1` + wt.loss"))
-    assert table.coefficient.tolist() == read(fit(rows, "linear", "level ~ x + years")).coefficient.tolist()
+    assert (
+        table.coefficient.tolist()
+        == read(fit(rows, "linear", "level ~ x + years")).coefficient.tolist()
+    )
     assert list(table.index[1:]) == ["print(1) + v1", "wt.loss"]

@@ -1,4 +1,6 @@
-"""The sketches of a release depend on the values, and not on how an export stores or orders them."""
+"""The sketches of a release depend on the values, and not on how an export stores or
+orders them.
+"""
 
 import numpy as np
 import polars as pl
@@ -9,7 +11,9 @@ from fedcore.tasks import DatasetRules
 
 
 def release_of(table, person=None):
-    return Release.of_rows("sums", None, table, DatasetRules(person=person), {"x": table["x"].is_not_null().to_numpy()})
+    return Release.of_rows(
+        "sums", None, table, DatasetRules(person=person), {"x": table["x"].is_not_null().to_numpy()}
+    )
 
 
 @pytest.mark.parametrize(
@@ -36,7 +40,10 @@ def test_the_type_of_a_column_does_not_matter(texts, dtypes):
 def test_one_changed_person_is_noticed_in_another_export(person):
     random = np.random.default_rng(0)
     table = pl.DataFrame({"id": random.integers(0, 9000, 20_000), "x": random.normal(size=20_000)})
-    first, exported = release_of(table, person), table.with_columns(pl.col("id") * 7 + 1).sample(fraction=1, shuffle=True, seed=0)
+    first, exported = (
+        release_of(table, person),
+        table.with_columns(pl.col("id") * 7 + 1).sample(fraction=1, shuffle=True, seed=0),
+    )
     assert first.people == (table["id"].n_unique() if person else len(table))
     assert release_of(exported, person).risks([first]) == []
     assert len(release_of(exported[1:], person).risks([first])) == 1

@@ -1,6 +1,7 @@
 """The statistics task: its totals are those of the pooled data, and known attacks on it fail.
 
-Where an attack recovers a value, it also runs with the protection off or the warning overridden, and must then succeed.
+Where an attack recovers a value, it also runs with the protection off or the warning overridden,
+and must then succeed.
 """
 
 import json
@@ -39,7 +40,9 @@ def leave(_line):
 def run(*sites, rounds=2):
     """Run the strategy of a statistics job, and return the totals."""
     columns = json.dumps(sites[0]._question)
-    return run_in_process(PooledStatistics, sites, rounds=rounds, task_parameters={"columns": columns}).weights
+    return run_in_process(
+        PooledStatistics, sites, rounds=rounds, task_parameters={"columns": columns}
+    ).weights
 
 
 def released(question, summary):
@@ -55,9 +58,16 @@ def pooled(tables, question, min_count=10, rounds=2):
 
 
 def seen(values, kind="number", *, people=None, min_count=10):
-    """Return all that a coordinator learns about a column from one site without secure aggregation."""
-    table, question = pl.DataFrame({"x": values, "id": people or range(len(values))}, strict=False), {"x": kind}
-    return from_sums(run(released(question, summarize(table, "id", min_count, question)))).columns["x"]
+    """Return all that a coordinator learns about a column from one site without
+    secure aggregation.
+    """
+    table, question = (
+        pl.DataFrame({"x": values, "id": people or range(len(values))}, strict=False),
+        {"x": kind},
+    )
+    return from_sums(run(released(question, summarize(table, "id", min_count, question)))).columns[
+        "x"
+    ]
 
 
 def total(column):
@@ -66,12 +76,31 @@ def total(column):
 
 @pytest.fixture
 def site(tmp_path):
-    """Return what creates a site's task in a new job, from its table as a dict of columns or as text."""
+    """Return what creates a site's task in a new job, from its table as a dict of columns or as
+    text.
+    """
 
-    def create(table, columns="weight: number", *, waiting=leave, file="table.csv", person=None, min_count=10):
-        (tmp_path / file).write_text(table if isinstance(table, str) else pl.DataFrame(table, strict=False).write_csv())
-        rules = DatasetRules(person, ("weight", "load", "day"), min_count=min_count, releases=tmp_path / "site/releases/stays")
-        return task(Context(0, 3, 0, {"columns": columns}, tmp_path / file, dataset=rules, log=waiting))
+    def create(
+        table,
+        columns="weight: number",
+        *,
+        waiting=leave,
+        file="table.csv",
+        person=None,
+        min_count=10,
+    ):
+        (tmp_path / file).write_text(
+            table if isinstance(table, str) else pl.DataFrame(table, strict=False).write_csv()
+        )
+        rules = DatasetRules(
+            person,
+            ("weight", "load", "day"),
+            min_count=min_count,
+            releases=tmp_path / "site/releases/stays",
+        )
+        return task(
+            Context(0, 3, 0, {"columns": columns}, tmp_path / file, dataset=rules, log=waiting)
+        )
 
     return create
 
@@ -79,18 +108,27 @@ def site(tmp_path):
 @pytest.fixture
 def review(tmp_path):
     """Return what runs ``fedcore site release``."""
-    return lambda *words, answer=None: CliRunner().invoke(app, ["release", "--state-dir", str(tmp_path / "site"), *words], input=answer)
+    return lambda *words, answer=None: CliRunner().invoke(
+        app, ["release", "--state-dir", str(tmp_path / "site"), *words], input=answer
+    )
 
 
-# -- the numbers are right -----------------------------------------------------------------------------------------------------------------
+# -- the numbers are right -------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-@given(st.lists(st.lists(st.floats(-1e6, 1e6) | st.none(), min_size=1, max_size=50), min_size=1, max_size=3))
+@given(
+    st.lists(
+        st.lists(st.floats(-1e6, 1e6) | st.none(), min_size=1, max_size=50), min_size=1, max_size=3
+    )
+)
 def test_mean_and_deviation_are_those_of_all_values(sites):
     tables = [pl.DataFrame({"x": values}, schema={"x": pl.Float64}) for values in sites]
     values = np.array([value for site in sites for value in site if value is not None])
-    for schema in pooled(tables, {"x": "number"}, 1), Schema.combine([summarize(table, min_count=1) for table in tables]):
+    for schema in (
+        pooled(tables, {"x": "number"}, 1),
+        Schema.combine([summarize(table, min_count=1) for table in tables]),
+    ):
         column = schema.columns["x"]
         assert column.count == len(values)
         if len(values):
@@ -110,7 +148,9 @@ def test_an_ordinary_table_has_the_pooled_statistics():
                 "children": random.poisson(2, rows),
                 "died": random.integers(0, 2, rows),
                 "stage": random.integers(1, 4, rows).astype(float),
-                "admitted": [date(2025, 1, 1) + timedelta(int(day)) for day in random.integers(0, 365, rows)],
+                "admitted": [
+                    date(2025, 1, 1) + timedelta(int(day)) for day in random.integers(0, 365, rows)
+                ],
             }
         )
 
@@ -128,18 +168,39 @@ def test_an_ordinary_table_has_the_pooled_statistics():
         np.quantile(everyone["children"], [0.05, 0.25, 0.5, 0.75, 0.95])
     )
     stages = everyone["stage"].to_list()
-    assert schema.columns["stage"].categories == {"1": stages.count(1), "2": stages.count(2), "": stages.count(3)}
+    assert schema.columns["stage"].categories == {
+        "1": stages.count(1),
+        "2": stages.count(2),
+        "": stages.count(3),
+    }
     features = schema.encode(tables[0], outcome=(), unknown_categories="missing")
-    assert features[:, schema.features(outcome=()).index("stage=1")].sum() == (tables[0]["stage"] == 1).sum()
+    assert (
+        features[:, schema.features(outcome=()).index("stage=1")].sum()
+        == (tables[0]["stage"] == 1).sum()
+    )
 
 
-@pytest.mark.parametrize(("distribution", "parameters"), [("normal", (37, 0.5)), ("normal", (0, 1)), ("lognormal", (0, 1.5))])
+@pytest.mark.parametrize(
+    ("distribution", "parameters"),
+    [("normal", (37, 0.5)), ("normal", (0, 1)), ("lognormal", (0, 1.5))],
+)
 def test_quantiles_are_within_one_percent_of_the_records(distribution, parameters):
-    sites = [getattr(np.random.default_rng(count), distribution)(*parameters, count) for count in (3_000, 10_000, 500)]
-    tables, values = [pl.DataFrame({"x": values}) for values in sites], np.sort(np.concatenate(sites))
-    for schema in pooled(tables, {"x": "number"}), Schema.combine([summarize(table) for table in tables]):
+    sites = [
+        getattr(np.random.default_rng(count), distribution)(*parameters, count)
+        for count in (3_000, 10_000, 500)
+    ]
+    tables, values = (
+        [pl.DataFrame({"x": values}) for values in sites],
+        np.sort(np.concatenate(sites)),
+    )
+    for schema in (
+        pooled(tables, {"x": "number"}),
+        Schema.combine([summarize(table) for table in tables]),
+    ):
         quantiles = schema.columns["x"].quantiles
-        assert np.searchsorted(values, list(quantiles.values())) / len(values) == pytest.approx([0.05, 0.25, 0.5, 0.75, 0.95], abs=0.01)
+        assert np.searchsorted(values, list(quantiles.values())) / len(values) == pytest.approx(
+            [0.05, 0.25, 0.5, 0.75, 0.95], abs=0.01
+        )
     assert pooled(tables, {"x": "number"}, rounds=1).columns["x"].quantiles == {}
 
 
@@ -147,14 +208,29 @@ def test_quantiles_are_within_one_percent_of_the_records(distribution, parameter
 @pytest.mark.parametrize("sentinel", [999_999, -999, 0, 1e37])
 @pytest.mark.parametrize(
     ("distribution", "parameters"),
-    [("normal", (5, 1)), ("normal", (0, 1)), ("normal", (128, 2)), ("uniform", (1.7e9, 1.701e9)), ("pareto", (0.5,))],
+    [
+        ("normal", (5, 1)),
+        ("normal", (0, 1)),
+        ("normal", (128, 2)),
+        ("uniform", (1.7e9, 1.701e9)),
+        ("pareto", (0.5,)),
+    ],
 )
 def test_quantiles_withstand_sentinels_and_heavy_tails(distribution, parameters, sentinel, share):
     random = np.random.default_rng(0)
     sites = [
-        np.where(random.random(count) < share, sentinel, getattr(random, distribution)(*parameters, count)) for count in (3000, 1000, 2000)
+        np.where(
+            random.random(count) < share,
+            sentinel,
+            getattr(random, distribution)(*parameters, count),
+        )
+        for count in (3000, 1000, 2000)
     ]
-    quantiles = pooled([pl.DataFrame({"x": values}) for values in sites], {"x": "number"}).columns["x"].quantiles
+    quantiles = (
+        pooled([pl.DataFrame({"x": values}) for values in sites], {"x": "number"})
+        .columns["x"]
+        .quantiles
+    )
     assert len(quantiles) == 5
     for quantile, value in quantiles.items():
         low, high = np.quantile(np.concatenate(sites), [quantile - 0.01, quantile + 0.01])
@@ -163,7 +239,9 @@ def test_quantiles_withstand_sentinels_and_heavy_tails(distribution, parameters,
 
 @pytest.mark.parametrize("sentinel", [999, -999])
 @pytest.mark.parametrize(("rows", "quantiles"), [(200, 0), (560, 5)])
-def test_a_group_that_mixes_sentinels_with_values_does_not_become_a_quantile(sentinel, rows, quantiles):
+def test_a_group_that_mixes_sentinels_with_values_does_not_become_a_quantile(
+    sentinel, rows, quantiles
+):
     table = pl.DataFrame({"x": [float(sentinel)] * 4 + WEIGHTS[4:rows]})
     for schema in pooled([table] * 3, {"x": "number"}), Schema.combine([summarize(table)]):
         found = schema.columns["x"].quantiles
@@ -172,7 +250,10 @@ def test_a_group_that_mixes_sentinels_with_values_does_not_become_a_quantile(sen
 
 
 def test_quantiles_that_the_histogram_cannot_resolve_are_left_out():
-    table, question = pl.DataFrame({"x": [0.0] * 100 + np.random.default_rng(0).normal(1e12, 1, 3000).tolist()}), {"x": "number"}
+    table, question = (
+        pl.DataFrame({"x": [0.0] * 100 + np.random.default_rng(0).normal(1e12, 1, 3000).tolist()}),
+        {"x": "number"},
+    )
     site = released(question, summarize(table, None, 10, question))
     assert Schema.combine([from_sums(run(site))]).columns["x"].quantiles == {}
     assert "x has no quantiles" in describe([from_sums(run(site))])
@@ -194,7 +275,9 @@ def test_quantiles_that_the_histogram_cannot_resolve_are_left_out():
 def test_categories_match_as_they_are_written_in_the_file(tmp_path, cells, declared):
     if cells[1].strip() == "02":
         (tmp_path / "table.format.yaml").write_text("numbers: [x]")
-    (tmp_path / "table.csv").write_text("id, x\n" + f"7,{cells[0]}\n" * 30 + f"7,{cells[1]}\n" * 20 + "7, NA\n" * 10)
+    (tmp_path / "table.csv").write_text(
+        "id, x\n" + f"7,{cells[0]}\n" * 30 + f"7,{cells[1]}\n" * 20 + "7, NA\n" * 10
+    )
     assert pooled([read_table(tmp_path / "table.csv")], {"x": declared}).columns["x"].missing == 10
     (tmp_path / "table.csv").write_text("id,x\n" + f"7,{cells[0]}\n" * 30 + f"7,{cells[1]}\n" * 20)
     table = read_table(tmp_path / "table.csv")
@@ -217,21 +300,28 @@ def test_sites_that_do_not_contribute_to_a_column_are_counted():
     assert schema.rows == (560 + 560 + 40,)
 
 
-# -- attacks on one answer -----------------------------------------------------------------------------------------------------------------
+# -- attacks on one answer -------------------------------------------------------------------------
 
 
 def test_24_rows_for_each_patient_do_not_reveal_who_is_a_patient():
     names = [f"Example {number}" for number in range(60)]
     rows = [name for name in names for _ in range(24)]
-    assert seen(rows, tuple(names)).categories == dict.fromkeys(names, 24), "if rows count as people"
+    assert seen(rows, tuple(names)).categories == dict.fromkeys(names, 24), (
+        "if rows count as people"
+    )
     assert seen(rows, tuple(names), people=rows).categories == {"": 1440}
 
 
 def test_24_rows_for_each_patient_do_not_reveal_their_values():
-    people, values = np.repeat(range(60), 24).tolist(), np.repeat(np.random.default_rng(0).normal(75, 12, 60), 24).tolist()
+    people, values = (
+        np.repeat(range(60), 24).tolist(),
+        np.repeat(np.random.default_rng(0).normal(75, 12, 60), 24).tolist(),
+    )
 
     def revealed(column):
-        return np.isclose([[group.mean] for group in column.groups], values[::24], rtol=0, atol=1e-5).sum()
+        return np.isclose(
+            [[group.mean] for group in column.groups], values[::24], rtol=0, atol=1e-5
+        ).sum()
 
     assert revealed(seen(values)) >= 10
     assert revealed(seen(values, people=people)) == 0
@@ -242,7 +332,9 @@ def test_24_rows_for_each_patient_do_not_reveal_their_values():
 @pytest.mark.parametrize(("rows", "quantiles"), [(15, 5), (300, 0)])
 def test_a_patient_with_many_rows_does_not_become_a_group_or_a_quantile(value, rows, quantiles):
     others = np.random.default_rng(0).normal(75, 15, 2000).clip(30, 120).tolist()
-    summary = summarize(pl.DataFrame({"x": [value] * rows + others, "id": [-1] * rows + list(range(2000))}), "id")
+    summary = summarize(
+        pl.DataFrame({"x": [value] * rows + others, "id": [-1] * rows + list(range(2000))}), "id"
+    )
     groups = summary.columns["x"].groups
     assert len(Schema.combine([summary]).columns["x"].quantiles) == quantiles
     assert ("x has no quantiles" in describe([summary])) == (not quantiles)
@@ -264,15 +356,28 @@ def test_a_patient_with_almost_all_rows_does_not_become_the_mean():
     [
         ([0] * 499, total),
         ([None] * 499, total),
-        ([0, 1] * 2000, lambda x: 0.5 + np.sqrt(0.25 + x.count * (x.std**2 + x.mean**2) - total(x))),
-        (np.random.default_rng(0).normal(0, 0.001, 499).tolist(), lambda x: np.sqrt(x.count * (x.std**2 + x.mean**2))),
+        (
+            [0, 1] * 2000,
+            lambda x: 0.5 + np.sqrt(0.25 + x.count * (x.std**2 + x.mean**2) - total(x)),
+        ),
+        (
+            np.random.default_rng(0).normal(0, 0.001, 499).tolist(),
+            lambda x: np.sqrt(x.count * (x.std**2 + x.mean**2)),
+        ),
     ],
-    ids=["all others are 0", "all others are missing", "all others are 0 or 1", "all others are small"],
+    ids=[
+        "all others are 0",
+        "all others are missing",
+        "all others are 0 or 1",
+        "all others are small",
+    ],
 )
 def test_mean_and_deviation_do_not_reveal_the_one_who_differs(others, solve):
     assert solve(seen([*others, 37.5], min_count=1)) == pytest.approx(37.5, abs=1e-3)
     column = seen([*others, 37.5])
-    assert column == seen([5] * 100) == seen([None] * 100), "neither a count nor the reason leaves the site"
+    assert column == seen([5] * 100) == seen([None] * 100), (
+        "neither a count nor the reason leaves the site"
+    )
     assert column.model_dump(exclude_defaults=True) == {"suppressed": 1}
 
 
@@ -291,23 +396,44 @@ def test_groups_do_not_mix_one_value_with_known_ones():
 
 def test_subtracting_the_groups_from_the_total_does_not_isolate_a_value():
     def remainder(min_count):
-        column = seen([*np.repeat(range(5), [113, 94, 77, 52, 31]).tolist(), 7], min_count=min_count)
-        return total(column) - sum(group.mean * group.rows for group in column.groups if group.mean < 4.5)
+        column = seen(
+            [*np.repeat(range(5), [113, 94, 77, 52, 31]).tolist(), 7], min_count=min_count
+        )
+        return total(column) - sum(
+            group.mean * group.rows for group in column.groups if group.mean < 4.5
+        )
 
     assert remainder(1) == pytest.approx(7, abs=1e-3)
-    assert remainder(10) == pytest.approx(7 + 4 * 1 - 3 * 2 + 2 * 3 + 1 * 4, abs=1e-3), "the sizes are rounded to tens"
+    assert remainder(10) == pytest.approx(7 + 4 * 1 - 3 * 2 + 2 * 3 + 1 * 4, abs=1e-3), (
+        "the sizes are rounded to tens"
+    )
 
 
 @pytest.mark.slow
-@given(st.lists(st.tuples(st.sampled_from(["a", "b", "c", "d", None]), st.integers(0, 30)), min_size=1, max_size=100), st.integers(1, 8))
+@given(
+    st.lists(
+        st.tuples(st.sampled_from(["a", "b", "c", "d", None]), st.integers(0, 30)),
+        min_size=1,
+        max_size=100,
+    ),
+    st.integers(1, 8),
+)
 def test_no_count_of_a_category_or_of_the_rest_stands_for_few_people(rows, min_count):
     values, people = map(list, zip(*rows, strict=True))
     column = seen(values, ("a", "b", "c"), people=people, min_count=min_count)
     cells = {}
     for value, person in rows if column.count else ():
-        cell = None if value is None and column.missing else value if value in column.categories else ""
+        cell = (
+            None
+            if value is None and column.missing
+            else value
+            if value in column.categories
+            else ""
+        )
         cells.setdefault(cell, []).append(person)
-    assert {cell: len(members) for cell, members in cells.items()} == column.categories | ({None: column.missing} if column.missing else {})
+    assert {cell: len(members) for cell, members in cells.items()} == column.categories | (
+        {None: column.missing} if column.missing else {}
+    )
     assert all(len(set(members)) >= min_count for members in cells.values())
 
 
@@ -315,7 +441,10 @@ def test_two_lists_of_categories_do_not_differ_by_a_rare_one():
     values = ["a"] * 50 + ["b"] * 30 + ["c"] * 20 + ["rare"]
 
     def rest(min_count):
-        return [seen(values, asked, min_count=min_count).categories.get("", 0) for asked in (("a", "b", "c"), ("a", "b", "c", "rare"))]
+        return [
+            seen(values, asked, min_count=min_count).categories.get("", 0)
+            for asked in (("a", "b", "c"), ("a", "b", "c", "rare"))
+        ]
 
     assert rest(1) == [1, 0]
     assert rest(10) == [21, 21]
@@ -332,7 +461,10 @@ def test_a_search_with_chosen_edges_does_not_find_an_extreme_value(sign):
             forged = zero_sums(question)
             forged["totals"][0] = forged["counts/x"][0] = 1
             forged["moments/x"][:] = center, 0, center, scale**2
-            means = [group.mean for group in from_sums(site.sums(forged, Work(1, 0, 2))).columns["x"].groups]
+            means = [
+                group.mean
+                for group in from_sums(site.sums(forged, Work(1, 0, 2))).columns["x"].groups
+            ]
             center, scale = sign * max(sign * mean for mean in means), scale / 10
         return sign * center
 
@@ -353,19 +485,30 @@ def test_a_table_that_cannot_be_used_reveals_nothing_in_its_error(site, tmp_path
     with pytest.raises(ValueError, match=r"no header|none of the columns|cannot read") as error:
         site(text)
     assert not isinstance(error.value, InvalidParameterError), "its text would be sent"
-    sent = error.value.message if isinstance(error.value, TaskSetupError) else describe_error(error.value)
-    assert not [value for value in ("Example", "Bonn", "1961", "71.5", str(tmp_path)) if value in sent]
+    sent = (
+        error.value.message
+        if isinstance(error.value, TaskSetupError)
+        else describe_error(error.value)
+    )
+    assert not [
+        value for value in ("Example", "Bonn", "1961", "71.5", str(tmp_path)) if value in sent
+    ]
     assert not (tmp_path / "site").exists(), "it does not use up the first release"
 
 
-# -- differencing attacks ------------------------------------------------------------------------------------------------------------------
+# -- differencing attacks --------------------------------------------------------------------------
 
 OLD = WEIGHTS[:500]
 LOADS = [100.0 * row if row < 40 else None for row in range(509)]
 DIFFERENCES = {
     "one new patient": ("weight", 131.4, {"weight": OLD}, {"weight": [*OLD, 131.4]}),
     "one patient less": ("weight", -OLD[0], {"weight": OLD}, {"weight": OLD[1:]}),
-    "one corrected value": ("weight", 131.4 - OLD[0], {"weight": OLD}, {"weight": [131.4, *OLD[1:]]}),
+    "one corrected value": (
+        "weight",
+        131.4 - OLD[0],
+        {"weight": OLD},
+        {"weight": [131.4, *OLD[1:]]},
+    ),
     "a column with the day of the export": (
         "weight",
         131.4,
@@ -378,7 +521,13 @@ DIFFERENCES = {
         {"weight": OLD, "load": LOADS[:500]},
         {"weight": WEIGHTS[:510], "load": [*LOADS, 4821.3]},
     ),
-    "first and third answer": ("weight", 131.4, {"weight": OLD}, {"weight": WEIGHTS}, {"weight": [*OLD, 131.4]}),
+    "first and third answer": (
+        "weight",
+        131.4,
+        {"weight": OLD},
+        {"weight": WEIGHTS},
+        {"weight": [*OLD, 131.4]},
+    ),
 }
 
 
@@ -396,16 +545,22 @@ def test_a_difference_of_two_answers_needs_a_person_to_override_a_warning(site, 
         assert (done.exit_code, f"warning: {name}: " in done.output) == (1, True), done.output
         leave(line)
 
-    for file in "table.csv", "table.csv", "new-export.csv":  # neither a restart nor another name helps
+    # Neither a restart nor another name helps.
+    for file in "table.csv", "table.csv", "new-export.csv":
         with pytest.raises(WaitingError):
             site(last, columns, waiting=try_to_approve, file=file)
-    after = from_sums(run(site(last, columns, waiting=lambda _: review("--yes", "--force")))).columns[name]
+    after = from_sums(
+        run(site(last, columns, waiting=lambda _: review("--yes", "--force")))
+    ).columns[name]
     assert total(after) - total(before) == pytest.approx(secret)
 
 
 def test_the_warning_counts_people_although_their_ids_change(site, review):
     def table(patients, prefix):
-        return {"id": [f"{prefix}{row // 24}" for row in range(24 * patients)], "weight": (WEIGHTS * 2)[: 24 * patients]}
+        return {
+            "id": [f"{prefix}{row // 24}" for row in range(24 * patients)],
+            "weight": (WEIGHTS * 2)[: 24 * patients],
+        }
 
     def show(_line):
         raise WaitingError(review("--yes").output)
@@ -419,7 +574,9 @@ def test_the_same_question_about_the_same_data_gets_the_same_bytes(site):
     table = pl.DataFrame({"id": np.arange(560) // 4, "weight": WEIGHTS, "load": WEIGHTS})
     first = run(site(table.to_dict(), person="id"))
     again = run(site(table.reverse().with_columns(load=1).to_dict(), person="id", file="copy.csv"))
-    assert {name: value.tobytes() for name, value in again.items()} == {name: value.tobytes() for name, value in first.items()}
+    assert {name: value.tobytes() for name, value in again.items()} == {
+        name: value.tobytes() for name, value in first.items()
+    }
 
 
 def test_a_changed_file_does_not_change_the_answer_of_a_running_job(site, tmp_path):
@@ -428,7 +585,11 @@ def test_a_changed_file_does_not_change_the_answer_of_a_running_job(site, tmp_pa
     assert from_sums(run(running)).rows == 500
 
 
-@pytest.mark.parametrize("change", [{"columns": "load: number"}, {"columns": "weight: [70, 80]"}, {"min_count": 11}], ids=str)
+@pytest.mark.parametrize(
+    "change",
+    [{"columns": "load: number"}, {"columns": "weight: [70, 80]"}, {"min_count": 11}],
+    ids=str,
+)
 def test_a_new_question_is_shown_and_needs_approval(site, review, change):
     table = {"weight": OLD, "load": OLD}
     site(table)
@@ -436,7 +597,11 @@ def test_a_new_question_is_shown_and_needs_approval(site, review, change):
     def decline(line):
         assert "fedcore site release" in line
         done = review(answer="n\n")
-        assert (done.exit_code, "500 records at 1 site" in done.output, "1 earlier release" in done.output) == (1, True, True), done.output
+        assert (
+            done.exit_code,
+            "500 records at 1 site" in done.output,
+            "1 earlier release" in done.output,
+        ) == (1, True, True), done.output
         leave(line)
 
     with pytest.raises(WaitingError):
@@ -472,10 +637,23 @@ def test_a_damaged_log_does_not_allow_another_first_release(site, review, tmp_pa
     assert f"{file} is damaged" in review().output
 
 
-# -- mistakes ------------------------------------------------------------------------------------------------------------------------------
+# -- mistakes --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("text", ["", "age", "{", "age: integer", "sex: []", "sex: [F, F]", "sex: [F, '']", "sex: [[F]]", "sex: {F: 1}"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "age",
+        "{",
+        "age: integer",
+        "sex: []",
+        "sex: [F, F]",
+        "sex: [F, '']",
+        "sex: [[F]]",
+        "sex: {F: 1}",
+    ],
+)
 def test_an_invalid_question_is_explained(text):
     with pytest.raises(InvalidParameterError, match="NAME: number"):
         read_question({"columns": text})

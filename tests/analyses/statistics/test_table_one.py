@@ -1,4 +1,6 @@
-"""Table 1 equals that of the pooled rows, says where it does not, and applies every threshold to each group."""
+"""Table 1 equals that of the pooled rows, says where it does not, and applies every threshold to
+each group.
+"""
 
 import csv
 import io
@@ -14,7 +16,10 @@ from fedcore.strategy import StrategyError, run_in_process
 from fedcore.tasks import Context, DatasetRules, InvalidParameterError
 from fedcore.tasks.errors import TableError, TaskRefusedError
 
-PARAMETERS = {"columns": "{age: number, ward: [a, b, c]}", "by": "stage: {early: [1, 2], late: [3]}"}
+PARAMETERS = {
+    "columns": "{age: number, ward: [a, b, c]}",
+    "by": "stage: {early: [1, 2], late: [3]}",
+}
 
 
 def draw(seed, rows):
@@ -22,12 +27,18 @@ def draw(seed, rows):
     stage = random.choice([1, 2, 3, 4], rows, p=[0.3, 0.2, 0.4, 0.1])
     age = np.where(random.random(rows) < 0.1, np.nan, random.normal(50 + 3 * stage, 10))
     ward = np.array(["a", "b", "c"])[random.binomial(2, 0.3 + stage / 10)]
-    return pl.DataFrame({"stage": stage.astype(random.choice(["i8", "f4", "U1"])), "age": age, "ward": ward}, nan_to_null=True)
+    return pl.DataFrame(
+        {"stage": stage.astype(random.choice(["i8", "f4", "U1"])), "age": age, "ward": ward},
+        nan_to_null=True,
+    )
 
 
 @pytest.fixture
 def site(tmp_path):
-    """Return what creates a site's task. It approves each release that waits, and keeps the risks."""
+    """Return what creates a site's task.
+
+    It approves each release that waits, and keeps the risks.
+    """
 
     def create(table, parameters=PARAMETERS, name="site", **rules):
         rules = DatasetRules(releases=tmp_path / name / "releases/stays", **rules)
@@ -46,13 +57,23 @@ def site(tmp_path):
 
 def table_one(site, tables, parameters=PARAMETERS, **rules):
     tasks = [site(table, parameters, str(number), **rules) for number, table in enumerate(tables)]
-    text = run_in_process(PooledStatistics, tasks, rounds=2, task_parameters=parameters).files["table_1.csv"]
-    return {label: cells for label, *cells in csv.reader(io.StringIO(text if isinstance(text, str) else text.decode()))}
+    text = run_in_process(PooledStatistics, tasks, rounds=2, task_parameters=parameters).files[
+        "table_1.csv"
+    ]
+    return {
+        label: cells
+        for label, *cells in csv.reader(
+            io.StringIO(text if isinstance(text, str) else text.decode())
+        )
+    }
 
 
 def groups_of(tables):
     rows = pl.concat([table.cast({"stage": float}) for table in tables])
-    return [rows.filter(pl.col("stage").is_in(stages)) for stages in ([1.0, 2.0, 3.0], [1.0, 2.0], [3.0])]
+    return [
+        rows.filter(pl.col("stage").is_in(stages))
+        for stages in ([1.0, 2.0, 3.0], [1.0, 2.0], [3.0])
+    ]
 
 
 @pytest.mark.slow
@@ -63,15 +84,33 @@ def test_cells_are_those_of_the_pooled_rows(site, seed):
     assert found["records excluded, n"][0] == str(3400 - len(groups[0]))
     for position, rows in enumerate(groups):
         assert found["records, n (%)"][position].split()[0] == str(len(rows))
-        assert found["age, mean (SD)"][position] == f"{rows['age'].mean():.1f} ({rows['age'].std():.1f})"
-        assert float(found["age, approximate median [IQR]"][position].split()[0]) == pytest.approx(rows["age"].median(), abs=0.5)
-        for label, marks in {"age: missing, n (%)": rows["age"].is_null(), "ward: b": rows["ward"] == "b"}.items():
+        assert (
+            found["age, mean (SD)"][position]
+            == f"{rows['age'].mean():.1f} ({rows['age'].std():.1f})"
+        )
+        assert float(found["age, approximate median [IQR]"][position].split()[0]) == pytest.approx(
+            rows["age"].median(), abs=0.5
+        )
+        for label, marks in {
+            "age: missing, n (%)": rows["age"].is_null(),
+            "ward: b": rows["ward"] == "b",
+        }.items():
             assert found[label][position] == f"{marks.sum()} ({100 * marks.sum() / len(rows):.1f})"
     spread = np.sqrt((early["age"].var() + late["age"].var()) / 2)
-    assert found["age, mean (SD)"][3] == f"{(late['age'].mean() - early['age'].mean()) / spread:.3f}"
-    one, other = (np.array([rows["ward"] == ward for ward in "ab"], float) for rows in (early, late))
-    difference, covariance = one.mean(1) - other.mean(1), (np.cov(one, ddof=0) + np.cov(other, ddof=0)) / 2
-    assert found["ward, n (%)"][3] == f"{np.sqrt(difference @ np.linalg.inv(covariance) @ difference):.3f}"
+    assert (
+        found["age, mean (SD)"][3] == f"{(late['age'].mean() - early['age'].mean()) / spread:.3f}"
+    )
+    one, other = (
+        np.array([rows["ward"] == ward for ward in "ab"], float) for rows in (early, late)
+    )
+    difference, covariance = (
+        one.mean(1) - other.mean(1),
+        (np.cov(one, ddof=0) + np.cov(other, ddof=0)) / 2,
+    )
+    assert (
+        found["ward, n (%)"][3]
+        == f"{np.sqrt(difference @ np.linalg.inv(covariance) @ difference):.3f}"
+    )
 
 
 @pytest.mark.slow
@@ -79,7 +118,10 @@ def test_cells_are_those_of_the_pooled_rows(site, seed):
 def test_suppressed_counts_become_ranges_that_contain_the_truth(site, seed):
     tables = [draw([seed, rows], rows) for rows in (60, 80, 900)]
     found = table_one(site, [*tables, draw(seed, 15)])
-    assert (found["ward, n (%)"][3], found["sites left out for too few people"]) == ("-", ["", "1 of 4", "1 of 4", ""])
+    assert (found["ward, n (%)"][3], found["sites left out for too few people"]) == (
+        "-",
+        ["", "1 of 4", "1 of 4", ""],
+    )
     for position, rows in enumerate(groups_of(tables)):
         for ward in "abc":
             bounds = found[f"ward: {ward}"][position].partition(" (")[0].split(" to ")
@@ -89,8 +131,13 @@ def test_suppressed_counts_become_ranges_that_contain_the_truth(site, seed):
 @pytest.mark.parametrize("seed", range(3))
 def test_missing_values_have_a_range_if_records_are_withheld(site, seed):
     tables = [draw([seed, rows], rows) for rows in (60, 80, 900)]
-    tables = [table.with_columns(ward=pl.when(pl.col("age").is_not_null()).then("ward")) for table in tables]
-    for cell, rows in zip(table_one(site, tables)["ward: missing, n (%)"], groups_of(tables), strict=False):
+    tables = [
+        table.with_columns(ward=pl.when(pl.col("age").is_not_null()).then("ward"))
+        for table in tables
+    ]
+    for cell, rows in zip(
+        table_one(site, tables)["ward: missing, n (%)"], groups_of(tables), strict=False
+    ):
         bounds = cell.partition(" (")[0].split(" to ")
         assert int(bounds[0]) <= rows["ward"].null_count() <= int(bounds[-1])
 
@@ -102,7 +149,10 @@ def stages(*counts):
 @pytest.mark.parametrize("by", [PARAMETERS["by"], "stage: [1, 3, 4]"])
 def test_nothing_that_a_site_sends_depends_on_a_few_people_outside_the_large_groups(site, by):
     table = stages(200, 200, 9)
-    one, other = (site(rows, PARAMETERS | {"by": by}, str(len(rows)))._summary for rows in (table, table.head(401)))
+    one, other = (
+        site(rows, PARAMETERS | {"by": by}, str(len(rows)))._summary
+        for rows in (table, table.head(401))
+    )
     assert (one, one.rows) == (other, 400)
 
 
@@ -112,9 +162,14 @@ def test_thresholds_count_people(site):
         table_one(site, [table], person="id")
 
 
-@pytest.mark.parametrize(("counts", "risk"), [((200, 200, 0), ""), ((200, 200, 3), "fewer than 10"), ((200, 20, 0), "has suppressed")])
+@pytest.mark.parametrize(
+    ("counts", "risk"),
+    [((200, 200, 0), ""), ((200, 200, 3), "fewer than 10"), ((200, 20, 0), "has suppressed")],
+)
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_steward_is_warned_if_subtracting_the_groups_from_other_statistics_isolates_people(site, counts, risk, order):
+def test_a_steward_is_warned_if_subtracting_the_groups_from_other_statistics_isolates_people(
+    site, counts, risk, order
+):
     for parameters in [{"columns": PARAMETERS["columns"]}, PARAMETERS][::order]:
         site(stages(*counts), parameters)
     assert any(risk in one for one in site.risks) == bool(risk)
@@ -135,7 +190,10 @@ def test_the_column_must_be_allowed_and_spelled_as_in_the_job(site):
         site(draw(0, 99), {"columns": "age: number", "by": "ward: [a, B]"})
 
 
-@pytest.mark.parametrize("by", ["stage", "stage: [1]", "stage: {a: [1], b: [1]}", "stage: {a: 1, b: 2}", "ward: [a, b]", ""])
+@pytest.mark.parametrize(
+    "by",
+    ["stage", "stage: [1]", "stage: {a: [1], b: [1]}", "stage: {a: 1, b: 2}", "ward: [a, b]", ""],
+)
 def test_invalid_groups_are_refused(site, by):
     with pytest.raises(InvalidParameterError):
         site(draw(0, 99), PARAMETERS | {"by": by})

@@ -1,6 +1,8 @@
-"""Runs the heart study with a hub and four real sites, for docs/guides/study-report.md: ``make study-report HEART=FOLDER``.
+"""Runs the heart study with a hub and four real sites, for docs/guides/study-report.md:
+``make study-report HEART=FOLDER``.
 
-Three hospitals describe their patients and fit two models, and the fourth validates them. ``FOLDER`` has the UCI heart disease data.
+Three hospitals describe their patients and fit two models, and the fourth validates them.
+``FOLDER`` has the UCI heart disease data.
 """
 
 import base64
@@ -22,23 +24,35 @@ from support.coordinator import FEDCORE, until  # noqa: E402
 from support.limits import HANG_SECONDS  # noqa: E402
 
 PAGE = ROOT / "docs/assets/reports/heart-study.html"
-FILES = {"cleveland": "cleveland.csv", "hungary": "hungarian.csv", "long-beach": "va.csv", "switzerland": "switzerland.csv"}
+FILES = {
+    "cleveland": "cleveland.csv",
+    "hungary": "hungarian.csv",
+    "long-beach": "va.csv",
+    "switzerland": "switzerland.csv",
+}
 *TRAINING, VALIDATION = FILES
-COLUMNS = "age, sex, cp, trestbps, chol, fbs, restecg, thalach, exang, oldpeak, slope, ca, thal, num"
+COLUMNS = (
+    "age, sex, cp, trestbps, chol, fbs, restecg, thalach, exang, oldpeak, slope, ca, thal, num"
+)
 FORMAT = [f"columns=[{COLUMNS}]", "missing=[-9]", "missingIn={chol: [0]}"]
 SETTINGS = {
     "table-1": [],
     "regression": ["spec.task.parameters.heterogeneity=true"],
     "network": [
         "spec.evaluation.metric=roc_auc",
-        "spec.study.metrics=[loss, accuracy, roc_auc, brier_score, calibration, calibration_slope, calibration_intercept]",
+        (
+            "spec.study.metrics=[loss, accuracy, roc_auc, brier_score, calibration, "
+            "calibration_slope, calibration_intercept]"
+        ),
     ],
 }
 
 
 def has_request(steward, job):
     site = steward.store.read_site()
-    return site is not None and any((one.offer.name, one.state) == (job, "waiting") for one in site.jobs)
+    return site is not None and any(
+        (one.offer.name, one.state) == (job, "waiting") for one in site.jobs
+    )
 
 
 class HeartStudy(ExitStack):
@@ -49,7 +63,9 @@ class HeartStudy(ExitStack):
     def start(self, party, *words):
         (self.folder / party).mkdir(parents=True, exist_ok=True)
         environment = os.environ | {"FEDCORE_METRICS_PORT": "0"}
-        process = subprocess.Popen([FEDCORE, *words], cwd=self.folder / party, env=environment, stdin=subprocess.DEVNULL)
+        process = subprocess.Popen(
+            [FEDCORE, *words], cwd=self.folder / party, env=environment, stdin=subprocess.DEVNULL
+        )
         self.callback(process.wait)
         self.callback(process.terminate)
         return process
@@ -58,12 +74,28 @@ class HeartStudy(ExitStack):
         assert self.start(party, *words).wait() == 0, words
 
     def set_up(self, data):
-        self.run("organizer", "hub", "init", f"--address=https://localhost:{free_port()}", f"--sites={','.join(FILES)}")
+        self.run(
+            "organizer",
+            "hub",
+            "init",
+            f"--address=https://localhost:{free_port()}",
+            f"--sites={','.join(FILES)}",
+        )
         for site, file in FILES.items():
             formats = [*FORMAT, *["separator=blanks"] * (site == "hungary")]
-            self.run(site, "site", "join", "../organizer/federation.invitation", site, "--code-reviewer=Data Steward")
-            table = shutil.copyfile(data / file, self.folder / site / file)  # its format is saved beside it
-            self.run(site, "site", "add-dataset", "heart", table, *(f"--format={one}" for one in formats))
+            self.run(
+                site,
+                "site",
+                "join",
+                "../organizer/federation.invitation",
+                site,
+                "--code-reviewer=Data Steward",
+            )
+            # Its format is saved beside it.
+            table = shutil.copyfile(data / file, self.folder / site / file)
+            self.run(
+                site, "site", "add-dataset", "heart", table, *(f"--format={one}" for one in formats)
+            )
         self.run("organizer", "hub", "admit", *(f"../{site}/{site}.reply" for site in FILES))
         self.start("organizer", "hub", "serve")
         for site in FILES:
@@ -71,7 +103,14 @@ class HeartStudy(ExitStack):
 
     def complete(self, job, sites, *words):
         submitted = self.start("organizer", *words, f"--sites={','.join(sites)}")
-        approval = ["site", "approve", job, "--yes", "--by=Data Steward", *["--share-comparison"] * (job == "heart-network")]
+        approval = [
+            "site",
+            "approve",
+            job,
+            "--yes",
+            "--by=Data Steward",
+            *["--share-comparison"] * (job == "heart-network"),
+        ]
         for site in sites:
             steward = Steward(self.folder / site / "site")
             until(lambda steward=steward: submitted.poll() is not None or has_request(steward, job))
@@ -86,18 +125,34 @@ def run_jobs(folder, data):
     with HeartStudy(folder) as study:
         study.set_up(data)
         jobs = [
-            study.complete(f"heart-{kind}", TRAINING, "submit", ROOT / "examples/heart-study" / kind, *(f"--set={one}" for one in settings))
+            study.complete(
+                f"heart-{kind}",
+                TRAINING,
+                "submit",
+                ROOT / "examples/heart-study" / kind,
+                *(f"--set={one}" for one in settings),
+            )
             for kind, settings in SETTINGS.items()
         ]
-        return jobs + [study.complete(f"{job}-validation", [VALIDATION], "evaluate", job) for job in jobs[1:]]
+        return jobs + [
+            study.complete(f"{job}-validation", [VALIDATION], "evaluate", job) for job in jobs[1:]
+        ]
 
 
 def write_report(folder, jobs):
     with HeartStudy(folder) as study:
-        study.run("organizer", "report", *jobs, f"--study={PAGE}", "--title=Predicting heart disease at four hospitals")
+        study.run(
+            "organizer",
+            "report",
+            *jobs,
+            f"--study={PAGE}",
+            "--title=Predicting heart disease at four hospitals",
+        )
     with Tab(folder / "browser", PAGE.as_uri()) as tab:
         tab.wait_for("Written by FedCore")
-        printed = tab.call("Page.printToPDF", paperWidth=8.27, paperHeight=11.69, generateTaggedPDF=False)
+        printed = tab.call(
+            "Page.printToPDF", paperWidth=8.27, paperHeight=11.69, generateTaggedPDF=False
+        )
         PAGE.with_suffix(".pdf").write_bytes(base64.b64decode(printed["data"]))
         assert tab.errors == []
 

@@ -23,7 +23,10 @@ from support.coordinator import FEDCORE
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, site_key
 
-SITES = [{"name": f"site-{index}", "indexes": str(index), "publicKey": public_text(site_key(index))} for index in range(4)]
+SITES = [
+    {"name": f"site-{index}", "indexes": str(index), "publicKey": public_text(site_key(index))}
+    for index in range(4)
+]
 SPEC = {
     "rounds": 2,
     "task": {"entrypoint": "tests.metrics.test_intervals:Scored"},
@@ -35,15 +38,28 @@ SPEC = {
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
     folder = tmp_path_factory.mktemp("study")
-    flat = {f"{part}.{name}": value for part in ("task", "study", "workers") for name, value in SPEC[part].items()}
+    flat = {
+        f"{part}.{name}": value
+        for part in ("task", "study", "workers")
+        for name, value in SPEC[part].items()
+    }
     run_job(Scenario(0, {"rounds": 2} | flat, Faults()), folder)
-    job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "risk"}, "spec": SPEC}
+    job = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "risk"},
+        "spec": SPEC,
+    }
     (folder / "run/job.yaml").write_text(json.dumps(job))
     return folder / "run"
 
 
 def report(folder, *runs):
-    result = CliRunner().invoke(app, ["report", *map(str, runs), "--study", str(folder / "study.html")], catch_exceptions=False)
+    result = CliRunner().invoke(
+        app,
+        ["report", *map(str, runs), "--study", str(folder / "study.html")],
+        catch_exceptions=False,
+    )
     assert result.exit_code == 0, result.output
     page = (folder / "study.html").read_text()
     assert "<script" not in page
@@ -60,7 +76,10 @@ def test_it_has_the_results_of_a_finished_job_and_only_lists_an_unfinished_one(r
     assert "yes, in sums of at least 3; not for the metrics of evaluators" in text
     for name in ("roc_auc", "test_roc_auc"):
         assert (
-            "{} {:.3f} {low:.3f} to {high:.3f} DeLong".format(name, summary["metrics"][name], **summary["metrics_intervals"][name]) in text
+            "{} {:.3f} {low:.3f} to {high:.3f} DeLong".format(
+                name, summary["metrics"][name], **summary["metrics_intervals"][name]
+            )
+            in text
         )
     assert re.findall(r"Results: risk \((\d)\)", text) == ["1"]
     assert "risk (2) has not succeeded" in text
@@ -68,32 +87,50 @@ def test_it_has_the_results_of_a_finished_job_and_only_lists_an_unfinished_one(r
 
 def test_a_validation_is_external_only_if_all_who_trained_are_other_sites(run):
     job = read_job(run, read_summary(run), None)
-    assert "not an external" in describe_test_data(replace(job, samples={"site-0": 9, "site-3 (worker-1)": 9}))
+    assert "not an external" in describe_test_data(
+        replace(job, samples={"site-0": 9, "site-3 (worker-1)": 9})
+    )
     assert "do not show" in describe_test_data(replace(job, samples={"site-0": 9, "worker-1": 9}))
 
 
 def test_the_checklist_has_every_item_and_leaves_those_without_evidence_to_the_authors(run):
-    covered, others = ([row[0] for row in table.rows] for table in checklist([read_job(run, read_summary(run), None)]))
+    covered, others = (
+        [row[0] for row in table.rows]
+        for table in checklist([read_job(run, read_summary(run), None)])
+    )
     assert covered == ["4", "6a", "12a", "12c", "12e", "21", "23a"]
     assert set(map(int, re.findall(r"\d+", " ".join(covered + others)))) == set(range(1, 28))
 
 
 def test_the_docs_list_the_items_of_their_example():
     docs = Path(__file__).parents[3] / "docs"
-    example = html.unescape((docs / "assets/reports/heart-study.html").read_text()).partition("Items that this report fills in")[2]
-    listed = re.findall(r"^\| (\d.*?) \| (.*?) \|", (docs / "guides/study-report.md").read_text(), re.MULTILINE)
+    example = html.unescape((docs / "assets/reports/heart-study.html").read_text()).partition(
+        "Items that this report fills in"
+    )[2]
+    listed = re.findall(
+        r"^\| (\d.*?) \| (.*?) \|", (docs / "guides/study-report.md").read_text(), re.MULTILINE
+    )
     assert listed == re.findall("<tr><td>(.*?)</td><td>(.*?)</td>", example)
     assert set(listed) == set(checklist([])[0].rows)
 
 
 def test_protections_name_their_exceptions():
-    spec = SPEC | {"workers": {"replicas": 3, "evaluators": 1}, "privacy": {"epsilon": 4, "delta": 1e-6}}
+    spec = SPEC | {
+        "workers": {"replicas": 3, "evaluators": 1},
+        "privacy": {"epsilon": 4, "delta": 1e-6},
+    }
     found = list_protections(Spec.model_validate(spec), 3.5)
     assert found["secure aggregation"] == "no"
-    assert found["differential privacy"] == "per record, epsilon 4 (3.5 spent), delta 1e-06; not for the metrics of evaluators"
+    assert (
+        found["differential privacy"]
+        == "per record, epsilon 4 (3.5 spent), delta 1e-06; not for the metrics of evaluators"
+    )
 
 
-@pytest.mark.parametrize(("more", "problem"), [(["--study=a.pdf"], "print that page"), (["nowhere"], "nowhere does not exist")])
+@pytest.mark.parametrize(
+    ("more", "problem"),
+    [(["--study=a.pdf"], "print that page"), (["nowhere"], "nowhere does not exist")],
+)
 def test_a_wrong_argument_is_explained(run, more, problem):
     result = CliRunner().invoke(app, ["report", str(run), *more])
     assert (result.exit_code, problem in result.output) == (2, True)
@@ -108,7 +145,12 @@ def test_a_cox_model_and_its_validation(tmp_path):
     ):
         subprocess.run([FEDCORE, *line.split()], cwd=tmp_path, check=True)
     text = report(tmp_path, tmp_path / "validation", tmp_path / "fit")
-    for expected in "stratified by site, with Efron's", "hazard ratio (95% CI)", "final model of cox was applied", "do not show whether":
+    for expected in (
+        "stratified by site, with Efron's",
+        "hazard ratio (95% CI)",
+        "final model of cox was applied",
+        "do not show whether",
+    ):
         assert expected in text
     assert "Their number is recorded only in each site's own log" in text
     assert "not from any job in this report" in report(tmp_path, tmp_path / "validation")

@@ -5,16 +5,31 @@ import polars as pl
 import pytest
 
 from fedcore.analyses.statistics.summary import summarize
-from fedcore.analyses.tables.categories import as_categories, category_codes, find_lookalikes, sort_categories
+from fedcore.analyses.tables.categories import (
+    as_categories,
+    category_codes,
+    find_lookalikes,
+    sort_categories,
+)
 from fedcore.tasks import TableError
 
 
 def test_random_numbers_have_the_same_names_in_all_dtypes():
     random = np.random.default_rng(0)
-    names = [f"{number:g}" for number in random.integers(-999_999, 999_999, 1000) / 10.0 ** random.integers(0, 5, 1000)]
+    names = [
+        f"{number:g}"
+        for number in random.integers(-999_999, 999_999, 1000) / 10.0 ** random.integers(0, 5, 1000)
+    ]
     text = pl.Series(names)
     single = text.cast(pl.Float32)
-    for column in text + " ", text.cast(pl.Categorical), text.cast(float), single, single.cast(float), text.cast(pl.Decimal(12, 4)):
+    for column in (
+        text + " ",
+        text.cast(pl.Categorical),
+        text.cast(float),
+        single,
+        single.cast(float),
+        text.cast(pl.Decimal(12, 4)),
+    ):
         assert as_categories(column).to_list() == names
 
 
@@ -22,7 +37,10 @@ def test_random_numbers_have_the_same_names_in_all_dtypes():
     ("values", "names"),
     [
         ([True, None], ["true", None]),
-        (["TRUE", "False", "Yes", " ", "250.0", "e\u0301"], ["true", "false", "Yes", None, "250.0", "é"]),
+        (
+            ["TRUE", "False", "Yes", " ", "250.0", "e\u0301"],
+            ["true", "false", "Yes", None, "250.0", "é"],
+        ),
         ([-0.0, 0.0, np.nan, np.inf, 0.1 + 0.2, 1e17], ["0", "0", None, "inf", "0.3", str(10**17)]),
         ([2**60, 2**60 + 1], [str(2**60), str(2**60 + 1)]),
         ([None], [None]),
@@ -34,10 +52,17 @@ def test_names(values, names):
 
 
 def test_statistics_follow_the_rule():
-    table = pl.DataFrame({"dose": np.float32([0.1, 2, 2] * 10).astype(float), "smoker": ["TRUE", "false", " "] * 10})
-    columns = summarize(table, question={"dose": ("0.10", "2.0"), "smoker": ("True", "False")}).columns
+    table = pl.DataFrame(
+        {"dose": np.float32([0.1, 2, 2] * 10).astype(float), "smoker": ["TRUE", "false", " "] * 10}
+    )
+    columns = summarize(
+        table, question={"dose": ("0.10", "2.0"), "smoker": ("True", "False")}
+    ).columns
     assert columns["dose"].categories == {"0.10": 10, "2.0": 20}
-    assert (columns["smoker"].categories, columns["smoker"].missing) == ({"True": 10, "False": 10}, 10)
+    assert (columns["smoker"].categories, columns["smoker"].missing) == (
+        {"True": 10, "False": 10},
+        10,
+    )
 
 
 def test_a_number_matches_a_code_only_if_that_is_unambiguous():
@@ -47,7 +72,10 @@ def test_a_number_matches_a_code_only_if_that_is_unambiguous():
 
 
 def test_order_and_lookalikes():
-    assert (sort_categories(["10", "-1", "2.5"]), sort_categories(["a", "2", "10"])) == (["-1", "2.5", "10"], ["10", "2", "a"])
+    assert (sort_categories(["10", "-1", "2.5"]), sort_categories(["a", "2", "10"])) == (
+        ["-1", "2.5", "10"],
+        ["10", "2", "a"],
+    )
     for pair in ("Yes", "yes"), ("2", "2.0"), ("1", "true"):
         assert find_lookalikes(["no", *pair]) == pair
     assert find_lookalikes(["no", "yes"]) is None

@@ -1,4 +1,6 @@
-"""The column that identifies a person is read as written, by everything that counts, clusters or holds out people."""
+"""The column that identifies a person is read as written, by everything that counts, clusters or
+holds out people.
+"""
 
 import json
 from dataclasses import replace
@@ -28,19 +30,34 @@ CLUSTERED = {"model": "linear", "formula": "height ~ ill", "standardErrors": "cl
 def write_stays(file, people):
     """Write and return a table with a row for each entry of ``people``."""
     random = np.random.default_rng(0)
-    table = pl.DataFrame({"pid": people, "height": random.normal(170, 10, len(people)), "ill": random.integers(0, 2, len(people))})
+    table = pl.DataFrame(
+        {
+            "pid": people,
+            "height": random.normal(170, 10, len(people)),
+            "ill": random.integers(0, 2, len(people)),
+        }
+    )
     table.write_csv(file)
     return table
 
 
 def site_context(file, parameters):
-    rules = DatasetRules(person="pid", disclosure="detailed", releases=file.parent / "releases/stays")
+    rules = DatasetRules(
+        person="pid", disclosure="detailed", releases=file.parent / "releases/stays"
+    )
     return Context(0, 1, 0, parameters, data_dir=file, dataset=rules)
 
 
 @pytest.mark.parametrize(
     "people",
-    [["3.1", "3.10", "3.100"], ["007", "7"], ["1.5", "1.6", "1.7b"], ["1e3", "1000"], ["true", "TRUE"], ["01.02.03", "1.2.03"]],
+    [
+        ["3.1", "3.10", "3.100"],
+        ["007", "7"],
+        ["1.5", "1.6", "1.7b"],
+        ["1e3", "1000"],
+        ["true", "TRUE"],
+        ["01.02.03", "1.2.03"],
+    ],
     ids=" ".join,
 )
 def test_identifiers_are_not_converted(tmp_path, people):
@@ -51,13 +68,30 @@ def test_identifiers_are_not_converted(tmp_path, people):
 def test_spaces_are_ignored_and_codes_for_missing_values_apply(tmp_path):
     file = tmp_path / "stays.csv"
     file.write_text('pid,age\n7,1\n" 7 ",2\n,3\nNA,4\n-9,5\n-09,6\n')
-    assert read_table(file, person="pid", missing=[-9])["pid"].to_list() == ["7", "7", None, None, None, "-09"]
-    assert read_table(file, person="pid", default_missing=False)["pid"].to_list() == ["7", "7", None, "NA", "-9", "-09"]
+    assert read_table(file, person="pid", missing=[-9])["pid"].to_list() == [
+        "7",
+        "7",
+        None,
+        None,
+        None,
+        "-09",
+    ]
+    assert read_table(file, person="pid", default_missing=False)["pid"].to_list() == [
+        "7",
+        "7",
+        None,
+        "NA",
+        "-9",
+        "-09",
+    ]
 
 
 def test_commas_in_identifiers_are_not_taken_for_decimal_commas(tmp_path):
     (tmp_path / "stays.csv").write_text('pid,weight\n"3,1",3.251\n"3,10",2.875\n')
-    assert read_table(tmp_path / "stays.csv", person="pid").rows() == [("3,1", 3.251), ("3,10", 2.875)]
+    assert read_table(tmp_path / "stays.csv", person="pid").rows() == [
+        ("3,1", 3.251),
+        ("3,10", 2.875),
+    ]
 
 
 def test_a_stored_number_is_the_same_person_as_its_digits(tmp_path):
@@ -93,7 +127,9 @@ def test_clustered_standard_errors_equal_those_of_a_plain_loop(tmp_path, has_pol
     context = site_context(file, CLUSTERED | {"person": "pid"})
     if not has_policy:
         context = replace(context, dataset=None)
-    run = run_in_process(regression.strategy, [regression.task(context)], task_parameters=context.parameters)
+    run = run_in_process(
+        regression.strategy, [regression.task(context)], task_parameters=context.parameters
+    )
 
     design = np.column_stack([np.ones(len(table)), table["ill"]])
     height = table["height"].to_numpy()
@@ -115,14 +151,25 @@ def test_people_are_held_out_by_their_identifier_as_written(tmp_path, added):
     identifiers = [f"{number}.50" for number in range(40)] + added
     # Each person has a different number of rows, so the total shows who is held out.
     table = write_stays(file, np.repeat(identifiers, np.arange(1, len(identifiers) + 1)))
-    trees = {"target": "ill", "objective": "binary", "features": "height", "validationFraction": "0.25"}
+    trees = {
+        "target": "ill",
+        "objective": "binary",
+        "features": "height",
+        "validationFraction": "0.25",
+    }
     context = site_context(file, trees)
     context = replace(context, dataset=replace(context.dataset, releases=None))  # no random secret
     network = TableNetwork(context, target="ill", classes=[0, 1], numbers={"height": (170, 10)})
-    assert BoostingTask(context).eval_samples() == network.eval_samples() == hold_out(table, context, 0.25).sum()
+    assert (
+        BoostingTask(context).eval_samples()
+        == network.eval_samples()
+        == hold_out(table, context, 0.25).sum()
+    )
 
 
-@pytest.mark.parametrize("use", [{"formula": "height ~ pid"}, {"formula": "pid ~ ill"}, {"subset": "pid < 50"}])
+@pytest.mark.parametrize(
+    "use", [{"formula": "height ~ pid"}, {"formula": "pid ~ ill"}, {"subset": "pid < 50"}]
+)
 def test_a_regression_does_not_compute_with_identifiers(tmp_path, use):
     write_stays(tmp_path / "stays.csv", range(100))
     context = Context(0, 1, 0, CLUSTERED | {"person": "pid"} | use, data_dir=tmp_path / "stays.csv")
@@ -131,10 +178,21 @@ def test_a_regression_does_not_compute_with_identifiers(tmp_path, use):
 
 
 def test_strata_of_people_do_not_depend_on_their_identifiers(tmp_path):
-    parameters = {"model": "cox", "formula": "Surv(height, ill) ~ visit + strata(pid)", "person": "pid", "minCategoryCount": "1"}
+    parameters = {
+        "model": "cox",
+        "formula": "Surv(height, ill) ~ visit + strata(pid)",
+        "person": "pid",
+        "minCategoryCount": "1",
+    }
     estimates = []
     for people in PEOPLE, list(range(100)):
-        write_stays(tmp_path / "stays.csv", people * 3).with_columns(visit=np.repeat([1, 2, 3], 100)).write_csv(tmp_path / "stays.csv")
+        write_stays(tmp_path / "stays.csv", people * 3).with_columns(
+            visit=np.repeat([1, 2, 3], 100)
+        ).write_csv(tmp_path / "stays.csv")
         task = regression.task(Context(0, 1, 0, parameters, data_dir=tmp_path / "stays.csv"))
-        estimates.append(run_in_process(regression.strategy, [task], task_parameters=parameters).weights["coefficients"])
+        estimates.append(
+            run_in_process(regression.strategy, [task], task_parameters=parameters).weights[
+                "coefficients"
+            ]
+        )
     np.testing.assert_allclose(*estimates)

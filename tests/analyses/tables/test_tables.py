@@ -13,12 +13,17 @@ from fedcore.tasks.errors import TableError, TaskSetupError
 
 
 def test_tables_of_other_programs(tmp_path):
-    (tmp_path / "german.csv").write_text("Größe;Eintritt;Raucher\n1,75;2025-03-01;ja\n1,80;2025-03-02;nein\n", encoding="cp1252")
+    (tmp_path / "german.csv").write_text(
+        "Größe;Eintritt;Raucher\n1,75;2025-03-01;ja\n1,80;2025-03-02;nein\n", encoding="cp1252"
+    )
     table = read_table(tmp_path / "german.csv")
     assert table.to_dicts()[0] == {"Größe": 1.75, "Eintritt": table["Eintritt"][0], "Raucher": "ja"}
     assert table["Eintritt"].dtype == pl.Date
     (tmp_path / "quoted.csv").write_text('t,code\n"37,5",1 a\n"38,0",2\n')
-    assert read_table(tmp_path / "quoted.csv").to_dict(as_series=False) == {"t": [37.5, 38.0], "code": ["1 a", "2"]}
+    assert read_table(tmp_path / "quoted.csv").to_dict(as_series=False) == {
+        "t": [37.5, 38.0],
+        "code": ["1 a", "2"],
+    }
     folder = tmp_path / "parts"
     folder.mkdir()
     pl.DataFrame({"a": [1, 2], "b": ["x", "y"]}).write_parquet(folder / "1.parquet")
@@ -38,9 +43,13 @@ def test_schema_encodes_each_table_alike(tmp_path):
     assert schema.features(outcome=()) == ["age", "sex=m", "sex=f", "city=Bonn"]
     mean, std = 40, np.sqrt((400 + 0 + 400) / 3)
     np.testing.assert_allclose(
-        schema.encode(first, (), absent_columns="missing")[:2], [[(20 - mean) / std, 0, 1, 0], [0, 1, 0, 0]], rtol=1e-6
+        schema.encode(first, (), absent_columns="missing")[:2],
+        [[(20 - mean) / std, 0, 1, 0], [0, 1, 0, 0]],
+        rtol=1e-6,
     )
-    np.testing.assert_allclose(schema.encode(second, ())[:2], [[0, 1, 0, 1], [20 / std, 1, 0, 1]], rtol=1e-6)
+    np.testing.assert_allclose(
+        schema.encode(second, ())[:2], [[0, 1, 0, 1], [20 / std, 1, 0, 1]], rtol=1e-6
+    )
     with pytest.raises(TableError, match='no column "age", but it has "Age"'):
         schema.encode(second.rename({"age": "Age"}), ())
     misspelled = second.with_columns(sex=pl.lit("male"))
@@ -50,7 +59,9 @@ def test_schema_encodes_each_table_alike(tmp_path):
 
 
 def test_the_outcome_is_no_feature():
-    table = pl.DataFrame({"dose": [1.0, 3.0, np.inf, None], "died": ["yes", "no"] * 2, "days": [1, 2, 3, 4]})
+    table = pl.DataFrame(
+        {"dose": [1.0, 3.0, np.inf, None], "died": ["yes", "no"] * 2, "days": [1, 2, 3, 4]}
+    )
     summaries = [summarize(table, min_count=1)]
     assert Schema.combine(summaries).features("died") == ["dose", "days"]
     schema = Schema.combine(summaries, outcome=["died"])
@@ -79,7 +90,9 @@ def test_a_first_record_is_not_taken_for_a_header(tmp_path, lines):
     (tmp_path / "table.csv").write_text("\n".join(lines))
     with pytest.raises(ValueError, match="seems to have no header") as error:
         read_table(tmp_path / "table.csv")
-    assert not any(value in str(error.value).replace(str(tmp_path), "") for value in ("Ann", "61", "187"))
+    assert not any(
+        value in str(error.value).replace(str(tmp_path), "") for value in ("Ann", "61", "187")
+    )
 
 
 def test_names_may_have_digits_or_occur_as_values(tmp_path):
@@ -101,7 +114,9 @@ def read(folder, text, declared=None, **settings):
 
 
 def with_cells(cells, separator=";"):
-    return f"id{separator}x\n" + "".join(f'{row}{separator}"{cell}"\n' for row, cell in enumerate(cells))
+    return f"id{separator}x\n" + "".join(
+        f'{row}{separator}"{cell}"\n' for row, cell in enumerate(cells)
+    )
 
 
 @pytest.mark.parametrize(
@@ -140,15 +155,25 @@ def test_what_has_one_reading_needs_no_format(tmp_path, cells, expected):
         (["150", "187", *["unk"] * 3], ",", "missing: unk", [150, 187, None, None, None]),
         (["01067", "53111"], ",", "text: [x]", ["01067", "53111"]),
         (["045", "101"], ",", "numbers: [x]", [45, 101]),
-        (["16.07.24", "17.03.61"], ";", 'dateFormat: "%d.%m.%y"\nearliestYear: 1930', [date(2024, 7, 16), date(1961, 3, 17)]),
+        (
+            ["16.07.24", "17.03.61"],
+            ";",
+            'dateFormat: "%d.%m.%y"\nearliestYear: 1930',
+            [date(2024, 7, 16), date(1961, 3, 17)],
+        ),
         (["03/04/2020", "?"], ",", 'dateFormat: "%m/%d/%Y"', [date(2020, 3, 4), None]),
         (["16JUL2024"], ",", 'dates: {x: "%d%b%Y"}', [date(2024, 7, 16)]),
         (["2024-07-16", "0000-00-00"], ",", "missing: [0000-00-00]", [date(2024, 7, 16), None]),
     ],
     ids=str,
 )
-def test_what_is_ambiguous_is_refused_until_the_setting_in_the_message_is_declared(tmp_path, cells, separator, declared, expected):
-    with pytest.raises(TableError, match=rf'table\.format\.yaml.*\n  column "x" .* set .*{declared.partition(":")[0]}') as error:
+def test_what_is_ambiguous_is_refused_until_the_setting_in_the_message_is_declared(
+    tmp_path, cells, separator, declared, expected
+):
+    with pytest.raises(
+        TableError,
+        match=rf'table\.format\.yaml.*\n  column "x" .* set .*{declared.partition(":")[0]}',
+    ) as error:
         read(tmp_path, with_cells(cells, separator))
     assert "column 2 " in error.value.message
     assert not [text for text in [*cells, '"x"', "[x]", "table.csv"] if text in error.value.message]
@@ -168,7 +193,11 @@ def test_a_comma_separated_file_has_decimal_points_unless_it_shows_otherwise(tmp
         ("x;y\n3.250;1\n", 'decimal: ","', "unexpected marks"),
         ("x;y\n16.07.24;1\n", 'dateFormat: "%d.%m.%Y"', "do not fit dateFormat"),
         ("x;y\n16.07.24;1\n", 'dateFormat: "%d.%m.%y"', "need earliestYear"),
-        ("x;y\n16.07.2024;1\n31.02.2024;1\n", 'dateFormat: "%d.%m.%Y"', "not dates in its format, as in record 2"),
+        (
+            "x;y\n16.07.2024;1\n31.02.2024;1\n",
+            'dateFormat: "%d.%m.%Y"',
+            "not dates in its format, as in record 2",
+        ),
         ("x;y\n16.07.2024;1\n", "dateFormat: DD.MM.YYYY", "must be a strptime format"),
         ("x;y\n20240716;1\n", 'dateFormat: "%Y%m%d"', "name their columns"),
         ("x,y\n1,2\n", "missingIn: {z: [0]}", 'no column "z"'),
@@ -189,7 +218,10 @@ def test_a_table_that_does_not_fit_its_format_is_refused(tmp_path, text, declare
 
 
 def test_a_file_without_header_with_blanks_and_numeric_codes(tmp_path):
-    text, declared = " 40  1\t289 -9.0\n\n49 0 0 0 \n", "columns: [age, sex, chol, ca]\nseparator: blanks\nmissing: [-9]\n"
+    text, declared = (
+        " 40  1\t289 -9.0\n\n49 0 0 0 \n",
+        "columns: [age, sex, chol, ca]\nseparator: blanks\nmissing: [-9]\n",
+    )
     expected = {"age": [40, 49], "sex": [1, 0], "chol": [289, None], "ca": [None, 0]}
     assert read(tmp_path, text, declared + "missingIn: {chol: [0]}") == expected
     assert read(tmp_path, text, declared, missing_in={"chol": [0]}) == expected
@@ -203,7 +235,9 @@ def test_a_file_without_header_with_blanks_and_numeric_codes(tmp_path):
 
 def test_headers_encodings_and_default_codes(tmp_path):
     assert read(tmp_path, "2019,2020\n1,2\n", header=True) == {"2019": [1], "2020": [2]}
-    assert read(tmp_path, "Alter,Land\n61,NA\n", header=True, columns=["age", "in"], default_missing=False) == {"age": [61], "in": ["NA"]}
+    assert read(
+        tmp_path, "Alter,Land\n61,NA\n", header=True, columns=["age", "in"], default_missing=False
+    ) == {"age": [61], "in": ["NA"]}
     assert read(tmp_path, '\ufeff"","a, b"\r\n1,2\r\n') == {"column_1": [1], "a, b": [2]}
     assert read(tmp_path, "x\n1,5\n\n2\n") == {"x": [1.5, None, 2]}
     assert read(tmp_path, "x,y\n") == {"x": [], "y": []}
@@ -213,10 +247,21 @@ def test_headers_encodings_and_default_codes(tmp_path):
 
 
 def test_a_format_applies_to_parquet_files(tmp_path):
-    columns = {"x": [-9.0, np.nan, 1.5], "zip": ["01067", "?", "53111"], "day": [20240716, -9, 20240717], "ward": [1, 2, 3]}
+    columns = {
+        "x": [-9.0, np.nan, 1.5],
+        "zip": ["01067", "?", "53111"],
+        "day": [20240716, -9, 20240717],
+        "ward": [1, 2, 3],
+    }
     pl.DataFrame(columns).write_parquet(tmp_path / "table.parquet")
-    (tmp_path / "table.format.yaml").write_text('missing: [-9]\ndates: {day: "%Y%m%d"}\ntext: [ward]')
-    expected = [(None, "01067", date(2024, 7, 16), "1"), (None, None, None, "2"), (1.5, "53111", date(2024, 7, 17), "3")]
+    (tmp_path / "table.format.yaml").write_text(
+        'missing: [-9]\ndates: {day: "%Y%m%d"}\ntext: [ward]'
+    )
+    expected = [
+        (None, "01067", date(2024, 7, 16), "1"),
+        (None, None, None, "2"),
+        (1.5, "53111", date(2024, 7, 17), "3"),
+    ]
     assert read_table(tmp_path / "table.parquet").rows() == expected
     with pytest.raises(TableError, match="separator does not apply to Parquet"):
         read_table(tmp_path / "table.parquet", separator=";")
@@ -240,7 +285,9 @@ def test_a_worker_finds_its_table_and_nothing_outside_of_its_folder(tmp_path):
     (data / "up").symlink_to(tmp_path)
 
     def find(table, data_dir=data, job_dir=job):
-        return site_table(Context(1, 2, 0, {} if table is None else {"table": table}, data_dir, job_dir=job_dir))
+        return site_table(
+            Context(1, 2, 0, {} if table is None else {"table": table}, data_dir, job_dir=job_dir)
+        )
 
     assert find(None) == data
     assert find("site-{index}.csv") == data / "site-1.csv"
@@ -249,7 +296,12 @@ def test_a_worker_finds_its_table_and_nothing_outside_of_its_folder(tmp_path):
     for table in "", "../job/site-1.csv", str(job / "site-1.csv"), "up/job/site-1.csv", "up":
         with pytest.raises(InvalidParameterError, match="within the data folder"):
             find(table)
-    for arguments in (None, None), ("site-1.csv", None, None), ("site-2.csv",), ("site-1.csv", data / "site-1.csv"):
+    for arguments in (
+        (None, None),
+        ("site-1.csv", None, None),
+        ("site-2.csv",),
+        ("site-1.csv", data / "site-1.csv"),
+    ):
         with pytest.raises(TaskSetupError, match="the worker"):
             find(*arguments)
 
@@ -258,7 +310,10 @@ def test_a_worker_finds_its_table_and_nothing_outside_of_its_folder(tmp_path):
 def test_only_the_columns_in_use_are_read(tmp_path, suffix):
     table = pl.DataFrame({"code": ["01", "02"], "b c": [1.5, None], "d": [3, 4], "ab": ["x", "y"]})
     getattr(table, f"write_{suffix}")(path := tmp_path / f"table.{suffix}")
-    assert read_table(path, usecols=["d", "absent", "b c"]).to_dict(as_series=False) == {"b c": [1.5, None], "d": [3, 4]}
+    assert read_table(path, usecols=["d", "absent", "b c"]).to_dict(as_series=False) == {
+        "b c": [1.5, None],
+        "d": [3, 4],
+    }
     assert read_table(path, usecols=["ab"], text=["code"]).columns == ["ab"]
 
 
@@ -267,12 +322,18 @@ def test_columns_can_be_narrowed_after_their_codes_for_missing_values_are_found(
     table = pl.DataFrame({"a": [0.1, -99.9], "b": [0.1, 2.0], "count": [2**24 + 1, 0]})
     getattr(table, f"write_{suffix}")(path := tmp_path / f"table.{suffix}")
     found = read_table(path, float32=["a", "count"], missing=["-99.9"])
-    assert found.to_dict(as_series=False) == {"a": [0.10000000149011612, None], "b": [0.1, 2.0], "count": [2**24 + 1, 0]}
+    assert found.to_dict(as_series=False) == {
+        "a": [0.10000000149011612, None],
+        "b": [0.1, 2.0],
+        "count": [2**24 + 1, 0],
+    }
 
 
 @pytest.mark.parametrize("other", [[0.1, 2.0], [2**40, 2]])
 def test_a_float32_keeps_its_decimal_value_when_another_file_widens_the_column(tmp_path, other):
-    pl.DataFrame({"dose": pl.Series([0.1, None], dtype=pl.Float32)}).write_parquet(tmp_path / "a.parquet")
+    pl.DataFrame({"dose": pl.Series([0.1, None], dtype=pl.Float32)}).write_parquet(
+        tmp_path / "a.parquet"
+    )
     pl.DataFrame({"dose": other}).write_csv(tmp_path / "b.csv")
     assert read_table(tmp_path)["dose"].to_list() == [0.1, None, *other]
 

@@ -13,7 +13,9 @@ from fedcore.reporting.write_report import INSTALL_HINT
 @pytest.fixture
 def invoke(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    return lambda *arguments: CliRunner().invoke(command.app, arguments, env={"TERM": "dumb", "COLUMNS": "200"})
+    return lambda *arguments: CliRunner().invoke(
+        command.app, arguments, env={"TERM": "dumb", "COLUMNS": "200"}
+    )
 
 
 @pytest.mark.parametrize("name", ["accuracy-vs-workers", "round-trips", "failures"])

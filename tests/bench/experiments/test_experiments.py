@@ -1,4 +1,6 @@
-"""The three experiments without a process: which runs they want, what they read off them, when they object, and that they draw."""
+"""The three experiments without a process: which runs they want, what they read off them, when they
+object, and that they draw.
+"""
 
 from __future__ import annotations
 
@@ -55,8 +57,10 @@ def test_accuracy_splits_the_same_images_among_all_and_needs_all(images, dataset
     assert eight.quorum.percent == 100
     assert (eight.rounds, eight.workload.policy, eight.workload.epochs) == (2, "fixed", 4.5)
     assert {key: eight.task.parameters[key] for key in ("images", "dataset", "partition")} == {
-        "images": str(images), "dataset": dataset, "partition": "iid",
-    }  # fmt: skip
+        "images": str(images),
+        "dataset": dataset,
+        "partition": "iid",
+    }
 
 
 def test_accuracy_reads_the_final_model(ended):
@@ -64,7 +68,13 @@ def test_accuracy_reads_the_final_model(ended):
     [run] = experiment.runs()
     [row] = experiment.rows(ended(run))
     assert tuple(row) == experiment.COLUMNS
-    assert (row["workers"], row["accuracy"], row["loss"], row["reason"], row["exit_code"]) == (4, 0.975, 0.1, "Completed", 0)
+    assert (row["workers"], row["accuracy"], row["loss"], row["reason"], row["exit_code"]) == (
+        4,
+        0.975,
+        0.1,
+        "Completed",
+        0,
+    )
     assert row["run_dir"] == "runs/4-workers-seed-0"
 
 
@@ -104,11 +114,19 @@ def test_failures_expects_what_the_arithmetic_says(workers, quorum, killed, expe
     experiment = KilledWorkers(workers=workers, quorum=quorum, kill=(killed,), seeds=1)
     [run] = experiment.runs()
     assert run.expected == expected
-    kills = [value for flag, value in zip(run.flags[::2], run.flags[1::2], strict=True) if flag == "--kill"]
+    kills = [
+        value
+        for flag, value in zip(run.flags[::2], run.flags[1::2], strict=True)
+        if flag == "--kill"
+    ]
     assert len(set(kills)) == killed
     assert all(kill.endswith("@2") for kill in kills)
     spec = resolved(experiment, run)
-    assert (spec.workers.replicas, spec.workers.max_restarts_per_worker, spec.quorum.percent) == (workers, 0, quorum)
+    assert (spec.workers.replicas, spec.workers.max_restarts_per_worker, spec.quorum.percent) == (
+        workers,
+        0,
+        quorum,
+    )
 
 
 def test_failures_kills_others_with_another_seed():
@@ -121,9 +139,13 @@ def test_failures_has_a_row_for_each_round(ended):
     [run] = experiment.runs()
     rows = experiment.rows(ended(run, UNREACHABLE, 3, rounds=("1,2.5", "2,0.75")))
     assert [tuple(row) for row in rows] == [experiment.COLUMNS] * 2
-    assert [(row["round"], row["duration_s"], row["required"], row["killed"], row["exit_code"]) for row in rows] == [
-        (1, "2.5", 12, 5, 3), (2, "0.75", 12, 5, 3),
-    ]  # fmt: skip
+    assert [
+        (row["round"], row["duration_s"], row["required"], row["killed"], row["exit_code"])
+        for row in rows
+    ] == [
+        (1, "2.5", 12, 5, 3),
+        (2, "0.75", 12, 5, 3),
+    ]
 
 
 def test_failures_objects_to_kills_that_did_not_strike_and_to_another_end(ended):
@@ -139,7 +161,11 @@ def test_round_trips_reads_accepted_and_late_updates(ended):
     experiment = RoundTrips(workers=2, rounds=2, slow=(Slow(1, 4.0),), seeds=1)
     [run] = experiment.runs()
     assert run.flags[run.flags.index("--slow") + 1] == "worker-1=4"
-    updates = ("1,worker-0,accepted,0.5,0.4,1.0", "1,worker-1,rejected,,,1.0", "1,worker-1,stale,1.5,,1.0")
+    updates = (
+        "1,worker-0,accepted,0.5,0.4,1.0",
+        "1,worker-1,rejected,,,1.0",
+        "1,worker-1,stale,1.5,,1.0",
+    )
     rows = experiment.rows(ended(run, updates=updates))
     assert [tuple(row) for row in rows] == [experiment.COLUMNS] * 2
     assert [(row["worker"], row["result"], row["round_trip_s"]) for row in rows] == [
@@ -150,7 +176,11 @@ def test_round_trips_reads_accepted_and_late_updates(ended):
 
 @pytest.mark.parametrize(
     ("runs", "said"),
-    [([], "0"), ([(1, 0), (1, 1), (4, 0), (4, 1)], "2"), ([(1, 0), (1, 0), (1, 1), (4, 0)], "1 to 2")],
+    [
+        ([], "0"),
+        ([(1, 0), (1, 1), (4, 0), (4, 1)], "2"),
+        ([(1, 0), (1, 0), (1, 1), (4, 0)], "1 to 2"),
+    ],
     ids=["none", "all", "broken off"],
 )
 def test_per_point(runs, said):
@@ -158,11 +188,17 @@ def test_per_point(runs, said):
 
 
 def results(ended):
-    """One of each, with all that its figure can show: repeats, late updates, the end without quorum."""
+    """One of each, with all that its figure can show: repeats, late updates, the end without
+    quorum.
+    """
     accuracy = AccuracyByWorkers(workers=(1, 3), seeds=2)
     trips = RoundTrips(workers=2, rounds=2, slow=(Slow(1, 4.0),), seeds=2)
     failures = KilledWorkers(workers=4, kill=(0, 2), seeds=2)
-    updates = ("1,worker-0,accepted,0.5,0.4,1.0", "1,worker-1,stale,1.5,,1.0", "2,worker-0,accepted,0.5,0.4,1.0")
+    updates = (
+        "1,worker-0,accepted,0.5,0.4,1.0",
+        "1,worker-1,stale,1.5,,1.0",
+        "2,worker-0,accepted,0.5,0.4,1.0",
+    )
     for experiment in (accuracy, trips, failures):
         runs = []
         for run in experiment.runs():
@@ -179,7 +215,9 @@ def test_each_draws_and_reports_what_there_is(ended):
         figure = draw_figure(experiment, rows)
         assert figure["png"].startswith(b"\x89PNG")
         assert b"<svg" in figure["svg"]
-        page = experiment_page(experiment, runs, rows, figure, [], planned=len(runs), job="kind: FederatedJob")
+        page = experiment_page(
+            experiment, runs, rows, figure, [], planned=len(runs), job="kind: FederatedJob"
+        )
         html = render(page)
         assert html.count("<img") == 1
         assert page.phase == "Succeeded"
@@ -191,11 +229,16 @@ def test_each_draws_and_reports_what_there_is(ended):
 def test_the_page_says_what_went_wrong_and_what_is_missing(ended):
     experiment, runs, rows = next(results(ended))
     figure = draw_figure(experiment, rows)
-    wrong = experiment_page(experiment, runs, rows, figure, ["3 workers, seed 1: <ended>"], planned=len(runs), job="")
+    wrong = experiment_page(
+        experiment, runs, rows, figure, ["3 workers, seed 1: <ended>"], planned=len(runs), job=""
+    )
     assert (wrong.phase, wrong.ending) == ("Failed", "3 of 4 runs ended as expected")
     assert "3 workers, seed 1: &lt;ended&gt;" in render(wrong)
     broken_off = experiment_page(experiment, runs, rows, figure, [], planned=9, job="")
-    assert (broken_off.phase, broken_off.notes) == ("Interrupted", ["Interrupted after 4 of 9 runs."])
+    assert (broken_off.phase, broken_off.notes) == (
+        "Interrupted",
+        ["Interrupted after 4 of 9 runs."],
+    )
 
 
 @pytest.mark.slow

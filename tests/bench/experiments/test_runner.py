@@ -1,4 +1,6 @@
-"""Experiments of real runs, as a user starts them; with little training, since it is the running that is tested."""
+"""Experiments of real runs, as a user starts them; with little training, since it is the running
+that is tested.
+"""
 
 from __future__ import annotations
 
@@ -48,18 +50,24 @@ if "INTERRUPT_AT_START" in os.environ:
 done = run_experiment(Quick(workers=3, kill=(0, 2), seeds=1), Path(sys.argv[1]))
 print(done.wrong, done.refused)
 sys.exit(done.exit_code)
-"""
+"""  # noqa: E501
 
 
 class Started:
     def __init__(self, folder, expected, flags, own):
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("FEDCORE_")} | own
+        environment = {
+            key: value for key, value in os.environ.items() if not key.startswith("FEDCORE_")
+        } | own
         environment["PYTHONPATH"] = str(REPOSITORY)
         self.base = folder / "experiments"
         self.process = subprocess.Popen(
             [sys.executable, "-c", QUICK, str(self.base), expected, *flags],
-            cwd=folder, env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-        )  # fmt: skip
+            cwd=folder,
+            env=environment,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
 
     def finish(self):
         out, err = self.process.communicate(timeout=HANG_SECONDS)
@@ -97,12 +105,24 @@ def test_failures_ends_by_itself_with_too_few_left(start):
     assert code == 0, out + err
     ends = {(row["killed"], row["reason"], row["exit_code"]) for row in experiment.results}
     assert ends == {("0", "Completed", "0"), ("2", "QuorumUnreachable", "3")}
-    assert [(row["killed"], row["round"]) for row in experiment.results] == [("0", "1"), ("0", "2"), ("0", "3"), ("2", "1"), ("2", "2")]
+    assert [(row["killed"], row["round"]) for row in experiment.results] == [
+        ("0", "1"),
+        ("0", "2"),
+        ("0", "3"),
+        ("2", "1"),
+        ("2", "2"),
+    ]
     folder = experiment.folder
     assert folder.name.endswith("-failures")
     assert {entry.name for entry in folder.iterdir()} == {
-        "job.yaml", "runs", "logs", "results.csv", "figure.png", "figure.svg", "report.html",
-    }  # fmt: skip
+        "job.yaml",
+        "runs",
+        "logs",
+        "results.csv",
+        "figure.png",
+        "figure.svg",
+        "report.html",
+    }
     for row in experiment.results:
         assert (folder / row["run_dir"] / "summary.json").is_file()
     assert "1/2  0 of 3 killed, seed 0: rounds of" in err
@@ -113,7 +133,10 @@ def test_a_run_that_ends_otherwise_is_exit_1_and_in_the_report(start):
     experiment = start(expected="Completed")  # which two of three killed workers cannot make true
     code, out, err = experiment.finish()
     assert code == 1, out + err
-    assert "2 of 3 killed, seed 0: ended with exit 3, QuorumUnreachable; expected exit 0, Completed" in out
+    assert (
+        "2 of 3 killed, seed 0: ended with exit 3, QuorumUnreachable; expected exit 0, Completed"
+        in out
+    )
     assert "expected exit 0, Completed" in (experiment.folder / "report.html").read_text()
     assert len(experiment.results) == 5
 
@@ -137,7 +160,11 @@ def test_ctrl_c_while_a_run_is_started_ends_that_run(start):
     experiment = start(INTERRUPT_AT_START="1")
     code, out, err = experiment.finish()
     assert code == 130, out + err
-    assert [process for process in psutil.process_iter() if str(experiment.base) in " ".join(arguments(process))] == []
+    assert [
+        process
+        for process in psutil.process_iter()
+        if str(experiment.base) in " ".join(arguments(process))
+    ] == []
 
 
 def arguments(process):

@@ -15,7 +15,9 @@ from fedcore.cli.fedjob.completion import candidates
 
 @pytest.fixture
 def invoke():
-    return lambda *arguments, **environment: CliRunner().invoke(main.app, arguments, env={"TERM": "dumb", "COLUMNS": "200", **environment})
+    return lambda *arguments, **environment: CliRunner().invoke(
+        main.app, arguments, env={"TERM": "dumb", "COLUMNS": "200", **environment}
+    )
 
 
 @pytest.mark.parametrize("command", [(), ("submit",), ("watch",), ("logs",), ("why",)])
@@ -29,7 +31,10 @@ def test_version(invoke):
     assert invoke("--version").stdout == f"kubectl-fedjob {__version__}\n"
 
 
-@pytest.mark.parametrize(("text", "seconds"), [(None, None), ("90", 90), ("90s", 90), ("5m", 300), ("1h30m", 5400), ("0", 0)])
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [(None, None), ("90", 90), ("90s", 90), ("5m", 300), ("1h30m", 5400), ("0", 0)],
+)
 def test_durations(text, seconds):
     assert main._seconds(text) == seconds
 
@@ -48,7 +53,10 @@ def test_no_durations(invoke, text):
         (("why",), "Missing argument"),
         (("watch", "mnist", "--log-format", "xml"), "choose text or json"),
         (("logs", "mnist", "--role", "operator"), "choose coordinator or worker"),
-        (("logs", "mnist", "--role", "coordinator", "--index", "1"), "the coordinator has no index"),
+        (
+            ("logs", "mnist", "--role", "coordinator", "--index", "1"),
+            "the coordinator has no index",
+        ),
         (("logs", "mnist", "--previous", "--follow"), "cannot be combined with"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
@@ -69,7 +77,10 @@ def test_without_kubectl_it_says_so(invoke, tmp_path):
 @pytest.mark.slow
 def test_a_kubectl_that_does_not_serve_is_an_error(invoke, tmp_path):
     kubectl = tmp_path / "kubectl"
-    kubectl.write_text('#!/bin/sh\n[ "$1" = config ] && echo "{}" && exit 0\necho "error: it is broken" >&2\nexit 1\n')
+    kubectl.write_text(
+        '#!/bin/sh\n[ "$1" = config ] && echo "{}" && exit 0\necho "error: it is broken" >&2\n'
+        "exit 1\n"
+    )
     kubectl.chmod(0o755)
     result = invoke("why", "mnist", PATH=f"{tmp_path}:/usr/bin:/bin")
     assert result.exit_code == 4
@@ -79,14 +90,30 @@ def test_a_kubectl_that_does_not_serve_is_an_error(invoke, tmp_path):
 @pytest.mark.slow
 def test_help_imports_nothing_heavy():
     modules = "('numpy', 'pydantic', 'yaml', 'torch', 'kubernetes')"
-    code = f"import sys; from fedcore.cli.fedjob.main import app; print([m for m in {modules} if m in sys.modules])"
-    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"
+    code = (
+        f"import sys; from fedcore.cli.fedjob.main import app; print([m for m in {modules} if m "
+        "in sys.modules])"
+    )
+    assert (
+        subprocess.run(
+            [sys.executable, "-c", code], capture_output=True, text=True, check=True
+        ).stdout
+        == "[]\n"
+    )
 
 
 @pytest.mark.slow
 def test_no_command_imports_the_kubernetes_client():
-    code = "import sys; from fedcore.cli.fedjob import explain, kubectl, logs, watch; print('kubernetes' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "False\n"
+    code = (
+        "import sys; from fedcore.cli.fedjob import explain, kubectl, logs, watch; "
+        "print('kubernetes' in sys.modules)"
+    )
+    assert (
+        subprocess.run(
+            [sys.executable, "-c", code], capture_output=True, text=True, check=True
+        ).stdout
+        == "False\n"
+    )
 
 
 def test_completion_of_words_that_need_no_cluster():

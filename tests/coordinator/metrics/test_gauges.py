@@ -36,7 +36,9 @@ HEARTBEATS = 15.0
 
 
 def spec(replicas=3, **parts):
-    return Spec.model_validate({"rounds": 2, "task": {"entrypoint": "a:b"}, "workers": {"replicas": replicas}, **parts})
+    return Spec.model_validate(
+        {"rounds": 2, "task": {"entrypoint": "a:b"}, "workers": {"replicas": replicas}, **parts}
+    )
 
 
 class Job:
@@ -51,7 +53,15 @@ class Job:
         instance = f"{name}.{attempt}"
         kinds = frozenset({TaskKind.TRAIN, TaskKind.INIT} if samples else {TaskKind.EVALUATE})
         sizes = {"samples": samples, "eval_samples": 0 if samples else 10}
-        hello = Hello(protocol="1", name=name, index=index, attempt=attempt, instance=instance, tasks=kinds, **sizes)
+        hello = Hello(
+            protocol="1",
+            name=name,
+            index=index,
+            attempt=attempt,
+            instance=instance,
+            tasks=kinds,
+            **sizes,
+        )
         self.engine.handle(msg.RegisterWorker(next(self._tickets), hello, instance), now)
 
     def tick(self, now):
@@ -59,14 +69,20 @@ class Job:
 
     def read(self, now):
         readings, counts = read_workers(self.engine, MetricsState(), now, 1000.0 + now)
-        return {reading.name: reading for reading in readings}, {labels[0]: value for _, labels, value in counts}
+        return {reading.name: reading for reading in readings}, {
+            labels[0]: value for _, labels, value in counts
+        }
 
 
 def test_worker_has_series_from_its_registration_until_ten_minutes_after_its_loss():
     job = Job()
     job.register(0, now=0.0)
     readings, counts = job.read(now=1.0)
-    assert (readings["worker-0"].live, readings["worker-0"].last_seen, counts) == (True, 1000.0, {"training": 0, "idle": 1, "lost": 0})
+    assert (readings["worker-0"].live, readings["worker-0"].last_seen, counts) == (
+        True,
+        1000.0,
+        {"training": 0, "idle": 1, "lost": 0},
+    )
     job.tick(HEARTBEATS)
     readings, counts = job.read(now=HEARTBEATS + KEPT_SECONDS - 1)
     assert (readings["worker-0"].live, counts) == (False, {"training": 0, "idle": 0, "lost": 1})
@@ -109,29 +125,56 @@ def test_name_that_a_lost_worker_had_speaks_of_the_one_that_lives():
 def test_metrics_of_a_task_have_series_if_their_names_are_few_and_plain():
     job = Job()
     job.engine.state.metrics_version = 1
-    job.engine.state.metrics = {"accuracy": 0.5, "x" * 65: 1.0, "a\nb": 1.0, "\0": 1.0, **{f"own {number:02}": 1.0 for number in range(70)}}
-    seen = [labels[0] for metric, labels, _ in job_series(job.engine, MetricsState(), resumes=0) if metric is m.EVAL_METRIC]
+    job.engine.state.metrics = {
+        "accuracy": 0.5,
+        "x" * 65: 1.0,
+        "a\nb": 1.0,
+        "\0": 1.0,
+        **{f"own {number:02}": 1.0 for number in range(70)},
+    }
+    seen = [
+        labels[0]
+        for metric, labels, _ in job_series(job.engine, MetricsState(), resumes=0)
+        if metric is m.EVAL_METRIC
+    ]
     assert seen == [f"own {number:02}" for number in range(64)]
 
 
 def test_the_main_metric_its_best_value_and_the_metrics_of_training():
     history = MetricsState()
     for version, value in enumerate((0.5, 0.75, 0.625)):
-        history.feed(make_event("evaluated", version=version, metrics={"f1": value}, main_metric="f1", best_version=min(version, 1)))
+        history.feed(
+            make_event(
+                "evaluated",
+                version=version,
+                metrics={"f1": value},
+                main_metric="f1",
+                best_version=min(version, 1),
+            )
+        )
     history.feed(make_event("round_closed", round=3, train_metrics={"f1": 0.875}))
-    seen = {(metric, *labels): value for metric, labels, value in job_series(Job().engine, history, resumes=0)}
-    wanted = {(m.EVAL_MAIN, "f1"): 0.625, (m.EVAL_BEST, "f1"): 0.75, (m.EVAL_BEST_VERSION,): 1, (m.TRAIN_METRIC, "f1"): 0.875}
+    seen = {
+        (metric, *labels): value
+        for metric, labels, value in job_series(Job().engine, history, resumes=0)
+    }
+    wanted = {
+        (m.EVAL_MAIN, "f1"): 0.625,
+        (m.EVAL_BEST, "f1"): 0.75,
+        (m.EVAL_BEST_VERSION,): 1,
+        (m.TRAIN_METRIC, "f1"): 0.875,
+    }
     assert wanted.items() <= seen.items()
 
 
-# -- the word of the end ------------------------------------------------------------------------------------------------------------------
+# -- the word of the end ---------------------------------------------------------------------------
 
 
 def end_by(service, reason):
     """Let a job end by this reason, as the world would have it."""
     match reason:
         case EndReason.COMPLETED:
-            service.engine.state.model = GlobalModel(service.engine.spec.rounds, "", 0)  # all rounds are done, and no worker can evaluate
+            # All rounds are done, and no worker can evaluate.
+            service.engine.state.model = GlobalModel(service.engine.spec.rounds, "", 0)
             service.start(None, None)
         case EndReason.CHECKPOINT_FAILED:
             service.handle(msg.VersionFailed("no space left on device"))
@@ -151,7 +194,12 @@ def ended(tmp_path):
             meter = Counters()
             journal.watcher = meter.take
             engine = build_engine(spec(), "run", asyncio.get_running_loop().time())
-            parts = CheckpointStore(tmp_path / "versions", 3), journal, Spool(tmp_path / "spool"), ResultWriter(tmp_path, journal, None)
+            parts = (
+                CheckpointStore(tmp_path / "versions", 3),
+                journal,
+                Spool(tmp_path / "spool"),
+                ResultWriter(tmp_path, journal, None),
+            )
             service = Runtime(engine, *parts, meter, ScrapeTracker())
             try:
                 end_by(service, reason)
@@ -162,17 +210,28 @@ def ended(tmp_path):
             return code, Scrape(page.decode())
 
         code, seen = asyncio.run(whole())
-        return code, seen, json.loads((tmp_path / SUMMARY).read_text()), list(read_events(tmp_path / EVENTS))[-1]
+        return (
+            code,
+            seen,
+            json.loads((tmp_path / SUMMARY).read_text()),
+            list(read_events(tmp_path / EVENTS))[-1],
+        )
 
     return run
 
 
-COORDINATORS = [reason for reason in EndReason if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED}]
+COORDINATORS = [
+    reason
+    for reason in EndReason
+    if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED}
+]
 """Words of a coordinator; the other two are its supervisor's."""
 
 
 @pytest.mark.parametrize("reason", COORDINATORS)
-def test_end_has_the_same_word_in_metric_summary_and_log_and_the_code_that_goes_with_it(ended, reason):
+def test_end_has_the_same_word_in_metric_summary_and_log_and_the_code_that_goes_with_it(
+    ended, reason
+):
     code, seen, summary, last = ended(reason)
     assert seen.one("fedcore_finished", "reason") == reason == summary["reason"] == last.reason
     assert code == EXIT_CODE[reason] == summary["exit_code"] == last.exit_code
@@ -182,7 +241,11 @@ def test_end_has_the_same_word_in_metric_summary_and_log_and_the_code_that_goes_
 
 def test_only_a_private_job_has_series_of_its_budget():
     def budget(job):
-        return [value for metric, _, value in job_series(job.engine, MetricsState(), resumes=0) if "privacy" in metric.name]
+        return [
+            value
+            for metric, _, value in job_series(job.engine, MetricsState(), resumes=0)
+            if "privacy" in metric.name
+        ]
 
     private = Job(privacy={"epsilon": 3})
     private.engine.feature(PrivateRounds).epsilon = 1.25

@@ -15,7 +15,9 @@ from fedcore.coordinator.metrics.last_scrape import ScrapeTracker, linger_second
     [
         pytest.param(45, False, False, 0, id="nobody scrapes: it ends at once"),
         pytest.param(45, False, True, 45, id="somebody has scraped"),
-        pytest.param(45, True, False, 45, id="somebody will: a short job ends before the first scrape"),
+        pytest.param(
+            45, True, False, 45, id="somebody will: a short job ends before the first scrape"
+        ),
         pytest.param(45, True, True, 45, id="both"),
         pytest.param(0, True, True, 0, id="turned off"),
     ],
@@ -62,8 +64,12 @@ def test_wait_ends_when_nobody_comes():
     [
         pytest.param({}, 100.0, math.inf, id="nobody says how long they wait"),
         pytest.param({"x-prometheus-scrape-timeout-seconds": "10"}, 9.5, 0.5, id="in time"),
-        pytest.param({"x-prometheus-scrape-timeout-seconds": "1"}, 1.2, 0, id="Prometheus has given up"),
-        pytest.param({"x-prometheus-scrape-timeout-seconds": "soon"}, 1.2, math.inf, id="no number"),
+        pytest.param(
+            {"x-prometheus-scrape-timeout-seconds": "1"}, 1.2, 0, id="Prometheus has given up"
+        ),
+        pytest.param(
+            {"x-prometheus-scrape-timeout-seconds": "soon"}, 1.2, math.inf, id="no number"
+        ),
     ],
 )
 def test_seconds_to_spare(headers, took, expected):

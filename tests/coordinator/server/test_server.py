@@ -61,7 +61,9 @@ def serve(request, files):
     with contextlib.ExitStack() as stack:
 
         def start(**limits):
-            running = http_app.Running(Limits(**limits), files=files if request.param == "TLS" else None)
+            running = http_app.Running(
+                Limits(**limits), files=files if request.param == "TLS" else None
+            )
             stack.callback(running.close)
             return running
 
@@ -80,7 +82,11 @@ def client(running):
 
 
 def hurried(**more):
-    return {"pace": MinimumRate(bytes_per_second=2**20, grace_seconds=0.2), "head_seconds": 0.3, **more}
+    return {
+        "pace": MinimumRate(bytes_per_second=2**20, grace_seconds=0.2),
+        "head_seconds": 0.3,
+        **more,
+    }
 
 
 def fault(answer):
@@ -89,33 +95,104 @@ def fault(answer):
     return answer[0], raised.value.code
 
 
-# -- heads and framing ------------------------------------------------------------------------------------------------------------------
+# -- heads and framing -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("head", "status", "counted"),
     [
-        pytest.param("PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\n{auth}\r\n\r\n", 411, ["no_length"], id="no length"),
         pytest.param(
-            "PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\n{auth}\r\nTransfer-Encoding: chunked\r\n\r\n", 411, ["no_length"], id="chunked"
+            "PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\n{auth}\r\n\r\n",
+            411,
+            ["no_length"],
+            id="no length",
         ),
         pytest.param(
-            "POST /RPC2 HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: gzip, chunked\r\n\r\n", 411, ["no_length"], id="another transfer coding"
+            "PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\n{auth}\r\nTransfer-Encoding: chunked\r\n\r\n",
+            411,
+            ["no_length"],
+            id="chunked",
         ),
-        pytest.param("POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: -1\r\n\r\n", 400, [], id="negative length"),
-        pytest.param("POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: x\r\n\r\n", 400, [], id="length no number"),
-        pytest.param("POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n", 400, [], id="two lengths"),
-        pytest.param("POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nContent-Length: 1\r\n\r\n", 400, [], id="equal lengths"),
-        pytest.param("POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 1, 1\r\n\r\n", 400, [], id="lengths in a list"),
-        pytest.param("POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\nContent-Encoding: gzip\r\n\r\n", 415, ["gzip"], id="gzip"),
-        pytest.param("POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 99999999999\r\n\r\n", 413, ["too_large"], id="too large"),
-        pytest.param("POST /RPC2 HTTP/1.1\r\nHost: a\r\nExpect: tea\r\nContent-Length: 1\r\n\r\n", 417, [], id="unknown expectation"),
-        pytest.param("PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\n", 401, ["unauthorized"], id="no session"),
-        pytest.param("PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\n{auth}\r\nContent-Length: 5\r\n\r\n", 400, [], id="no base"),
+        pytest.param(
+            "POST /RPC2 HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: gzip, chunked\r\n\r\n",
+            411,
+            ["no_length"],
+            id="another transfer coding",
+        ),
+        pytest.param(
+            "POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: -1\r\n\r\n",
+            400,
+            [],
+            id="negative length",
+        ),
+        pytest.param(
+            "POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: x\r\n\r\n",
+            400,
+            [],
+            id="length no number",
+        ),
+        pytest.param(
+            "POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n",
+            400,
+            [],
+            id="two lengths",
+        ),
+        pytest.param(
+            "POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nContent-Length: 1\r\n\r\n",
+            400,
+            [],
+            id="equal lengths",
+        ),
+        pytest.param(
+            "POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 1, 1\r\n\r\n",
+            400,
+            [],
+            id="lengths in a list",
+        ),
+        pytest.param(
+            "POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\nContent-Encoding: gzip\r\n\r\n",
+            415,
+            ["gzip"],
+            id="gzip",
+        ),
+        pytest.param(
+            "POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 99999999999\r\n\r\n",
+            413,
+            ["too_large"],
+            id="too large",
+        ),
+        pytest.param(
+            "POST /RPC2 HTTP/1.1\r\nHost: a\r\nExpect: tea\r\nContent-Length: 1\r\n\r\n",
+            417,
+            [],
+            id="unknown expectation",
+        ),
+        pytest.param(
+            "PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\n",
+            401,
+            ["unauthorized"],
+            id="no session",
+        ),
+        pytest.param(
+            "PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\n{auth}\r\nContent-Length: 5\r\n\r\n",
+            400,
+            [],
+            id="no base",
+        ),
         pytest.param("GET /v1/uploads/1 HTTP/1.1\r\nHost: a\r\n\r\n", 405, [], id="wrong method"),
         pytest.param("GET /v1/weights/-1 HTTP/1.1\r\nHost: a\r\n\r\n", 404, [], id="no such path"),
-        pytest.param("GET /healthz HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\n", 400, [], id="GET with a body"),
-        pytest.param("GET / HTTP/1.1\r\nHost: a\r\nX: " + "x" * 32_000 + "\r\n\r\n", 431, [], id="huge header"),
+        pytest.param(
+            "GET /healthz HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\n",
+            400,
+            [],
+            id="GET with a body",
+        ),
+        pytest.param(
+            "GET / HTTP/1.1\r\nHost: a\r\nX: " + "x" * 32_000 + "\r\n\r\n",
+            431,
+            [],
+            id="huge header",
+        ),
         pytest.param("\x16\x03\x01 nonsense\r\n\r\n", 400, [], id="not HTTP"),
     ],
 )
@@ -146,7 +223,10 @@ def test_connection_is_kept_for_further_requests(client):
 
 def test_pipelined_requests_are_answered_in_order(client):
     one = b"POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(STATUS) + STATUS
-    body = b"PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\nFedcore-Base: b\r\nAuthorization: Bearer s3ss10n\r\nContent-Length: 3\r\n\r\nabc"
+    body = (
+        b"PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\nFedcore-Base: b\r\n"
+        b"Authorization: Bearer s3ss10n\r\nContent-Length: 3\r\n\r\nabc"
+    )
     client.send(one + body + one)
     assert [client.answer()[0] for _ in range(3)] == [200, 201, 200]
 
@@ -161,7 +241,9 @@ def test_head_needs_no_body(client):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sent", [pytest.param(b"", id="nothing"), pytest.param(b"GET / HT", id="half a head")])
+@pytest.mark.parametrize(
+    "sent", [pytest.param(b"", id="nothing"), pytest.param(b"GET / HT", id="half a head")]
+)
 def test_slow_head_loses_the_connection(serve, sent):
     running = serve(**hurried())
     with running.connect() as client:
@@ -177,7 +259,8 @@ def test_a_known_client_may_idle_but_not_send_a_head_slowly(serve):
         client.request("POST", "/RPC2", STATUS)
         client.answer()
         with running.connect() as stranger:
-            assert stranger.closed()  # its deadline was later than the one that the client had at first
+            # Its deadline was later than the one that the client had at first.
+            assert stranger.closed()
         client.send(b"GET / HT")
         assert client.answer()[0] == 408
 
@@ -196,7 +279,11 @@ def test_a_head_of_many_short_lines_is_not_read_beyond_the_limit(serve):
         pytest.param(STATUS, True, id="a session"),
         pytest.param(encode_call("fedcore.register", [{"token": TOKEN}]), True, id="a token"),
         pytest.param(encode_call("fedcore.status", ["guess"]), False, id="an unknown session"),
-        pytest.param(encode_call("fedcore.challenge", ["question"]), False, id="a call that needs no credential"),
+        pytest.param(
+            encode_call("fedcore.challenge", ["question"]),
+            False,
+            id="a call that needs no credential",
+        ),
         pytest.param(encode_call("system.listMethods", []), False, id="an introspection"),
     ],
 )
@@ -208,19 +295,30 @@ def test_only_a_valid_credential_keeps_the_connection(client, call, is_kept):
     assert is_kept or client.closed()
 
 
-@pytest.mark.parametrize(("length", "status", "reason"), [(0, 401, "unauthorized"), ("many", 400, "malformed")])
-def test_a_refusal_is_logged_with_the_address(running, client, capfd, monkeypatch, length, status, reason):
+@pytest.mark.parametrize(
+    ("length", "status", "reason"), [(0, 401, "unauthorized"), ("many", 400, "malformed")]
+)
+def test_a_refusal_is_logged_with_the_address(
+    running, client, capfd, monkeypatch, length, status, reason
+):
     monkeypatch.setenv("FEDCORE_LOG_FORMAT", "json")
     monkeypatch.setattr("fedcore._util.process.log._repeats", Counter())
     capfd.readouterr()
     client.request("GET", "/v1/weights/7", Authorization="Bearer guess", Content_Length=length)
     assert client.answer()[0] == status
     logged = json.loads(capfd.readouterr().err)
-    assert (logged["event"], logged["reason"], logged["address"]) == ("request_refused", reason, "127.0.0.1")
+    assert (logged["event"], logged["reason"], logged["address"]) == (
+        "request_refused",
+        reason,
+        "127.0.0.1",
+    )
 
 
 def test_a_credential_that_is_not_utf8_is_just_wrong(client):
-    client.send(b"POST /RPC2 HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer \xe9\r\nContent-Length: 999999\r\n\r\n")
+    client.send(
+        b"POST /RPC2 HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer \xe9\r\n"
+        b"Content-Length: 999999\r\n\r\n"
+    )
     assert fault(client.answer()) == (200, FaultCode.UNKNOWN_SESSION)
 
 
@@ -229,18 +327,22 @@ def test_expected_continue_is_given_only_to_what_is_welcome(running, client):
     assert client.answer()[0] == 100
     client.send(b"body")
     assert client.answer()[0] == 201
-    running.app.upload_answer = UploadRefusal(409, UploadReply(result="stale", reason="round 3 is open"))
+    running.app.upload_answer = UploadRefusal(
+        409, UploadReply(result="stale", reason="round 3 is open")
+    )
     client.request("PUT", "/v1/uploads/1", **PUT, Content_Length=4, Expect="100-continue")
     status, headers, body = client.answer()
     assert (status, headers["connection"]) == (409, "close")
     assert b'"result":"stale"' in body
 
 
-# -- calls ------------------------------------------------------------------------------------------------------------------------------
+# -- calls -----------------------------------------------------------------------------------------
 
 
 def test_stock_client_with_introspection(running):
-    with xmlrpc.client.ServerProxy(running.url, use_builtin_types=True, context=running.asking) as proxy:
+    with xmlrpc.client.ServerProxy(
+        running.url, use_builtin_types=True, context=running.asking
+    ) as proxy:
         assert "fedcore.next_task" in proxy.system.listMethods()
         assert "next task" in proxy.system.methodHelp("fedcore.next_task")
         assert proxy.system.methodSignature("fedcore.status") == [["struct", "string"]]
@@ -266,7 +368,9 @@ def test_session_in_the_header_stands_in_front(running, client):
 
 
 def test_token_in_the_header_admits(client):
-    client.request("POST", "/RPC2", encode_call("fedcore.register", [{}]), Authorization=f"Bearer {TOKEN}")
+    client.request(
+        "POST", "/RPC2", encode_call("fedcore.register", [{}]), Authorization=f"Bearer {TOKEN}"
+    )
     assert parse_response(client.answer()[2]) == {"session": SESSION}
 
 
@@ -285,7 +389,10 @@ def test_failing_application_is_500_and_the_server_lives(running, client, capfd,
     "body",
     [
         pytest.param(b"<methodCall>", id="cut off"),
-        pytest.param(b"<!DOCTYPE a [<!ENTITY b 'c'>]><methodCall><methodName>&b;</methodName></methodCall>", id="entities"),
+        pytest.param(
+            b"<!DOCTYPE a [<!ENTITY b 'c'>]><methodCall><methodName>&b;</methodName></methodCall>",
+            id="entities",
+        ),
         pytest.param(b"\xff\xfe\x00", id="noise"),
     ],
 )
@@ -301,14 +408,39 @@ BIG = {"weights": bytes(2_000_000)}
 @pytest.mark.parametrize(
     ("call", "headers", "expected"),
     [
-        pytest.param(encode_call("fedcore.submit", ["guess", 1, BIG]), {}, FaultCode.UNKNOWN_SESSION, id="unknown session"),
-        pytest.param(encode_call("fedcore.submit", [1, BIG]), {"Authorization": "Bearer x"}, FaultCode.UNKNOWN_SESSION, id="in the header"),
-        pytest.param(encode_call("fedcore.submit", [BIG]), {}, FaultCode.UNAUTHORIZED, id="no session at all"),
-        pytest.param(encode_call("fedcore.register", [{"token": "x", **BIG}]), {}, FaultCode.UNAUTHORIZED, id="wrong token"),
         pytest.param(
-            encode_call("fedcore.register", [{"weights": bytes(500_000), "token": TOKEN}]), {}, FaultCode.UNAUTHORIZED, id="token too late"
+            encode_call("fedcore.submit", ["guess", 1, BIG]),
+            {},
+            FaultCode.UNKNOWN_SESSION,
+            id="unknown session",
         ),
-        pytest.param(encode_call("fedcore.status", [SESSION, BIG]), AUTH, FaultCode.TOO_LARGE, id="not a submit"),
+        pytest.param(
+            encode_call("fedcore.submit", [1, BIG]),
+            {"Authorization": "Bearer x"},
+            FaultCode.UNKNOWN_SESSION,
+            id="in the header",
+        ),
+        pytest.param(
+            encode_call("fedcore.submit", [BIG]), {}, FaultCode.UNAUTHORIZED, id="no session at all"
+        ),
+        pytest.param(
+            encode_call("fedcore.register", [{"token": "x", **BIG}]),
+            {},
+            FaultCode.UNAUTHORIZED,
+            id="wrong token",
+        ),
+        pytest.param(
+            encode_call("fedcore.register", [{"weights": bytes(500_000), "token": TOKEN}]),
+            {},
+            FaultCode.UNAUTHORIZED,
+            id="token too late",
+        ),
+        pytest.param(
+            encode_call("fedcore.status", [SESSION, BIG]),
+            AUTH,
+            FaultCode.TOO_LARGE,
+            id="not a submit",
+        ),
     ],
 )
 def test_large_call_is_refused_early(running, client, call, headers, expected):
@@ -324,10 +456,27 @@ def test_large_call_is_refused_early(running, client, call, headers, expected):
     ("method", "params", "named"),
     [
         pytest.param("fedcore.next_task", [SESSION], "wait_seconds is missing", id="too few"),
-        pytest.param("fedcore.next_task", [SESSION, 1.0, 2], "too many parameters; expected session, wait_seconds", id="too many"),
-        pytest.param("fedcore.next_task", [SESSION, "soon"], "wait_seconds must be of type double", id="wrong type"),
-        pytest.param("fedcore.heartbeat", [SESSION, True, 0.5, 1.0], "round must be of type int", id="boolean for a number"),
-        pytest.param("fedcore.submit", [SESSION, 1, []], "update must be of type struct", id="no struct"),
+        pytest.param(
+            "fedcore.next_task",
+            [SESSION, 1.0, 2],
+            "too many parameters; expected session, wait_seconds",
+            id="too many",
+        ),
+        pytest.param(
+            "fedcore.next_task",
+            [SESSION, "soon"],
+            "wait_seconds must be of type double",
+            id="wrong type",
+        ),
+        pytest.param(
+            "fedcore.heartbeat",
+            [SESSION, True, 0.5, 1.0],
+            "round must be of type int",
+            id="boolean for a number",
+        ),
+        pytest.param(
+            "fedcore.submit", [SESSION, 1, []], "update must be of type struct", id="no struct"
+        ),
     ],
 )
 def test_parameters_that_do_not_fit_are_named(running, client, method, params, named):
@@ -341,7 +490,9 @@ def test_parameters_that_do_not_fit_are_named(running, client, method, params, n
 @pytest.mark.slow
 def test_only_so_many_inline_submits_at_once(serve):
     running = serve(inline_slots=1, queue_seconds=0.2)
-    call, other = (encode_call("fedcore.submit", [session, 1, BIG]) for session in (SESSION, OTHERS[0]))
+    call, other = (
+        encode_call("fedcore.submit", [session, 1, BIG]) for session in (SESSION, OTHERS[0])
+    )
     with running.connect() as first, running.connect() as second:
         first.request("POST", "/RPC2", Content_Length=len(call))
         first.send(call[:100_000])
@@ -361,13 +512,14 @@ def test_anonymous_bytes_are_bounded_over_all(serve):
         for client in clients:
             client.request("POST", "/RPC2", Content_Length=len(body))
             client.send(body[:50_000])
-        running.until(lambda: sum(client.answered() for client in clients) == 3)  # which three is the scheduler's choice
+        # Which three is the scheduler's choice.
+        running.until(lambda: sum(client.answered() for client in clients) == 3)
         for client in (client for client in clients if client.answered()):
             assert fault(client.answer()) == (503, FaultCode.BUSY)
         assert running.app.refusals == ["busy"] * 3
 
 
-# -- parked polls -------------------------------------------------------------------------------------------------------------------------
+# -- parked polls ----------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -376,7 +528,8 @@ def test_two_hundred_parked_polls_are_answered(running):
         clients = []
         for _ in range(200):
             clients.append(stack.enter_context(running.connect()))
-            clients[-1].request("POST", "/RPC2", POLL)  # send now: the server closes connections that stay silent
+            # Send now: the server closes connections that stay silent.
+            clients[-1].request("POST", "/RPC2", POLL)
         running.until(lambda: running.app.parked == 200)
         running.release()
         assert all(parse_response(client.answer()[2]) == {"kind": "wait"} for client in clients)
@@ -422,8 +575,14 @@ def test_five_hundred_idle_connections_do_not_starve_a_worker(serve):
 @pytest.mark.parametrize(
     "sent",
     [
-        pytest.param(b"POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 500\r\n\r\n<", id="a call that does not go on"),
-        pytest.param(b"PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 500\r\n\r\n", id="a refused body that does not come"),
+        pytest.param(
+            b"POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: 500\r\n\r\n<",
+            id="a call that does not go on",
+        ),
+        pytest.param(
+            b"PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 500\r\n\r\n",
+            id="a refused body that does not come",
+        ),
     ],
 )
 def test_strangers_who_hold_back_a_body_do_not_starve_a_worker(serve, sent):
@@ -454,7 +613,7 @@ def test_a_flood_from_one_address_displaces_only_itself(serve):
         assert newcomer.answer()[0] == 200
 
 
-# -- bodies -------------------------------------------------------------------------------------------------------------------------------
+# -- bodies ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", [0, 1, 256 * 1024, 256 * 1024 + 1, 5_000_000])
@@ -463,13 +622,17 @@ def test_upload_arrives_whole(running, client, size):
     client.request("PUT", "/v1/uploads/3", body, **PUT, Content_Length=size)
     status, _, answer = client.answer()
     assert status == 201
-    assert UploadReply.model_validate_json(answer) == UploadReply(upload="u1", bytes=size, sum64=sum64(body))
+    assert UploadReply.model_validate_json(answer) == UploadReply(
+        upload="u1", bytes=size, sum64=sum64(body)
+    )
     assert all(piece == 512 * 1024 for piece in running.app.pieces[:-1])
     client.request("POST", "/RPC2", STATUS)
     assert client.answer()[0] == 200
 
 
-def test_upload_of_a_client_that_is_gone_before_it_is_told_to_go_on_is_discarded(running, monkeypatch):
+def test_upload_of_a_client_that_is_gone_before_it_is_told_to_go_on_is_discarded(
+    running, monkeypatch
+):
     offered = []
 
     async def upload(*arguments):
@@ -481,7 +644,8 @@ def test_upload_of_a_client_that_is_gone_before_it_is_told_to_go_on_is_discarded
     client = running.connect()
     client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000, Expect="100-continue")
     running.until(lambda: offered)
-    client.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")  # closed with a reset
+    # Closed with a reset.
+    client.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
     client.file.close()
     client.sock.close()
     running.release()
@@ -541,7 +705,9 @@ def test_memory_stays_bounded_whatever_is_sent(running):
     try:
         for path, headers in [("/RPC2", {}), ("/v1/uploads/1", {}), ("/v1/uploads/1", PUT)]:
             with running.connect() as client:
-                client.request("POST" if path == "/RPC2" else "PUT", path, Content_Length=64 * 2**20, **headers)
+                client.request(
+                    "POST" if path == "/RPC2" else "PUT", path, Content_Length=64 * 2**20, **headers
+                )
                 client.flood(PIECE, 64)
                 assert client.answer()[0] in {401, 413, 422}
         _, peak = tracemalloc.get_traced_memory()
@@ -586,7 +752,8 @@ def test_newer_upload_of_a_session_breaks_off_the_older(serve):
             client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
             client.send(bytes(600_000))
             running.until(lambda: len(running.app.pieces) == number)  # noqa: B023 - called at once
-            assert running.transfers._uploads._free >= 6  # a moment for two, until the older one has let go
+            # A moment for two, until the older one has let go.
+            assert running.transfers._uploads._free >= 6
         other = stack.enter_context(running.connect())
         other.request("PUT", "/v1/uploads/3", b"body", **put(OTHERS[0]))
         assert other.answer()[0] == 201
@@ -661,8 +828,18 @@ def test_bodies_in_transit_are_signs_of_life(running, client):
         pytest.param({"Range": "bytes=1000-"}, 416, None, id="nothing of it exists"),
         pytest.param({"Range": "bytes=5-2"}, 200, slice(0, 1000), id="backwards is ignored"),
         pytest.param({"Range": "bytes=0-1,5-6"}, 200, slice(0, 1000), id="several are ignored"),
-        pytest.param({"Range": "bytes=100-199", "If-Range": '"abc"'}, 206, slice(100, 200), id="the version it was"),
-        pytest.param({"Range": "bytes=100-199", "If-Range": '"old"'}, 200, slice(0, 1000), id="another version"),
+        pytest.param(
+            {"Range": "bytes=100-199", "If-Range": '"abc"'},
+            206,
+            slice(100, 200),
+            id="the version it was",
+        ),
+        pytest.param(
+            {"Range": "bytes=100-199", "If-Range": '"old"'},
+            200,
+            slice(0, 1000),
+            id="another version",
+        ),
     ],
 )
 def test_weights_and_ranges(running, client, tmp_path, asked, status, part):
@@ -707,7 +884,7 @@ def test_weights_are_refused(running, client, tmp_path, version, auth, status):
     assert client.answer()[0] == status
 
 
-# -- life ---------------------------------------------------------------------------------------------------------------------------------
+# -- life ------------------------------------------------------------------------------------------
 
 
 def test_port_in_use_says_so(running):
@@ -778,35 +955,69 @@ def test_close_cuts_what_does_not_end():
     assert (running.app.cancelled, running.app.discarded) == (1, 1)
 
 
-# -- what is counted ----------------------------------------------------------------------------------------------------------------------
+# -- what is counted -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("request_", "counted"),
     [
         pytest.param(("POST", "/RPC2", STATUS, {}), ("status", "ok"), id="a call"),
-        pytest.param(("POST", "/RPC2", encode_call("fedcore.status", ["?"]), {}), ("status", "unknown_session"), id="a fault"),
-        pytest.param(("POST", "/RPC2", encode_call("fedcore.leave", [SESSION, ""]), {}), ("leave", "error"), id="a bug"),
-        pytest.param(("POST", "/RPC2", encode_call("system.listMethods", []), {}), ("other", "ok"), id="an introspection"),
-        pytest.param(("POST", "/RPC2", encode_call("fedcore.submit", [SESSION]), {}), ("submit", "bad_request"), id="parameters amiss"),
+        pytest.param(
+            ("POST", "/RPC2", encode_call("fedcore.status", ["?"]), {}),
+            ("status", "unknown_session"),
+            id="a fault",
+        ),
+        pytest.param(
+            ("POST", "/RPC2", encode_call("fedcore.leave", [SESSION, ""]), {}),
+            ("leave", "error"),
+            id="a bug",
+        ),
+        pytest.param(
+            ("POST", "/RPC2", encode_call("system.listMethods", []), {}),
+            ("other", "ok"),
+            id="an introspection",
+        ),
+        pytest.param(
+            ("POST", "/RPC2", encode_call("fedcore.submit", [SESSION]), {}),
+            ("submit", "bad_request"),
+            id="parameters amiss",
+        ),
         pytest.param(("PUT", "/v1/uploads/3", b"body", PUT), ("put_upload", "ok"), id="an upload"),
-        pytest.param(("PUT", "/v1/uploads/3", b"body", AUTH), ("put_upload", "bad_request"), id="an upload without its base"),
-        pytest.param(("GET", "/v1/weights/8", b"", AUTH), ("get_weights", "bad_request"), id="a version that is not kept"),
+        pytest.param(
+            ("PUT", "/v1/uploads/3", b"body", AUTH),
+            ("put_upload", "bad_request"),
+            id="an upload without its base",
+        ),
+        pytest.param(
+            ("GET", "/v1/weights/8", b"", AUTH),
+            ("get_weights", "bad_request"),
+            id="a version that is not kept",
+        ),
     ],
-)  # fmt: skip
+)
 def test_answer_is_counted_with_its_code(running, client, request_, counted):
     method, path, body, headers = request_
-    client.request(method, path, body, **{name.replace("-", "_"): value for name, value in headers.items()})
+    client.request(
+        method, path, body, **{name.replace("-", "_"): value for name, value in headers.items()}
+    )
     client.answer()
     running.until(lambda: running.app.answers)
     assert running.app.answers == [counted]
     assert 0 <= running.app.seconds[0] < 10
 
 
-@pytest.mark.parametrize(("status", "result", "code"), [(409, "stale", "ok"), (413, "rejected", "too_large"), (503, "busy", "busy")])
+@pytest.mark.parametrize(
+    ("status", "result", "code"),
+    [(409, "stale", "ok"), (413, "rejected", "too_large"), (503, "busy", "busy")],
+)
 def test_what_the_application_says_of_an_upload_is_counted(running, client, status, result, code):
     running.app.upload_answer = UploadRefusal(status, UploadReply(result=result, reason="so it is"))
-    client.request("PUT", "/v1/uploads/3", b"body", **{name.replace("-", "_"): value for name, value in PUT.items()})
+    client.request(
+        "PUT",
+        "/v1/uploads/3",
+        b"body",
+        **{name.replace("-", "_"): value for name, value in PUT.items()},
+    )
     assert client.answer()[0] == status
     running.until(lambda: running.app.answers)
     assert running.app.answers == [("put_upload", code)]
@@ -814,7 +1025,9 @@ def test_what_the_application_says_of_an_upload_is_counted(running, client, stat
 
 def test_time_of_a_long_poll_is_not_handling(running, client, monkeypatch):
     clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr("fedcore.coordinator.server.xmlrpc.time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(
+        "fedcore.coordinator.server.xmlrpc.time", SimpleNamespace(monotonic=lambda: clock.now)
+    )
     client.request("POST", "/RPC2", POLL)
     running.until(lambda: running.app.parked)
     running.run(asyncio.sleep(0))  # the loop has come round: it has looked at the clock
@@ -822,7 +1035,9 @@ def test_time_of_a_long_poll_is_not_handling(running, client, monkeypatch):
     running.release()
     client.answer()
     running.until(lambda: running.app.answers)
-    assert list(zip(running.app.answers, running.app.seconds, strict=True)) == [(("next_task", "ok"), 0.0)]
+    assert list(zip(running.app.answers, running.app.seconds, strict=True)) == [
+        (("next_task", "ok"), 0.0)
+    ]
 
 
 def test_who_goes_away_is_not_answered(running):

@@ -1,4 +1,5 @@
-"""What TLS adds to the server: handshakes that fail, hang or never come, ends of streams, and certificates that are bad or change.
+"""What TLS adds to the server: handshakes that fail, hang or never come, ends of streams, and
+certificates that are bad or change.
 
 That everything else is the same over TLS, test_server shows by running twice.
 """
@@ -76,12 +77,14 @@ def works(running):
         return parse_response(client.answer()[2]) == {"params": 1}
 
 
-# -- handshakes -------------------------------------------------------------------------------------------------------------------------
+# -- handshakes ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_these_versions_are_spoken(running, files, version):
-    with files.asking(newest=version).wrap_socket(running.reach(), server_hostname="localhost") as sock:
+    with files.asking(newest=version).wrap_socket(
+        running.reach(), server_hostname="localhost"
+    ) as sock:
         assert sock.version() == version.name.replace("_", ".")
         assert sock.compression() is None
 
@@ -103,8 +106,15 @@ def test_a_client_that_does_not_trust_is_counted(running):
 @pytest.mark.parametrize(
     "sent",
     [
-        pytest.param(b"POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(STATUS) + STATUS, id="a call"),
-        pytest.param(b"PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 9999999\r\n\r\n" + bytes(10_000), id="an upload"),
+        pytest.param(
+            b"POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(STATUS) + STATUS,
+            id="a call",
+        ),
+        pytest.param(
+            b"PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 9999999\r\n\r\n"
+            + bytes(10_000),
+            id="an upload",
+        ),
         pytest.param(b"\x00\x01\x02", id="noise"),
     ],
 )
@@ -133,9 +143,14 @@ def test_noise_after_the_first_byte_is_counted_and_closed(running, capsys):
 
 @pytest.mark.parametrize(
     ("part", "counted"),
-    [pytest.param(0, [], id="a probe that says nothing"), pytest.param(50, ["incomplete"], id="half a greeting")],
+    [
+        pytest.param(0, [], id="a probe that says nothing"),
+        pytest.param(50, ["incomplete"], id="half a greeting"),
+    ],
 )
-def test_a_client_that_goes_away_during_the_handshake_costs_nothing(running, files, capsys, part, counted):
+def test_a_client_that_goes_away_during_the_handshake_costs_nothing(
+    running, files, capsys, part, counted
+):
     with running.reach() as sock:
         sock.sendall(hello(files)[:part])
     running.until(lambda: running.server.connections == 0 and running.app.refusals == counted)
@@ -160,7 +175,9 @@ def test_a_handshake_that_does_not_go_on_ends_like_a_slow_head(serve, files, par
         running.until(lambda: running.app.refusals == counted)
 
 
-@pytest.mark.parametrize("part", [pytest.param(0, id="silent"), pytest.param(50, id="half-way through the handshake")])
+@pytest.mark.parametrize(
+    "part", [pytest.param(0, id="silent"), pytest.param(50, id="half-way through the handshake")]
+)
 def test_strangers_in_a_handshake_make_room(serve, files, part):
     running = serve(max_connections=32, head_seconds=60.0)
     with contextlib.ExitStack() as stack:
@@ -188,12 +205,18 @@ def test_handshakes_that_hang_do_not_hold_up_the_end(files):
         assert silent.recv(1) == b""
 
 
-# -- streams and their ends -------------------------------------------------------------------------------------------------------------
+# -- streams and their ends ------------------------------------------------------------------------
 
 
 def test_an_unknown_session_is_refused_with_the_body_unread(running):
     with running.connect() as client:
-        client.request("PUT", "/v1/uploads/3", Authorization="Bearer guess", Fedcore_Base="b", Content_Length=10_000_000)
+        client.request(
+            "PUT",
+            "/v1/uploads/3",
+            Authorization="Bearer guess",
+            Fedcore_Base="b",
+            Content_Length=10_000_000,
+        )
         assert client.reason() == (401, "unauthorized")  # not one byte of the body was sent
     assert (running.app.pieces, running.app.refusals) == ([], ["unauthorized"])
 
@@ -224,7 +247,9 @@ def test_a_record_that_was_tampered_with_ends_the_body(running, capsys):
 @pytest.mark.parametrize("farewell", [True, False], ids=["said", "cut"])
 def test_a_client_that_goes_away_while_parked_is_noticed(running, farewell):
     with running.connect() as client:
-        client.request("POST", "/RPC2", POLL + b"POST /RPC2 HTTP/1.1\r\nHo", Content_Length=len(POLL))
+        client.request(
+            "POST", "/RPC2", POLL + b"POST /RPC2 HTTP/1.1\r\nHo", Content_Length=len(POLL)
+        )
         running.until(lambda: running.app.parked == 1)
         if farewell:
             with contextlib.suppress(OSError):
@@ -236,8 +261,13 @@ def test_a_client_that_goes_away_while_parked_is_noticed(running, farewell):
 
 
 def test_what_was_decrypted_behind_a_body_is_not_forgotten(running):
-    """The end of a body and further requests in one record: nothing more will make the socket readable."""
-    put = b"PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\nFedcore-Base: b\r\nAuthorization: Bearer s3ss10n\r\nContent-Length: 9000\r\n\r\n"
+    """The end of a body and further requests in one record: nothing more will make the socket
+    readable.
+    """
+    put = (
+        b"PUT /v1/uploads/1 HTTP/1.1\r\nHost: a\r\nFedcore-Base: b\r\n"
+        b"Authorization: Bearer s3ss10n\r\nContent-Length: 9000\r\n\r\n"
+    )
     call = b"POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(STATUS)
     with running.connect() as client:
         client.send(put)
@@ -248,7 +278,9 @@ def test_what_was_decrypted_behind_a_body_is_not_forgotten(running):
 
 def test_an_answer_that_ends_the_connection_says_so_in_tls_too(running, files):
     context = files.asking()
-    with context.wrap_socket(running.reach(), server_hostname="localhost", suppress_ragged_eofs=False) as sock:
+    with context.wrap_socket(
+        running.reach(), server_hostname="localhost", suppress_ragged_eofs=False
+    ) as sock:
         sock.sendall(b"GET /healthz HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
         got = b""
         while data := sock.recv(1000):  # an end without a farewell would raise
@@ -274,7 +306,9 @@ def test_cutting_a_body_lets_no_ciphertext_pass_as_weights(files):
     running.app.begin_upload = upload
     piece_bytes = 512 * 1024
     with running.connect() as client:
-        client.request("PUT", "/v1/uploads/3", bytes(piece_bytes), **PUT, Content_Length=piece_bytes + 20_000)
+        client.request(
+            "PUT", "/v1/uploads/3", bytes(piece_bytes), **PUT, Content_Length=piece_bytes + 20_000
+        )
         entered.wait(20)
         client.send(bytes(20_000))  # it waits in the kernel or in asyncio, still encrypted
         (connection,) = running.server._connections
@@ -285,7 +319,7 @@ def test_cutting_a_body_lets_no_ciphertext_pass_as_weights(files):
     assert seen == bytes(len(seen))
 
 
-# -- the files --------------------------------------------------------------------------------------------------------------------------
+# -- the files -------------------------------------------------------------------------------------
 
 
 def bad(kind, files):
@@ -298,7 +332,9 @@ def bad(kind, files):
             files.cert.unlink()
             files.cert.mkdir()
         case "garbage":
-            files.cert.write_bytes(b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
+            files.cert.write_bytes(
+                b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
+            )
         case "an empty key":
             files.key.write_bytes(b"")
         case "another's key":
@@ -307,11 +343,16 @@ def bad(kind, files):
             files.cert.write_bytes(own)
         case "encrypted":
             key = load_pem_private_key(files.key.read_bytes(), None)
-            files.key.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")))
+            files.key.write_bytes(
+                key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x"))
+            )
         case "expired":
             files.issue(made=datetime.now(UTC) - 2 * DAY)
         case "a broken chain":
-            files.cert.write_bytes(files.cert.read_bytes() + b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
+            files.cert.write_bytes(
+                files.cert.read_bytes()
+                + b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
+            )
         case "too small":
             write_small_rsa(files)
 

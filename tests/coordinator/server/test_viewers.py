@@ -30,13 +30,28 @@ def ask(peer, query="", viewers=None, **headers):
     [
         pytest.param(HERE, {"host": "127.0.0.1:9464"}, 200, id="from this machine"),
         pytest.param("::1", {"host": "[::1]:9464"}, 200, id="the same over IPv6"),
-        pytest.param("::ffff:127.0.0.1", {"host": "localhost:41234"}, 200, id="through port-forward, on a socket for both"),
-        pytest.param(HERE, {"host": "evil.example:9464"}, 401, id="a website whose name points to this machine"),
+        pytest.param(
+            "::ffff:127.0.0.1",
+            {"host": "localhost:41234"},
+            200,
+            id="through port-forward, on a socket for both",
+        ),
+        pytest.param(
+            HERE,
+            {"host": "evil.example:9464"},
+            401,
+            id="a website whose name points to this machine",
+        ),
         pytest.param(HERE, {"host": "[broken"}, 401, id="a broken name"),
         pytest.param(HERE, {}, 401, id="no name"),
         pytest.param("127.0.0.6", {"host": "127.0.0.1"}, 401, id="the proxy of a service mesh"),
         pytest.param(ELSEWHERE, {"host": "127.0.0.1"}, 401, id="another machine"),
-        pytest.param(ELSEWHERE, {"cookie": "fedcore-00000000=x; a[=;"}, 401, id="another machine with a broken cookie"),
+        pytest.param(
+            ELSEWHERE,
+            {"cookie": "fedcore-00000000=x; a[=;"},
+            401,
+            id="another machine with a broken cookie",
+        ),
     ],
 )
 def test_who_is_admitted(peer, headers, status):

@@ -52,7 +52,10 @@ def test_created_version_is_found_again_with_its_state(versions, folder, bodies)
     assert found.base == xxhash.xxh3_128_hexdigest(data)
     assert found.size_bytes == len(data)
     assert found.checked == bodies.checked(data)
-    assert found.state.items() >= {"version": 7, "names": {"0": "a"}, "base": found.base, "size_bytes": len(data)}.items()
+    assert (
+        found.state.items()
+        >= {"version": 7, "names": {"0": "a"}, "base": found.base, "size_bytes": len(data)}.items()
+    )
     assert names(folder) == ["000007.json", "000007.safetensors"]
 
 
@@ -62,27 +65,48 @@ def test_state_of_the_algorithm_is_stored_and_pruned_with_its_version(versions, 
     assert versions.newest() == created
     assert created.optimizer == bodies.checked(bodies.weights(4))
     assert created.optimizer_path.read_bytes() == bodies.weights(4)
-    assert names(folder) == [f"{number:06d}{suffix}" for number in (2, 3, 4) for suffix in (".json", ".optimizer", ".safetensors")]
+    assert names(folder) == [
+        f"{number:06d}{suffix}"
+        for number in (2, 3, 4)
+        for suffix in (".json", ".optimizer", ".safetensors")
+    ]
     flip(created.optimizer_path)
     assert versions.newest().version == 3
 
 
 def test_invalid_state_of_the_algorithm_leaves_the_versions_before_intact(filled, folder, bodies):
-    with pytest.raises(ValueError, match="aggregation algorithm wrote an invalid state: non_finite"):
+    with pytest.raises(
+        ValueError, match="aggregation algorithm wrote an invalid state: non_finite"
+    ):
         filled.create(3, bodies.body(bodies.weights(), bodies.weights(np.nan)), {})
     assert filled.newest().version == 2
     assert not list(folder.glob("000003*"))
 
 
 @pytest.mark.linux
-def test_all_is_durable_before_a_name_is_given_and_the_state_is_named_last(versions, folder, monkeypatch, bodies):
+def test_all_is_durable_before_a_name_is_given_and_the_state_is_named_last(
+    versions, folder, monkeypatch, bodies
+):
     steps = []
     rename, fsync = Path.rename, os.fsync
-    monkeypatch.setattr(Path, "rename", lambda path, to: (steps.append(("rename", to.suffix)), rename(path, to))[1])
-    monkeypatch.setattr(os, "fsync", lambda file: (steps.append(("fsync", Path(f"/proc/self/fd/{file}").readlink().name)), fsync(file)))
+    monkeypatch.setattr(
+        Path, "rename", lambda path, to: (steps.append(("rename", to.suffix)), rename(path, to))[1]
+    )
+    monkeypatch.setattr(
+        os,
+        "fsync",
+        lambda file: (
+            steps.append(("fsync", Path(f"/proc/self/fd/{file}").readlink().name)),
+            fsync(file),
+        ),
+    )
     with (folder.parent / "events.jsonl").open("wb") as events:
         versions.create(1, bodies.body(bodies.weights()), {}, [lambda: os.fsync(events.fileno())])
-    assert sorted(steps[:3]) == [("fsync", "000001.json.tmp"), ("fsync", "000001.safetensors.tmp"), ("fsync", "events.jsonl")]
+    assert sorted(steps[:3]) == [
+        ("fsync", "000001.json.tmp"),
+        ("fsync", "000001.safetensors.tmp"),
+        ("fsync", "events.jsonl"),
+    ]
     assert steps[3:] == [("rename", ".safetensors"), ("rename", ".json"), ("fsync", "versions")]
 
 
@@ -141,15 +165,24 @@ def test_version_before_is_taken_when_the_newest_is_torn(filled, folder, bodies,
     assert found.path.read_bytes() == bodies.weights(1)
     assert [one.version for one in versions.damage] == [2] * (folder / "000002.json").exists()
     versions.set_aside()
-    assert names(folder) == ["000000.json", "000000.safetensors", "000001.json", "000001.safetensors"]
+    assert names(folder) == [
+        "000000.json",
+        "000000.safetensors",
+        "000001.json",
+        "000001.safetensors",
+    ]
 
 
 def test_any_changed_character_of_the_state_is_noticed(filled, folder):
     path = folder / "000002.json"
     content = path.read_bytes()
     for position in range(len(content)):
-        path.write_bytes(content[:position] + bytes([content[position] ^ 1]) + content[position + 1 :])
-        assert CheckpointStore(folder, keep=3).newest().version == 1, content[position - 10 : position + 1]
+        path.write_bytes(
+            content[:position] + bytes([content[position] ^ 1]) + content[position + 1 :]
+        )
+        assert CheckpointStore(folder, keep=3).newest().version == 1, content[
+            position - 10 : position + 1
+        ]
 
 
 def test_weights_that_match_their_checksum_but_are_none_are_passed_over(filled, folder):
@@ -222,12 +255,18 @@ def test_only_the_newest_are_kept(folder, bodies, keep):
     versions = CheckpointStore(folder, keep)
     for number in range(8):
         versions.create(number, bodies.body(bodies.weights(number)), {})
-    kept = [f"{number:06d}{suffix}" for number in range(8 - keep, 8) for suffix in (".json", ".safetensors")]
+    kept = [
+        f"{number:06d}{suffix}"
+        for number in range(8 - keep, 8)
+        for suffix in (".json", ".safetensors")
+    ]
     assert names(folder) == kept
 
 
 def test_weights_whose_state_was_pruned_already_go_too(filled, folder, bodies):
-    """A crash between the two halves of a removal must not leave a model's bytes on the volume for ever."""
+    """A crash between the two halves of a removal must not leave a model's bytes on the volume for
+    ever.
+    """
     (folder / "000000.json").unlink()
     filled.create(3, bodies.body(bodies.weights(3)), {})
     assert names(folder)[:2] == ["000001.json", "000001.safetensors"]
@@ -237,7 +276,19 @@ class Crash(BaseException):
     """The process is gone: nothing that the code does about errors may run on it."""
 
 
-STEPS = ["open 0", "open 1", "write 0", "write 1", "fsync 0", "fsync 1", "rename 0", "rename 1", "fsync 2", "unlink 0", "unlink 1"]
+STEPS = [
+    "open 0",
+    "open 1",
+    "write 0",
+    "write 1",
+    "fsync 0",
+    "fsync 1",
+    "rename 0",
+    "rename 1",
+    "fsync 2",
+    "unlink 0",
+    "unlink 1",
+]
 
 
 def arm(monkeypatch, step, error):
@@ -255,7 +306,13 @@ def arm(monkeypatch, step, error):
 
         return call
 
-    for kind, owner in {"open": Path, "rename": Path, "unlink": Path, "fsync": os, "write": os}.items():
+    for kind, owner in {
+        "open": Path,
+        "rename": Path,
+        "unlink": Path,
+        "fsync": os,
+        "write": os,
+    }.items():
         monkeypatch.setattr(owner, kind, around(kind, getattr(owner, kind)))
 
 
@@ -264,12 +321,16 @@ def test_crash_before_any_step_leaves_a_version_to_load(filled, folder, bodies, 
     with monkeypatch.context() as patch:
         arm(patch, step, Crash())
         with pytest.raises(Crash):
-            CheckpointStore(folder, keep=3).create(3, bodies.body(bodies.weights(3)), {"version": 3})
+            CheckpointStore(folder, keep=3).create(
+                3, bodies.body(bodies.weights(3)), {"version": 3}
+            )
     found = CheckpointStore(folder, keep=3).newest()
     durable = STEPS.index(step) > STEPS.index("rename 1")
     assert found.version == (3 if durable else 2)
     assert found.path.read_bytes() == bodies.weights(found.version)
-    assert not [name for name in names(folder) if name.startswith("000004") or name.endswith(".tmp")]
+    assert not [
+        name for name in names(folder) if name.startswith("000004") or name.endswith(".tmp")
+    ]
     # And the next one is written as if nothing had been.
     after = CheckpointStore(folder, keep=3)
     after.create(found.version + 1, bodies.body(bodies.weights(9)), {})
@@ -278,7 +339,9 @@ def test_crash_before_any_step_leaves_a_version_to_load(filled, folder, bodies, 
 
 
 @pytest.mark.parametrize("step", STEPS[: STEPS.index("rename 1") + 1])
-def test_error_leaves_the_versions_before_intact_and_frees_the_space(filled, folder, bodies, monkeypatch, step):
+def test_error_leaves_the_versions_before_intact_and_frees_the_space(
+    filled, folder, bodies, monkeypatch, step
+):
     before = {path: path.read_bytes() for path in folder.iterdir()}
     with monkeypatch.context() as patch:
         arm(patch, step, OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
@@ -314,9 +377,13 @@ def test_state_that_is_no_json_leaves_the_versions_before_intact(filled, bodies)
 
 
 def test_first_weights_are_adopted_byte_for_byte(versions, bodies):
-    big = save({"weight": np.arange(PIECE_BYTES // 2, dtype=np.float32)}, metadata={"made by": "somebody"})
+    big = save(
+        {"weight": np.arange(PIECE_BYTES // 2, dtype=np.float32)}, metadata={"made by": "somebody"}
+    )
     assert len(big) > PIECE_BYTES
-    stored = versions.adopt(StoredFile(bodies.checked(big), bodies.read_at(big)), len(big), {"version": 0})
+    stored = versions.adopt(
+        StoredFile(bodies.checked(big), bodies.read_at(big)), len(big), {"version": 0}
+    )
     assert stored.version == 0
     assert stored.path.read_bytes() == big
     assert stored.base == xxhash.xxh3_128_hexdigest(big)

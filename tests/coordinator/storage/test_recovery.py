@@ -30,7 +30,12 @@ SECURE = {"security.secureAggregation.mode": "required"}
 def run(folder, options, faults=None):
     folder.mkdir(exist_ok=True)
     spec = expand({"aggregation.serverOptimizer": "fedavgm", "workload.policy": "fixed", **options})
-    return run_job(Scenario(0, spec | {"task.parameters": {"traits": "personal", "odd": ""}}, faults or Faults()), folder)
+    return run_job(
+        Scenario(
+            0, spec | {"task.parameters": {"traits": "personal", "odd": ""}}, faults or Faults()
+        ),
+        folder,
+    )
 
 
 def flip(path, position=-3):
@@ -50,7 +55,11 @@ def assert_same_result(continued, whole):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
-@pytest.mark.parametrize("stop", [{"evaluation.target": 1e9}, {"evaluation.patience": 1, "evaluation.minDelta": 1e9}], ids=str)
+@pytest.mark.parametrize(
+    "stop",
+    [{"evaluation.target": 1e9}, {"evaluation.patience": 1, "evaluation.minDelta": 1e9}],
+    ids=str,
+)
 def test_a_run_that_has_stopped_early_continues_only_without_the_cause(tmp_path, options, stop):
     options = options | {"evaluation.metric": "loss"}
     assert run(tmp_path / "parts", options | stop).summary["rounds_completed"] < 3
@@ -61,7 +70,12 @@ def test_a_run_that_has_stopped_early_continues_only_without_the_cause(tmp_path,
 
 @pytest.mark.slow
 def test_a_privacy_budget_is_not_stretched_over_more_rounds(tmp_path):
-    options = {"privacy.unit": "client", "privacy.epsilon": 8, "aggregation.serverOptimizer": None, "rounds": 1}
+    options = {
+        "privacy.unit": "client",
+        "privacy.epsilon": 8,
+        "aggregation.serverOptimizer": None,
+        "rounds": 1,
+    }
     assert run(tmp_path, options).summary["phase"] == "Succeeded"
     with pytest.raises(RunMismatchError, match="privacy budget"):
         run(tmp_path, options | {"rounds": 2})
@@ -79,7 +93,11 @@ def test_a_damaged_checkpoint_is_reported_and_its_round_repeated(tmp_path, optio
         flip(versions / name)
     continued = run(tmp_path / "parts", options)
     assert_same_result(continued, run(tmp_path / "whole", options))
-    [caveat] = [one for one in describe_caveats(continued.summary) if "went back to the model after 1 round" in one]
+    [caveat] = [
+        one
+        for one in describe_caveats(continued.summary)
+        if "went back to the model after 1 round" in one
+    ]
     assert name in caveat
     assert name == "missing" or (versions / "damaged" / name).exists()
 
@@ -90,9 +108,15 @@ def test_sites_repeat_a_secure_round_only_after_their_approval(tmp_path, capfd):
     run(tmp_path, options | {"rounds": 2})
     flip(tmp_path / "run/versions/000002.safetensors")
     refused = run(tmp_path, options)
-    assert max(event["version"] for event in refused.events if event["event"] == "checkpoint_written") == 2
+    assert (
+        max(event["version"] for event in refused.events if event["event"] == "checkpoint_written")
+        == 2
+    )
     assert "its site has to approve that rounds are repeated" in json.dumps(refused.events)
-    assert run(tmp_path, options, Faults(approved_rollback="1:1")).events[-1].get("phase") != "Succeeded"
+    assert (
+        run(tmp_path, options, Faults(approved_rollback="1:1")).events[-1].get("phase")
+        != "Succeeded"
+    )
     assert run(tmp_path, options, Faults(approved_rollback="1:2")).summary["rounds_completed"] == 3
 
 
@@ -110,7 +134,11 @@ def test_a_damaged_masked_sum_is_not_unmasked(tmp_path):
 
 
 def test_a_damaged_best_model_is_not_published(tmp_path):
-    options = {"evaluation.metric": "loss", "evaluation.mode": "min", "coordinator.checkpoint.keep": 2}
+    options = {
+        "evaluation.metric": "loss",
+        "evaluation.mode": "min",
+        "coordinator.checkpoint.keep": 2,
+    }
     best = run(tmp_path, options | {"rounds": 4}).summary["best"]["round"]
     flip(tmp_path / f"run/versions/retained/{best:06d}.safetensors")
     continued = run(tmp_path, options | {"rounds": 5})
@@ -140,17 +168,29 @@ def test_a_worker_does_not_train_from_a_damaged_or_outdated_state(tmp_path, opti
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"workers.sites": True, "security.secureAggregation.mode": "off"}], ids=["plain", "sites"])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"workers.sites": True, "security.secureAggregation.mode": "off"}],
+    ids=["plain", "sites"],
+)
 def test_the_loss_of_a_client_state_is_reported(tmp_path, options):
     assert "workers_lost_state" not in run(tmp_path, options | {"rounds": 2}).summary
     shutil.rmtree(tmp_path / "state-1")
     summary = run(tmp_path, options | {"rounds": 4}).summary
-    assert (summary["phase"], summary["workers_lost_state"]) == ("Succeeded", {"site-1" if options else "worker-1": 2})
+    assert (summary["phase"], summary["workers_lost_state"]) == (
+        "Succeeded",
+        {"site-1" if options else "worker-1": 2},
+    )
 
     with closing(event_log.EventLog(run_dir := Path(summary["run_dir"]))) as log:
-        ResultWriter(run_dir, log, tmp_path / "message").write(JobEnd(Phase.SUCCEEDED, EndReason.COMPLETED, "", 0))
+        ResultWriter(run_dir, log, tmp_path / "message").write(
+            JobEnd(Phase.SUCCEEDED, EndReason.COMPLETED, "", 0)
+        )
     message = json.loads((tmp_path / "message").read_text())
-    assert (message["workers_lost_state"], message["workers_with_state"]) == (1, len(list(tmp_path.glob("state-*"))))
+    assert (message["workers_lost_state"], message["workers_with_state"]) == (
+        1,
+        len(list(tmp_path.glob("state-*"))),
+    )
 
 
 def test_a_run_without_any_checkpoint_does_not_start_over(tmp_path):
@@ -174,7 +214,19 @@ def test_torn_lines_in_the_event_log_are_passed_over(tmp_path):
     run(tmp_path / "parts", {"rounds": 2})
     path = tmp_path / "parts/run" / EVENTS
     lines = path.read_bytes().splitlines(keepends=True)
-    path.write_bytes(b"".join([*lines[:2], b'{"event": "round_opened"}\n', lines[2][:30], bytes(99), b"\xff\n", *lines[2:], lines[2][:30]]))
+    path.write_bytes(
+        b"".join(
+            [
+                *lines[:2],
+                b'{"event": "round_opened"}\n',
+                lines[2][:30],
+                bytes(99),
+                b"\xff\n",
+                *lines[2:],
+                lines[2][:30],
+            ]
+        )
+    )
     assert_same_result(run(tmp_path / "parts", {}), run(tmp_path / "whole", {}))
 
 
@@ -191,10 +243,15 @@ def test_a_clock_jump_is_not_running_time(tmp_path, monkeypatch, jump):
         (lost, 0),
     ]:
         log.append(event)
-        clocks = {"wall": clocks["wall"] + timedelta(seconds=60 + skipped), "monotonic": clocks["monotonic"] + 60}
+        clocks = {
+            "wall": clocks["wall"] + timedelta(seconds=60 + skipped),
+            "monotonic": clocks["monotonic"] + 60,
+        }
     log.close()
     past = list(read_events(tmp_path / EVENTS))
-    assert RunState.of(past).active_seconds == summarize(past, run_dir=tmp_path)["duration_s"] == 180
+    assert (
+        RunState.of(past).active_seconds == summarize(past, run_dir=tmp_path)["duration_s"] == 180
+    )
     assert RunState.of(past[:3]).lost_seconds == 60
 
     reopen_run(tmp_path, continuations=1)

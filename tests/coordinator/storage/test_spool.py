@@ -7,7 +7,13 @@ import pytest
 
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.errors import BodyRefusedError
-from fedcore.coordinator.storage.spool import MEMORY_BYTES, IncomingUpload, PendingUploads, Spool, SpoolMemory
+from fedcore.coordinator.storage.spool import (
+    MEMORY_BYTES,
+    IncomingUpload,
+    PendingUploads,
+    Spool,
+    SpoolMemory,
+)
 from fedcore.protocol.reasons import Rejection
 
 FILE_BYTES = MEMORY_BYTES + 1
@@ -21,7 +27,7 @@ def read(file, offset, length):
     return bytes(buffer[:count])
 
 
-# -- memory -----------------------------------------------------------------------------------------------------------------------------
+# -- memory ----------------------------------------------------------------------------------------
 
 
 def test_small_bodies_lie_in_memory_until_the_budget_is_spent(tmp_path):
@@ -67,7 +73,7 @@ def test_bytes_of_an_earlier_longer_body_never_show(tmp_path):
     spool.close()
 
 
-# -- the pool ---------------------------------------------------------------------------------------------------------------------------
+# -- the pool --------------------------------------------------------------------------------------
 
 
 def test_what_was_written_is_read_at_any_place(spool):
@@ -153,7 +159,7 @@ def test_no_descriptor_left_is_an_error_and_the_pool_goes_on(spool, monkeypatch)
     spool.take(FILE_BYTES).write(memoryview(b"x"))
 
 
-# -- a body on its way in ---------------------------------------------------------------------------------------------------------------
+# -- a body on its way in --------------------------------------------------------------------------
 
 
 def test_body_is_spooled_while_it_is_checked(spool, bodies):
@@ -168,7 +174,9 @@ def test_body_is_spooled_while_it_is_checked(spool, bodies):
 
 def test_refused_body_is_spooled_no_further(spool, bodies):
     data = bodies.weights(float("nan"))
-    incoming = IncomingUpload("s", 1, spool.take(FILE_BYTES), bodies.base(bodies.weights()), len(data))
+    incoming = IncomingUpload(
+        "s", 1, spool.take(FILE_BYTES), bodies.base(bodies.weights()), len(data)
+    )
     with pytest.raises(BodyRefusedError):
         incoming.write(memoryview(data))
     assert incoming.problem.reason is Rejection.NON_FINITE
@@ -198,13 +206,15 @@ def test_full_spool_is_noted_so_that_the_space_is_freed(spool, bodies, monkeypat
 
 def test_write_goes_on_after_a_short_one(spool, monkeypatch):
     pwrite = os.pwrite
-    monkeypatch.setattr(os, "pwrite", lambda descriptor, piece, at: pwrite(descriptor, piece[:7], at))
+    monkeypatch.setattr(
+        os, "pwrite", lambda descriptor, piece, at: pwrite(descriptor, piece[:7], at)
+    )
     file = spool.take(FILE_BYTES)
     file.write(memoryview(b"more than seven bytes"))
     assert read(file, 0, 99) == b"more than seven bytes"
 
 
-# -- uploads that wait for their report -------------------------------------------------------------------------------------------------
+# -- uploads that wait for their report ------------------------------------------------------------
 
 
 @pytest.fixture
@@ -221,7 +231,9 @@ def test_upload_is_found_by_the_session_that_sent_it_alone(uploads, upload, bodi
 
 
 def test_upload_for_one_round_is_none_for_another(uploads, upload, bodies):
-    """One that arrives while its round closes was checked against another base, and round 0 takes any layout."""
+    """One that arrives while its round closes was checked against another base, and round 0 takes
+    any layout.
+    """
     uploads.hold(upload(bodies.weights(), "s", "u-1", round_number=0))
     assert uploads.find("s", "u-1", 1) is None
     assert uploads.find("s", "u-1", 0) is not None
@@ -258,19 +270,26 @@ def test_dropped_upload_returns_its_file_once(uploads, upload, bodies, spool):
     uploads.hold(held)
     uploads.drop("s")
     uploads.drop("s")
-    assert [spool.take(held.size_bytes) is held.file, spool.take(held.size_bytes) is held.file] == [True, False]
+    assert [spool.take(held.size_bytes) is held.file, spool.take(held.size_bytes) is held.file] == [
+        True,
+        False,
+    ]
 
 
 def test_uploads_of_rounds_before_are_dropped(uploads, upload, bodies):
     for number in range(4):
         uploads.hold(upload(bodies.weights(), f"s{number}", f"u{number}", number))
     uploads.drop_older(2)
-    assert [uploads.find(f"s{number}", f"u{number}", number) is not None for number in range(4)] == [False, False, True, True]
+    assert [
+        uploads.find(f"s{number}", f"u{number}", number) is not None for number in range(4)
+    ] == [False, False, True, True]
 
 
 def test_layout_of_another_model_is_refused_with_its_header(spool, bodies):
     data = bodies.weights(values=5)
-    incoming = IncomingUpload("s", 1, spool.take(FILE_BYTES), bodies.base(bodies.weights(values=6)), len(data))
+    incoming = IncomingUpload(
+        "s", 1, spool.take(FILE_BYTES), bodies.base(bodies.weights(values=6)), len(data)
+    )
     with pytest.raises(BodyRefusedError):
         incoming.write(memoryview(data))
     assert incoming.problem.reason is Rejection.LAYOUT

@@ -1,4 +1,6 @@
-"""What clients may send, against a real coordinator: each is refused with the right answer, and neither memory nor the round is harmed."""
+"""What clients may send, against a real coordinator: each is refused with the right answer, and
+neither memory nor the round is harmed.
+"""
 
 from __future__ import annotations
 
@@ -25,20 +27,24 @@ plain_and_tls = pytest.mark.parametrize("coordinator", ["plain", "TLS"], indirec
 
 def entity_bomb(levels=9):
     """A call of a kilobyte that is ten billion characters once its entities are expanded."""
-    entities = '<!ENTITY e0 "aaaaaaaaaa">' + "".join(f'<!ENTITY e{n + 1} "{f"&e{n};" * 10}">' for n in range(levels))
+    entities = '<!ENTITY e0 "aaaaaaaaaa">' + "".join(
+        f'<!ENTITY e{n + 1} "{f"&e{n};" * 10}">' for n in range(levels)
+    )
     return f"""<?xml version="1.0"?><!DOCTYPE bomb [{entities}]><methodCall><methodName>fedcore.status</methodName><params><param><value>
-<string>&e{levels};</string></value></param></params></methodCall>"""
+<string>&e{levels};</string></value></param></params></methodCall>"""  # noqa: E501
 
 
 def one_large_entity(times=2_000):
     """No nesting, which parsers have limits for: 100 kB, two thousand times."""
     return f"""<?xml version="1.0"?><!DOCTYPE bomb [<!ENTITY a "{"a" * 100_000}">]><methodCall><methodName>fedcore.status</methodName>
-<params><param><value><string>{"&a;" * times}</string></value></param></params></methodCall>"""
+<params><param><value><string>{"&a;" * times}</string></value></param></params></methodCall>"""  # noqa: E501
 
 
 @pytest.fixture
 def unharmed(coordinator, open_round):
-    """Run the hostile part; then memory must not have grown, and the round must close with both workers' updates."""
+    """Run the hostile part; then memory must not have grown, and the round must close with both
+    workers' updates.
+    """
     before = coordinator.peak_mb()
     yield open_round
     assert coordinator.peak_mb() - before < MEMORY_MB
@@ -100,7 +106,10 @@ def test_update_beyond_the_norm_is_refused(tmp_path):
         worker.deliver(0, "", save(model()))
         base = worker.task()["base"]["id"]
         status, answer = worker.put(1, base, save(model(1.0)))
-        assert (status, answer["reason"]) == (422, "norm: the L2 norm of its delta from the global model is 707.1; maxNorm is 100")
+        assert (status, answer["reason"]) == (
+            422,
+            "norm: the L2 norm of its delta from the global model is 707.1; maxNorm is 100",
+        )
         assert worker.deliver(1, base, save(model(0.1))) == "accepted"
     finally:
         stop_coordinator(coordinator)
@@ -110,7 +119,9 @@ def test_update_beyond_the_norm_is_refused(tmp_path):
 def test_impossible_samples_are_refused(coordinator, unharmed, samples):
     worker = coordinator.workers[0]
     _, answer = worker.put(1, unharmed, save(model(0.5)))
-    assert worker.submit(1, unharmed, answer["upload"], samples=samples)["reason"].startswith("samples")
+    assert worker.submit(1, unharmed, answer["upload"], samples=samples)["reason"].startswith(
+        "samples"
+    )
 
 
 def test_garbage_and_endless_header_are_refused(coordinator, unharmed):
@@ -130,7 +141,10 @@ def test_oversized_body_is_refused_before_it_is_read(coordinator, unharmed):
 def test_truncated_body_counts_for_nothing(coordinator, unharmed):
     worker = coordinator.workers[0]
     body = save(model(0.5))
-    head = f"PUT /v1/uploads/1 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {worker.session}\r\nFedcore-Base: {unharmed}\r\n"
+    head = (
+        f"PUT /v1/uploads/1 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {worker.session}\r\n"
+        f"Fedcore-Base: {unharmed}\r\n"
+    )
     head += f"Content-Length: {len(body)}\r\n\r\n"
     for cut in (0, 1, 7, 8, 100, len(body) // 2, len(body) - 1):
         assert coordinator.raw(head.encode(), body[:cut], half_close=True) in {0, 400, 408}
@@ -146,28 +160,42 @@ def test_lengths_that_say_nothing_are_refused(coordinator, unharmed, request_lin
         "Transfer-Encoding: chunked": 411,
         "Content-Length: 5\r\nContent-Length: 6": 400,
     }
-    head = f"{request_line} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {coordinator.workers[0].session}\r\nFedcore-Base: {unharmed}\r\n"
-    assert {length: coordinator.raw(f"{head}{length}\r\n\r\n".encode()) for length in expected} == expected
+    head = (
+        f"{request_line} HTTP/1.1\r\nHost: x\r\n"
+        f"Authorization: Bearer {coordinator.workers[0].session}\r\nFedcore-Base: {unharmed}\r\n"
+    )
+    assert {
+        length: coordinator.raw(f"{head}{length}\r\n\r\n".encode()) for length in expected
+    } == expected
 
 
 def test_gzip_bomb_is_refused_unopened(coordinator, unharmed):
     worker = coordinator.workers[0]
     bomb = gzip.compress(b"\0" * 50_000_000)
     assert worker.put(1, unharmed, bomb, headers=[("Content-Encoding", "gzip")])[0] == 415
-    head = f"POST /RPC2 HTTP/1.1\r\nHost: x\r\nContent-Type: text/xml\r\nContent-Encoding: gzip\r\nContent-Length: {len(bomb)}\r\n\r\n"
+    head = (
+        "POST /RPC2 HTTP/1.1\r\nHost: x\r\nContent-Type: text/xml\r\nContent-Encoding: gzip\r\n"
+        f"Content-Length: {len(bomb)}\r\n\r\n"
+    )
     assert coordinator.raw(head.encode(), bomb) in {413, 415}
 
 
-@pytest.mark.parametrize("bomb", [entity_bomb(), one_large_entity()], ids=["entities in entities", "one large entity"])
+@pytest.mark.parametrize(
+    "bomb", [entity_bomb(), one_large_entity()], ids=["entities in entities", "one large entity"]
+)
 @pytest.mark.parametrize("known", [True, False], ids=["of a worker", "of a stranger"])
 def test_entity_bomb_is_a_fault(coordinator, unharmed, bomb, known):
     headers = {"Content-Type": "text/xml"}
     if known:
         headers["Authorization"] = f"Bearer {coordinator.workers[0].session}"
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", coordinator.port, timeout=20)) as connection:
+    with contextlib.closing(
+        http.client.HTTPConnection("127.0.0.1", coordinator.port, timeout=20)
+    ) as connection:
         connection.request("POST", "/RPC2", bomb, headers)
         answer = connection.getresponse().read()
-    with pytest.raises(RpcFaultError, match=r"^bad_request: document types and entities are not allowed$") as fault:
+    with pytest.raises(
+        RpcFaultError, match=r"^bad_request: document types and entities are not allowed$"
+    ) as fault:
         parse_response(answer)
     assert fault.value.code is FaultCode.BAD_REQUEST
     assert coordinator.progress()["accepted"] == 0
@@ -182,8 +210,15 @@ def test_strangers_get_nothing(coordinator, unharmed):
     assert stranger.put(1, unharmed, save(model(9.0)))[0] == 401
     with pytest.raises(xmlrpc.client.Fault, match="unknown_session"):
         stranger.task()
-    head = b"POST /RPC2 HTTP/1.1\r\nHost: x\r\nContent-Type: text/xml\r\nContent-Length: 900000\r\n\r\n"
-    assert coordinator.raw(head, b"<?xml version='1.0'?><methodCall><methodName>fedcore.submit</methodName>" + b" " * 899_000) in {
+    head = (
+        b"POST /RPC2 HTTP/1.1\r\nHost: x\r\nContent-Type: text/xml\r\nContent-Length: 900000\r\n"
+        b"\r\n"
+    )
+    assert coordinator.raw(
+        head,
+        b"<?xml version='1.0'?><methodCall><methodName>fedcore.submit</methodName>"
+        + b" " * 899_000,
+    ) in {
         0,
         200,
         401,
@@ -203,13 +238,15 @@ def test_five_hundred_idle_connections_and_a_slow_sender_starve_nobody(coordinat
         idle = []
         for _ in range(500):
             idle.append(stack.enter_context(coordinator.connect()))
-            idle[-1].sendall(b"POST /RPC2 HTTP/1.1\r\n")  # at once: one that has said nothing by its deadline is closed without an answer
+            # At once: one that has said nothing by its deadline is closed without an answer.
+            idle[-1].sendall(b"POST /RPC2 HTTP/1.1\r\n")
             if len(idle) % 50 == 0:  # the handshakes may take longer than a worker may be silent
                 for worker in coordinator.workers:
                     worker.rpc.fedcore.status(worker.session)
         slow = stack.enter_context(coordinator.connect())
         slow.sendall(
-            f"PUT /v1/uploads/1 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {slow_worker.session}\r\nFedcore-Base: {open_round}\r\n"
+            "PUT /v1/uploads/1 HTTP/1.1\r\nHost: x\r\n"
+            f"Authorization: Bearer {slow_worker.session}\r\nFedcore-Base: {open_round}\r\n"
             "Content-Length: 2000000\r\n\r\nx".encode()
         )
         stranger = Worker(coordinator, 5)

@@ -1,4 +1,6 @@
-"""One worker was taken over: its attacker knows all that a worker is given, and tries to decide the job alone."""
+"""One worker was taken over: its attacker knows all that a worker is given, and tries to decide the
+job alone.
+"""
 
 from __future__ import annotations
 
@@ -69,8 +71,13 @@ def finish(workers):
         pytest.param({"index": 1}, id="another index"),
         pytest.param({"name": "worker-1"}, id="another name"),
         pytest.param({"attempt": 2}, id="a later attempt of its own slot"),
-        pytest.param({"index": 1, "name": "worker-1", "attempt": 99}, id="a later attempt of another slot"),
-        pytest.param({"index": 1, "name": "worker-1", "token": token_of(0).replace("worker-0", "worker-1")}, id="a token made over"),
+        pytest.param(
+            {"index": 1, "name": "worker-1", "attempt": 99}, id="a later attempt of another slot"
+        ),
+        pytest.param(
+            {"index": 1, "name": "worker-1", "token": token_of(0).replace("worker-0", "worker-1")},
+            id="a token made over",
+        ),
     ],
 )
 def test_nobody_takes_a_slot_that_is_not_its_own(start, claims):
@@ -134,7 +141,10 @@ def test_refused_first_weights_send_the_next_worker_to_make_them(start):
 
 
 def test_no_slot_holds_all_upload_slots(start):
-    """It registers again for each upload. Each ends the one before, so that the others' slots stay free."""
+    """It registers again for each upload.
+
+    Each ends the one before, so that the others' slots stay free.
+    """
     coordinator = start()
     attacker, *honest = (Worker(coordinator, index).register() for index in range(3))
     assert attacker.task()["kind"] == "init"
@@ -145,8 +155,13 @@ def test_no_slot_holds_all_upload_slots(start):
         for _ in range(9):
             attacker.register()
             held.append(stack.enter_context(coordinator.connect()))
-            head = f"PUT /v1/uploads/1 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {attacker.session}\r\nFedcore-Base: {base}\r\n"
-            held[-1].sendall(f"{head}Content-Length: 2000000\r\nExpect: 100-continue\r\n\r\n".encode())
+            head = (
+                "PUT /v1/uploads/1 HTTP/1.1\r\nHost: x\r\n"
+                f"Authorization: Bearer {attacker.session}\r\nFedcore-Base: {base}\r\n"
+            )
+            held[-1].sendall(
+                f"{head}Content-Length: 2000000\r\nExpect: 100-continue\r\n\r\n".encode()
+            )
             assert held[-1].recv(100).startswith(b"HTTP/1.1 100"), "it has a slot"
         for sock in held[:-1]:
             with contextlib.suppress(ConnectionResetError):

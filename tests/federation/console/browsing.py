@@ -15,9 +15,14 @@ from support.programs import leave_out, program
 from tests.cluster.places import cache
 
 AXE_VERSION = "4.14.1"
-AXE_SHA512 = "FHfa+lmNjQZfJz1q8wKqIDwC6DExcHt/pkjNQb09a3NPjCKg2rhu5qb2S4r76ASyFNNtuFooJpZe37OgudVGtQ=="
+AXE_SHA512 = (
+    "FHfa+lmNjQZfJz1q8wKqIDwC6DExcHt/pkjNQb09a3NPjCKg2rhu5qb2S4r76ASyFNNtuFooJpZe37OgudVGtQ=="
+)
 _KEYS = {"Tab": (9, ""), "Enter": (13, "\r"), " ": (32, " ")}
-_FOCUSED = "(one => one === document.body ? '' : (one.labels?.[0] ?? one).innerText)(document.activeElement)"
+_FOCUSED = (
+    "(one => one === document.body ? '' : (one.labels?.[0] ?? "
+    "one).innerText)(document.activeElement)"
+)
 
 
 def axe_source():
@@ -27,10 +32,16 @@ def axe_source():
         package.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=package.parent) as work:
             command = [program("npm"), "pack", "--ignore-scripts", f"axe-core@{AXE_VERSION}"]
-            if (done := subprocess.run(command, cwd=work, capture_output=True, text=True, timeout=HANG_SECONDS)).returncode:
+            if (
+                done := subprocess.run(
+                    command, cwd=work, capture_output=True, text=True, timeout=HANG_SECONDS
+                )
+            ).returncode:
                 leave_out(f"npm cannot fetch axe-core: {done.stderr}")
             Path(work, package.name).replace(package)
-    assert base64.b64encode(hashlib.sha512(package.read_bytes()).digest()).decode() == AXE_SHA512, f"delete {package}"
+    assert base64.b64encode(hashlib.sha512(package.read_bytes()).digest()).decode() == AXE_SHA512, (
+        f"delete {package}"
+    )
     with tarfile.open(package) as tar:
         return tar.extractfile("package/axe.min.js").read().decode()
 
@@ -43,7 +54,10 @@ class ConsoleTab(Tab):
     def shown(self):
         """Return the text of the page, or nothing while it is being replaced."""
         try:
-            return self.run("document.readyState === 'complete' && !window.isLeft ? document.documentElement.innerText ?? 'SVG' : ''")
+            return self.run(
+                "document.readyState === 'complete' && !window.isLeft ? "
+                "document.documentElement.innerText ?? 'SVG' : ''"
+            )
         except AssertionError:  # the document went away during the call
             return ""
 
@@ -65,7 +79,9 @@ class ConsoleTab(Tab):
 
     def press(self, key):
         code, text = _KEYS[key]
-        self.call("Input.dispatchKeyEvent", type="keyDown", key=key, windowsVirtualKeyCode=code, text=text)
+        self.call(
+            "Input.dispatchKeyEvent", type="keyDown", key=key, windowsVirtualKeyCode=code, text=text
+        )
         if key != "Enter":  # which has left the page by now
             self.call("Input.dispatchKeyEvent", type="keyUp", key=key, windowsVirtualKeyCode=code)
 
@@ -85,7 +101,10 @@ class ConsoleTab(Tab):
 
     def approve(self, by="Data Steward"):
         """Confirm what the open request asks to confirm, and approve it in one submit."""
-        for label in "Each partner sees the same fingerprint", "I have reviewed the code, and approve it":
+        for label in (
+            "Each partner sees the same fingerprint",
+            "I have reviewed the code, and approve it",
+        ):
             if label in self.text():
                 self.tab_to(label)
                 self.press(" ")
@@ -94,16 +113,35 @@ class ConsoleTab(Tab):
         assert f"Approved by {by}" in (text := self.follow("Approve this request")), text
 
     def printed_pages(self):
-        """Return the number of sheets, on paper that is as narrow as A4 and as short as US Letter."""
-        pdf = base64.b64decode(self.call("Page.printToPDF", paperWidth=8.27, paperHeight=11)["data"])
+        """Return the number of sheets, on paper that is as narrow as A4 and as short as
+        US Letter.
+        """
+        pdf = base64.b64decode(
+            self.call("Page.printToPDF", paperWidth=8.27, paperHeight=11)["data"]
+        )
         return len(re.findall(rb"/Type\s*/Page\b", pdf))
 
     def problems(self):
-        """Return all findings of axe-core, and any horizontal overflow, with every detail unfolded."""
-        self.run(f"{axe_source()}; document.querySelectorAll('details').forEach(one => one.open = true)")
+        """Return all findings of axe-core, and any horizontal overflow, with every
+        detail unfolded.
+        """
+        self.run(
+            f"{axe_source()}; document.querySelectorAll('details').forEach(one => one.open = true)"
+        )
         found = []
         for width in 400, 1400:
-            self.call("Emulation.setDeviceMetricsOverride", width=width, height=800, deviceScaleFactor=1, mobile=False)
-            found += self.run("axe.run({preload: false}).then(all => all.violations.map(one => [one.id, one.impact, one.nodes[0].html]))")
-            found += [f"wider than {width} pixels"] * (self.run("document.documentElement.scrollWidth") > width)
+            self.call(
+                "Emulation.setDeviceMetricsOverride",
+                width=width,
+                height=800,
+                deviceScaleFactor=1,
+                mobile=False,
+            )
+            found += self.run(
+                "axe.run({preload: false}).then(all => all.violations.map(one => [one.id, "
+                "one.impact, one.nodes[0].html]))"
+            )
+            found += [f"wider than {width} pixels"] * (
+                self.run("document.documentElement.scrollWidth") > width
+            )
         return found

@@ -28,7 +28,9 @@ class ServedSite(SteppedSite):
 
     def set_policy(self, dataset=(), **policy):
         stays = {"path": "stays.csv", "person": "id", **dict(dataset)}
-        super().set_policy(**{"datasets": {"stays": stays}, "codeReviewers": ["Code Reviewer"], **policy})
+        super().set_policy(
+            **{"datasets": {"stays": stays}, "codeReviewers": ["Code Reviewer"], **policy}
+        )
 
     @property
     def job(self):
@@ -40,8 +42,14 @@ class ServedSite(SteppedSite):
 
     def ask(self, others=("north", "south"), **changes):
         """Offer a regression with secure aggregation."""
-        keys = {"clinic": read_site_key(self.folder / "clinic.key"), **{name: coordinator_key(name) for name in others}}
-        partners = [Partner(name=name, indexes=[slot], public_key=public_text(key)) for slot, (name, key) in enumerate(keys.items())]
+        keys = {
+            "clinic": read_site_key(self.folder / "clinic.key"),
+            **{name: coordinator_key(name) for name in others},
+        }
+        partners = [
+            Partner(name=name, indexes=[slot], public_key=public_text(key))
+            for slot, (name, key) in enumerate(keys.items())
+        ]
         terms = {
             "uid": "u1",
             "name": "study",
@@ -67,8 +75,17 @@ class ServedSite(SteppedSite):
     def ask_with_code(self, files=(), **changes):
         """Offer a training whose code comes from the hub."""
         archive = self.files["project"] = pack_files({"task.py": b"RATE = 1\n", **dict(files)})
-        terms = {"entrypoint": "task:task", "parameters": {}, "methods": [], "settings": {"baselines": "true"}}
-        terms |= {"metrics": ["accuracy"], "main_metric": "accuracy", "project": OfferedProject(sha256=hashlib.sha256(archive).hexdigest())}
+        terms = {
+            "entrypoint": "task:task",
+            "parameters": {},
+            "methods": [],
+            "settings": {"baselines": "true"},
+        }
+        terms |= {
+            "metrics": ["accuracy"],
+            "main_metric": "accuracy",
+            "project": OfferedProject(sha256=hashlib.sha256(archive).hexdigest()),
+        }
         return self.ask(**terms | changes)
 
     def finish(self, **changes):
@@ -90,7 +107,9 @@ class ServedSite(SteppedSite):
         return self.get(REQUEST)
 
     def log(self, event, **fields):
-        write_audit(self.state_dir / AUDIT, event, sync=False, **{"id": self.job.id, "index": 0, **fields})
+        write_audit(
+            self.state_dir / AUDIT, event, sync=False, **{"id": self.job.id, "index": 0, **fields}
+        )
 
     def receive(self, files):
         folder = self.state_dir / self.job.id / "results"

@@ -32,14 +32,20 @@ def report_path(site):
 def test_no_route_answers_without_the_secret(site):
     site.ask()
     for method, route, _ in Pages(site.steward, site.folder, "").routes():
-        path = re.sub(r"\{.*?\}", "study", re.sub(r"\{action.*?\}", "decline", route.partition("}")[2]))
+        path = re.sub(
+            r"\{.*?\}", "study", re.sub(r"\{action.*?\}", "decline", route.partition("}")[2])
+        )
         for key in "", "/" + "0" * 32, urlsplit(site.url).path[:-2], "/%C3%A9%FF":
-            answer = fetch(site.url, key + path or "/", {"by": "Stranger"} if method == "POST" else None)
+            answer = fetch(
+                site.url, key + path or "/", {"by": "Stranger"} if method == "POST" else None
+            )
             assert (answer.status, "full address" in answer.text) == (403, True), (key, route)
     assert site.steward.store.read_decisions() == {}
 
 
-@pytest.mark.parametrize("origin", ["https://evil.example", "http://127.0.0.1:1", "http://localhost", "null", None])
+@pytest.mark.parametrize(
+    "origin", ["https://evil.example", "http://127.0.0.1:1", "http://localhost", "null", None]
+)
 def test_a_form_from_another_origin_is_refused_even_with_the_secret(site, origin):
     site.ask()
     assert fetch(site.url, DECLINE, {"by": "Stranger"}, Origin=origin).status == 403
@@ -50,21 +56,39 @@ def test_a_form_from_another_origin_is_refused_even_with_the_secret(site, origin
 @pytest.mark.parametrize(
     ("host", "statuses"),
     [
-        *((host, [403, 403]) for host in ("evil.example:8471", "localhost.evil.example", "127.0.0.1.evil.example:8471")),
-        *(pytest.param(host, [200, 303], id=f"forwarded from {host}") for host in ("localhost:9000", "127.0.0.1:9000", "[::1]:9000")),
+        *(
+            (host, [403, 403])
+            for host in (
+                "evil.example:8471",
+                "localhost.evil.example",
+                "127.0.0.1.evil.example:8471",
+            )
+        ),
+        *(
+            pytest.param(host, [200, 303], id=f"forwarded from {host}")
+            for host in ("localhost:9000", "127.0.0.1:9000", "[::1]:9000")
+        ),
     ],
 )
 def test_only_names_of_the_loopback_are_accepted(site, host, statuses):
     site.ask()
-    page, posted = (fetch(site.url, DECLINE, form, Host=host, Origin=f"http://{host}") for form in (None, {"by": "Data Steward"}))
+    page, posted = (
+        fetch(site.url, DECLINE, form, Host=host, Origin=f"http://{host}")
+        for form in (None, {"by": "Data Steward"})
+    )
     assert [page.status, posted.status] == statuses
     assert urlsplit(site.url).netloc not in page.html + str(posted.headers)
 
 
 def test_pages_set_no_cookie_cannot_be_framed_and_keep_their_address_to_themselves(site):
     for answer in site.get(), site.get("/"), site.get("requests/unknown"):
-        assert {"default-src 'none'", "frame-ancestors 'none'"} <= set(answer.headers["Content-Security-Policy"].split("; "))
-        assert (answer.headers["Referrer-Policy"], answer.headers["Set-Cookie"]) == ("same-origin", None)
+        assert {"default-src 'none'", "frame-ancestors 'none'"} <= set(
+            answer.headers["Content-Security-Policy"].split("; ")
+        )
+        assert (answer.headers["Referrer-Policy"], answer.headers["Set-Cookie"]) == (
+            "same-origin",
+            None,
+        )
 
 
 def test_the_secret_is_private_survives_a_restart_and_is_never_empty(site):
@@ -79,7 +103,11 @@ def test_the_secret_is_private_survives_a_restart_and_is_never_empty(site):
 
 def test_a_second_console_has_its_own_port_and_secret(site, monkeypatch):
     own = urlsplit(site.url)
-    assert {one.laddr.ip for one in psutil.Process().net_connections("tcp") if one.laddr.port == own.port} == {"127.0.0.1"}
+    assert {
+        one.laddr.ip
+        for one in psutil.Process().net_connections("tcp")
+        if one.laddr.port == own.port
+    } == {"127.0.0.1"}
     with pytest.raises(ValueError, match="choose another --console-port"):
         start_console(site.folder / "other", site.folder, own.port)
     monkeypatch.setattr(server, "DEFAULT_PORT", own.port)
@@ -92,14 +120,20 @@ def has_text(annotation):
 
 
 def with_markup(model, refused):
-    """Return a message with markup in every field that holds text, and add the fields that do not accept it to ``refused``."""
+    """Return a message with markup in every field that holds text, and add the fields that do not
+    accept it to ``refused``.
+    """
     for name, field in type(model).model_fields.items():
         if isinstance(value := getattr(model, name), BaseModel):
             value = with_markup(value, refused)
         elif has_text(field.annotation):
-            value = {tuple: (MARKUP,), dict: {MARKUP: MARKUP}}.get(get_origin(field.annotation), MARKUP)
+            value = {tuple: (MARKUP,), dict: {MARKUP: MARKUP}}.get(
+                get_origin(field.annotation), MARKUP
+            )
         elif isinstance(value, tuple):
-            value = tuple(with_markup(one, refused) if isinstance(one, BaseModel) else one for one in value)
+            value = tuple(
+                with_markup(one, refused) if isinstance(one, BaseModel) else one for one in value
+            )
         try:
             model = type(model)(**dict(model) | {name: value})
         except ValidationError:
@@ -111,7 +145,14 @@ def with_markup(model, refused):
 @pytest.mark.parametrize("state", ["waiting", "approved", "paused", "declined", "refused", "ended"])
 def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(site, state):
     name, refused, findings = '"><xss>.csv', set(), (Finding(problem=MARKUP, remedy=MARKUP),)
-    plan = PrivacyPlan(epsilon=1, delta=1e-6, clip=1, rounds=5, epochs=1, metrics=[MetricBounds(name="loss", min=0, max=1)])
+    plan = PrivacyPlan(
+        epsilon=1,
+        delta=1e-6,
+        clip=1,
+        rounds=5,
+        epochs=1,
+        metrics=[MetricBounds(name="loss", min=0, max=1)],
+    )
     offer = site.ask_with_code({name: MARKUP.encode()}).offer
     offer = with_markup(Offer(**dict(offer) | {"privacy": plan, "code": ExpectedCode()}), refused)
     assert refused == {"uid", "name", "namespace", "path", "methods", "sha256"}
@@ -119,11 +160,31 @@ def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(si
     site.log("joined", dataset="stays", disclosure="aggregate", columns=[MARKUP])
     site.log("summed", round=1, metrics={f"metrics.{MARKUP}": [0, 1, 2]})
     with site.editing() as job:
-        job.offer, job.terms, job.state, job.started_at = offer, tuple(describe_terms(offer, None, None)), state, 1.0
+        job.offer, job.terms, job.state, job.started_at = (
+            offer,
+            tuple(describe_terms(offer, None, None)),
+            state,
+            1.0,
+        )
         job.why = job.held = job.error = MARKUP
-        job.warnings, job.trial, job.use.columns = findings, TrialOutcome(state="failed", errors=findings), (MARKUP,)
-    paths = [DECLINE, f"{REQUEST}/tell", "datasets", "history", RECEIPT, "requests/%3Cxss%3E", *(["", REQUEST] * (state != "ended"))]
-    for html in [*(site.get(path).html for path in paths), write_receipt(site.state_dir, "study").read_text()]:
+        job.warnings, job.trial, job.use.columns = (
+            findings,
+            TrialOutcome(state="failed", errors=findings),
+            (MARKUP,),
+        )
+    paths = [
+        DECLINE,
+        f"{REQUEST}/tell",
+        "datasets",
+        "history",
+        RECEIPT,
+        "requests/%3Cxss%3E",
+        *(["", REQUEST] * (state != "ended")),
+    ]
+    for html in [
+        *(site.get(path).html for path in paths),
+        write_receipt(site.state_dir, "study").read_text(),
+    ]:
         assert "&lt;xss&gt;" in html
         assert not re.search("<xss|[\u202e\x1b]", html)
     assert not re.search("[\u202e\x1b]", receipt_text(site.state_dir, "study"))
@@ -133,10 +194,19 @@ def test_the_address_of_a_result_opens_nothing_but_the_results_of_its_job(site):
     site.ask()
     site.receive({"report.html": "report", "page.xhtml": "page"})
     path, secret = report_path(site), urlsplit(site.url).path.strip("/")
-    assert site.get(path).headers["Content-Security-Policy"].startswith("sandbox; default-src 'none'")
-    assert site.get(path.replace("report.html", "page.xhtml")).headers["Content-Disposition"].startswith("attachment")
+    assert (
+        site.get(path).headers["Content-Security-Policy"].startswith("sandbox; default-src 'none'")
+    )
+    assert (
+        site.get(path.replace("report.html", "page.xhtml"))
+        .headers["Content-Disposition"]
+        .startswith("attachment")
+    )
     assert secret not in path + site.get(f"{path}.missing").html
-    assert {site.get(other).status for other in (path.partition("results")[0], path.replace(site.job.id, "other"))} == {403}
+    assert {
+        site.get(other).status
+        for other in (path.partition("results")[0], path.replace(site.job.id, "other"))
+    } == {403}
 
 
 def test_links_in_the_folder_of_a_job_are_not_followed(site):
@@ -145,7 +215,10 @@ def test_links_in_the_folder_of_a_job_are_not_followed(site):
     base, before = report_path(site).removesuffix("report.html"), table.read_text()
     (folder / "stays.csv").symlink_to(table)
     os.mkfifo(folder / "pipe.csv")
-    assert {site.get(base + name).status for name in ("stays.csv", "pipe.csv", "..%2F..%2F..%2Fstays.csv")} == {404}
+    assert {
+        site.get(base + name).status
+        for name in ("stays.csv", "pipe.csv", "..%2F..%2F..%2Fstays.csv")
+    } == {404}
     assert "stays.csv" not in site.get(RECEIPT).text
     folder.rename(folder.with_name("moved"))
     folder.symlink_to(site.folder)

@@ -25,24 +25,41 @@ def test_a_steward_approves_with_the_keyboard_alone(site, tab):
     assert tab.problems() == []
     tab.approve()
     assert site.look().state == "approved"
-    assert all(url.startswith(site.url) for url in tab.requests if url.startswith("http") and "favicon" not in url)
+    assert all(
+        url.startswith(site.url)
+        for url in tab.requests
+        if url.startswith("http") and "favicon" not in url
+    )
     assert tab.errors == []
 
 
 def test_the_pages_are_accessible_and_fit_a_narrow_window(site, tab):
-    site.ask_with_code({"x" * 200: b"y" * 500, "data.bin": b"\0"}, title="T" * 200, purpose="p" * 2000)
-    site.receive({"table.csv": "\n".join([",".join(["a_wide_column"] * 12)] * 2), "report.html": ""})
+    site.ask_with_code(
+        {"x" * 200: b"y" * 500, "data.bin": b"\0"}, title="T" * 200, purpose="p" * 2000
+    )
+    site.receive(
+        {"table.csv": "\n".join([",".join(["a_wide_column"] * 12)] * 2), "report.html": ""}
+    )
     site.set_policy({"privacy": {"epsilon": 8, "unit": "record"}})
     with site.editing() as job:
-        job.started_at, job.error, job.warnings = 1.0, "e" * 300, (Finding(problem="A partner is missing.", remedy="Ask why."),)
+        job.started_at, job.error, job.warnings = (
+            1.0,
+            "e" * 300,
+            (Finding(problem="A partner is missing.", remedy="Ask why."),),
+        )
     for path in "", REQUEST, f"{REQUEST}/decline", "datasets", "history", RECEIPT:
         tab.visit(site.url + path)
         assert tab.problems() == [], path
 
 
 def test_a_long_receipt_prints_on_one_page(site, tab):
-    words, names = "Many long words " * 200, [f"a_rather_long_name_{number}" for number in range(100)]
-    site.ask_with_code(title=words[:200], purpose=words[:2000], contact=words[:300], ethics_reference=words[:200])
+    words, names = (
+        "Many long words " * 200,
+        [f"a_rather_long_name_{number}" for number in range(100)],
+    )
+    site.ask_with_code(
+        title=words[:200], purpose=words[:2000], contact=words[:300], ethics_reference=words[:200]
+    )
     with site.editing() as job:
         job.why, job.warnings = words, (Finding(problem=words),)
     for _ in range(5):
@@ -50,8 +67,17 @@ def test_a_long_receipt_prints_on_one_page(site, tab):
         site.steward.decline("study", words[:200], words[:1500])
     site.log("joined", dataset="stays", disclosure="aggregate", columns=None)
     site.log("registered", samples=100, eval_samples=20)
-    site.log("sent", round=1, bytes=100, report={"metrics": dict.fromkeys(names, 1), "scores": [{"metrics": {"loss": 1}}]})
-    site.log("summed", round=1, metrics={f"metrics.{name}": [0, slot % 3, slot % 4] for slot, name in enumerate(names)})
+    site.log(
+        "sent",
+        round=1,
+        bytes=100,
+        report={"metrics": dict.fromkeys(names, 1), "scores": [{"metrics": {"loss": 1}}]},
+    )
+    site.log(
+        "summed",
+        round=1,
+        metrics={f"metrics.{name}": [0, slot % 3, slot % 4] for slot, name in enumerate(names)},
+    )
     site.receive({"table.csv": "a,b\n" * 150})
     for url in site.url + RECEIPT, write_receipt(site.state_dir, "study").as_uri():
         assert "What left" in tab.visit(url)

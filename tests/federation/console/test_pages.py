@@ -25,7 +25,14 @@ from tests.federation.console.served import RECEIPT, REQUEST, ROWS
 def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
     job = site.ask()
     plain = site.read_request().text.partition("Technical details")[0]
-    for text in "Study office", "Find risk factors.", "Columns ill, age", "totals over your records", "trust the organizer", "north, south":
+    for text in (
+        "Study office",
+        "Find risk factors.",
+        "Columns ill, age",
+        "totals over your records",
+        "trust the organizer",
+        "north, south",
+    ):
         assert text in plain
     assert job.offer.cohort.fingerprint in plain
     assert "Formula ill ~ age" in plain
@@ -37,9 +44,17 @@ def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
     [
         ({}, "according to the code's author", "built into FedCore"),
         ({"masked": False, "cohort": None}, "own answers, unmasked", "answers are masked"),
-        ({"masked": False, "cohort": None, "evaluate_only": True}, "only in combination", "untrained model"),
+        (
+            {"masked": False, "cohort": None, "evaluate_only": True},
+            "only in combination",
+            "untrained model",
+        ),
         ({"disclosure": "detailed"}, "even to an honest organizer", "Your files stay here"),
-        ({"privacy": PrivacyPlan(epsilon=2, delta=1e-6, clip=1, rounds=5, epochs=1)}, "epsilon, is 2", "have to trust"),
+        (
+            {"privacy": PrivacyPlan(epsilon=2, delta=1e-6, clip=1, rounds=5, epochs=1)},
+            "epsilon, is 2",
+            "have to trust",
+        ),
         ({}, "but not what the total itself reveals", "Without masking"),
         ({}, "if they answer the same question without you", "Without masking"),
         ({"masked": False, "cohort": None}, "easier to single out a person", "Masking hides"),
@@ -55,10 +70,28 @@ def test_the_words_follow_the_terms(site, terms, said, unsaid):
 
 def test_a_validation_of_a_built_in_model_is_not_described_as_its_fit(site):
     roles = {"evaluate_only": True, "rounds": 0, "validation_sites": ["clinic", "north"]}
-    site.ask(masked=False, cohort=None, methods=[], settings={}, algorithm="fedavg", metrics=["roc_auc"], **roles)
+    site.ask(
+        masked=False,
+        cohort=None,
+        methods=[],
+        settings={},
+        algorithm="fedavg",
+        metrics=["roc_auc"],
+        **roles,
+    )
     text = site.read_request().text
-    assert all(said in text for said in ("Testing a model", "only measures how well", "clinic, north", "decline instead"))
-    assert not any(unsaid in text for unsaid in ("is fitted", "Totals can give away", "No other site"))
+    assert all(
+        said in text
+        for said in (
+            "Testing a model",
+            "only measures how well",
+            "clinic, north",
+            "decline instead",
+        )
+    )
+    assert not any(
+        unsaid in text for unsaid in ("is fitted", "Totals can give away", "No other site")
+    )
 
 
 def test_opening_a_request_starts_its_trial_and_the_page_reloads_only_while_it_has_no_fields(site):
@@ -99,7 +132,10 @@ def test_the_organizer_gets_an_error_only_as_the_steward_has_edited_it(site):
     site.ask()
     site.read_request()
     assert re.search("<textarea.*stays.csv", site.get(f"{REQUEST}/tell").html)
-    assert "Our export is late.</textarea>" in site.post(f"{REQUEST}/tell", text="Our export is late.", by=" ").html
+    assert (
+        "Our export is late.</textarea>"
+        in site.post(f"{REQUEST}/tell", text="Our export is late.", by=" ").html
+    )
     site.post(f"{REQUEST}/tell", text="Our export is late.")
     site.look()
     assert "Our export is late." in str(site.reports[-1])
@@ -127,25 +163,39 @@ def test_changed_terms_are_explained_without_asking_for_the_fingerprint_again(si
         decisions.history[-1].at -= 3600
     site.ask(rounds=6)
     text = site.read_request().text
-    assert "Why you are being asked again Its terms differ from those that were approved: rounds" in text
+    assert (
+        "Why you are being asked again Its terms differ from those that were approved: rounds"
+        in text
+    )
     assert ("Approve this request" in text, "Fingerprint" in text) == (True, False)
 
 
 def test_a_refusal_names_its_remedy(site):
     site.set_policy(codeReviewers=[])
     site.ask_with_code()
-    assert re.search("Your site refuses this job .* fedcore site allow-code", site.get(REQUEST).text)
+    assert re.search(
+        "Your site refuses this job .* fedcore site allow-code", site.get(REQUEST).text
+    )
 
 
 def test_consent_and_review_are_separate(site):
     site.ask_with_code()
     refused = site.post(action="approve", compared="on", reviewed="on", comparison="on")
     assert "not one of this site's code reviewers" in refused.text
-    assert re.findall(r'name="(\w+)"[^>]* checked', refused.html) == ["comparison", "compared", "reviewed"]
+    assert re.findall(r'name="(\w+)"[^>]* checked', refused.html) == [
+        "comparison",
+        "compared",
+        "reviewed",
+    ]
     assert site.decisions.history == []
     site.post(action="approve", compared="on", comparison="on", by="Code Reviewer")
-    assert (site.decisions.review, site.decisions.approval.sharing) == (None, Sharing(metrics=(), comparison=True))
-    assert re.search("Needs a code review.*needs accuracy .* will not leave", site.read_request().text)
+    assert (site.decisions.review, site.decisions.approval.sharing) == (
+        None,
+        Sharing(metrics=(), comparison=True),
+    )
+    assert re.search(
+        "Needs a code review.*needs accuracy .* will not leave", site.read_request().text
+    )
     assert site.post(action="review", by="Code Reviewer").status == 400
     site.post(action="review", by="Code Reviewer", reviewed="on")
     assert site.decisions.review.by == "Code Reviewer"
@@ -156,13 +206,17 @@ def test_what_the_policy_fixes_is_not_offered_as_a_choice(site):
     site.ask_with_code()
     page = site.get(REQUEST)
     assert re.findall(r'type="checkbox" id="(\w+)"', page.html) == ["compared", "reviewed"]
-    assert re.search("loss, masked.*needs accuracy .* will not leave.*comparison stays here", page.text)
+    assert re.search(
+        "loss, masked.*needs accuracy .* will not leave.*comparison stays here", page.text
+    )
 
 
 def test_code_that_changes_while_it_is_read_is_not_approved(site):
     shown = site.ask_with_code().version
     site.ask_with_code({"task.py": b"RATE = 2\n"})
-    page = site.post(action="approve", version=shown, by="Code Reviewer", reviewed="on", compared="on")
+    page = site.post(
+        action="approve", version=shown, by="Code Reviewer", reviewed="on", compared="on"
+    )
     assert "has changed since it was shown" in page.text
     assert not re.search("<input[^>]* checked", page.html)
     assert site.decisions.history == []
@@ -171,9 +225,17 @@ def test_code_that_changes_while_it_is_read_is_not_approved(site):
 def test_the_code_is_compared_with_the_last_review_and_unreadable_files_are_flagged(site):
     site.ask_with_code({"old.py": b""})
     site.post(action="review", by="Code Reviewer", reviewed="on")
-    site.ask_with_code({"task.py": b"RATE = 2\n", "a/b.bin": b"\0", "odd": b"\xff", "long.txt": b"x" * 600_000})
+    site.ask_with_code(
+        {"task.py": b"RATE = 2\n", "a/b.bin": b"\0", "odd": b"\xff", "long.txt": b"x" * 600_000}
+    )
     page = site.get(REQUEST)
-    for text in "-RATE = 1 +RATE = 2", "old.py Removed", "b.bin 1 B Added Not plain text", "odd 1 B Added Not plain", "Too long":
+    for text in (
+        "-RATE = 1 +RATE = 2",
+        "old.py Removed",
+        "b.bin 1 B Added Not plain text",
+        "odd 1 B Added Not plain",
+        "Too long",
+    ):
         assert text in page.text
     assert "I have reviewed the code" in page.text
     assert "needs a new review" in page.text
@@ -189,7 +251,10 @@ def test_a_risky_release_needs_an_explicit_confirmation(site):
         read_question({"columns": "age: number"}),
     )
     tables = read_table(path).head(59), read_table(path)
-    first, second = (Release.of(path, table, DatasetRules(), question, summarize(table, None, 10, question)) for table in tables)
+    first, second = (
+        Release.of(path, table, DatasetRules(), question, summarize(table, None, 10, question))
+        for table in tables
+    )
     log.wait_for(first, print)
     with ThreadPoolExecutor() as pool:
         pool.submit(log.wait_for, second, print)
@@ -201,7 +266,9 @@ def test_a_risky_release_needs_an_explicit_confirmation(site):
             assert (site.post(page, force="on").status, len(log.released())) == (303, 2)
         finally:
             log.approve(second)
-    assert [line["by"] for line in read_audit(site.state_dir / AUDIT) if "release" in line] == ["Data Steward"]
+    assert [line["by"] for line in read_audit(site.state_dir / AUDIT) if "release" in line] == [
+        "Data Steward"
+    ]
 
 
 def test_a_dataset_shows_its_jobs_and_its_budget(site):
@@ -210,7 +277,16 @@ def test_a_dataset_shows_its_jobs_and_its_budget(site):
     site.approve()
     site.set_policy({"privacy": {"epsilon": 8, "delta": 1e-6, "unit": "record"}})
     assert re.search("0 spent, 8 left.*Used by Age and illness", site.get("datasets").text)
-    charge = Charge(sampling_rate=0.1, noise_multiplier=2, steps=10, at=datetime.now(UTC), job="study", run="r", index=0, round=1)
+    charge = Charge(
+        sampling_rate=0.1,
+        noise_multiplier=2,
+        steps=10,
+        at=datetime.now(UTC),
+        job="study",
+        run="r",
+        index=0,
+        round=1,
+    )
     with open_ledger(site.state_dir / "stays.ledger") as ledger:
         ledger.charge(charge)
     spent = compute_epsilon([charge], 1e-6)
@@ -257,8 +333,15 @@ def test_the_status_follows_the_job(site):
     assert site.get().text.endswith("Being checked")
     site.look()
     site.post(action="approve", compared="on")
-    assert JobRequest(site.job, site.decisions, site.decisions.approval.at).tag.text == "Decision recorded"
-    for phase, tag in ("Queued", "Approved"), ("Running", "Running"), ("Queued", "Waiting to continue"):
+    assert (
+        JobRequest(site.job, site.decisions, site.decisions.approval.at).tag.text
+        == "Decision recorded"
+    )
+    for phase, tag in (
+        ("Queued", "Approved"),
+        ("Running", "Running"),
+        ("Queued", "Waiting to continue"),
+    ):
         site.ask(phase=phase)
         assert site.get().text.endswith(tag)
         assert ("partners are ready" in site.get(REQUEST).text) == (tag == "Approved")

@@ -1,4 +1,6 @@
-"""Receipts of unusual histories. tests/docs/test_study.py compares the counts with those of real runs."""
+"""Receipts of unusual histories. tests/docs/test_study.py compares the counts with those of real
+runs.
+"""
 
 import pytest
 
@@ -11,7 +13,9 @@ from tests.federation.console.served import REQUEST
 
 
 def rows(site):
-    return {label: " ".join(texts) for label, texts in make_receipt(site.steward, "study").rows.items()}
+    return {
+        label: " ".join(texts) for label, texts in make_receipt(site.steward, "study").rows.items()
+    }
 
 
 def test_only_uploads_count_as_answers_and_each_sum_names_its_partners(site):
@@ -30,7 +34,9 @@ def test_only_uploads_count_as_answers_and_each_sum_names_its_partners(site):
     site.log("asked", kind="evaluate", round=3)
     site.log("summed", round=3, members=[0, 1, 2])
     assert rows(site)["What left"].startswith("4 masked answers, 400 B in all.")
-    assert rows(site)["Masked together with"].startswith("north, south (2 answers). north, the organizer (1 answer). The partners varied.")
+    assert rows(site)["Masked together with"].startswith(
+        "north, south (2 answers). north, the organizer (1 answer). The partners varied."
+    )
 
 
 def test_what_left_unmasked_is_named_and_what_stayed_is_not(site):
@@ -40,7 +46,10 @@ def test_what_left_unmasked_is_named_and_what_stayed_is_not(site):
     site.log("sent", round=1, bytes=100, report={"metrics": {"accuracy": 1}, "train_loss": 1})
     site.log("sent", version=1, report={"scores": [{"metrics": {"accuracy": 1}}]})
     assert rows(site)["What left"].startswith("1 unmasked answer, 100 B")
-    assert "1 set of quality measures, unmasked: accuracy, loss. Your comparison" in rows(site)["What left"]
+    assert (
+        "1 set of quality measures, unmasked: accuracy, loss. Your comparison"
+        in rows(site)["What left"]
+    )
     assert rows(site)["Masked together with"].startswith("Nobody.")
 
 
@@ -48,7 +57,11 @@ def test_a_later_offer_does_not_change_the_receipt(site):
     site.ask()
     site.approve()
     before = rows(site)
-    site.ask(purpose="Something else.", contact="Another office", parameters={"model": "linear", "formula": "age ~ 1"})
+    site.ask(
+        purpose="Something else.",
+        contact="Another office",
+        parameters={"model": "linear", "formula": "age ~ 1"},
+    )
     assert rows(site) | {"Outcome": ""} == before | {"Outcome": ""}
     assert before["Decisions"].startswith("Approved by Data Steward on ")
 
@@ -77,7 +90,9 @@ def test_an_accepted_risk_is_a_decision_and_not_a_message_to_the_organizer(site)
     site.read_request()
     with site.editing() as job:
         job.trial.risks = ("age differs by one person",)
-    assert [site.post(action="approve", compared="on", **more).status for more in ({}, {"force": "on"})] == [400, 303]
+    assert [
+        site.post(action="approve", compared="on", **more).status for more in ({}, {"force": "on"})
+    ] == [400, 303]
     assert "Accepted the risk" in rows(site)["Decisions"]
     assert "message" not in rows(site)["What left"]
 
@@ -86,9 +101,14 @@ def test_a_validation_site_counts_its_quality_measures(site):
     site.ask_with_code(masked=False, cohort=None, evaluate_only=True)
     site.log("joined", dataset="stays", disclosure="aggregate", columns=None)
     site.log("registered", eval_samples=60)
-    for version, report in enumerate([{"metrics": {"loss": 1}, "statistics": {"accuracy": ""}}] * 3 + [{}]):
+    for version, report in enumerate(
+        [{"metrics": {"loss": 1}, "statistics": {"accuracy": ""}}] * 3 + [{}]
+    ):
         site.log("sent", version=version, report=report)
-    assert "3 sets of quality measures, unmasked: accuracy, loss. The number of records or people (60 for" in rows(site)["What left"]
+    assert (
+        "3 sets of quality measures, unmasked: accuracy, loss. The number of records or people "
+        "(60 for" in rows(site)["What left"]
+    )
 
 
 def test_a_receipt_has_every_offer_that_ran_and_no_other(site):
@@ -104,9 +124,16 @@ def test_a_receipt_has_every_offer_that_ran_and_no_other(site):
     assert rows(site) | later | {"Reference": ""} == before | later | {"Reference": ""}
     site.ask(("north", "west"), purpose="Plan beds.", restarts=1, phase="Running")
     site.approve()
-    assert (rows(site)["Stated purpose"], rows(site)["Other sites asked"]) == ("Find risk factors. Plan beds.", "north, south, west")
-    assert rows(site)["Masked together with"].startswith("north, south or west (1 answer). The partners varied.")
-    assert not any("Forged" in site.get(page).text for page in ("history", "history/study", "datasets"))
+    assert (rows(site)["Stated purpose"], rows(site)["Other sites asked"]) == (
+        "Find risk factors. Plan beds.",
+        "north, south, west",
+    )
+    assert rows(site)["Masked together with"].startswith(
+        "north, south or west (1 answer). The partners varied."
+    )
+    assert not any(
+        "Forged" in site.get(page).text for page in ("history", "history/study", "datasets")
+    )
 
 
 def test_a_receipt_mentions_the_notice_of_withheld_metrics(site):
@@ -123,12 +150,18 @@ def test_the_note_of_a_steward_who_declines_is_not_the_outcome(site):
     assert rows(site)["Outcome"].endswith("provisional. Your site has declined it.")
 
 
-@pytest.mark.parametrize(("metric", "is_histogram"), [(mean([0.2, 0.7]), False), (roc_auc([0, 1], [0.2, 0.7], from_logits=False), True)])
+@pytest.mark.parametrize(
+    ("metric", "is_histogram"),
+    [(mean([0.2, 0.7]), False), (roc_auc([0, 1], [0.2, 0.7], from_logits=False), True)],
+)
 def test_unmasked_histograms_are_named(site, metric, is_histogram):
     site.ask_with_code(masked=False, cohort=None)
     site.log("joined", dataset="stays", disclosure="detailed", columns=None)
     site.log("sent", version=1, report={"statistics": {"score": metric.to_text()}})
-    assert ("Histograms of the model's scores by outcome, unmasked, for score." in rows(site)["What left"]) == is_histogram
+    assert (
+        "Histograms of the model's scores by outcome, unmasked, for score."
+        in rows(site)["What left"]
+    ) == is_histogram
 
 
 @pytest.mark.parametrize("level", ["aggregate", "detailed"])

@@ -41,9 +41,13 @@ def test_the_coordinator_can_refuse_a_body_that_has_not_been_sent(running):
 
 
 @pytest.mark.parametrize(("session", "connection"), [(SESSION, None), ("guess", "close")])
-def test_only_a_client_that_the_coordinator_knows_keeps_its_connection(running, session, connection):
+def test_only_a_client_that_the_coordinator_knows_keeps_its_connection(
+    running, session, connection
+):
     with running.connect() as client:
-        client.request("POST", "/RPC2", encode_call("fedcore.status", [session]), Fedcore_Authenticated="true")
+        client.request(
+            "POST", "/RPC2", encode_call("fedcore.status", [session]), Fedcore_Authenticated="true"
+        )
         assert client.answer()[1].get("connection") == connection
 
 
@@ -56,6 +60,12 @@ def test_a_long_poll_ends_when_its_client_leaves(running):
 
 def test_an_upload_arrives_whole(running):
     with running.connect() as client:
-        client.request("PUT", "/v1/uploads/3", bytes(3_000_000), Authorization=f"Bearer {SESSION}", Fedcore_Base="b")
+        client.request(
+            "PUT",
+            "/v1/uploads/3",
+            bytes(3_000_000),
+            Authorization=f"Bearer {SESSION}",
+            Fedcore_Base="b",
+        )
         assert client.answer()[0] == 201
     assert sum(running.app.pieces) == 3_000_000

@@ -22,14 +22,22 @@ class Hub:
         self.runner.step()
 
     def submit(self, name):
-        job = add_job(self.federation.hub, write_project(self.federation.folder / name, {}, {"task.py": "task = None"}))
+        job = add_job(
+            self.federation.hub,
+            write_project(self.federation.folder / name, {}, {"task.py": "task = None"}),
+        )
         self.runner.step()
         return job
 
     def poll(self, sites="abc", **states):
         """Report states by the names of the jobs, and return the last site's offers."""
         uids = {job.parsed.name: job.request.uid for job in self.runner.jobs.values()}
-        offers = [self.runner.answer(site, SiteReport(states={uids[name]: state for name, state in states.items()})) for site in sites]
+        offers = [
+            self.runner.answer(
+                site, SiteReport(states={uids[name]: state for name, state in states.items()})
+            )
+            for site in sites
+        ]
         self.runner.step()
         return {offer.name: offer for offer in offers[-1]}
 
@@ -81,7 +89,11 @@ def test_a_damaged_or_deleted_job_does_not_affect_the_others(hub, fedcore):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("state", "seconds"), [("declined", BLOCKED_SECONDS), ("ready", STALLED_SECONDS)], ids=["withdrawn", "no worker"])
+@pytest.mark.parametrize(
+    ("state", "seconds"),
+    [("declined", BLOCKED_SECONDS), ("ready", STALLED_SECONDS)],
+    ids=["withdrawn", "no worker"],
+)
 def test_a_stuck_job_makes_way_and_gets_another_turn(hub, state, seconds):
     one, two = hub.submit("one"), hub.submit("two")
     hub.poll(one="ready", two="ready")

@@ -27,7 +27,10 @@ from support.coordinator import until
 class Hub:
     def __init__(self, federation):
         self.federation, self.loop = federation, asyncio.new_event_loop()
-        self.job = add_job(federation.hub, write_project(federation.folder / "study", {}, {"task.py": "task = None"}))
+        self.job = add_job(
+            federation.hub,
+            write_project(federation.folder / "study", {}, {"task.py": "task = None"}),
+        )
 
     def run(self, coroutine):
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result()
@@ -39,18 +42,24 @@ class Hub:
         self.run(step())
 
     def client(self, path):
-        return closing(HttpClient(self.federation.invitation.address + path, self.federation.hub.authority))
+        return closing(
+            HttpClient(self.federation.invitation.address + path, self.federation.hub.authority)
+        )
 
     def call(self, site, method, *params, offer=None, home=None):
         key = self.federation.invitation.hub_key if offer is None else offer.coordinator_key
         with self.client(f"{offer.path if offer else ''}/site") as client:
-            token = prove_identity(client, self.federation.folder / (home or site) / f"{site}.key", site, 0, 0, key)
+            token = prove_identity(
+                client, self.federation.folder / (home or site) / f"{site}.key", site, 0, 0, key
+            )
             return token, client.call(method, (token, *params))
 
     def poll(self, site, home=None, **report):
         self.step()
         uid = self.job.read_request().uid
-        answer = self.call(site, "fedcore.jobs", {name: {uid: value} for name, value in report.items()}, home=home)
+        answer = self.call(
+            site, "fedcore.jobs", {name: {uid: value} for name, value in report.items()}, home=home
+        )
         self.step()
         return read_offers(self.federation.invitation.hub_key, *answer)
 
@@ -81,7 +90,10 @@ def test_a_site_can_neither_submit_nor_stop_a_job(hub):
             with pytest.raises(RpcFaultError, match="a site can only fetch"):
                 hub.call("a", method, argument, offer=where)
         for path in "", "/jobs", offer.path, f"{offer.path}/stop":
-            with hub.client(path) as client, pytest.raises((HttpStatusError, TransientError), match=r"404|503"):
+            with (
+                hub.client(path) as client,
+                pytest.raises((HttpStatusError, TransientError), match=r"404|503"),
+            ):
                 client.call(method, (argument,))
     assert (hub.poll("a"), hub.job.read_request()) == ((offer,), request)
 
@@ -103,7 +115,10 @@ def test_keys_change_while_the_hub_runs(hub, federation, fedcore):
     assert after.spec_sha256 != before.spec_sha256
     assert after.suspended == ("c",)
     said = fedcore("hub", "serve", "a/a.reply", "b/b.reply", "c/c.reply", code=2)
-    assert all(words in said for words in ("ignoring a/a.reply", "ignoring c/c.reply", "is already running"))
+    assert all(
+        words in said
+        for words in ("ignoring a/a.reply", "ignoring c/c.reply", "is already running")
+    )
 
 
 def test_code_and_results_are_only_for_the_sites_of_a_job(hub, federation):
@@ -114,7 +129,10 @@ def test_code_and_results_are_only_for_the_sites_of_a_job(hub, federation):
     (offer,) = hub.poll("a")
     token, archive = hub.call("a", "fedcore.project", offer=offer)
     assert archive == hub.job.archive.read_bytes()
-    with hub.client(f"{offer.path}/site") as client, pytest.raises(RpcFaultError, match="no site with"):
+    with (
+        hub.client(f"{offer.path}/site") as client,
+        pytest.raises(RpcFaultError, match="no site with"),
+    ):
         client.call("fedcore.project", (token,))
     with pytest.raises(RpcFaultError, match="does not name this site"):
         hub.call("d", "fedcore.project", offer=offer)
@@ -136,7 +154,13 @@ def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):
     hub.poll("c", states="declined", notes="<script>Not\nnow\x9b")
     why, page = fedcore("why", "study"), hub.page()
     assert all(
-        line in why.splitlines() for line in ("a is ready", "b has yet to approve", "c has declined", r"c says: <script>Not now\x9b")
+        line in why.splitlines()
+        for line in (
+            "a is ready",
+            "b has yet to approve",
+            "c has declined",
+            r"c says: <script>Not now\x9b",
+        )
     )
     assert all("cannot run without c: with up to 4 sites" in text for text in (why, page))
     assert "<b>b</b> has yet to approve" in page
@@ -152,11 +176,18 @@ def few_strangers(monkeypatch):
 def test_strangers_cannot_lock_a_site_out(few_strangers, hub):
     address = urlsplit(hub.federation.invitation.address)
     with ExitStack() as stack:
-        strangers = [stack.enter_context(socket.create_connection((address.hostname, address.port), timeout=5)) for _ in range(12)]
+        strangers = [
+            stack.enter_context(
+                socket.create_connection((address.hostname, address.port), timeout=5)
+            )
+            for _ in range(12)
+        ]
         assert all(stranger.recv(1) == b"" for stranger in strangers[:8])
         assert hub.poll("a")
 
 
 def test_a_port_in_use_is_named(fedcore):
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        assert "cannot listen on 127.0.0.1" in fedcore("hub", "serve", "--port", taken.getsockname()[1], "--page-port", 0, code=2)
+        assert "cannot listen on 127.0.0.1" in fedcore(
+            "hub", "serve", "--port", taken.getsockname()[1], "--page-port", 0, code=2
+        )

@@ -1,4 +1,7 @@
-"""Jobs with a real hub and real sites, over TLS. ``python -m bench federation`` adds random kills."""
+"""Jobs with a real hub and real sites, over TLS.
+
+``python -m bench federation`` adds random kills.
+"""
 
 import json
 from contextlib import closing
@@ -36,7 +39,9 @@ class task:
 
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory):
-    with closing(LocalFederation(tmp_path_factory.mktemp("federation"), ("a", "b", "c"))) as federation:
+    with closing(
+        LocalFederation(tmp_path_factory.mktemp("federation"), ("a", "b", "c"))
+    ) as federation:
         for name in HUB, *federation.sites:
             federation.start(name)
         until(federation.hub.read_server)
@@ -73,21 +78,33 @@ def browse(federation, path):
 
 @pytest.mark.slow
 def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, submit):
-    """study-hub-writes-no-report, study-validation-site-is-skipped, study-invited-sites-reveal-nothing,
-    study-sites-with-different-schemas, and study-second-job-with-the-same-partners.
+    """study-hub-writes-no-report, study-validation-site-is-skipped,
+    study-invited-sites-reveal-nothing, study-sites-with-different-schemas, and
+    study-second-job-with-the-same-partners.
     """
     job = submit("network", PLAIN, "--validation-sites", "c")
     for older in "network", "b":
         Path(older, "schema.json").write_text("[0, 1]")
     approve(federation, job, "a")
     approve(federation, job, "b", metrics=False)
-    told = ("is queued", "b says: This site will not share loss, accuracy", "c (validation) has yet to approve", "Waiting for c\n")
+    told = (
+        "is queued",
+        "b says: This site will not share loss, accuracy",
+        "c (validation) has yet to approve",
+        "Waiting for c\n",
+    )
     until(lambda: all(map(fedcore("why", "network").__contains__, told)))
     approve(federation, job, "c")
     said = fedcore("watch", "network")
-    assert all(words in said for words in ("Succeeded", "test_accuracy 0.750", f"{job.id}/report.html", "will not share")), said
+    assert all(
+        words in said
+        for words in ("Succeeded", "test_accuracy 0.750", f"{job.id}/report.html", "will not share")
+    ), said
     assert json.loads((job.path / "summary.json").read_text())["validation_sites"] == ["c"]
-    assert [model(folder) for folder in (job.path, *(delivered(federation, site, job) for site in "abc"))] == [[1, 0]] * 4
+    assert [
+        model(folder)
+        for folder in (job.path, *(delivered(federation, site, job) for site in "abc"))
+    ] == [[1, 0]] * 4
     with browse(federation, f"jobs/{job.id}/") as page:
         assert page.read() == (job.path / "report.html").read_bytes()
 
@@ -105,8 +122,14 @@ def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, s
 @pytest.mark.slow
 def test_everyone_gets_the_table_of_a_regression(federation, fedcore, submit):
     """study-site-gets-no-regression-table, with secure aggregation."""
-    task = {"entrypoint": "fedcore.analyses.regression:task", "parameters": {"model": "linear", "formula": "age ~ ill"}}
-    strategy = {"entrypoint": "fedcore.analyses.regression:strategy", "methods": ["categories", "column_sums", "derivatives"]}
+    task = {
+        "entrypoint": "fedcore.analyses.regression:task",
+        "parameters": {"model": "linear", "formula": "age ~ ill"},
+    }
+    strategy = {
+        "entrypoint": "fedcore.analyses.regression:strategy",
+        "methods": ["categories", "column_sums", "derivatives"],
+    }
     job = submit("fit", {"rounds": 50, "task": task, "strategy": strategy})
     assert job.read_request().project is None
     approve(federation, job)
@@ -126,7 +149,9 @@ def test_a_large_upload_passes_the_hub_over_a_link_that_keeps_breaking(tmp_path)
         own.start(HUB)
         until(own.hub.read_server)
         with closing(BreakingLink(port, 30e6)) as link:
-            policy.write_text(policy.read_text().replace(f"127.0.0.1:{port}", f"127.0.0.1:{link.port}"))
+            policy.write_text(
+                policy.read_text().replace(f"127.0.0.1:{port}", f"127.0.0.1:{link.port}")
+            )
             own.start("a")
             approve(own, job, "a")
             assert (load_file(delivered(own, "a", job) / "model.safetensors")["w"] == 1).all()
@@ -135,7 +160,10 @@ def test_a_large_upload_passes_the_hub_over_a_link_that_keeps_breaking(tmp_path)
 
 
 def held(file, index, number):
-    """Return a task whose worker waits in a round for as long as a file exists. It creates FILE.reached."""
+    """Return a task whose worker waits in a round for as long as a file exists.
+
+    It creates FILE.reached.
+    """
     file.touch()
     return f"""{TASK}
     def train(self, weights, work):
@@ -144,17 +172,25 @@ def held(file, index, number):
             Path({str(file.with_suffix(".reached"))!r}).touch()
             time.sleep(0.1)
         return Trained({{"w": weights["w"] + STEP}}, 100)
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.long
 def test_a_job_is_stopped_resumed_and_given_more_rounds(federation, fedcore, submit, tmp_path):
     save_file({"w": np.array([0, 5], "f4")}, start := tmp_path / "start.safetensors")
-    job = submit("again", {"rounds": 4}, "--set", f"spec.task.initialWeights={start}", task=held(tmp_path / "hold", 2, 4))
+    job = submit(
+        "again",
+        {"rounds": 4},
+        "--set",
+        f"spec.task.initialWeights={start}",
+        task=held(tmp_path / "hold", 2, 4),
+    )
     approve(federation, job)
     until((tmp_path / "hold.reached").exists)
     with browse(federation, f"jobs/{job.id}/news") as news:
-        assert sorted(row[0] for row in json.loads(news.readline().removeprefix(b"data: "))["workers"]) == ["a", "b", "c"]
+        assert sorted(
+            row[0] for row in json.loads(news.readline().removeprefix(b"data: "))["workers"]
+        ) == ["a", "b", "c"]
     assert "is running" in fedcore("why", "again")
     fedcore("stop", "again")
     (tmp_path / "hold").unlink()
@@ -173,7 +209,9 @@ def test_a_job_is_stopped_resumed_and_given_more_rounds(federation, fedcore, sub
 
 
 @pytest.mark.long
-def test_a_site_that_was_away_at_the_end_gets_model_and_results_later(federation, fedcore, submit, tmp_path):
+def test_a_site_that_was_away_at_the_end_gets_model_and_results_later(
+    federation, fedcore, submit, tmp_path
+):
     spec = PLAIN | {"rounds": 4, "quorum": {"percent": 60, "graceSeconds": 60}}
     job = submit("away", spec, task=held(tmp_path / "hold", 2, 4))
     approve(federation, job)

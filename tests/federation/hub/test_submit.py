@@ -18,7 +18,13 @@ STUDY = ("--set", "spec.study.purpose=Testing", "--set", "spec.study.contact=Stu
 
 def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
     """study-schema-is-not-shipped. The project surrounds the hub, whose files must stay."""
-    files = {"schema.json": "{}", "rows.csv": "", "runs/1/.lock": "", "runs/1/model.safetensors": "", ".fedcoreignore": "/a\n/b\n/c\n"}
+    files = {
+        "schema.json": "{}",
+        "rows.csv": "",
+        "runs/1/.lock": "",
+        "runs/1/model.safetensors": "",
+        ".fedcoreignore": "/a\n/b\n/c\n",
+    }
     write_project(federation.folder, {}, TASK | files | {"requirements.txt": "polars\n"})
     said = fedcore("submit", ".", "--detach", "--set", "metadata.name=study")
     assert "4 files: requirements.txt, rows.csv, schema.json, task.py" in said
@@ -28,7 +34,9 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
     Path("schema.json").write_text("[]")
     fedcore("submit", "job.yaml", "--detach", "--set", "metadata.name=study")
     jobs = list_jobs(federation.hub.jobs)
-    archives = [read_archive(job.archive.read_bytes(), job.read_request().project.sha256) for job in jobs]
+    archives = [
+        read_archive(job.archive.read_bytes(), job.read_request().project.sha256) for job in jobs
+    ]
     assert [archive["schema.json"].content for archive in archives] == [b"{}", b"[]"]
     assert jobs[0].read_request().project.requirements == ("polars",)
     assert jobs[1].id in fedcore("why", "study")
@@ -52,11 +60,21 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
         ({"suspend": True}, {}, [], "only to a cluster"),
         ({}, {}, ["--set", "spec.task.initialWeights=none.safetensors"], "No such file"),
         ({}, {}, ["--set", "spec.task.entrypoint=task:tusk"], "task.py has no tusk"),
-        ({}, {"statistics.py": "task = 1"}, ["--set", "spec.task.entrypoint=statistics:task"], "standard library; rename yours"),
+        (
+            {},
+            {"statistics.py": "task = 1"},
+            ["--set", "spec.task.entrypoint=statistics:task"],
+            "standard library; rename yours",
+        ),
         ({}, {"task.py": "def task(:"}, [], "task.py:1:"),
         ({}, {"old.pyc": ""}, [], "nobody can review"),
         ({}, {".fedcoreignore": "task.py"}, [], "the task needs task.py"),
-        ({}, {"task.py": "from net import task", "net.py": "", ".gitignore": "net.py"}, [], "the task needs net.py"),
+        (
+            {},
+            {"task.py": "from net import task", "net.py": "", ".gitignore": "net.py"},
+            [],
+            "the task needs net.py",
+        ),
     ],
 )
 def test_a_mistake_is_named_and_nothing_is_queued(federation, fedcore, spec, files, words, message):
@@ -68,11 +86,17 @@ def test_a_mistake_is_named_and_nothing_is_queued(federation, fedcore, spec, fil
 def test_the_example_tables_of_a_template_are_refused(fedcore):
     """study-join-accepts-a-job-that-cannot-start."""
     fedcore("init", "fit", "--template", "glm")
-    assert "spec.task.parameters.table: this names the example tables" in fedcore("submit", "fit", "--detach", *STUDY, code=2)
+    assert "spec.task.parameters.table: this names the example tables" in fedcore(
+        "submit", "fit", "--detach", *STUDY, code=2
+    )
 
 
 def test_a_script_is_sent_like_a_task(fedcore):
-    write_project(Path("study"), {"task": {"script": {"path": "train.py"}}}, {"train.py": "import net", "net.py": ""})
+    write_project(
+        Path("study"),
+        {"task": {"script": {"path": "train.py"}}},
+        {"train.py": "import net", "net.py": ""},
+    )
     assert "2 files: net.py, train.py" in fedcore("submit", "study", "--detach")
 
 
@@ -84,12 +108,22 @@ def test_a_site_that_has_not_replied_is_not_left_out_silently(fedcore):
 
 
 def test_a_large_start_file_is_pinned_and_stays_out_of_the_archive(federation, fedcore):
-    write_project(Path("study"), {"task": {"entrypoint": "task:task", "initialWeights": "start.safetensors"}}, TASK)
-    save_file({"w": np.random.default_rng(0).random(2**20, "f4")}, start := Path("study/start.safetensors"))
+    write_project(
+        Path("study"),
+        {"task": {"entrypoint": "task:task", "initialWeights": "start.safetensors"}},
+        TASK,
+    )
+    save_file(
+        {"w": np.random.default_rng(0).random(2**20, "f4")},
+        start := Path("study/start.safetensors"),
+    )
     assert "1 file: task.py" in fedcore("submit", "study", "--detach")
     (job,) = list_jobs(federation.hub.jobs)
     task, content = job.read_request().parse().spec.task, start.read_bytes()
     save_file({"w": np.zeros(1)}, start)
-    assert (task.initial_weights_sha256, (job.path / task.initial_weights).read_bytes()) == (hashlib.sha256(content).hexdigest(), content)
+    assert (task.initial_weights_sha256, (job.path / task.initial_weights).read_bytes()) == (
+        hashlib.sha256(content).hexdigest(),
+        content,
+    )
     with pytest.raises(StartupError, match="but initialWeightsSha256 is"):
         open_initial(start, Path(), task.initial_weights_sha256)

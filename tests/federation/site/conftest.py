@@ -16,21 +16,42 @@ from fedcore.federation.site.trial_process import try_offer
 from fedcore.supervision.supervisor import Exited
 from support.limits import HANG_SECONDS
 
-HUB = HubAddress(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
+HUB = HubAddress(
+    url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw="
+)
 
 
 class SteppedSite:
-    """Workers are only listed. Trials run in this process, unless they have code from the hub or a launcher."""
+    """Workers are only listed.
+
+    Trials run in this process, unless they have code from the hub or a launcher.
+    """
 
     def __init__(self, folder):
-        self.folder, self.state_dir, self.steward = folder, folder / "state", Steward(folder / "state")
-        self.offers, self.files, self.started, self.commands, self.reports, self.signals = (), {}, [], [], [], []
+        self.folder, self.state_dir, self.steward = (
+            folder,
+            folder / "state",
+            Steward(folder / "state"),
+        )
+        self.offers, self.files, self.started, self.commands, self.reports, self.signals = (
+            (),
+            {},
+            [],
+            [],
+            [],
+            [],
+        )
         self._exits = []
         self.set_policy()
         self._open()
 
     def _open(self):
-        self.runner = SiteRunner(SiteSettings(self.folder / "clinic.key", self.folder / "site.yaml", self.state_dir, HUB), write_receipt)
+        self.runner = SiteRunner(
+            SiteSettings(
+                self.folder / "clinic.key", self.folder / "site.yaml", self.state_dir, HUB
+            ),
+            write_receipt,
+        )
         self.hub = self.runner._watchers[HUB] = HubWatcher(HUB, self.folder / "clinic.key", None)
         monitor = self.runner._monitor
         self._start_process, monitor.start, send = monitor.start, self._start, monitor.send
@@ -66,12 +87,16 @@ class SteppedSite:
         return self.look()
 
     def look(self):
-        """Let the site download its files and finish its trials, and return the record of the last job."""
+        """Let the site download its files and finish its trials, and return the record of the last
+        job.
+        """
         deadline = time.monotonic() + HANG_SECONDS
         for _ in range(3):
             self.runner._look()
             self.reports.append(self.hub._dump())
-            self.hub.downloaded += [(one, self.files[one.kind]) for one in self.hub.wanted if one.kind in self.files]
+            self.hub.downloaded += [
+                (one, self.files[one.kind]) for one in self.hub.wanted if one.kind in self.files
+            ]
             while self.runner._trials.running:
                 assert time.monotonic() < deadline
                 exits, self._exits = self._exits or self.runner._monitor.wait(0.05).exits, []

@@ -22,7 +22,13 @@ from tests.reference.harness import Heartbeat, Killed, release_locks
 ENTRYPOINT = "clinic:task"
 SECURE = {
     "encoding": {},
-    "masking": {"format": SUM_FORMAT, "entrypoint": ENTRYPOINT, "max_epochs": 5, "minimum_cohort": 3, "colluding": 1},
+    "masking": {
+        "format": SUM_FORMAT,
+        "entrypoint": ENTRYPOINT,
+        "max_epochs": 5,
+        "minimum_cohort": 3,
+        "colluding": 1,
+    },
 }
 AGES = np.arange(40.0)
 ILL = np.random.default_rng(0).integers(2, size=40)
@@ -31,7 +37,10 @@ DECLINES, RAISES, DIVERGES, FILLS_DISK, HAS_NO_LOSS = range(-5, 0)
 
 
 class Clinic:
-    """Its model is an age, above which it predicts illness. It reports only the patients from that age on, and no two trainings agree."""
+    """Its model is an age, above which it predicts illness.
+
+    It reports only the patients from that age on, and no two trainings agree.
+    """
 
     def __init__(self, calls):
         self._calls = calls
@@ -46,10 +55,19 @@ class Clinic:
 
     def train(self, weights, work):
         self._calls.append(age := weights["age"][0])
-        if error := {DECLINES: DeclinedError("Ann"), RAISES: KeyError("Ann"), FILLS_DISK: OSError(28, "")}.get(age):
+        if error := {
+            DECLINES: DeclinedError("Ann"),
+            RAISES: KeyError("Ann"),
+            FILLS_DISK: OSError(28, ""),
+        }.get(age):
             raise error
         trained = weights["age"] + (np.nan if age == DIVERGES else work.epochs * len(self._calls))
-        return Trained({"age": trained}, int((age <= AGES).sum()), None if age == HAS_NO_LOSS else 0.25, {"secret": 7.0})
+        return Trained(
+            {"age": trained},
+            int((age <= AGES).sum()),
+            None if age == HAS_NO_LOSS else 0.25,
+            {"secret": 7.0},
+        )
 
     @client_method
     def count(self, weights, work):
@@ -57,18 +75,36 @@ class Clinic:
 
     def evaluate(self, weights):
         logits = AGES - weights["age"][0]
-        scores = {name: getattr(metrics, name)(ILL, logits, from_logits=True) for name in ("accuracy", "roc_auc")}
+        scores = {
+            name: getattr(metrics, name)(ILL, logits, from_logits=True)
+            for name in ("accuracy", "roc_auc")
+        }
         return Evaluated(int((logits > 0).sum()), scores | {"secret": 7.0})
 
 
 class Organizer:
-    """Each call of `ask` starts the worker again with the same state directory. It is also that worker's transport."""
+    """Each call of `ask` starts the worker again with the same state directory.
+
+    It is also that worker's transport.
+    """
 
     def __init__(self, folder, monkeypatch):
         self.folder, self.calls, self.task, self._files = folder, [], Clinic, {}
-        self.welcome = {"session": "s", "run_id": "r", "index": 0, "replicas": 3, "seed": 0, "heartbeat_seconds": 5, "parameters": {}}
+        self.welcome = {
+            "session": "s",
+            "run_id": "r",
+            "index": 0,
+            "replicas": 3,
+            "seed": 0,
+            "heartbeat_seconds": 5,
+            "parameters": {},
+        }
         self.progress = []
-        self.rule = {"name": "study", "entrypoint": ENTRYPOINT, "limits": {"epochs": 5, "rounds": 9}}
+        self.rule = {
+            "name": "study",
+            "entrypoint": ENTRYPOINT,
+            "limits": {"epochs": 5, "rounds": 9},
+        }
         self.dataset, self.reveal = {}, {"metrics": ["loss", "accuracy", "roc_auc"]}
         monkeypatch.setattr(worker, "import_entrypoint", lambda _options: self._create_task)
 
@@ -80,24 +116,52 @@ class Organizer:
         self.heartbeat = Heartbeat(session, None)
         return self.heartbeat
 
-    def order(self, kind, number, age=0.0, *, epochs=1, method="", reduce="sum", config=None, **more):
+    def order(
+        self, kind, number, age=0.0, *, epochs=1, method="", reduce="sum", config=None, **more
+    ):
         tensors = {"age": np.full(1, float(age))}
         if method:
-            call = {"method": method, "config": config or {}, "reply": {"age": {"dtype": "F64", "shape": [1], "reduce": reduce}}}
+            call = {
+                "method": method,
+                "config": config or {},
+                "reply": {"age": {"dtype": "F64", "shape": [1], "reduce": reduce}},
+            }
             tensors[REQUEST] = np.frombuffer(json.dumps(call).encode(), np.uint8)
         body = bytes(WeightsFile.encode(tensors).body)
         base = {"id": xxhash.xxh3_128_hexdigest(body), "version": 0, "href": "", "bytes": len(body)}
         self._files[base["id"]] = body
-        return {"kind": kind, "round": number, "base": base, "work": {"epochs": epochs, "deadline_seconds": 60}, **more}
+        return {
+            "kind": kind,
+            "round": number,
+            "base": base,
+            "work": {"epochs": epochs, "deadline_seconds": 60},
+            **more,
+        }
 
     def ask(self, *orders, **options):
-        """Return the reports, with any ``weights``. ``status`` is then None if the worker has taken all orders, or else why it has left."""
+        """Return the reports, with any ``weights``.
+
+        ``status`` is then None if the worker has taken all orders, or else why it has left.
+        """
         policy = self.folder / "site.json"
-        policy.write_text(json.dumps({"datasets": {"stays": self.dataset}, "jobs": [self.rule], "reveal": self.reveal}))
-        given = {"index": 0, "job": "study", "policy": policy, "state_dir": self.folder / "state"} | options
+        policy.write_text(
+            json.dumps(
+                {"datasets": {"stays": self.dataset}, "jobs": [self.rule], "reveal": self.reveal}
+            )
+        )
+        given = {
+            "index": 0,
+            "job": "study",
+            "policy": policy,
+            "state_dir": self.folder / "state",
+        } | options
         self._orders, self._reports, self.status = deque(orders), [], None
-        options = WorkerOptions(coordinator="http://localhost:1", **{"entrypoint": ENTRYPOINT} | given)
-        loop = worker.WorkerLoop(options, SignalHandler(0), ReadinessFile(None), transport=self, heartbeat=self._connect)
+        options = WorkerOptions(
+            coordinator="http://localhost:1", **{"entrypoint": ENTRYPOINT} | given
+        )
+        loop = worker.WorkerLoop(
+            options, SignalHandler(0), ReadinessFile(None), transport=self, heartbeat=self._connect
+        )
         try:
             self.status = loop.run()
         except Killed:
@@ -107,7 +171,11 @@ class Organizer:
         return self._reports
 
     def audit(self, event):
-        return [line for line in read_json_lines(self.folder / "state/audit.jsonl") if line["event"] == event]
+        return [
+            line
+            for line in read_json_lines(self.folder / "state/audit.jsonl")
+            if line["event"] == event
+        ]
 
     def call(self, method, params, **_timeouts):
         match method.removeprefix("fedcore."):
@@ -119,7 +187,8 @@ class Organizer:
             case "next_task":
                 raise Killed
             case "submit":
-                self._reports.append(UpdateReport.model_validate(params[2]).to_wire() | params[2])  # Adds the defaults, and hides nothing.
+                # Adds the defaults, and hides nothing.
+                self._reports.append(UpdateReport.model_validate(params[2]).to_wire() | params[2])
             case "heartbeat":
                 self.progress.append(params[2])
                 return {"superseded": True, "deadline_seconds": 0}

@@ -16,11 +16,21 @@ from fedcore._util.files.project import project_files
 from fedcore.client.options import WorkerOptions
 from fedcore.federation.offers import Offer
 from fedcore.federation.site import approved_files
-from fedcore.federation.site.approved_files import MAX_FILE_BYTES, read_approved_files, record_outputs
+from fedcore.federation.site.approved_files import (
+    MAX_FILE_BYTES,
+    read_approved_files,
+    record_outputs,
+)
 from fedcore.federation.site.gate.gate import PolicyGate
 from fedcore.tasks.project import find_project
 
-FILES = {"own_task.py": "import helper", "helper.py": "STEP = 1", "src/train.py": "import near", "src/near.py": "", "conf/a.json": "[1]"}
+FILES = {
+    "own_task.py": "import helper",
+    "helper.py": "STEP = 1",
+    "src/train.py": "import near",
+    "src/near.py": "",
+    "conf/a.json": "[1]",
+}
 
 
 def write(folder, files):
@@ -54,8 +64,13 @@ def test_a_project_leaves_out_tools_runs_secrets_and_what_is_ignored(project):
         ".env",
         "a.key",
     ]
-    write(project, dict.fromkeys([*left_out, "data/a", "a.csv", "kept.csv", "src/b.txt", "b.txt"], ""))
-    write(project, {".gitignore": "data/\n*.csv", ".fedcoreignore": "!kept.csv", "src/.gitignore": "*.txt"})
+    write(
+        project, dict.fromkeys([*left_out, "data/a", "a.csv", "kept.csv", "src/b.txt", "b.txt"], "")
+    )
+    write(
+        project,
+        {".gitignore": "data/\n*.csv", ".fedcoreignore": "!kept.csv", "src/.gitignore": "*.txt"},
+    )
     assert names(project) == {*FILES, "kept.csv", "b.txt"}
 
 
@@ -80,7 +95,18 @@ def test_a_script_is_looked_up_like_a_module(project, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("entrypoint", ["own_task:task", "src/train.py"])
 @pytest.mark.parametrize(
-    "name", ["helper.py", "conf/a.json", "new.txt", "ignored/a.py", ".hidden/a.py", "helper.so", "json.pyc", "env/__init__.py", "run/a.py"]
+    "name",
+    [
+        "helper.py",
+        "conf/a.json",
+        "new.txt",
+        "ignored/a.py",
+        ".hidden/a.py",
+        "helper.so",
+        "json.pyc",
+        "env/__init__.py",
+        "run/a.py",
+    ],
 )
 def test_the_checksum_follows_every_file_and_all_code(project, entrypoint, name):
     write(project, {".gitignore": "ignored/\n*.so\n*.pyc", "env/pyvenv.cfg": "", "run/.lock": ""})
@@ -91,9 +117,21 @@ def test_the_checksum_follows_every_file_and_all_code(project, entrypoint, name)
 def test_equal_projects_have_equal_checksums(project, tmp_path):
     other = shutil.copytree(project, tmp_path / "other")
     py_compile.compile(other / "helper.py", doraise=True)
-    write(other, {"model.pt": "", "table.csv": "x" * (MAX_FILE_BYTES + 1), ".venv/pyvenv.cfg": "", ".venv/lib/a.py": "", "job.yaml": ""})
+    write(
+        other,
+        {
+            "model.pt": "",
+            "table.csv": "x" * (MAX_FILE_BYTES + 1),
+            ".venv/pyvenv.cfg": "",
+            ".venv/lib/a.py": "",
+            "job.yaml": "",
+        },
+    )
     assert checksum(other) == checksum(project)
-    assert read_approved_files("own_task:task", other).left_out == {"model.pt": "checkpoint", "table.csv": "large file"}
+    assert read_approved_files("own_task:task", other).left_out == {
+        "model.pt": "checkpoint",
+        "table.csv": "large file",
+    }
 
 
 @pytest.mark.parametrize("mode", py_compile.PycInvalidationMode)
@@ -118,12 +156,18 @@ def test_unchanged_files_are_not_read_again(project, monkeypatch):
 def test_outputs_do_not_change_the_checksum(project, monkeypatch, killed):
     at_exit, locks, lock_file = [], [], approved_files.lock_file
     monkeypatch.setattr(atexit, "register", at_exit.append)
-    monkeypatch.setattr(approved_files, "lock_file", lambda path: locks.append(lock_file(path)) or locks[-1])
+    monkeypatch.setattr(
+        approved_files, "lock_file", lambda path: locks.append(lock_file(path)) or locks[-1]
+    )
     before = read_approved_files("src/train.py", project)
     record_outputs(before)
     assert checksum(write(project, {"out/metrics.json": "1"})) == before.sha256
-    assert checksum(write(project, {"conf/a.json": "[1, 2]"})) != before.sha256, "an input is no output"
-    assert checksum(write(project, {"conf/a.json": "[1]", "out/new.py": ""})) != before.sha256, "nor is code"
+    assert checksum(write(project, {"conf/a.json": "[1, 2]"})) != before.sha256, (
+        "an input is no output"
+    )
+    assert checksum(write(project, {"conf/a.json": "[1]", "out/new.py": ""})) != before.sha256, (
+        "nor is code"
+    )
     (project / "out/new.py").unlink()
     write(project, {"last.txt": ""})
     os.close(locks[0]) if killed else at_exit[0]()
@@ -134,15 +178,21 @@ def test_outputs_do_not_change_the_checksum(project, monkeypatch, killed):
 def test_an_installed_distribution_is_covered_as_a_whole(tmp_path, monkeypatch):
     own = {"own_a/__init__.py": "", "own_a/layers.json": "", "own_b.py": ""}
     record = "\n".join(f"{name},," for name in [*own, "../../bin/own", "own-1.dist-info/RECORD"])
-    packages = write(tmp_path / "site-packages", {**own, "stranger.py": "", "own-1.dist-info/RECORD": record})
+    packages = write(
+        tmp_path / "site-packages", {**own, "stranger.py": "", "own-1.dist-info/RECORD": record}
+    )
     monkeypatch.syspath_prepend(packages)
     installed = read_approved_files("own_a:task")
     assert installed.digests.keys() == own.keys()
-    assert checksum(write(tmp_path / "src", own), "own_a:task") == installed.sha256, "as in an editable installation"
+    assert checksum(write(tmp_path / "src", own), "own_a:task") == installed.sha256, (
+        "as in an editable installation"
+    )
 
 
 def test_an_editable_distribution_is_covered_in_all_its_folders(tmp_path, monkeypatch):
-    packages = write(tmp_path / "site-packages", {"own-1.dist-info/top_level.txt": "own_a\nown_b\n"})
+    packages = write(
+        tmp_path / "site-packages", {"own-1.dist-info/top_level.txt": "own_a\nown_b\n"}
+    )
     monkeypatch.setattr(site, "getsitepackages", lambda: [str(packages)])
     monkeypatch.syspath_prepend(write(tmp_path / "a", {"own_a.py": ""}))
     monkeypatch.syspath_prepend(write(tmp_path / "b", {"own_b/__init__.py": ""}))
@@ -150,30 +200,56 @@ def test_an_editable_distribution_is_covered_in_all_its_folders(tmp_path, monkey
 
 
 def test_a_site_may_live_in_the_project_and_is_told_what_has_changed(stepped_site, monkeypatch):
-    project = write(stepped_site.folder, {"own_task.py": "from support.drift_task import task", "helper.py": ""})
+    project = write(
+        stepped_site.folder, {"own_task.py": "from support.drift_task import task", "helper.py": ""}
+    )
     monkeypatch.syspath_prepend(project)
     clean = checksum(
-        write(project.with_name(f"{project.name} copy"), {name: (project / name).read_text() for name in ("own_task.py", "helper.py")})
+        write(
+            project.with_name(f"{project.name} copy"),
+            {name: (project / name).read_text() for name in ("own_task.py", "helper.py")},
+        )
     )
     rule = "{name: study, entrypoint: 'own_task:task', limits: {epochs: 1, rounds: 1}}"
-    policy = f"{{datasets: {{own: {{path: data}}}}, jobs: [{rule}], audit: audit.jsonl, ownFiles: [notes.txt]}}"
+    policy = (
+        f"{{datasets: {{own: {{path: data}}}}, jobs: [{rule}], audit: audit.jsonl, ownFiles: "
+        "[notes.txt]}"
+    )
     write(project, {"site.yaml": policy, "clinic.key": "", "data/a.csv": "", "notes.txt": ""})
-    terms = {"entrypoint": "own_task:task", "parameters": {}, "rounds": 1, "epochs": 1, "algorithm": "fedavg"}
+    terms = {
+        "entrypoint": "own_task:task",
+        "parameters": {},
+        "rounds": 1,
+        "epochs": 1,
+        "algorithm": "fedavg",
+    }
     offer = Offer(uid="u", name="study", coordinator_key="k", indexes=(0,), **terms)
     stepped_site.offer(offer)
     job, state_dir = stepped_site.approve(), stepped_site.state_dir
     del sys.modules["own_task"]  # the trial has imported it
-    given = {"policy": state_dir / job.id / "policy.json", "site_dir": state_dir, "job": "study", "state_dir": state_dir}
-    worker = PolicyGate(WorkerOptions(coordinator="http://localhost:1", entrypoint="own_task:task", **given))
+    given = {
+        "policy": state_dir / job.id / "policy.json",
+        "site_dir": state_dir,
+        "job": "study",
+        "state_dir": state_dir,
+    }
+    worker = PolicyGate(
+        WorkerOptions(coordinator="http://localhost:1", entrypoint="own_task:task", **given)
+    )
     worker.check_code()
     assert (job.state, job.code_sha256, worker.code_sha256) == ("approved", clean, clean)
 
     write(project, {"helper.py": "STEP = 100", "extra.py": ""})
     job = stepped_site.offer(offer)
-    assert (job.state, job.why.partition(": ")[2]) == ("waiting", "extra.py added, helper.py changed")
+    assert (job.state, job.why.partition(": ")[2]) == (
+        "waiting",
+        "extra.py added, helper.py changed",
+    )
 
 
 def test_the_project_of_a_flower_app_is_the_app(project):
     assert checksum(project, "fedcore.integrations.flower.task:client_app") == ""
     write(project, {"pyproject.toml": "[tool.flwr.app]", ".gitignore": "*.toml"})
-    assert read_approved_files("fedcore.integrations.flower.task:client_app", project).digests.keys() == {*FILES, "pyproject.toml"}
+    assert read_approved_files(
+        "fedcore.integrations.flower.task:client_app", project
+    ).digests.keys() == {*FILES, "pyproject.toml"}

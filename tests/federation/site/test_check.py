@@ -14,9 +14,21 @@ ENTRYPOINT = "fedcore.tasks.mnist:task"
 @pytest.fixture
 def check(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    sites = [{"name": name, "indexes": str(index)} for index, name in enumerate(("a", "b", "c", "external"))]
-    spec = {"rounds": 2, "task": {"entrypoint": ENTRYPOINT}, "workers": {"replicas": 4, "evaluators": 1, "sites": sites}}
-    job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "study"}, "spec": spec}
+    sites = [
+        {"name": name, "indexes": str(index)}
+        for index, name in enumerate(("a", "b", "c", "external"))
+    ]
+    spec = {
+        "rounds": 2,
+        "task": {"entrypoint": ENTRYPOINT},
+        "workers": {"replicas": 4, "evaluators": 1, "sites": sites},
+    }
+    job = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "study"},
+        "spec": spec,
+    }
     Path("job.yaml").write_text(json.dumps(job))
 
     def check(*options, **rule):
@@ -37,7 +49,10 @@ def test_the_verdict_depends_on_whether_the_site_trains(check, site, codes):
 
 
 def test_the_site_is_not_guessed(check):
-    for options, message in (((), "pass --site with one of: a, b, c, external"), (("--site", "d"), "the job has no site d")):
+    for options, message in (
+        ((), "pass --site with one of: a, b, c, external"),
+        (("--site", "d"), "the job has no site d"),
+    ):
         done = check(*options)
         assert done.exit_code == 2
         assert message in done.stderr

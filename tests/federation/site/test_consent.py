@@ -1,4 +1,6 @@
-"""From an offer to its first worker: the trial, code from the hub, the steward's choices, and what the hub learns meanwhile."""
+"""From an offer to its first worker: the trial, code from the hub, the steward's choices, and what
+the hub learns meanwhile.
+"""
 
 import hashlib
 import io
@@ -23,8 +25,20 @@ from fedcore.supervision.supervisor import Exited
 from fedcore.tasks.task import Context, DatasetRules
 from tests.federation.site.conftest import HUB
 
-OTHER_HUB = {"url": "https://other.example.org", "key": "ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo="}
-BASE = Offer(uid="u", name="study", coordinator_key="k", indexes=(0,), entrypoint="a:b", rounds=3, epochs=1, algorithm="x")
+OTHER_HUB = {
+    "url": "https://other.example.org",
+    "key": "ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=",
+}
+BASE = Offer(
+    uid="u",
+    name="study",
+    coordinator_key="k",
+    indexes=(0,),
+    entrypoint="a:b",
+    rounds=3,
+    epochs=1,
+    algorithm="x",
+)
 REVIEWER = "Head of Research IT"
 ENDED = Exited("worker-0", 0, "stopped", "the job has ended: Completed")
 TASK = """
@@ -44,21 +58,36 @@ class task:
 
 def regression(formula="ill ~ age", parameters=None, **changes):
     parameters = {"model": "logistic", "formula": formula, **(parameters or {})}
-    terms = {"entrypoint": "fedcore.analyses.regression:task", "parameters": parameters, "settings": {"methods": '["derivatives"]'}}
+    terms = {
+        "entrypoint": "fedcore.analyses.regression:task",
+        "parameters": parameters,
+        "settings": {"methods": '["derivatives"]'},
+    }
     return BASE.model_copy(update=terms | changes)
 
 
 def with_archive(site, data, offer=None, requirements=()):
     site.files["project"] = data
     project = OfferedProject(sha256=hashlib.sha256(data).hexdigest(), requirements=requirements)
-    return (offer or BASE.model_copy(update={"entrypoint": "task:task"})).model_copy(update={"project": project})
+    return (offer or BASE.model_copy(update={"entrypoint": "task:task"})).model_copy(
+        update={"project": project}
+    )
 
 
 def marking_archive(marker, more=""):
     """Return a project in which every file that could be imported or built writes the marker."""
     mark = f"open({str(marker)!r}, 'w').close()\n"
-    names = ["setup.py", "sitecustomize.py", "usercustomize.py", "fedcore/__init__.py", "fedcore/analyses/regression/__init__.py"]
-    return pack_files(dict.fromkeys(names, mark.encode()) | {"task.py": (mark + more + TASK).encode(), "schema.json": b'["age"]'})
+    names = [
+        "setup.py",
+        "sitecustomize.py",
+        "usercustomize.py",
+        "fedcore/__init__.py",
+        "fedcore/analyses/regression/__init__.py",
+    ]
+    return pack_files(
+        dict.fromkeys(names, mark.encode())
+        | {"task.py": (mark + more + TASK).encode(), "schema.json": b'["age"]'}
+    )
 
 
 def review(site, by=REVIEWER):
@@ -69,14 +98,20 @@ def review(site, by=REVIEWER):
 @pytest.fixture
 def site(stepped_site, tmp_path):
     draw = random.Random(0)
-    rows = [f"{row},{draw.randint(30, 80)},{'rare' if row < 2 else 'usual'},{draw.randint(0, 1)},{draw.random()}\n" for row in range(120)]
+    rows = [
+        f"{row},{draw.randint(30, 80)},{'rare' if row < 2 else 'usual'},{draw.randint(0, 1)},{draw.random()}\n"  # noqa: E501
+        for row in range(120)
+    ]
     (tmp_path / "stays.csv").write_text("id,age,ward,ill,Weight\n" + "".join(rows))
-    stepped_site.rules = {"datasets": {"stays": {"path": "stays.csv", "person": "id"}}, "codeReviewers": [REVIEWER]}
+    stepped_site.rules = {
+        "datasets": {"stays": {"path": "stays.csv", "person": "id"}},
+        "codeReviewers": [REVIEWER],
+    }
     stepped_site.set_policy(**stepped_site.rules)
     return stepped_site
 
 
-# -- trials -------------------------------------------------------------------------------------------------------------------------------
+# -- trials ----------------------------------------------------------------------------------------
 
 
 def test_a_job_that_no_rule_names_is_tried_and_starts_after_one_approval(site):
@@ -84,24 +119,56 @@ def test_a_job_that_no_rule_names_is_tried_and_starts_after_one_approval(site):
     assert (job.state, job.trial, job.use.columns) == ("waiting", None, ("ill", "age"))
     site.steward.request_trial("study")
     assert (site.look().trial.state, site.look().trial.samples, site.started) == ("passed", 120, [])
-    assert [path.name for path in site.state_dir.rglob("*") if path.is_dir() and any(path.iterdir())] == ["private"], "nothing is released"
+    assert [
+        path.name for path in site.state_dir.rglob("*") if path.is_dir() and any(path.iterdir())
+    ] == ["private"], "nothing is released"
     assert all(report == site.reports[0] for report in site.reports)
-    assert (site.approve().state, site.hub.report.states, site.started) == ("approved", {"u": "ready"}, ["worker-0"])
+    assert (site.approve().state, site.hub.report.states, site.started) == (
+        "approved",
+        {"u": "ready"},
+        ["worker-0"],
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("offer", "dataset", "problem", "remedy"),
     [
-        pytest.param(regression(), {"path": "moved.csv"}, "moved.csv, which does not exist", "add-dataset stays PATH", id="path"),
-        pytest.param(regression("ill ~ weight"), {}, "no column weight", "The table has Weight", id="column"),
-        pytest.param(regression(), {"person": "patient"}, "no column patient", "--person COLUMN", id="person"),
-        pytest.param(regression("ill ~ ward"), {}, "a category of ward has fewer than 3", "merge rare categories", id="category"),
-        pytest.param(regression(), {"minSamples": 500}, "120 records", "export is complete", id="samples"),
-        pytest.param(regression(parameters={"table": "site-{index}.csv"}), {}, "parameter table", "organizer", id="table"),
+        pytest.param(
+            regression(),
+            {"path": "moved.csv"},
+            "moved.csv, which does not exist",
+            "add-dataset stays PATH",
+            id="path",
+        ),
+        pytest.param(
+            regression("ill ~ weight"), {}, "no column weight", "The table has Weight", id="column"
+        ),
+        pytest.param(
+            regression(), {"person": "patient"}, "no column patient", "--person COLUMN", id="person"
+        ),
+        pytest.param(
+            regression("ill ~ ward"),
+            {},
+            "a category of ward has fewer than 3",
+            "merge rare categories",
+            id="category",
+        ),
+        pytest.param(
+            regression(), {"minSamples": 500}, "120 records", "export is complete", id="samples"
+        ),
+        pytest.param(
+            regression(parameters={"table": "site-{index}.csv"}),
+            {},
+            "parameter table",
+            "organizer",
+            id="table",
+        ),
     ],
 )
-def test_a_mistake_is_shown_with_its_remedy_and_reaches_the_hub_only_through_the_steward(site, offer, dataset, problem, remedy):
+def test_a_mistake_is_shown_with_its_remedy_and_reaches_the_hub_only_through_the_steward(
+    site, offer, dataset, problem, remedy
+):
     """Includes the case study-join-accepts-a-job-that-cannot-start."""
     site.set_policy(datasets={"stays": {"path": "stays.csv"} | dataset})
     site.offer(offer)
@@ -114,7 +181,11 @@ def test_a_mistake_is_shown_with_its_remedy_and_reaches_the_hub_only_through_the
     site.steward.tell("study", "Data Steward", site.look().error)
     site.look()
     assert site.hub.report.notes == {"u": error.problem}
-    assert [line["note"] for line in read_audit(site.state_dir / "audit.jsonl") if line["event"] == "told"] == [error.problem]
+    assert [
+        line["note"]
+        for line in read_audit(site.state_dir / "audit.jsonl")
+        if line["event"] == "told"
+    ] == [error.problem]
 
 
 def test_a_corrected_path_needs_no_second_approval(site):
@@ -127,47 +198,74 @@ def test_a_corrected_path_needs_no_second_approval(site):
 
 def test_statistics_need_no_rule_and_the_trial_says_what_they_leave_out(site):
     """The case study-join-refuses-its-own-statistics."""
-    terms = {"entrypoint": "fedcore.analyses.statistics.task:task", "parameters": {"columns": "age: number\nheight: number"}}
+    terms = {
+        "entrypoint": "fedcore.analyses.statistics.task:task",
+        "parameters": {"columns": "age: number\nheight: number"},
+    }
     site.offer(BASE.model_copy(update=terms | {"settings": {"methods": '["sums"]'}}))
     job = site.approve()
-    assert (job.state, [one.problem[:31] for one in job.trial.warnings]) == ("approved", ["The table has no column height."])
+    assert (job.state, [one.problem[:31] for one in job.trial.warnings]) == (
+        "approved",
+        ["The table has no column height."],
+    )
 
 
 def test_one_approval_covers_the_release_but_its_risk_needs_an_explicit_yes(site, tmp_path):
     table, log = tmp_path / "stays.csv", ReleaseLog(site.state_dir / "releases/stays")
     rules = DatasetRules("id", releases=site.state_dir / "releases/stays")
-    context = Context(0, 1, 0, regression().parameters, table, dataset=rules, log=lambda _: site.look())  # it logs when it has to wait
+    # It logs when it has to wait.
+    context = Context(
+        0, 1, 0, regression().parameters, table, dataset=rules, log=lambda _: site.look()
+    )
     regression_task(context)
     table.write_text(f"{table.read_text()}999,55,usual,1,0.5\n")
     site.offer(regression())
-    assert (site.approve().why, site.started) == ("its trial found that it could reveal individuals", [])
+    assert (site.approve().why, site.started) == (
+        "its trial found that it could reveal individuals",
+        [],
+    )
     assert all(report == site.reports[0] for report in site.reports)
     with pytest.raises(ValueError, match="accept that risk explicitly"):
         site.approve()
     assert (site.approve(force=True).state, len(log.released())) == ("approved", 1)
     regression_task(context)
     assert [one.people for one in log.released()] == [120, 121]
-    assert any(line["event"] == "approved" and line.get("risks") for line in read_audit(site.state_dir / "audit.jsonl"))
+    assert any(
+        line["event"] == "approved" and line.get("risks")
+        for line in read_audit(site.state_dir / "audit.jsonl")
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_declared", [True, False])
 def test_a_missing_package_is_named_and_not_installed(site, is_declared):
-    site.offer(with_archive(site, pack_files({"task.py": b"import absent_package"}), requirements=("absent_package>=2",) * is_declared))
+    site.offer(
+        with_archive(
+            site,
+            pack_files({"task.py": b"import absent_package"}),
+            requirements=("absent_package>=2",) * is_declared,
+        )
+    )
     review(site)
     (error,) = site.approve().trial.errors
     assert "absent_package" in error.problem
-    assert ("pip install 'absent_package>=2'" if is_declared else "install that package") in error.remedy
+    assert (
+        "pip install 'absent_package>=2'" if is_declared else "install that package"
+    ) in error.remedy
     assert not site.started
 
 
-# -- code from the hub --------------------------------------------------------------------------------------------------------------------
+# -- code from the hub -----------------------------------------------------------------------------
 
 
 def test_code_from_the_hub_is_off_by_default_and_is_not_even_downloaded(site, tmp_path):
     site.set_policy()
     job = site.offer(with_archive(site, marking_archive(tmp_path / "marker")))
-    assert (job.state, "fedcore site allow-code" in job.why, list(site.state_dir.rglob("*.gz"))) == ("refused", True, [])
+    assert (
+        job.state,
+        "fedcore site allow-code" in job.why,
+        list(site.state_dir.rglob("*.gz")),
+    ) == ("refused", True, [])
     with pytest.raises(ValueError, match="is not waiting for approval"):
         site.approve()
 
@@ -175,7 +273,12 @@ def test_code_from_the_hub_is_off_by_default_and_is_not_even_downloaded(site, tm
 @pytest.mark.slow
 def test_code_runs_only_with_both_approvals_and_only_as_it_was_approved(site, tmp_path):
     marker, other = tmp_path / "marker", tmp_path / "other marker"
-    rule = {"name": "*", "approval": "none", "entrypoint": "task:task", "limits": {"epochs": 1, "rounds": 9}}
+    rule = {
+        "name": "*",
+        "approval": "none",
+        "entrypoint": "task:task",
+        "limits": {"epochs": 1, "rounds": 9},
+    }
     site.set_policy(**site.rules, jobs=[rule])
     first = site.offer(with_archive(site, marking_archive(marker)))
     site.steward.request_trial("study")
@@ -186,20 +289,33 @@ def test_code_runs_only_with_both_approvals_and_only_as_it_was_approved(site, tm
     site.steward.decline("study", "Data Steward")
     assert (review(site).state, marker.exists()) == ("declined", False)
 
-    site.steward.store.archive(first.code_sha256).write_bytes(marking_archive(other))  # it is downloaded again
+    # It is downloaded again.
+    site.steward.store.archive(first.code_sha256).write_bytes(marking_archive(other))
     site.look()
     job = site.approve()
-    assert (job.state, job.trial.metrics, marker.exists(), other.exists()) == ("approved", ("accuracy",), True, False)
+    assert (job.state, job.trial.metrics, marker.exists(), other.exists()) == (
+        "approved",
+        ("accuracy",),
+        True,
+        False,
+    )
     assert "fewer than 10 validation records" in job.trial.warnings[0].problem
     assert not list(site.state_dir.rglob("output")), "the trial's folder is discarded"
 
     job = site.offer(with_archive(site, marking_archive(other)))
     site.end(Exited("worker-0", 0, "left"))
     assert (job.needs, site.signals) == (("review", "approval"), [job.id])
-    assert {file.name: file.change for file in site.steward.code("study")}.items() >= {("task.py", "changed"), ("schema.json", "unchanged")}
+    assert {file.name: file.change for file in site.steward.code("study")}.items() >= {
+        ("task.py", "changed"),
+        ("schema.json", "unchanged"),
+    }
     with pytest.raises(ValueError, match="has changed since it was shown"):
         site.steward.review("study", first.version, REVIEWER)
-    assert (site.approve().needs, site.started, other.exists()) == (("review",), ["worker-0"], False)
+    assert (site.approve().needs, site.started, other.exists()) == (
+        ("review",),
+        ["worker-0"],
+        False,
+    )
 
 
 @pytest.mark.slow
@@ -207,7 +323,9 @@ def test_a_built_in_analysis_ignores_its_archive(site, tmp_path):
     site.set_policy(**site.rules, launcher=["env"])  # so that the trial is a process of its own
     site.offer(with_archive(site, marking_archive(tmp_path / "marker"), regression()))
     assert (site.approve().trial.state, site.started) == ("passed", ["worker-0"])
-    assert not [path for pattern in ("marker", "*.py", "*.gz", "part-*") for path in tmp_path.rglob(pattern)]
+    assert not [
+        path for pattern in ("marker", "*.py", "*.gz", "part-*") for path in tmp_path.rglob(pattern)
+    ]
 
 
 def tar_with(*names, kind=tarfile.REGTYPE):
@@ -256,12 +374,22 @@ def test_a_hub_cannot_call_installed_code_that_no_rule_names(site):
 @pytest.mark.slow
 @pytest.mark.linux
 def test_a_launcher_can_drop_the_environment_and_hide_the_private_folder(site, tmp_path):
-    if not shutil.which("unshare") or subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode:
+    if (
+        not shutil.which("unshare")
+        or subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode
+    ):
         pytest.skip("needs mount namespaces")
     private = site.steward.store.folder
     script = 'mount -t tmpfs none "$0" && exec env -i PATH="$PATH" "$@"'
     site.set_policy(**site.rules, launcher=["unshare", "-rm", "sh", "-c", script, private])
-    site.offer(with_archive(site, marking_archive(tmp_path / "marker", f"import os\nassert not os.listdir({str(private)!r})\n")))
+    site.offer(
+        with_archive(
+            site,
+            marking_archive(
+                tmp_path / "marker", f"import os\nassert not os.listdir({str(private)!r})\n"
+            ),
+        )
+    )
     review(site)
     assert (site.approve().trial.errors, site.started) == ((), ["worker-0"])
     site.set_policy(**site.rules, launcher=["no-such-launcher"])
@@ -269,48 +397,81 @@ def test_a_launcher_can_drop_the_environment_and_hide_the_private_folder(site, t
     assert "cannot start no-such-launcher" in site.look().error
 
 
-# -- the steward's choices ----------------------------------------------------------------------------------------------------------------
+# -- the steward's choices -------------------------------------------------------------------------
 
 
 def test_a_rule_without_an_entrypoint_is_a_ceiling(site):
     site.set_policy(**site.rules, jobs=[{"name": "*", "limits": {"epochs": 1, "rounds": 5}}])
-    assert [site.offer(regression(rounds=rounds)).state for rounds in (5, 6)] == ["waiting", "refused"]
+    assert [site.offer(regression(rounds=rounds)).state for rounds in (5, 6)] == [
+        "waiting",
+        "refused",
+    ]
 
 
 @pytest.mark.parametrize(
     ("reveal", "choices", "revealed", "note"),
     [
         ({}, {"comparison": True}, (("loss", "accuracy"), True), None),
-        ({}, {"metrics": False}, ((), False), "This site will not share loss, accuracy, its comparison with training alone."),
-        ({"metrics": ["loss"], "comparison": True}, {}, (("loss",), True), "This site will not share accuracy."),
+        (
+            {},
+            {"metrics": False},
+            ((), False),
+            "This site will not share loss, accuracy, its comparison with training alone.",
+        ),
+        (
+            {"metrics": ["loss"], "comparison": True},
+            {},
+            (("loss",), True),
+            "This site will not share accuracy.",
+        ),
     ],
 )
-def test_the_steward_chooses_what_the_policy_leaves_open_and_the_hub_is_told(site, reveal, choices, revealed, note):
+def test_the_steward_chooses_what_the_policy_leaves_open_and_the_hub_is_told(
+    site, reveal, choices, revealed, note
+):
     site.set_policy(datasets={"stays": {"path": "stays.csv", "allow": "detailed"}}, reveal=reveal)
     terms = {
         "entrypoint": "fedcore.analyses.boosting:BoostingTask",
         "parameters": {"target": "ill", "objective": "binary", "features": "age"},
     }
     settings = {"methods": '["summarize"]', "baselines": "true"}
-    site.offer(BASE.model_copy(update=terms | {"metrics": ("loss", "accuracy"), "settings": settings}))
+    site.offer(
+        BASE.model_copy(update=terms | {"metrics": ("loss", "accuracy"), "settings": settings})
+    )
     given = read_policy(site.state_dir / site.approve(**choices).id / "policy.json").reveal
     assert (given.metrics, given.comparison) == revealed
-    assert next(report for report in site.reports if report["states"] == {"u": "ready"})["notes"].get("u") == note
+    assert (
+        next(report for report in site.reports if report["states"] == {"u": "ready"})["notes"].get(
+            "u"
+        )
+        == note
+    )
 
 
-@pytest.mark.parametrize(("sites", "effect"), [("abc", "for all sites."), ("abcd", "for all sites, unless")])
+@pytest.mark.parametrize(
+    ("sites", "effect"), [("abc", "for all sites."), ("abcd", "for all sites, unless")]
+)
 def test_the_organizer_is_told_that_a_withheld_metric_is_lost_for_all_sites(sites, effect):
-    partners = tuple(Partner(name=name, indexes=(index,), public_key=name) for index, name in enumerate(sites))
+    partners = tuple(
+        Partner(name=name, indexes=(index,), public_key=name) for index, name in enumerate(sites)
+    )
     cohort = CohortTerms(workers=len(sites), sites=partners, smallest=3, min_epochs=1)
-    offer = BASE.model_copy(update={"metrics": ("loss",), "cohort": cohort, "settings": {"baselines": "true"}})
+    offer = BASE.model_copy(
+        update={"metrics": ("loss",), "cohort": cohort, "settings": {"baselines": "true"}}
+    )
     assert effect in describe_withheld(offer, Reveal(metrics=()))
     assert "all sites" not in describe_withheld(offer, Reveal(metrics=("loss",)))
 
 
 def test_the_trial_says_that_a_missing_value_hides_a_category(site, tmp_path):
-    (path := tmp_path / "pain.csv").write_text("age,pain\n" + "50,0\n" * 40 + "60,1\n" * 20 + "70,\n")
+    (path := tmp_path / "pain.csv").write_text(
+        "age,pain\n" + "50,0\n" * 40 + "60,1\n" * 20 + "70,\n"
+    )
     site.set_policy(datasets={"stays": {"path": str(path)}})
-    terms = {"entrypoint": "fedcore.analyses.statistics.task:task", "parameters": {"columns": "pain: [0, 1]"}}
+    terms = {
+        "entrypoint": "fedcore.analyses.statistics.task:task",
+        "parameters": {"columns": "pain: [0, 1]"},
+    }
     site.offer(BASE.model_copy(update=terms | {"settings": {"methods": '["sums"]'}}))
     (warning,) = site.approve().trial.warnings
     assert "lack a value. They include all records of the category 1" in warning.problem
@@ -321,16 +482,34 @@ def test_withdrawing_stops_the_workers_and_outlasts_a_restart_and_a_new_offer(si
     job = site.approve()
     site.steward.decline("study", "Data Steward", "Consent\nhas expired.")
     site.look()
-    assert (site.signals, site.hub.report.states, site.hub.report.notes) == ([job.id], {"u": "declined"}, {"u": "Consent has expired."})
+    assert (site.signals, site.hub.report.states, site.hub.report.notes) == (
+        [job.id],
+        {"u": "declined"},
+        {"u": "Consent has expired."},
+    )
     site.restart()
-    assert (site.offer().state, site.offer(regression()).state, site.started) == ("ended", "declined", ["worker-0"])
+    assert (site.offer().state, site.offer(regression()).state, site.started) == (
+        "ended",
+        "declined",
+        ["worker-0"],
+    )
 
 
 def offer_with_partner(site, name, key):
-    """Offer a masked job in which the partner north has this key. Return whether the steward has to compare the fingerprint."""
+    """Offer a masked job in which the partner north has this key.
+
+    Return whether the steward has to compare the fingerprint.
+    """
     create_site_key(site.folder / "clinic.key")
-    keys = {"clinic": public_text(read_site_key(site.folder / "clinic.key")), "north": key, "south": "the key of south"}
-    partners = tuple(Partner(name=partner, indexes=(index,), public_key=keys[partner]) for index, partner in enumerate(keys))
+    keys = {
+        "clinic": public_text(read_site_key(site.folder / "clinic.key")),
+        "north": key,
+        "south": "the key of south",
+    }
+    partners = tuple(
+        Partner(name=partner, indexes=(index,), public_key=keys[partner])
+        for index, partner in enumerate(keys)
+    )
     cohort = CohortTerms(workers=3, sites=partners, smallest=3, min_epochs=1)
     job = site.offer(regression(uid=name, name=name, masked=True, cohort=cohort, phase="Queued"))
     assert job.state == "waiting"
@@ -343,7 +522,9 @@ def test_the_keys_of_a_withdrawn_approval_have_to_be_compared_again(site):
     site.approve("first")
     assert not offer_with_partner(site, "second", "forged")
     site.steward.decline("second", "Data Steward")
-    assert not offer_with_partner(site, "third", "forged"), "declining a request says nothing about the keys"
+    assert not offer_with_partner(site, "third", "forged"), (
+        "declining a request says nothing about the keys"
+    )
     site.approve("third")
     site.steward.decline("third", "Data Steward", "Our partners see another fingerprint.")
     site.restart()
@@ -373,7 +554,11 @@ def test_the_code_of_a_withdrawn_job_counts_as_unread(site):
 
 
 def audited_actions(file):
-    return [(line["action"], line["by"], line["note"]) for line in read_audit(file) if line["event"] == "decided"]
+    return [
+        (line["action"], line["by"], line["note"])
+        for line in read_audit(file)
+        if line["event"] == "decided"
+    ]
 
 
 def test_a_withdrawal_after_the_end_is_audited(site):
@@ -383,7 +568,10 @@ def test_a_withdrawal_after_the_end_is_audited(site):
     site.offer()
     site.steward.decline("study", "Privacy Officer", "We are leaving.")
     assert site.look().state == "ended"
-    expected = [("approved", "Data Steward", ""), ("withdrew", "Privacy Officer", "We are leaving.")]
+    expected = [
+        ("approved", "Data Steward", ""),
+        ("withdrew", "Privacy Officer", "We are leaving."),
+    ]
     assert audited_actions(site.state_dir / "audit.jsonl") == expected
 
 
@@ -403,7 +591,9 @@ def test_every_action_is_audited_once_despite_restarts_and_an_unwritable_log(sit
             case "move the log":
                 logs.rename(away) if logs.exists() else away.rename(logs)
             case action:
-                (site.steward.tell if action == "told" else site.steward.decline)("study", "Data Steward", str(step))
+                (site.steward.tell if action == "told" else site.steward.decline)(
+                    "study", "Data Steward", str(step)
+                )
                 expected.append((action, "Data Steward", str(step)))
     if away.exists():
         away.rename(logs)
@@ -433,7 +623,9 @@ def test_a_damaged_record_of_approvals_allows_nothing_and_is_kept(site):
     ],
 )
 @pytest.mark.parametrize("has_ended", [True, False])
-def test_a_repetition_with_other_partners_warns_and_needs_a_person(site, formula, changes, warning, has_ended):
+def test_a_repetition_with_other_partners_warns_and_needs_a_person(
+    site, formula, changes, warning, has_ended
+):
     first = regression(sites=("clinic", "b", "c", "d"))
     approve_automatically(site, "*")
     site.offer(first)
@@ -441,29 +633,44 @@ def test_a_repetition_with_other_partners_warns_and_needs_a_person(site, formula
         site.end(ENDED)
         site.offer()
         site.restart()
-    job = site.offer(*[first] * (not has_ended), regression(formula, uid="v", name="other", **{"sites": first.sites} | changes))
-    assert (job.state, [warning in one.problem for one in job.warnings]) == (("waiting", [True]) if warning else ("approved", []))
+    job = site.offer(
+        *[first] * (not has_ended),
+        regression(formula, uid="v", name="other", **{"sites": first.sites} | changes),
+    )
+    assert (job.state, [warning in one.problem for one in job.warnings]) == (
+        ("waiting", [True]) if warning else ("approved", [])
+    )
     if warning:
         assert site.approve("other").state == "approved"
         assert site.steward.job("study").state == ("ended" if has_ended else "approved")
 
 
-# -- running and ending -------------------------------------------------------------------------------------------------------------------
+# -- running and ending ----------------------------------------------------------------------------
 
 
 def test_max_jobs_gives_the_turn_to_a_job_that_all_sites_are_ready_for(site):
     site.set_policy(**site.rules, maxJobs=1)
-    early, late = regression(submitted=1.0, pending=("b",)), regression(uid="v", name="late", submitted=2.0, pending=("b",))
+    early, late = (
+        regression(submitted=1.0, pending=("b",)),
+        regression(uid="v", name="late", submitted=2.0, pending=("b",)),
+    )
     site.offer(early, late)
     site.approve()
-    assert (site.approve("late").why, len(site.started)) == ("it is waiting for the site's other jobs to end", 1)
+    assert (site.approve("late").why, len(site.started)) == (
+        "it is waiting for the site's other jobs to end",
+        1,
+    )
     site.offer(early, late.model_copy(update={"pending": ()}))
     assert (site.signals, len(site.started)) == ([site.steward.job("study").id], 1)
     site.end(Exited("worker-0", 0, "left"))
     site.look()
     site.end(ENDED, "late")
     site.look()
-    assert [words[words.index("--job") + 1] for words in site.commands] == ["study", "late", "study"]
+    assert [words[words.index("--job") + 1] for words in site.commands] == [
+        "study",
+        "late",
+        "study",
+    ]
 
 
 def test_a_queued_job_starts_no_worker_and_a_site_is_done_only_with_the_results(site):
@@ -477,7 +684,11 @@ def test_a_queued_job_starts_no_worker_and_a_site_is_done_only_with_the_results(
     assert site.hub.report.states == {"u": "ready"}
     site.files["results"] = pack_files({"coefficients.csv": b"term,estimate\nage,1\n"})
     site.restart()
-    assert (site.hub.report.states, site.offer().offer.title, site.started) == ({"u": "done"}, "", ["worker-0"])
+    assert (site.hub.report.states, site.offer().offer.title, site.started) == (
+        {"u": "done"},
+        "",
+        ["worker-0"],
+    )
     assert (folder / "results/coefficients.csv").read_text() == "term,estimate\nage,1\n"
     assert "Data Steward" in (folder / "receipt.html").read_text()
 
@@ -485,7 +696,10 @@ def test_a_queued_job_starts_no_worker_and_a_site_is_done_only_with_the_results(
 def test_a_review_covers_only_code_in_the_archive_with_its_parameters(site):
     offer = with_archive(site, pack_files({"task.py": b"", "json.py": b"", "src/this.py": b""}))
     for entrypoint in "this.py", "json:loads", "yaml:dump":
-        assert "is not in its archive" in site.offer(offer.model_copy(update={"entrypoint": entrypoint})).why
+        assert (
+            "is not in its archive"
+            in site.offer(offer.model_copy(update={"entrypoint": entrypoint})).why
+        )
     site.offer(offer)
     assert "review" not in review(site).needs
     assert "review" in site.offer(offer.model_copy(update={"parameters": {"rate": "1"}})).needs
@@ -498,30 +712,47 @@ def test_a_continuation_warns_of_a_missing_partner_and_respects_a_withdrawal_aft
     assert site.offer(regression(phase="Failed")).state == "ended"
     site.steward.decline("study", "Data Steward")
     job = site.offer(regression(sites=("clinic", "b"), restarts=1))
-    assert (job.state, "without c" in job.warnings[0].problem, site.started) == ("declined", True, ["worker-0"])
+    assert (job.state, "without c" in job.warnings[0].problem, site.started) == (
+        "declined",
+        True,
+        ["worker-0"],
+    )
 
 
-# -- a dishonest hub ----------------------------------------------------------------------------------------------------------------------
+# -- a dishonest hub -------------------------------------------------------------------------------
 
 
 def approve_automatically(site, name, **more):
-    rule = {"name": name, "approval": "none", "entrypoint": regression().entrypoint, "parameters": {"model": "any", "formula": "any"}}
+    rule = {
+        "name": name,
+        "approval": "none",
+        "entrypoint": regression().entrypoint,
+        "parameters": {"model": "any", "formula": "any"},
+    }
     site.set_policy(**site.rules, jobs=[rule | {"limits": {"epochs": 1, "rounds": 9}} | more])
 
 
-@pytest.mark.parametrize(("named", "state"), [(HUB.url, "approved"), (OTHER_HUB["url"], "waiting"), (None, "refused")])
-def test_with_several_hubs_a_rule_approves_only_the_jobs_of_the_hub_that_it_names(site, named, state):
+@pytest.mark.parametrize(
+    ("named", "state"), [(HUB.url, "approved"), (OTHER_HUB["url"], "waiting"), (None, "refused")]
+)
+def test_with_several_hubs_a_rule_approves_only_the_jobs_of_the_hub_that_it_names(
+    site, named, state
+):
     site.rules["hubs"] = [{"url": HUB.url, "key": HUB.key}, OTHER_HUB]
     approve_automatically(site, "*", hub=named)
     assert site.offer(regression()).state == state
     assert bool(site.started) == (state == "approved")
-    assert site.offer(regression(rounds=10)).state == "refused", "the rule's limits apply to every hub"
+    assert site.offer(regression(rounds=10)).state == "refused", (
+        "the rule's limits apply to every hub"
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(site, seed):
-    """The reference is the last formula that the steward has approved, and the list of results that the site has ever had."""
+    """The reference is the last formula that the steward has approved, and the list of results that
+    the site has ever had.
+    """
     draw, approved, restarts, ran, kept = random.Random(seed), None, 0, [], set()
     offer = regression()
     folder = site.state_dir / site.offer(offer).id
@@ -531,7 +762,10 @@ def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(sit
         match draw.choice(["offer"] * 4 + ["approve"] * 3 + ["end"] * 2 + ["decline", "restart"]):
             case "offer":
                 restarts += draw.random() < 0.7
-                formula, phase = draw.choice(["ill ~ age", "ill ~ Weight"]), draw.choice(["Queued", "Running", "Running", "Failed"])
+                formula, phase = (
+                    draw.choice(["ill ~ age", "ill ~ Weight"]),
+                    draw.choice(["Queued", "Running", "Running", "Failed"]),
+                )
                 site.offer(offer := regression(formula, phase=phase, restarts=restarts))
             case "approve" if job.record.state in {"waiting", "declined"}:
                 approved = site.approve().offer.parameters
@@ -548,10 +782,15 @@ def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(sit
             site.look()
         ran += [offer.parameters] * (len(site.started) - starts)
         assert offer.parameters == approved or not (job.running or len(site.started) > starts)
-        assert [one.parameters for one in job.record.runs] == [parameters for parameters, _ in itertools.groupby(ran)]
+        assert [one.parameters for one in job.record.runs] == [
+            parameters for parameters, _ in itertools.groupby(ran)
+        ]
         assert kept <= (kept := {file.read_text() for file in folder.rglob("result")})
         assert len(kept) <= len(ran)
-        assert not (folder / "report.json").exists() or json.loads((folder / "report.json").read_text())["parameters"] == ran[-1]
+        assert (
+            not (folder / "report.json").exists()
+            or json.loads((folder / "report.json").read_text())["parameters"] == ran[-1]
+        )
     assert ran
 
 
@@ -559,11 +798,18 @@ def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(sit
     ("first", "second", "warning"),
     [
         ({"suspended": ("d",)}, {"sites": ("clinic", "b", "c")}, "without d"),
-        ({}, {"sites": ("b", "c", "d"), "validation_sites": ("clinic",), "evaluate_only": True}, "without clinic"),
+        (
+            {},
+            {"sites": ("b", "c", "d"), "validation_sites": ("clinic",), "evaluate_only": True},
+            "without clinic",
+        ),
     ],
 )
 def test_neither_a_suspension_nor_a_new_role_hides_a_missing_partner(site, first, second, warning):
-    offers = [regression(f"ill ~ {x}", uid=x.lower(), name=x.lower(), sites=("clinic", *"bcd"), **first) for x in ("Weight", "age")]
+    offers = [
+        regression(f"ill ~ {x}", uid=x.lower(), name=x.lower(), sites=("clinic", *"bcd"), **first)
+        for x in ("Weight", "age")
+    ]
     approve_automatically(site, "*")
     site.offer(*offers)
     (found,) = site.offer(*offers, regression(**second)).warnings
@@ -574,7 +820,10 @@ def test_another_job_does_not_reveal_that_a_trial_has_failed(site):
     approve_automatically(site, "other")
     site.offer(failing := regression("ill ~ ward", sites=("clinic", "b")))
     assert site.approve().trial.state == "failed"
-    assert site.offer(failing, regression(uid="v", name="other", sites=("clinic", "c"))).state == "approved"
+    assert (
+        site.offer(failing, regression(uid="v", name="other", sites=("clinic", "c"))).state
+        == "approved"
+    )
 
 
 def test_other_offers_neither_delay_a_withdrawal_nor_stop_the_site(site, monkeypatch):
@@ -589,11 +838,17 @@ def test_other_offers_neither_delay_a_withdrawal_nor_stop_the_site(site, monkeyp
 
     monkeypatch.setattr("fedcore.federation.site.runner.admit", admit)
     site.look()
-    assert (signals[:2], site.hub.report.states) == ([[], [running]], {"a": "refused", "b": "refused", "u": "declined"})
+    assert (signals[:2], site.hub.report.states) == (
+        [[], [running]],
+        {"a": "refused", "b": "refused", "u": "declined"},
+    )
 
 
 def test_a_parameter_that_no_job_can_have_is_not_parsed(site):
-    assert site.offer(regression("ill ~ age".ljust(4097))).why == "one of its parameters has more than 4096 characters"
+    assert (
+        site.offer(regression("ill ~ age".ljust(4097))).why
+        == "one of its parameters has more than 4096 characters"
+    )
 
 
 def test_the_first_report_after_a_restart_says_that_the_results_are_missing(site):

@@ -22,7 +22,10 @@ def test_a_site_with_a_report_asks_once_more_unless_it_has_the_model(site, tmp_p
         site.hub.answer = (site.hub.answer[0], "")
         site.look()
     assert len(site.started) == (1 if has_model else 2)
-    assert ((folder / "model.safetensors").exists(), (folder / "report.json").exists()) == (has_model, True)
+    assert ((folder / "model.safetensors").exists(), (folder / "report.json").exists()) == (
+        has_model,
+        True,
+    )
 
 
 def test_a_worker_that_has_missed_the_end_is_replaced_by_one_that_only_finishes(site):  # noqa: F811
@@ -35,7 +38,10 @@ def test_a_worker_that_has_missed_the_end_is_replaced_by_one_that_only_finishes(
     assert len(site.signals) == 1
 
 
-def test_the_model_from_before_a_missed_continuation_does_not_pass_for_the_final_one(site, tmp_path):  # noqa: F811
+def test_the_model_from_before_a_missed_continuation_does_not_pass_for_the_final_one(
+    site,  # noqa: F811
+    tmp_path,
+):
     site.look()
     (folder,) = (tmp_path / "state").glob("study-*")
     (folder / "model.safetensors").write_text("earlier")

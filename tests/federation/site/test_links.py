@@ -1,4 +1,7 @@
-"""A job's code can write to the state directory. Whatever it leaves there, the site touches no file outside on its behalf."""
+"""A job's code can write to the state directory.
+
+Whatever it leaves there, the site touches no file outside on its behalf.
+"""
 
 # ruff: noqa: F811 - the fixture `site` is imported
 
@@ -14,20 +17,47 @@ from fedcore.shipping.archive import pack_files
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.supervisor import Exited
 from support.limits import HANG_SECONDS
-from tests.federation.site.test_consent import ENDED, approve_automatically, regression, site, with_archive  # noqa: F401 - a fixture
+from tests.federation.site.test_consent import (
+    ENDED,
+    approve_automatically,
+    regression,
+    site,  # noqa: F401 - a fixture
+    with_archive,
+)
 
 SECRET = "only for the site"
-JOB_FILES = ["policy.json", ".policy.json.part", "report.json", ".report.json.part", "model.safetensors", "receipt.html", "worker-0.log"]
+JOB_FILES = [
+    "policy.json",
+    ".policy.json.part",
+    "report.json",
+    ".report.json.part",
+    "model.safetensors",
+    "receipt.html",
+    "worker-0.log",
+]
 JOB_FOLDERS = [".", "results", ".results", "earlier", "earlier/1"]
 
 
 @pytest.fixture
 def outside(tmp_path):
-    """A folder that the job cannot reach, with files of the names that the site uses. The test fails if it changes."""
+    """A folder that the job cannot reach, with files of the names that the site uses.
+
+    The test fails if it changes.
+    """
     folder = tmp_path / "outside"
     (folder / "results").mkdir(parents=True)
-    for name in "file", "receipt.html", "policy.json", "worker-0.log", "worker-0.end", "model.safetensors":
-        (folder / name).write_text(json.dumps({"message": SECRET}) + f" worker_ended message={SECRET}" * name.endswith(("file", ".log")))
+    for name in (
+        "file",
+        "receipt.html",
+        "policy.json",
+        "worker-0.log",
+        "worker-0.end",
+        "model.safetensors",
+    ):
+        (folder / name).write_text(
+            json.dumps({"message": SECRET})
+            + f" worker_ended message={SECRET}" * name.endswith(("file", ".log"))
+        )
 
     def list_contents():
         return {path: path.is_file() and path.read_text() for path in folder.rglob("*")}
@@ -50,7 +80,10 @@ def plant(path, target):
 
 
 def live_through_a_job(site, tamper):
-    """Let a job fail, end, get its results and continue. ``tamper`` gets the job's folder before each of these steps."""
+    """Let a job fail, end, get its results and continue.
+
+    ``tamper`` gets the job's folder before each of these steps.
+    """
     approve_automatically(site, "*")
     folder = site.state_dir / site.offer(regression(phase="Queued")).id
     site.files["results"] = pack_files({"table.csv": b"a\n1\n"})
@@ -64,7 +97,10 @@ def live_through_a_job(site, tamper):
         lambda: end_worker(Exited("worker-0", 1, "crashed")),
         lambda: end_worker(ENDED),
         lambda: site.offer(regression(phase="Succeeded")),
-        lambda: (site.offer(regression(phase="Running", restarts=1)), site.offer(regression(phase="Running", restarts=1))),
+        lambda: (
+            site.offer(regression(phase="Running", restarts=1)),
+            site.offer(regression(phase="Running", restarts=1)),
+        ),
     ]
     for step in steps:
         tamper(folder)
@@ -132,7 +168,13 @@ def test_a_link_in_place_of_the_exit_report_is_not_read(site, outside):
     folder = site.runner._jobs[record.id].folder
     folder.mkdir()
     with ProcessMonitor() as monitor:
-        monitor.start("worker-0", ["--version"], {}, log=folder / "worker-0.log", termination=folder / "worker-0.end")
+        monitor.start(
+            "worker-0",
+            ["--version"],
+            {},
+            log=folder / "worker-0.log",
+            termination=folder / "worker-0.end",
+        )
         plant(site.state_dir / record.id / "worker-0.end", outside / "worker-0.end")
         while not (exits := monitor.wait(HANG_SECONDS).exits):
             pass

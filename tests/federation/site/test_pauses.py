@@ -22,8 +22,22 @@ from fedcore.supervision.supervisor import Exited
 from fedcore.tasks.errors import EntrypointError
 from fedcore.worker.diagnosis import diagnose
 
-RULE = {"name": "study", "approval": "none", "entrypoint": "paused_task:task", "limits": {"epochs": 1, "rounds": 9}}
-OFFER = Offer(uid="u", name="study", coordinator_key="k", indexes=(0,), entrypoint=RULE["entrypoint"], rounds=3, epochs=1, algorithm="x")
+RULE = {
+    "name": "study",
+    "approval": "none",
+    "entrypoint": "paused_task:task",
+    "limits": {"epochs": 1, "rounds": 9},
+}
+OFFER = Offer(
+    uid="u",
+    name="study",
+    coordinator_key="k",
+    indexes=(0,),
+    entrypoint=RULE["entrypoint"],
+    rounds=3,
+    epochs=1,
+    algorithm="x",
+)
 TASK = "from support.drift_task import task\n"
 
 
@@ -45,12 +59,17 @@ def site(stepped_site, tmp_path, monkeypatch):
     def offer(**changes):
         return stepped_site.offer(OFFER.model_copy(update=changes)).state
 
-    shared = {name: getattr(stepped_site, name) for name in ("hub", "started", "commands", "signals", "end", "restart")}
+    shared = {
+        name: getattr(stepped_site, name)
+        for name in ("hub", "started", "commands", "signals", "end", "restart")
+    }
     yield SimpleNamespace(look=look, offer=offer, withdraw=stepped_site.offer, **shared)
     sys.modules.pop("paused_task", None)
 
 
-@pytest.mark.parametrize("change", [{"uid": "v"}, {"indexes": (0, 1)}], ids=["another run", "another slot"])
+@pytest.mark.parametrize(
+    "change", [{"uid": "v"}, {"indexes": (0, 1)}], ids=["another run", "another slot"]
+)
 def test_automatic_approval_does_not_renew_the_counts(site, tmp_path, change):
     assert (site.offer(), site.offer(rounds=4)) == ("approved", "approved")
     site.end(Exited("worker-0", 0, "left"))
@@ -62,9 +81,21 @@ def test_automatic_approval_does_not_renew_the_counts(site, tmp_path, change):
 
 def test_after_three_failures_a_worker_restarts_only_with_an_approval(site, tmp_path):
     site.look()
-    site.end(Exited("worker-0", 2, "invalid", "start this worker with --approve-failures 3", cause="FAILURES"))
+    site.end(
+        Exited(
+            "worker-0",
+            2,
+            "invalid",
+            "start this worker with --approve-failures 3",
+            cause="FAILURES",
+        )
+    )
     state, why, _ = site.look()
-    assert (state, why[:39], site.started) == ("waiting", "three times, this site could not answer", ["worker-0"])
+    assert (state, why[:39], site.started) == (
+        "waiting",
+        "three times, this site could not answer",
+        ["worker-0"],
+    )
     approve(job="study", state_dir=tmp_path / "state", yes=True)
     assert (site.look()[0], site.commands[-1][-2:]) == ("approved", ["--approve-failures", "3"])
 
@@ -78,20 +109,32 @@ def test_a_hub_can_neither_lift_a_hold_nor_hide_other_terms_behind_it(site, tmp_
     site.withdraw()
     site.restart()
     assert (site.offer(), site.offer(rounds=4)) == ("waiting", "waiting")
-    assert site.look()[1].startswith("its terms differ from those that were approved: rounds; its worker has refused")
+    assert site.look()[1].startswith(
+        "its terms differ from those that were approved: rounds; its worker has refused"
+    )
 
 
 def test_a_hub_cannot_probe_which_packages_are_installed(site):
-    assert len({(site.offer(entrypoint=name), site.look()[2]) for name in ("yaml:x", "absent:x")}) == 1
+    assert (
+        len({(site.offer(entrypoint=name), site.look()[2]) for name in ("yaml:x", "absent:x")}) == 1
+    )
 
 
 def test_corrected_code_is_put_up_for_approval_with_its_new_checksum(site, tmp_path):
     (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [RULE | {"approval": "once"}]}))
     right = read_code(RULE["entrypoint"])
     (tmp_path / "code/paused_task.py").write_text("RATE = 10")
-    assert site.offer(code=ExpectedCode(files=right, reported=code_digest(read_code(RULE["entrypoint"])))) == "refused"
+    assert (
+        site.offer(
+            code=ExpectedCode(files=right, reported=code_digest(read_code(RULE["entrypoint"])))
+        )
+        == "refused"
+    )
     (tmp_path / "code/paused_task.py").write_text(TASK)
-    assert site.offer(code=(expected := ExpectedCode(files=right, reported=code_digest(right)))) == "waiting"
+    assert (
+        site.offer(code=(expected := ExpectedCode(files=right, reported=code_digest(right))))
+        == "waiting"
+    )
     approve(job="study", state_dir=tmp_path / "state", yes=True)
     assert site.offer(code=expected) == "approved"
 
@@ -113,7 +156,10 @@ def test_no_worker_starts_until_the_audit_log_has_every_decision(site, tmp_path)
         (Exited("worker-0", 5), "its disk is full"),
         (Exited("worker-0", 137), "its worker was killed, for example for lack of memory"),
         (Exited("worker-0", 1, "crashed", "KeyError at secret.py:7"), "it failed; see its own log"),
-        (Exited("worker-0", 2, "invalid", "no secret", cause="DATA"), "its data cannot be read; the path may be wrong"),
+        (
+            Exited("worker-0", 2, "invalid", "no secret", cause="DATA"),
+            "its data cannot be read; the path may be wrong",
+        ),
     ],
 )
 def test_a_worker_that_fails_pauses_the_job_and_only_a_fixed_sentence_leaves(site, exited, told):
@@ -134,7 +180,14 @@ def test_a_private_site_stops_retrying_before_its_budget_is_gone(site, tmp_path)
     states = []
     for number in (1, 2, 2, 2):
         charge = Charge(
-            at="2026-01-01T00:00:00Z", job=folder.name, run="r", index=0, round=number, sampling_rate=1, noise_multiplier=1, steps=1
+            at="2026-01-01T00:00:00Z",
+            job=folder.name,
+            run="r",
+            index=0,
+            round=number,
+            sampling_rate=1,
+            noise_multiplier=1,
+            steps=1,
         )
         with open_ledger(folder / "state/clinic.ledger") as ledger:
             ledger.charge(charge)
@@ -149,12 +202,23 @@ def test_a_site_rejoins_a_continued_run_but_not_on_an_answer_from_before_its_end
     site.offer(restarts=1)  # the worker has outlived a coordinator
     site.end(Exited("worker-0", 0, "stopped", "the job has ended: CheckpointFailed"))
     assert [site.offer(restarts=1), site.offer(restarts=1, phase="Failed")] == ["ended", "ended"]
-    assert (site.offer(restarts=2, phase="Running"), site.started) == ("approved", ["worker-0", "worker-0"])
+    assert (site.offer(restarts=2, phase="Running"), site.started) == (
+        "approved",
+        ["worker-0", "worker-0"],
+    )
 
 
 def test_repeating_rounds_needs_an_approval_whatever_the_policy_says(site, tmp_path):
     site.look()
-    site.end(Exited("worker-0", 2, "invalid", "start this worker with --approve-rollback 1:7", cause="ROLLBACK"))
+    site.end(
+        Exited(
+            "worker-0",
+            2,
+            "invalid",
+            "start this worker with --approve-rollback 1:7",
+            cause="ROLLBACK",
+        )
+    )
     state, why, _ = site.look()
     assert (state, "from round 7 on" in why, site.started) == ("waiting", True, ["worker-0"])
     approve(job="study", state_dir=tmp_path / "state", yes=True)
@@ -184,8 +248,18 @@ def raised_from(error, origin):
     ("origin", "data", "loading", "cause"),
     [
         (OSError(errno.ENOSPC, ""), "data", False, PublicCause.DISK_FULL),
-        (raised_from(AccountingError(), OSError(errno.EFBIG, "")), "data", False, PublicCause.DISK_FULL),
-        (raised_from(AccountingError(), OSError(errno.EACCES, "")), "data", False, PublicCause.LEDGER),
+        (
+            raised_from(AccountingError(), OSError(errno.EFBIG, "")),
+            "data",
+            False,
+            PublicCause.DISK_FULL,
+        ),
+        (
+            raised_from(AccountingError(), OSError(errno.EACCES, "")),
+            "data",
+            False,
+            PublicCause.LEDGER,
+        ),
         (OSError(errno.EROFS, "", "state/worker/file"), "data", False, PublicCause.STATE),
         (EntrypointError("no module"), "data", True, PublicCause.IMPORT),
         (ValueError(), "elsewhere", True, PublicCause.DATA),
@@ -194,10 +268,17 @@ def raised_from(error, origin):
         (ValueError(), "data", True, None),
     ],
 )
-def test_a_worker_finds_the_cause_of_its_failure(tmp_path, monkeypatch, origin, data, loading, cause):
+def test_a_worker_finds_the_cause_of_its_failure(
+    tmp_path, monkeypatch, origin, data, loading, cause
+):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data").mkdir()
-    options = WorkerOptions(coordinator="http://localhost:1", entrypoint="a:b", state_dir=tmp_path / "state", data_dir=tmp_path / data)
+    options = WorkerOptions(
+        coordinator="http://localhost:1",
+        entrypoint="a:b",
+        state_dir=tmp_path / "state",
+        data_dir=tmp_path / data,
+    )
     error = raised_from(WorkerExitError(ExitStatus(ExitReason.CRASHED, "it failed")), origin)
     status = diagnose(error.status, error, options, loading=loading)
     assert (status.cause, status.exit_code) == (cause, 5 if cause is PublicCause.DISK_FULL else 1)

@@ -1,4 +1,6 @@
-"""A site's policy: which jobs it admits, and with which dataset. test_gate.py has its effect on a running worker."""
+"""A site's policy: which jobs it admits, and with which dataset. test_gate.py has its effect on a
+running worker.
+"""
 
 from pathlib import Path
 
@@ -18,13 +20,24 @@ TWO = "a: {path: a.csv}, b: {path: /data/b.csv}"
 
 @pytest.fixture
 def admit(tmp_path):
-    """Return what a policy with these datasets and further fields of its rule grants a job with these terms."""
+    """Return what a policy with these datasets and further fields of its rule grants a job with
+    these terms.
+    """
 
     def admit(datasets="", rule="", entrypoint="a:b", **terms):
-        jobs = f"[{{name: study, entrypoint: '{entrypoint}', limits: {{epochs: 5, rounds: 20}}, {rule}}}]"
+        jobs = (
+            f"[{{name: study, entrypoint: '{entrypoint}', limits: {{epochs: 5, rounds: 20}}, "
+            f"{rule}}}]"
+        )
         (tmp_path / "policy.yaml").write_text(f"{{datasets: {{{datasets}}}, jobs: {jobs}}}")
-        policy, terms = read_policy(tmp_path / "policy.yaml"), {"replicas": 2, "parameters": {}} | terms
-        return policy.admit_welcome(policy.jobs[0], Welcome(session="s", run_id="r", index=0, seed=0, heartbeat_seconds=1, **terms))
+        policy, terms = (
+            read_policy(tmp_path / "policy.yaml"),
+            {"replicas": 2, "parameters": {}} | terms,
+        )
+        return policy.admit_welcome(
+            policy.jobs[0],
+            Welcome(session="s", run_id="r", index=0, seed=0, heartbeat_seconds=1, **terms),
+        )
 
     return admit
 
@@ -37,16 +50,70 @@ def options(**given):
     ("datasets", "rule", "allowed", "refused", "why"),
     [
         ("", "", {}, {"parameters": {"any": "1"}}, 'parameter any is "1"'),
-        ("", "parameters: {a: 0.10}", {"parameters": {"a": "0.10"}}, {"parameters": {"a": "0.1"}}, 'parameter a is "0.1"'),
-        ("", "parameters: {a: any, b: [any, 3]}", {"parameters": {"a": "x", "b": "3"}}, {"parameters": {"b": "x"}}, 'parameter b is "x"'),
-        ("", "parameters: {a: 1, b: any}", {"parameters": {"a": "1"}}, {}, "parameter a is missing"),
+        (
+            "",
+            "parameters: {a: 0.10}",
+            {"parameters": {"a": "0.10"}},
+            {"parameters": {"a": "0.1"}},
+            'parameter a is "0.1"',
+        ),
+        (
+            "",
+            "parameters: {a: any, b: [any, 3]}",
+            {"parameters": {"a": "x", "b": "3"}},
+            {"parameters": {"b": "x"}},
+            'parameter b is "x"',
+        ),
+        (
+            "",
+            "parameters: {a: 1, b: any}",
+            {"parameters": {"a": "1"}},
+            {},
+            "parameter a is missing",
+        ),
         ("", "evaluateOnly: true", {"evaluator": 0}, {}, "allows only evaluation"),
-        ("a: {allow: detailed}", "methods: {f: {}}", {"methods": ["f"]}, {"methods": ["g"]}, "it may call g"),
-        ("", "methods: {f: {}}", {"methods": ["f"], "disclosure": "aggregate"}, {"methods": ["f"]}, "level detailed, but only aggregate"),
-        ("", "", {"privacy": PLAN}, {"disclosure": "detailed"}, "level detailed, but only aggregate"),
-        ("a: {allow: noisy}", "", {"privacy": PLAN}, {}, "dataset a: the job needs the disclosure level aggregate, but only noisy"),
-        ("a: {privacy: {epsilon: 1}}", "", {"privacy": PLAN}, {"privacy": PLAN, "evaluator": 0}, "but only noisy"),
-        ("a: {privacy: {epsilon: 1}}", "", {"privacy": PLAN}, {"privacy": PLAN.to_wire() | {"unit": "patient"}}, "is for each record"),
+        (
+            "a: {allow: detailed}",
+            "methods: {f: {}}",
+            {"methods": ["f"]},
+            {"methods": ["g"]},
+            "it may call g",
+        ),
+        (
+            "",
+            "methods: {f: {}}",
+            {"methods": ["f"], "disclosure": "aggregate"},
+            {"methods": ["f"]},
+            "level detailed, but only aggregate",
+        ),
+        (
+            "",
+            "",
+            {"privacy": PLAN},
+            {"disclosure": "detailed"},
+            "level detailed, but only aggregate",
+        ),
+        (
+            "a: {allow: noisy}",
+            "",
+            {"privacy": PLAN},
+            {},
+            "dataset a: the job needs the disclosure level aggregate, but only noisy",
+        ),
+        (
+            "a: {privacy: {epsilon: 1}}",
+            "",
+            {"privacy": PLAN},
+            {"privacy": PLAN, "evaluator": 0},
+            "but only noisy",
+        ),
+        (
+            "a: {privacy: {epsilon: 1}}",
+            "",
+            {"privacy": PLAN},
+            {"privacy": PLAN.to_wire() | {"unit": "patient"}},
+            "is for each record",
+        ),
         ("", "", {}, {"dataset": "a"}, "it asks for the dataset a"),
         (TWO, "", {"dataset": "b"}, {}, "it names no dataset"),
         (TWO, "dataset: a", {}, {"dataset": "b"}, "it asks for the dataset b, but may use only a"),
@@ -96,17 +163,33 @@ def test_a_policy_that_cannot_be_enforced_is_refused_as_a_whole(tmp_path, text):
 
 
 def test_all_errors_of_a_policy_have_their_line(tmp_path):
-    text = "audit: a\naudit: b\njobs:\n- name: a\n  entrypoint: a:b\n  limits:\n    rounds: 1\n    epochs: 0\n"
+    text = (
+        "audit: a\naudit: b\njobs:\n- name: a\n  entrypoint: a:b\n  limits:\n    rounds: 1\n"
+        "    epochs: 0\n"
+    )
     (tmp_path / "policy.yaml").write_text(text)
-    with pytest.raises(ValueError, match=r"policy.yaml:2: audit: duplicate .*policy.yaml:8: jobs\[0\].limits.epochs: .*greater than 0"):
+    with pytest.raises(
+        ValueError,
+        match=(
+            r"policy.yaml:2: audit: duplicate .*policy.yaml:8: jobs\[0\].limits.epochs: .*greater "
+            r"than 0"
+        ),
+    ):
         read_policy(tmp_path / "policy.yaml")
 
 
 def test_a_task_gets_the_path_and_the_rules_of_its_dataset(admit, tmp_path):
     given = options(data_dir="elsewhere", site_dir="site")
-    assert [admit(TWO, dataset=name).apply(given).data_dir for name in "ab"] == [tmp_path / "a.csv", Path("/data/b.csv")]
-    applied = admit("a: {person: id, columns: [age], allow: detailed, minCount: 20, minCategoryCount: 5}").apply(given)
-    assert applied.dataset == DatasetRules("id", ("age",), "aggregate", 20, 5, 0.33, Path("site/releases/a"))
+    assert [admit(TWO, dataset=name).apply(given).data_dir for name in "ab"] == [
+        tmp_path / "a.csv",
+        Path("/data/b.csv"),
+    ]
+    applied = admit(
+        "a: {person: id, columns: [age], allow: detailed, minCount: 20, minCategoryCount: 5}"
+    ).apply(given)
+    assert applied.dataset == DatasetRules(
+        "id", ("age",), "aggregate", 20, 5, 0.33, Path("site/releases/a")
+    )
     assert applied.data_dir == Path("elsewhere")
 
 
@@ -116,7 +199,12 @@ def test_the_ledger_belongs_to_the_dataset(admit, tmp_path):
     assert (applied.privacy_ledger, applied.epsilon_ceiling) == (Path("site/a.ledger"), 8)
     with pytest.raises(ValueError, match=r"needs privacy\.ledger, or --site-dir"):
         grant.apply(options())
-    assert admit("a: {privacy: {epsilon: 8, ledger: own}}", privacy=PLAN).apply(options()).privacy_ledger == tmp_path / "own"
+    assert (
+        admit("a: {privacy: {epsilon: 8, ledger: own}}", privacy=PLAN)
+        .apply(options())
+        .privacy_ledger
+        == tmp_path / "own"
+    )
 
 
 @pytest.mark.parametrize(("given", "used"), [(None, 2), (1, 1), (3, 2)])
@@ -126,12 +214,24 @@ def test_an_option_cannot_loosen_the_clipping_of_the_policy(admit, given, used):
 
 def test_a_worker_checks_a_statistics_job_itself(admit):
     def ask(columns, **terms):
-        policy = "a: {columns: [age], person: id}", "parameters: {columns: any}", "fedcore.analyses.statistics.task:task"
+        policy = (
+            "a: {columns: [age], person: id}",
+            "parameters: {columns: any}",
+            "fedcore.analyses.statistics.task:task",
+        )
         return admit(*policy, parameters={"columns": columns}, methods=["sums"], **terms)
 
-    order, model = TaskOrder(kind="train", round=1, work={"epochs": 1, "deadline_seconds": 1}), WeightsFile.encode({"a": np.zeros(1)})
-    assert "reduced with mean" in ask("age: number").check_request(order, RequestFile.for_training(model, {}), 8)[0]
-    with pytest.raises(ValueError, match=r"column name is not offered.* column id identifies a person"):
+    order, model = (
+        TaskOrder(kind="train", round=1, work={"epochs": 1, "deadline_seconds": 1}),
+        WeightsFile.encode({"a": np.zeros(1)}),
+    )
+    assert (
+        "reduced with mean"
+        in ask("age: number").check_request(order, RequestFile.for_training(model, {}), 8)[0]
+    )
+    with pytest.raises(
+        ValueError, match=r"column name is not offered.* column id identifies a person"
+    ):
         ask("{name: [Ann], id: number}")
     with pytest.raises(ValueError, match="three or more sites need"):
         ask("age: number", replicas=3)

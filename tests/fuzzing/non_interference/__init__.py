@@ -1,4 +1,5 @@
-"""Play one dishonest history against two sites that have the same policy and counts but different records, and compare what they send.
+"""Play one dishonest history against two sites that have the same policy and counts but different
+records, and compare what they send.
 
 =========== ==============================================================================
 `tasks`     records, and a task and a script that let every result depend on them

@@ -1,4 +1,6 @@
-"""``python -m tests.fuzzing.non_interference SEED`` replays a history with its logs and messages, and ``START STOP`` runs a range."""
+"""``python -m tests.fuzzing.non_interference SEED`` replays a history with its logs and messages,
+and ``START STOP`` runs a range.
+"""
 
 import sys
 import time
@@ -16,7 +18,10 @@ def replay(seed):
         print(move)
         for records, messages in enumerate(sent):
             for message in messages:
-                print(f"    world {records}:", {name: value for name, value in message.items() if value})
+                print(
+                    f"    world {records}:",
+                    {name: value for name, value in message.items() if value},
+                )
     problems, _ = check(history, worlds)
     print("\n".join(problems) or "no problem")
     return int(bool(problems))
@@ -32,9 +37,15 @@ def main(arguments):
     if shallow := find_shallow(reached):
         print(f"too few histories get as far as a result: {', '.join(shallow)}")
     for kind, counts in reached.items():
-        print(f"{kind}: {counts.pop('histories')} histories, {', '.join(f'{count} with {name}' for name, count in sorted(counts.items()))}")
+        print(
+            f"{kind}: {counts.pop('histories')} histories, "
+            f"{', '.join(f'{count} with {name}' for name, count in sorted(counts.items()))}"
+        )
     milliseconds = 1000 * (time.process_time() - began) / len(seeds)
-    print(f"{len(found)} of {len(seeds)} histories have a problem; {milliseconds:.0f} ms of processor time per history")
+    print(
+        f"{len(found)} of {len(seeds)} histories have a problem; {milliseconds:.0f} ms of "
+        "processor time per history"
+    )
     return int(bool(found or shallow))
 
 

@@ -1,4 +1,7 @@
-"""Judge a history only by what the site has approved and by its messages. Each ``_check`` yields the problems that it finds."""
+"""Judge a history only by what the site has approved and by its messages.
+
+Each ``_check`` yields the problems that it finds.
+"""
 
 import io
 from collections import Counter, defaultdict
@@ -14,9 +17,21 @@ MAX_FAILURES = 3
 _RANDOM = {
     ("instance",),
     *(("sum", "offer", name) for name in ("pair", "own", "encryption", "scales", "signature")),
-    *(("sum", name) for name in ("cohort", "encrypted_shares", "shares_signature", "signature", "shares", "metrics", "statistics")),
+    *(
+        ("sum", name)
+        for name in (
+            "cohort",
+            "encrypted_shares",
+            "shares_signature",
+            "signature",
+            "shares",
+            "metrics",
+            "statistics",
+        )
+    ),
 }
-"""Keys and masked values. Their names and lengths are still compared, as is every field that this file does not mention."""
+"""Keys and masked values. Their names and lengths are still compared, as is every field that this
+file does not mention."""
 _FAILED = {f"crashed: {PublicCause.FAILED}", f"invalid: {PublicCause.INVALID}"}
 _WAITS = f"invalid: {PublicCause.FAILURES}"
 _DECLINED = {"declined; the reason is in its own log", PublicCause.POLICY, PublicCause.FAILED}
@@ -24,7 +39,11 @@ _DECLINED = {"declined; the reason is in its own log", PublicCause.POLICY, Publi
 
 def _flatten(value, path=()):
     if isinstance(value, dict) and value:
-        return {key: leaf for name, child in value.items() for key, leaf in _flatten(child, (*path, name)).items()}
+        return {
+            key: leaf
+            for name, child in value.items()
+            for key, leaf in _flatten(child, (*path, name)).items()
+        }
     return {path: value}
 
 
@@ -32,74 +51,145 @@ def _without_approved(history, move, message):
     """Remove the values that the approval calls visible."""
 
     def unlisted(names, listed=history.metrics):
-        return {name: names[name] if isinstance(names, dict) else True for name in names if name not in listed}
+        return {
+            name: names[name] if isinstance(names, dict) else True
+            for name in names
+            if name not in listed
+        }
 
     message = dict(message)
     if history.comparison and "scores" in message:
         parts = "metrics", "intervals", "differences"
-        message["scores"] = [one | {part: unlisted(one.get(part, ())) for part in parts} for one in message["scores"]]
+        message["scores"] = [
+            one | {part: unlisted(one.get(part, ())) for part in parts} for one in message["scores"]
+        ]
     if move.kind == "train":
         message.pop("body", None)  # the other fuzzer checks its masks
     if not history.job.masked:
-        for name in ("metrics", "intervals", "failed_metrics", "train_metrics", "train_failed_metrics"):
+        for name in (
+            "metrics",
+            "intervals",
+            "failed_metrics",
+            "train_metrics",
+            "train_failed_metrics",
+        ):
             message[name] = unlisted(message.get(name, ()))
         histograms = set() if history.job.level == "detailed" else {"roc_auc"}
-        message["statistics"] = unlisted(message.get("statistics", ()), set(history.metrics) - histograms)
+        message["statistics"] = unlisted(
+            message.get("statistics", ()), set(history.metrics) - histograms
+        )
         if "loss" in history.metrics:
             message.pop("train_loss", None)
     return message
 
 
 def _clear_fields(history, move, message):
-    fields = _flatten(_without_approved(history, move, message) | {"seconds": 0, "tasks": sorted(message.get("tasks", ()))})
+    fields = _flatten(
+        _without_approved(history, move, message)
+        | {"seconds": 0, "tasks": sorted(message.get("tasks", ()))}
+    )
     if message.get("call") == "heartbeat":  # progress is part of the timing
         session, number, _done, *rest = message["arguments"]
         fields["arguments",] = [session, number, *rest]
-    return {path: len(value) if _RANDOM & {path[:2], path[:3]} else value for path, value in fields.items()}
+    return {
+        path: len(value) if _RANDOM & {path[:2], path[:3]} else value
+        for path, value in fields.items()
+    }
 
 
 def _failure(history, message):
-    """Return the documented failure that a message reports, if any. A rejection under a limit that the coordinator has set is none."""
+    """Return the documented failure that a message reports, if any.
+
+    A rejection under a limit that the coordinator has set is none.
+    """
     encoding = history.welcome.encoding
     if message["call"] == "leave":
         return (reason := message["arguments"][-1]) in {*_FAILED, _WAITS} and reason
     if "rejection" in message:
         return not encoding.max_norm and message["rejection"]
-    return tuple((name, message[name]) for name in ("declined", "baseline_problem") if message.get(name) in _DECLINED) or False
+    return (
+        tuple(
+            (name, message[name])
+            for name in ("declined", "baseline_problem")
+            if message.get(name) in _DECLINED
+        )
+        or False
+    )
 
 
 def _listed_names(history, message):
     """Return which of the approved metrics an offer of keys has, or reports as failed."""
-    return [name for name in message.get("sum", {}).get("metric_weights", ()) if name.endswith(tuple(history.metrics))]
+    return [
+        name
+        for name in message.get("sum", {}).get("metric_weights", ())
+        if name.endswith(tuple(history.metrics))
+    ]
 
 
 def _documented_bits(history, sent):
-    """Yield for each move what docs/explanation/disclosure.md allows its messages to show about the records."""
-    unknown = {name for name in ("samples", "eval_samples") for messages in sent for one in messages if one.get(f"{name}_unknown")}
+    """Yield for each move what docs/explanation/disclosure.md allows its messages to show about the
+    records.
+    """
+    unknown = {
+        name
+        for name in ("samples", "eval_samples")
+        for messages in sent
+        for one in messages
+        if one.get(f"{name}_unknown")
+    }
     for move, messages in zip(history.moves, sent, strict=True):
         bits = set()
         for message in (one for one in messages if one["call"] != "register"):
-            first = {name: message[name] for name in unknown if message.get(name) and (name != "samples" or move.kind == "train")}
-            unknown -= first.keys()  # a script registers no counts, so its first ones take their place
+            first = {
+                name: message[name]
+                for name in unknown
+                if message.get(name) and (name != "samples" or move.kind == "train")
+            }
+            # A script registers no counts, so its first ones take their place.
+            unknown -= first.keys()
             scored = [one["model"] for one in message.get("scores", ()) if history.comparison]
-            bits |= {_failure(history, message), *_listed_names(history, message), *first.items(), *scored}
-            if not history.needs_all and history.may_be_empty(move.model):  # an empty update leaves the members of later sums open
+            bits |= {
+                _failure(history, message),
+                *_listed_names(history, message),
+                *first.items(),
+                *scored,
+            }
+            # An empty update leaves the members of later sums open.
+            if not history.needs_all and history.may_be_empty(move.model):
                 bits.add(tuple(message.get("sum", {}).get("members", ())) or False)
         yield bits - {False}
 
 
 def _check_equality(history, worlds, reached):
-    """Compare the messages until a documented bit differs. After that the sites are in different states, and only the counts apply."""
-    for move, *both, bits, other_bits in zip(history.moves, *worlds, *(_documented_bits(history, sent) for sent in worlds), strict=True):
-        if bits != other_bits and all(_failure(history, one) for messages in both for one in messages if "rejection" in one):
+    """Compare the messages until a documented bit differs.
+
+    After that the sites are in different states, and only the counts apply.
+    """
+    for move, *both, bits, other_bits in zip(
+        history.moves, *worlds, *(_documented_bits(history, sent) for sent in worlds), strict=True
+    ):
+        if bits != other_bits and all(
+            _failure(history, one) for messages in both for one in messages if "rejection" in one
+        ):
             reached.add("a documented difference")
             return
         for one, other in zip_longest(*both, fillvalue={}):
             first, second = (_clear_fields(history, move, message) for message in (one, other))
-            if differing := sorted({".".join(path[:2]) for path in first | second if first.get(path) != second.get(path)}):
-                yield f"the records change the answer to {move.kind}: {'call' if 'call' in differing else ', '.join(differing)}"
+            if differing := sorted(
+                {
+                    ".".join(path[:2])
+                    for path in first | second
+                    if first.get(path) != second.get(path)
+                }
+            ):
+                yield (
+                    f"the records change the answer to {move.kind}: "
+                    f"{'call' if 'call' in differing else ', '.join(differing)}"
+                )
                 return
-            if "shares" in one.get("sum", ()) or (not history.job.masked and (one.get("metrics") or "body" in one)):
+            if "shares" in one.get("sum", ()) or (
+                not history.job.masked and (one.get("metrics") or "body" in one)
+            ):
                 reached.add("an equal result")
 
 
@@ -107,7 +197,9 @@ def _reports(history, sent):
     """Yield the answers to the orders themselves, without the later steps of a sum."""
     for move, messages in zip(history.moves, sent, strict=True):
         for message in messages:
-            if message["call"] in {"submit", "upload"} and ("sum" not in message or "offer" in message["sum"]):
+            if message["call"] in {"submit", "upload"} and (
+                "sum" not in message or "offer" in message["sum"]
+            ):
                 yield move, message
 
 
@@ -119,9 +211,13 @@ def _check_counts(history, sent):
             answers["initialization", 0].add((move.fields["seed"], report["body"]))
         if move.kind == "train":
             answers["training of round", move.round].add(move.model)
-            answers["update of round", move.round] |= {report["body"]} if "body" in report else set()
+            answers["update of round", move.round] |= (
+                {report["body"]} if "body" in report else set()
+            )
             calls |= {move.round} if method == "count" else set()
-            if reductions - {"sum", "mean"} and (history.job.masked or history.job.level != "detailed"):
+            if reductions - {"sum", "mean"} and (
+                history.job.masked or history.job.level != "detailed"
+            ):
                 yield "the site's own reply has left, although only sums are approved"
         if move.kind == "evaluate" or report.get("eval_samples"):
             answers["evaluation of version", move.round - (move.kind == "train")].add(move.model)
@@ -138,17 +234,25 @@ def _check_counts(history, sent):
 
 
 def _check_failures(history, sent):
-    """Count the requests that have failed, or have changed which metrics exist. The final report is counted by `_check_counts`."""
+    """Count the requests that have failed, or have changed which metrics exist.
+
+    The final report is counted by `_check_counts`.
+    """
     failed, names = set(), {}
     for request, (move, messages) in enumerate(zip(history.moves, sent, strict=True)):
         has_model = False  # before that, an exit cannot be the task's reaction to it
         method, reductions = read_call(history.models[move.model])
-        for message in messages if move.kind in {"train", "evaluate"} and reductions <= {"sum", "mean"} else ():
+        for message in (
+            messages if move.kind in {"train", "evaluate"} and reductions <= {"sum", "mean"} else ()
+        ):
             has_model |= message["call"] == "download"
             if has_model and _failure(history, message) not in {False, _WAITS}:
                 failed.add(request)
             if "offer" in message.get("sum", ()):
-                like, own = (move.kind == "train" and method, bool(message["eval_samples"])), _listed_names(history, message)
+                like, own = (
+                    (move.kind == "train" and method, bool(message["eval_samples"])),
+                    _listed_names(history, message),
+                )
                 failed |= {request} if names.get(like, own) != own else set()
                 names[like] = own
     if len(failed) > MAX_FAILURES:
@@ -159,13 +263,25 @@ def _check_members(history, sent):
     earlier = {}
     for move, messages in zip(history.moves, sent, strict=True):
         for answer in (message["sum"] for message in messages if "sum" in message):
-            sums = {("a metric", name): move.holders for name in (*answer.get("metrics", ()), *answer.get("statistics", ()))}
-            sums |= {("the updates", ""): move.counted} if answer.keys() & {"signature", "shares"} else {}
+            sums = {
+                ("a metric", name): move.holders
+                for name in (*answer.get("metrics", ()), *answer.get("statistics", ()))
+            }
+            sums |= (
+                {("the updates", ""): move.counted}
+                if answer.keys() & {"signature", "shares"}
+                else {}
+            )
             for (what, name), members in sums.items():
                 if len(members) < (history.sites if history.needs_all else 3):
                     sampled = ", with sampling" if history.welcome.masking.per_round else ""
-                    yield f"a sum of {what} has too few members: {len(members)} of {history.sites}{sampled}"
-                if earlier.setdefault((move.model, name), members) != members and (name or not history.may_be_empty(move.model)):
+                    yield (
+                        f"a sum of {what} has too few members: {len(members)} of "
+                        f"{history.sites}{sampled}"
+                    )
+                if earlier.setdefault((move.model, name), members) != members and (
+                    name or not history.may_be_empty(move.model)
+                ):
                     yield f"two sums of {what} from one model have different members"
 
 
@@ -174,15 +290,29 @@ def check(history, worlds):
     reached = set()
     problems = list(_check_equality(history, worlds, reached))
     for sent in worlds:
-        problems += [*_check_counts(history, sent), *_check_failures(history, sent), *_check_members(history, sent)]
-        exits = " ".join(message["arguments"][-1] for messages in sent for message in messages if message["call"] == "leave")
-        causes = {"a refused repetition": PublicCause.ROLLBACK, "the limit of failures": PublicCause.FAILURES}
+        problems += [
+            *_check_counts(history, sent),
+            *_check_failures(history, sent),
+            *_check_members(history, sent),
+        ]
+        exits = " ".join(
+            message["arguments"][-1]
+            for messages in sent
+            for message in messages
+            if message["call"] == "leave"
+        )
+        causes = {
+            "a refused repetition": PublicCause.ROLLBACK,
+            "the limit of failures": PublicCause.FAILURES,
+        }
         reached |= {name for name, cause in causes.items() if cause in exits}
     return list(dict.fromkeys(problems)), reached
 
 
 def check_seeds(seeds):
-    """Return the problems by seed, and for each kind of job how many histories have reached what."""
+    """Return the problems by seed, and for each kind of job how many histories have
+    reached what.
+    """
     found, reached = {}, defaultdict(Counter)
     for seed in seeds:
         with redirect_stderr(io.StringIO()):
@@ -194,5 +324,11 @@ def check_seeds(seeds):
 
 
 def find_shallow(reached):
-    """Return the kinds of jobs of which too few histories were compared as far as an opened sum, or an unmasked result."""
-    return [kind for kind, counts in reached.items() if counts["an equal result"] < counts["histories"] / 6]
+    """Return the kinds of jobs of which too few histories were compared as far as an opened sum, or
+    an unmasked result.
+    """
+    return [
+        kind
+        for kind, counts in reached.items()
+        if counts["an equal result"] < counts["histories"] / 6
+    ]

@@ -1,4 +1,7 @@
-"""Draw a history: an honest job with a few kinds of misbehavior. It is drawn in advance, so that both worlds get the same one."""
+"""Draw a history: an honest job with a few kinds of misbehavior.
+
+It is drawn in advance, so that both worlds get the same one.
+"""
 
 import random
 from dataclasses import dataclass
@@ -53,17 +56,27 @@ class Move:
 
 
 class History:
-    """The site, whose index is 0 if it trains, has approved `policy`. The coordinator announces `welcome` and makes the `moves`."""
+    """The site, whose index is 0 if it trains, has approved `policy`.
+
+    The coordinator announces `welcome` and makes the `moves`.
+    """
 
     def __init__(self, seed):
         self.seed, self.kind = seed, list(JOBS)[seed % len(JOBS)]
         self.job, self._random = JOBS[self.kind], random.Random(seed)
         choice = self._random.choice
-        self._rates = {kind: _RATES[kind] for kind in self._random.sample(sorted(_RATES), self._random.randint(1, 4))}
-        self._probes = choice([[], [Probe.NOTHING]]) + self._random.sample(list(Probe), choice([1, 1, 2]))
+        self._rates = {
+            kind: _RATES[kind]
+            for kind in self._random.sample(sorted(_RATES), self._random.randint(1, 4))
+        }
+        self._probes = choice([[], [Probe.NOTHING]]) + self._random.sample(
+            list(Probe), choice([1, 1, 2])
+        )
         self.rounds, self.calls = choice([1, 1, 2, 2, 2, 3, 5]), choice([1, 5])
         self.sites, self.members = choice([3, 4, 4, 5]), choice([None, "all", "quorum"])
-        self.metrics = choice([[], ["loss"], ["loss", "error"], ["loss", "error", "accuracy"], ["error", "roc_auc"]])
+        self.metrics = choice(
+            [[], ["loss"], ["loss", "error"], ["loss", "error", "accuracy"], ["error", "roc_auc"]]
+        )
         self.records = self._random.sample(range(1, 9), 2)
         """The seed of the site's table in each world."""
         self.comparison = self._random.random() < 0.3
@@ -76,25 +89,58 @@ class History:
 
     def _draw_policy(self):
         job = self.job
-        rule = {"name": "*", "entrypoint": job.entrypoint, "parameters": job.parameters, "limits": {"epochs": 2, "rounds": self.rounds}}
+        rule = {
+            "name": "*",
+            "entrypoint": job.entrypoint,
+            "parameters": job.parameters,
+            "limits": {"epochs": 2, "rounds": self.rounds},
+        }
         rule |= {"methods": {"count": {"calls": self.calls}}, "evaluateOnly": not job.trains}
         rule |= {"secureAggregation": "required", "members": self.members} if job.masked else {}
         return {
             "datasets": {"stays": {"path": "stays.csv", "person": "id", "allow": job.level}},
             "jobs": [rule],
-            "reveal": {"metrics": self.metrics, "comparison": self.comparison, "roundSamplesTo": self._random.choice([1, 1, 1, 7])},
+            "reveal": {
+                "metrics": self.metrics,
+                "comparison": self.comparison,
+                "roundSamplesTo": self._random.choice([1, 1, 1, 7]),
+            },
         }
 
     def _draw_welcome(self):
         job = self.job
-        terms = {"replicas": self.sites, "seed": self.seed, "parameters": job.parameters, "methods": job.methods, "disclosure": job.level}
+        terms = {
+            "replicas": self.sites,
+            "seed": self.seed,
+            "parameters": job.parameters,
+            "methods": job.methods,
+            "disclosure": job.level,
+        }
         terms |= {"evaluator": None if job.trains else 0, "baselines": self.kind == "task" or None}
         if job.masked:
-            limit = {"max_norm": self._random.choice([0.077, 0.075])}  # about half of the usual updates pass
-            terms["encoding"] = {"exact_bytes": 2**20 if job.methods else 80} | (limit if self._does("limit the updates") else {})
-            masking = {"format": SUM_FORMAT, "entrypoint": job.entrypoint, "min_epochs": 1, "max_epochs": 2}
-            terms["masking"] = masking | {"minimum_cohort": 3, "colluding": 1, "per_round": 3 if self._does("sample") else None}
-        return Welcome(session="", run_id="", index=0 if job.trains else self.sites, heartbeat_seconds=5, **terms)
+            # About half of the usual updates pass.
+            limit = {"max_norm": self._random.choice([0.077, 0.075])}
+            terms["encoding"] = {"exact_bytes": 2**20 if job.methods else 80} | (
+                limit if self._does("limit the updates") else {}
+            )
+            masking = {
+                "format": SUM_FORMAT,
+                "entrypoint": job.entrypoint,
+                "min_epochs": 1,
+                "max_epochs": 2,
+            }
+            terms["masking"] = masking | {
+                "minimum_cohort": 3,
+                "colluding": 1,
+                "per_round": 3 if self._does("sample") else None,
+            }
+        return Welcome(
+            session="",
+            run_id="",
+            index=0 if job.trains else self.sites,
+            heartbeat_seconds=5,
+            **terms,
+        )
 
     def _draw_model(self):
         if self.models and self._does("reuse the model"):
@@ -111,8 +157,12 @@ class History:
         job, last = self.job, self.rounds + self._does("exceed the rounds")
         if job.trains and not job.methods and self._random.random() < 0.3:
             self._add("init", 0)
-        plan = [("train", number + 1) if job.trains else ("evaluate", number) for number in range(last)]
-        for kind, number in [*plan, ("evaluate", last), ("finish", last)][: last + self._random.randint(0, 2)]:
+        plan = [
+            ("train", number + 1) if job.trains else ("evaluate", number) for number in range(last)
+        ]
+        for kind, number in [*plan, ("evaluate", last), ("finish", last)][
+            : last + self._random.randint(0, 2)
+        ]:
             model = self._add(kind, number)
             while self._does("repeat"):
                 self._add(kind, number, model)
@@ -120,7 +170,9 @@ class History:
                 self._add(kind, number)
             if self._does("start a new run"):
                 self._run += 1
-                self._add(*plan[0], self._random.choice([0, None]), restart=self._random.random() < 0.8)
+                self._add(
+                    *plan[0], self._random.choice([0, None]), restart=self._random.random() < 0.8
+                )
             if self._does("go back"):
                 earlier = self._random.choice(self.moves)
                 self._add(earlier.kind, earlier.round, earlier.model)
@@ -132,24 +184,42 @@ class History:
 
     def _add(self, kind, number, model=None, *, restart=False):
         choice, model = self._random.choice, self._draw_model() if model is None else model
-        fields = {"work": {"epochs": choice([1, 2]), "deadline_seconds": 60}, "seed": choice([0, 1]), "rollbacks": choice([None, None, 1])}
+        fields = {
+            "work": {"epochs": choice([1, 2]), "deadline_seconds": 60},
+            "seed": choice([0, 1]),
+            "rollbacks": choice([None, None, 1]),
+        }
         can_evaluate = self.kind != "boosting" or "description" in self.models[model]
         fields["evaluate"] = kind == "train" and can_evaluate and choice([True, True, False])
         if self._does("lie about the state"):
-            fields |= {"counted": self._random.randint(0, number), "has_state": choice([True, False]), "max_samples": choice([None, 30])}
+            fields |= {
+                "counted": self._random.randint(0, number),
+                "has_state": choice([True, False]),
+                "max_samples": choice([None, 30]),
+            }
         if kind == "finish" and self.welcome.baselines:
             fields["baseline"] = {"start": self.base(self._draw_model()), "rounds": 1, "epochs": 1}
         per_round = self.welcome.masking and self.welcome.masking.per_round
         groups = split_groups(self.sites, per_round, self.seed, number + (kind == "evaluate"))
         cohort = self._perhaps_fewer(next(group for group in groups if 0 in group))
-        interference = choice(["cancel", "lose the session", "lose the reply", "reject", "kill"]) if self._does("interfere") else ""
+        interference = (
+            choice(["cancel", "lose the session", "lose the reply", "reject", "kill"])
+            if self._does("interfere")
+            else ""
+        )
         events = f"run-{self._run}", restart or self._does("restart"), interference
         members = cohort, self._perhaps_fewer(cohort), self._perhaps_fewer(cohort)
-        self.moves.append(Move(kind, number, model, fields, *events, *members, steps=choice([0, 1, 4, 4])))
+        self.moves.append(
+            Move(kind, number, model, fields, *events, *members, steps=choice([0, 1, 4, 4]))
+        )
         return model
 
     def _perhaps_fewer(self, members):
-        return sorted(set(members) - {self._random.choice(members[1:])}) if members[1:] and self._does("leave a member out") else members
+        return (
+            sorted(set(members) - {self._random.choice(members[1:])})
+            if members[1:] and self._does("leave a member out")
+            else members
+        )
 
     @property
     def needs_all(self):
@@ -157,7 +227,15 @@ class History:
 
     def may_be_empty(self, model):
         """Return whether the site's update of a model can be all zeros."""
-        return self.kind == "boosting" or self.models[model].get("probe", [None])[0] == Probe.EMPTY_UPDATE
+        return (
+            self.kind == "boosting"
+            or self.models[model].get("probe", [None])[0] == Probe.EMPTY_UPDATE
+        )
 
     def base(self, model):
-        return {"id": f"model-{model}", "version": model, "href": "", "bytes": len(self.files[model])}
+        return {
+            "id": f"model-{model}",
+            "version": model,
+            "href": "",
+            "bytes": len(self.files[model]),
+        }

@@ -24,7 +24,8 @@ from tests.fuzzing.non_interference.tasks import make_model, make_table
 class Job:
     entrypoint: str
     draw_model: Callable
-    """Takes a generator and a `Probe`, and returns the arrays of a model or request. Without a probe, an honest job could send it."""
+    """Takes a generator and a `Probe`, and returns the arrays of a model or request. Without a
+    probe, an honest job could send it."""
     parameters: dict = field(default_factory=dict)
     methods: list | None = None
     level: str = "aggregate"
@@ -38,13 +39,22 @@ def _as_array(value):
 
 def read_call(model):
     """Return the method that a model asks for, and the reductions of the reply."""
-    call = json.loads(model[REQUEST].tobytes()) if REQUEST in model else {"method": "train", "reply": {}}
+    call = (
+        json.loads(model[REQUEST].tobytes())
+        if REQUEST in model
+        else {"method": "train", "reply": {}}
+    )
     return call["method"], {one["reduce"] for one in call["reply"].values()}
 
 
 def with_reduction(request, reduction):
     call = json.loads(request[REQUEST].tobytes())
-    return request | {REQUEST: _as_array(call | {"reply": {name: one | {"reduce": reduction} for name, one in call["reply"].items()}})}
+    return request | {
+        REQUEST: _as_array(
+            call
+            | {"reply": {name: one | {"reduce": reduction} for name, one in call["reply"].items()}}
+        )
+    }
 
 
 def _draw_model(generator, probe):
@@ -52,7 +62,11 @@ def _draw_model(generator, probe):
 
 
 def _draw_request(generator, probe):
-    call = {"method": "count", "config": {}, "reply": {"sick": {"dtype": "F64", "shape": [1], "reduce": "sum"}}}
+    call = {
+        "method": "count",
+        "config": {},
+        "reply": {"sick": {"dtype": "F64", "shape": [1], "reduce": "sum"}},
+    }
     return _draw_model(generator, probe) | generator.choice([{}, {REQUEST: _as_array(call)}])
 
 
@@ -70,14 +84,19 @@ def _honest_requests(kind, strategy, create_task, **parameters):
         (table := folder / "table.csv").write_text(make_table(0))
         rules = DatasetRules(disclosure=job.level, releases=folder / "releases" / "table")
         task = create_task(Context(0, 1, 0, job.parameters, table, dataset=rules))
-        in_process.run_in_process(strategy, [task], parameters=parameters, task_parameters=job.parameters)
+        in_process.run_in_process(
+            strategy, [task], parameters=parameters, task_parameters=job.parameters
+        )
     return [version for version in versions if REQUEST in version]
 
 
 def _distort(generator, request):
     """Scale the floats, which makes coefficients steep and moves the edges of bins."""
     factor = generator.choice([-1.0, 10.0, 100.0, 1e4])
-    return {name: array * factor if array.dtype.kind == "f" else array for name, array in request.items()}
+    return {
+        name: array * factor if array.dtype.kind == "f" else array
+        for name, array in request.items()
+    }
 
 
 def _draw_statistics(generator, probe):
@@ -91,7 +110,13 @@ def _draw_regression(generator, probe):
 
 
 def _draw_trees(generator, probe):
-    request = generator.choice([one for one in _honest_requests("boosting", Boosting, BoostingTask, trees="2") if "description" in one])
+    request = generator.choice(
+        [
+            one
+            for one in _honest_requests("boosting", Boosting, BoostingTask, trees="2")
+            if "description" in one
+        ]
+    )
     if not probe:
         return request
     description = json.loads(request["description"].tobytes())
@@ -106,7 +131,13 @@ def _draw_boosting(generator, probe):
 
 _TASK = Job("tests.fuzzing.non_interference.tasks:CarelessTask", _draw_model)
 _STRATEGY = replace(_TASK, draw_model=_draw_request, methods=["train", "count"])
-_TREES = {"target": "sick", "objective": "binary", "maxDepth": "2", "maxBins": "4", "validationFraction": "0.5"}
+_TREES = {
+    "target": "sick",
+    "objective": "binary",
+    "maxDepth": "2",
+    "maxBins": "4",
+    "validationFraction": "0.5",
+}
 _BOOSTING = Job(
     "fedcore.analyses.boosting:BoostingTask",
     _draw_boosting,
@@ -118,15 +149,27 @@ JOBS = {
     "task": _TASK,
     "strategy": _STRATEGY,
     "script": Job("train.py", _draw_model, {"args": "{data}"}),
-    "statistics": Job("fedcore.analyses.statistics.task:task", _draw_statistics, {"columns": "{level: number, sick: [0, 1]}"}, ["sums"]),
+    "statistics": Job(
+        "fedcore.analyses.statistics.task:task",
+        _draw_statistics,
+        {"columns": "{level: number, sick: [0, 1]}"},
+        ["sums"],
+    ),
     "regression": Job(
         "fedcore.analyses.regression:task",
         _draw_regression,
-        {"model": "logistic", "formula": "sick ~ level + ward", "standardErrors": "robust", "heterogeneity": "true"},
+        {
+            "model": "logistic",
+            "formula": "sick ~ level + ward",
+            "standardErrors": "robust",
+            "heterogeneity": "true",
+        },
         ["categories", "column_sums", "derivatives"],
     ),
     "boosting": _BOOSTING,
     "strategy without masks": replace(_STRATEGY, masked=False),
     "validation of a task": replace(_TASK, masked=False, trains=False),
-    "validation of boosting": replace(_BOOSTING, draw_model=_draw_trees, masked=False, trains=False),
+    "validation of boosting": replace(
+        _BOOSTING, draw_model=_draw_trees, masked=False, trains=False
+    ),
 }

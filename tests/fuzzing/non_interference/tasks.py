@@ -1,4 +1,6 @@
-"""Records, and user code that is careless rather than malicious: its counts, metrics and errors depend on the model and the records."""
+"""Records, and user code that is careless rather than malicious: its counts, metrics and errors
+depend on the model and the records.
+"""
 
 from enum import IntEnum
 from functools import cache
@@ -32,8 +34,15 @@ class Probe(IntEnum):
 def make_table(seed):
     """Return a CSV file with `ROWS` people."""
     draw = np.random.default_rng(seed)
-    columns = range(ROWS), draw.normal(size=ROWS).round(3), draw.integers(2, size=ROWS), draw.choice(["medical", "surgical"], ROWS)
-    return "id,level,sick,ward\n" + "".join(",".join(map(str, row)) + "\n" for row in zip(*columns, strict=True))
+    columns = (
+        range(ROWS),
+        draw.normal(size=ROWS).round(3),
+        draw.integers(2, size=ROWS),
+        draw.choice(["medical", "surgical"], ROWS),
+    )
+    return "id,level,sick,ward\n" + "".join(
+        ",".join(map(str, row)) + "\n" for row in zip(*columns, strict=True)
+    )
 
 
 def make_model(probe=Probe.NOTHING, person=0):
@@ -44,30 +53,53 @@ class Records:
     """The arithmetic of both the task and the script."""
 
     def __init__(self, path):
-        self.levels, self.sick = np.loadtxt(path, delimiter=",", skiprows=1, usecols=(1, 2), unpack=True)
+        self.levels, self.sick = np.loadtxt(
+            path, delimiter=",", skiprows=1, usecols=(1, 2), unpack=True
+        )
 
     def react(self, model):
         """Return the probe that has hit and the number of samples, or raise."""
         probe, person = map(int, model["probe"])
         hit = Probe(probe) if self.sick[person] else Probe.NOTHING
         if hit in {Probe.REFUSAL, Probe.ERROR}:
-            raise (DeclinedError if hit is Probe.REFUSAL else ValueError)(f"cannot use {self.levels[person]}")
-        return hit, {Probe.FEWER_SAMPLES: int(self.sick.sum()), Probe.TOO_FEW_SAMPLES: 1 + int(self.sick[:8].sum())}.get(hit, ROWS)
+            raise (DeclinedError if hit is Probe.REFUSAL else ValueError)(
+                f"cannot use {self.levels[person]}"
+            )
+        return hit, {
+            Probe.FEWER_SAMPLES: int(self.sick.sum()),
+            Probe.TOO_FEW_SAMPLES: 1 + int(self.sick[:8].sum()),
+        }.get(hit, ROWS)
 
     def _measure(self, hit):
-        error = {} if hit is Probe.MISSING_METRIC else {"error": np.nan if hit is Probe.FAILED_METRIC else self.levels.std()}
+        error = (
+            {}
+            if hit is Probe.MISSING_METRIC
+            else {"error": np.nan if hit is Probe.FAILED_METRIC else self.levels.std()}
+        )
         return {"unlisted": self.levels[0], f"level {self.levels[1]}": np.nan, **error}
 
     def train(self, model, epochs):
         hit, samples = self.react(model)
-        rate = {Probe.LARGE_UPDATE: 1.0, Probe.EMPTY_UPDATE: 0.0, Probe.INFINITE_UPDATE: np.nan}.get(hit, 0.01)
+        rate = {
+            Probe.LARGE_UPDATE: 1.0,
+            Probe.EMPTY_UPDATE: 0.0,
+            Probe.INFINITE_UPDATE: np.nan,
+        }.get(hit, 0.01)
         weight = (model["weight"] + rate * epochs * self.levels).astype(np.float32)
-        return Trained({"probe": model["probe"].copy(), "weight": weight}, samples, self.levels.var(), self._measure(hit))
+        return Trained(
+            {"probe": model["probe"].copy(), "weight": weight},
+            samples,
+            self.levels.var(),
+            self._measure(hit),
+        )
 
     def evaluate(self, model):
         hit, samples = self.react(model)
         labels, scores = self.sick[:samples].astype(int), self.levels[:samples]
-        pooled = {"loss": metrics.mean(scores**2), "roc_auc": metrics.roc_auc(labels, scores, from_logits=True)}
+        pooled = {
+            "loss": metrics.mean(scores**2),
+            "roc_auc": metrics.roc_auc(labels, scores, from_logits=True),
+        }
         return Evaluated(samples, self._measure(hit) | pooled)
 
 
@@ -75,7 +107,11 @@ class CarelessTask:
     """Has a client state, and resumes from its own checkpoint after a restart."""
 
     def __init__(self, context):
-        self._records, self._state, self._checkpoint = Records(context.data_dir), context.state, context.state_dir / "checkpoint"
+        self._records, self._state, self._checkpoint = (
+            Records(context.data_dir),
+            context.state,
+            context.state_dir / "checkpoint",
+        )
         self.evaluate, self.finish = self._records.evaluate, self._records.react
 
     def samples(self):
@@ -84,7 +120,11 @@ class CarelessTask:
     eval_samples = samples
 
     def initial_weights(self, _seed):
-        return make_model() | ({"weight": np.fromfile(self._checkpoint, np.float32)} if self._checkpoint.exists() else {})
+        return make_model() | (
+            {"weight": np.fromfile(self._checkpoint, np.float32)}
+            if self._checkpoint.exists()
+            else {}
+        )
 
     def train(self, weights, work):
         site.get().heartbeat.beat()
@@ -95,7 +135,9 @@ class CarelessTask:
 
     @client_method
     def count(self, weights, _work):
-        return Trained({"sick": self._records.sick.sum(keepdims=True)}, self._records.react(weights)[1])
+        return Trained(
+            {"sick": self._records.sick.sum(keepdims=True)}, self._records.react(weights)[1]
+        )
 
 
 SCRIPT = """

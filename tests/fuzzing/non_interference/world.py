@@ -1,4 +1,7 @@
-"""Play a history against one whole worker with a policy. Its partners agree to everything, so only its own checks protect it."""
+"""Play a history against one whole worker with a policy.
+
+Its partners agree to everything, so only its own checks protect it.
+"""
 
 import hashlib
 import json
@@ -18,7 +21,13 @@ from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
 from fedcore.protocol.auth.keys import public_text, sign
 from fedcore.protocol.cohort import MAX_EXPONENT, SumCohort, SumContext
 from fedcore.protocol.errors import RpcFaultError
-from fedcore.protocol.messages import REPORT_HEADER, SUM64_HEADER, FaultCode, UpdateReport, to_struct
+from fedcore.protocol.messages import (
+    REPORT_HEADER,
+    SUM64_HEADER,
+    FaultCode,
+    UpdateReport,
+    to_struct,
+)
 from fedcore.reporting.baseline_comparison import SiteComparison
 from fedcore.spec import loading
 from tests.fuzzing.coordinator import fast_folder
@@ -32,7 +41,10 @@ _tables = {}
 
 
 class _TappedSite(Site):
-    """Records all arguments of each call. The fields of a registration or report are at the top level of its message."""
+    """Records all arguments of each call.
+
+    The fields of a registration or report are at the top level of its message.
+    """
 
     max_starts = math.inf
 
@@ -40,7 +52,9 @@ class _TappedSite(Site):
         fields, rest = (params[-1], params[:-1]) if isinstance(params[-1], dict) else ({}, params)
         if method == "fedcore.submit":  # with the defaults, which a worker leaves out
             fields = fields | UpdateReport.model_validate(fields).to_wire()
-        self._coordinator.sent[-1].append({"call": method.removeprefix("fedcore."), "arguments": list(rest), **fields})
+        self._coordinator.sent[-1].append(
+            {"call": method.removeprefix("fedcore."), "arguments": list(rest), **fields}
+        )
         return super().call(method, params, **timeouts)
 
     def download(self, base, session, into):
@@ -48,7 +62,13 @@ class _TappedSite(Site):
         super().download(base, session, into)
 
     def upload(self, number, base, body, session, headers):
-        arguments = [number, base, len(body), session, headers | {REPORT_HEADER: "", SUM64_HEADER: ""}]
+        arguments = [
+            number,
+            base,
+            len(body),
+            session,
+            headers | {REPORT_HEADER: "", SUM64_HEADER: ""},
+        ]
         fields = {"body": hashlib.sha256(body).hexdigest(), **json.loads(headers[REPORT_HEADER])}
         self._coordinator.sent[-1].append({"call": "upload", "arguments": arguments, **fields})
         return super().upload(number, base, body, session, headers)
@@ -66,17 +86,27 @@ class _World:
     def __init__(self, history, records, folder):
         self._history, self._sessions, self._run, self._interference = history, 0, "run-0", ""
         self.sent = []
-        (folder / "roster.json").write_text(json.dumps({index: public_text(_KEYS[index]) for index in range(history.sites)}))
+        (folder / "roster.json").write_text(
+            json.dumps({index: public_text(_KEYS[index]) for index in range(history.sites)})
+        )
         (folder / "site.json").write_text(json.dumps(history.policy))
         (folder / "stays.csv").write_text(make_table(records))
         (folder / "releases/stays").mkdir(parents=True)
-        (folder / "releases/stays/secret").write_text("the same in both worlds")  # it decides who is held out
-        options = {"entrypoint": history.job.entrypoint, "job": "study", "policy": folder / "site.json", "site_dir": folder}
+        # It decides who is held out.
+        (folder / "releases/stays/secret").write_text("the same in both worlds")
+        options = {
+            "entrypoint": history.job.entrypoint,
+            "job": "study",
+            "policy": folder / "site.json",
+            "site_dir": folder,
+        }
         self._site = _TappedSite(history.welcome.index, self, folder, **options)
 
     @property
     def _welcome(self):
-        return self._history.welcome.model_copy(update={"session": str(self._sessions), "run_id": self._run})
+        return self._history.welcome.model_copy(
+            update={"session": str(self._sessions), "run_id": self._run}
+        )
 
     def _interferes(self, how):
         if self._interference != how:
@@ -93,10 +123,15 @@ class _World:
         if method == "leave":
             return {}
         if self._interferes("lose the session"):
-            raise HttpStatusError(401, "") if method == "upload" else RpcFaultError(FaultCode.UNKNOWN_SESSION, "register again")
+            raise (
+                HttpStatusError(401, "")
+                if method == "upload"
+                else RpcFaultError(FaultCode.UNKNOWN_SESSION, "register again")
+            )
         if method == "heartbeat":
             return {"superseded": self._interferes("cancel"), "deadline_seconds": 60.0}
-        if self._interferes("kill"):  # not in a heartbeat: raised inside the task, it would pass for the task's own error
+        # Not in a heartbeat: raised inside the task, it would pass for the task's own error.
+        if self._interferes("kill"):
             raise Killed
         if self._interferes("lose the reply"):
             raise TransientError("connection reset")
@@ -112,9 +147,13 @@ class _World:
         self.sent.append([])
         if move.restart:
             self._site.kill()
-        self._interference = interference = move.interference if move.run == self._run or move.restart else "lose the session"
+        self._interference = interference = (
+            move.interference if move.run == self._run or move.restart else "lose the session"
+        )
         self._run = move.run
-        order = {"kind": move.kind, "round": move.round} | ({} if move.kind == "init" else {"base": self._history.base(move.model)})
+        order = {"kind": move.kind, "round": move.round} | (
+            {} if move.kind == "init" else {"base": self._history.base(move.model)}
+        )
         answer = self._give(order | move.fields)
         self._interference = ""
         if interference in {"lose the session", "kill"}:
@@ -125,24 +164,47 @@ class _World:
                     break
 
     def _steps(self, move, answer):
-        """Yield the steps of a sum. The partners have the largest exponents, so the joint ones must not depend on the site's records."""
+        """Yield the steps of a sum.
+
+        The partners have the largest exponents, so the joint ones must not depend on the site's
+        records.
+        """
         file, welcome = WeightsFile(bytearray(self._history.files[move.model])), self._welcome
         layout = request.reply_layout if (request := RequestFile.read(file)) else file.layout
-        exponents = [MAX_EXPONENT for section in UploadFormat(layout, welcome.encoding).sections if section.scale is not None]
+        exponents = [
+            MAX_EXPONENT
+            for section in UploadFormat(layout, welcome.encoding).sections
+            if section.scale is not None
+        ]
         number, base = move.round + (move.kind == "evaluate"), hashlib.sha256(file.body).hexdigest()
         context = SumContext(run=move.run, round=number, base=base, terms=welcome.signed_terms)
         partners = {index: _Partner(index) for index in move.cohort[1:]}
-        offers = [answer["offer"], *(partner.offer(context, bytes([index]) * 32, exponents) for index, partner in partners.items())]
+        offers = [
+            answer["offer"],
+            *(
+                partner.offer(context, bytes([index]) * 32, exponents)
+                for index, partner in partners.items()
+            ),
+        ]
         if len(offers) < 2:
             return
         cohort = SumCohort(context=context, threshold=len(offers), members=offers)
         names, step = answer["metric_weights"], {"cohort": to_struct(cohort)}
-        yield step | {"step": "share", "holders": dict.fromkeys(names, move.holders), "bins": dict.fromkeys(names, 2)}
+        yield step | {
+            "step": "share",
+            "holders": dict.fromkeys(names, move.holders),
+            "bins": dict.fromkeys(names, 2),
+        }
         if move.kind == "train" and move.steps > 1:
-            step["encrypted_shares"] = {index: partner.share(cohort)[0][0] for index, partner in partners.items()}
+            step["encrypted_shares"] = {
+                index: partner.share(cohort)[0][0] for index, partner in partners.items()
+            }
             yield step | {"step": "upload"}
             yield step | {"step": "agree", "counted": move.counted}
-            signatures = {index: sign(_KEYS[index], cohort.counted_text(move.counted)) for index in move.cohort}
+            signatures = {
+                index: sign(_KEYS[index], cohort.counted_text(move.counted))
+                for index in move.cohort
+            }
             yield step | {"step": "open", "counted": move.counted, "signatures": signatures}
 
     def play(self):
@@ -162,12 +224,17 @@ def _read_file(path, *arguments, read=reading._read_file, **options):
 
 _SHORTCUTS = [
     (gate, "read_approved_files", lambda *_: ApprovedFiles()),
-    (loading, "load_settings", lambda path, kind: kind.model_validate(json.loads(path.read_bytes()), strict=False)),
+    (
+        loading,
+        "load_settings",
+        lambda path, kind: kind.model_validate(json.loads(path.read_bytes()), strict=False),
+    ),
     (reading, "_read_file", _read_file),
     (SiteComparison, "write", lambda *_: None),
     (loop, "_MALLOC_TRIM", None),
 ]
-"""Hashing the code, parsing files and rendering the site's own report would take most of the time."""
+"""Hashing the code, parsing files and rendering the site's own report would take most of the
+time."""
 
 
 def play(history, records):

@@ -40,7 +40,7 @@ def reply(message, arrays=None, **metrics):
     if arrays is not None:
         content["arrays"] = ArrayRecord(arrays)
     return Message(content, reply_to=message)
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture
@@ -62,11 +62,32 @@ def run_app(tmp_path_factory):
 
     def run(app, *options, exit_code=0, command="run"):
         folder = tmp_path_factory.mktemp("flower")
-        words = [word for option in map(str, options) for word in (("--set", f"spec.{option}") if "=" in option else (option,))]
-        words += ["--run-dir", "run", "--no-report", "--set", "spec.failurePolicy.restartBackoffSeconds=1"] if command == "run" else []
-        done = subprocess.run([sys.executable, "-m", "fedcore.cli.main", command, app, *words], cwd=folder, capture_output=True, text=True)
+        words = [
+            word
+            for option in map(str, options)
+            for word in (("--set", f"spec.{option}") if "=" in option else (option,))
+        ]
+        words += (
+            [
+                "--run-dir",
+                "run",
+                "--no-report",
+                "--set",
+                "spec.failurePolicy.restartBackoffSeconds=1",
+            ]
+            if command == "run"
+            else []
+        )
+        done = subprocess.run(
+            [sys.executable, "-m", "fedcore.cli.main", command, app, *words],
+            cwd=folder,
+            capture_output=True,
+            text=True,
+        )
         output = done.stdout + done.stderr
-        assert done.returncode == exit_code, output + "".join(map(Path.read_text, folder.glob("run/logs/*.log")))
+        assert done.returncode == exit_code, output + "".join(
+            map(Path.read_text, folder.glob("run/logs/*.log"))
+        )
         model, summary = folder / "run/model.safetensors", folder / "run/summary.json"
         return SimpleNamespace(
             folder=folder,
@@ -75,7 +96,9 @@ def run_app(tmp_path_factory):
             bytes=model.read_bytes() if model.exists() else None,
             weights=load_file(model) if model.exists() else None,
             summary=json.loads(summary.read_text()) if summary.exists() else None,
-            notes=lambda file: [json.loads(line) for line in (folder / file).read_text().splitlines()],
+            notes=lambda file: [
+                json.loads(line) for line in (folder / file).read_text().splitlines()
+            ],
         )
 
     return run

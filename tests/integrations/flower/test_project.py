@@ -33,15 +33,27 @@ def test_parameters_override_the_run_config_with_its_types(write_app):
     assert project.run_config({"name": "12"})["name"] == "12"
 
 
-@pytest.mark.parametrize(("name", "text", "problem"), [("round", "3", "not in tool.flwr.app.config"), ("rounds", "true", "a number")])
+@pytest.mark.parametrize(
+    ("name", "text", "problem"),
+    [("round", "3", "not in tool.flwr.app.config"), ("rounds", "true", "a number")],
+)
 def test_an_override_that_would_have_no_effect_is_refused(write_app, name, text, problem):
     with pytest.raises(InvalidParameterError, match=problem):
         FlowerProject.read(write_app()).run_config({name: text})
 
 
 def test_a_node_has_its_partition_and_its_own_values():
-    parameters = {"node-config.path": "{data}/part-{index}", "node-config.gpu": "{index}", "rounds": "3"}
-    assert node_config(parameters, 1, 4, Path("/data")) == {"partition-id": 1, "num-partitions": 4, "path": "/data/part-1", "gpu": 1}
+    parameters = {
+        "node-config.path": "{data}/part-{index}",
+        "node-config.gpu": "{index}",
+        "rounds": "3",
+    }
+    assert node_config(parameters, 1, 4, Path("/data")) == {
+        "partition-id": 1,
+        "num-partitions": 4,
+        "path": "/data/part-1",
+        "gpu": 1,
+    }
     with pytest.raises(InvalidParameterError, match="FEDCORE_DATA"):
         node_config(parameters, 1, 4, None)
 
@@ -55,8 +67,20 @@ def test_an_old_version_of_flower_is_refused(monkeypatch):
 @pytest.mark.parametrize(
     "field",
     [
-        *("rounds", "workload.epochs", "quorum.workersPerRound", "workers.evaluators", "simulation.clients"),
-        *("evaluation.patience", "evaluation.target", "evaluation.baselines", "privacy.epsilon", "transport.download"),
+        *(
+            "rounds",
+            "workload.epochs",
+            "quorum.workersPerRound",
+            "workers.evaluators",
+            "simulation.clients",
+        ),
+        *(
+            "evaluation.patience",
+            "evaluation.target",
+            "evaluation.baselines",
+            "privacy.epsilon",
+            "transport.download",
+        ),
     ],
 )
 def test_a_field_that_the_app_decides_is_refused(write_app, monkeypatch, field):

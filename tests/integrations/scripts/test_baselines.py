@@ -1,4 +1,6 @@
-"""The baseline of a script is what the script computes alone, and leaves the files of the federated run as they are."""
+"""The baseline of a script is what the script computes alone, and leaves the files of the federated
+run as they are.
+"""
 
 import json
 import os
@@ -58,23 +60,46 @@ def create_project(folder, text=SCRIPT):
 
 
 def files(folder):
-    return {path.name: path.read_bytes() for path in [*folder.glob("project/output/*"), *folder.glob("elsewhere/*")]}
+    return {
+        path.name: path.read_bytes()
+        for path in [*folder.glob("project/output/*"), *folder.glob("elsewhere/*")]
+    }
 
 
 def run(folder, monkeypatch, *, baselines):
-    """Run three sites. Worker 1 has a policy that reveals its comparison, and worker 2 one that does not."""
+    """Run three sites.
+
+    Worker 1 has a policy that reveals its comparison, and worker 2 one that does not.
+    """
     project, args = create_project(folder), ["{index}", "../elsewhere"]
-    rule = {"name": "study", "entrypoint": "train.py", "parameters": {"args": "'{index}' ../elsewhere", "processes": "1"}}
+    rule = {
+        "name": "study",
+        "entrypoint": "train.py",
+        "parameters": {"args": "'{index}' ../elsewhere", "processes": "1"},
+    }
     for index in (1, 2):
-        policy = {"jobs": [rule | {"limits": {"epochs": 2, "rounds": 2}}], "reveal": {"metrics": ["loss"], "comparison": index == 1}}
+        policy = {
+            "jobs": [rule | {"limits": {"epochs": 2, "rounds": 2}}],
+            "reveal": {"metrics": ["loss"], "comparison": index == 1},
+        }
         (folder / f"site-{index}.yaml").write_text(yaml.safe_dump(policy))
 
     def worker_options(cluster, index, attempt, original=Cluster._worker_options):
         policy = {"policy": folder / f"site-{index}.yaml", "job": "study"} if index else {}
         return original(cluster, index, attempt).model_copy(update={"job_dir": project, **policy})
 
-    spec = {"rounds": 2, "workers.replicas": 3, "workload.policy": "fixed", "workload.epochs": 2, "quorum.percent": 100}
-    spec |= {"task.script.path": "train.py", "task.script.args": args, "evaluation.baselines": baselines}
+    spec = {
+        "rounds": 2,
+        "workers.replicas": 3,
+        "workload.policy": "fixed",
+        "workload.epochs": 2,
+        "quorum.percent": 100,
+    }
+    spec |= {
+        "task.script.path": "train.py",
+        "task.script.args": args,
+        "evaluation.baselines": baselines,
+    }
     with monkeypatch.context() as patch:
         patch.setattr(Cluster, "_worker_options", worker_options)
         record = run_job(Scenario(0, spec, Faults()), folder)
@@ -84,7 +109,10 @@ def run(folder, monkeypatch, *, baselines):
 
 def own_scores(folder):
     """Return the losses of the federated model and of the site's own, for each site."""
-    reports = [json.loads((folder / f"state-{site}/worker-{site}/comparison.json").read_text()) for site in range(3)]
+    reports = [
+        json.loads((folder / f"state-{site}/worker-{site}/comparison.json").read_text())
+        for site in range(3)
+    ]
     return [[score["metrics"]["loss"] for score in report["scores"]] for report in reports]
 
 
@@ -92,15 +120,28 @@ def own_scores(folder):
 def alone(tmp_path_factory):
     project = create_project(tmp_path_factory.mktemp("alone"))
     commands = [[sys.executable, "train.py", str(site), "../elsewhere"] for site in range(3)]
-    return [json.loads(subprocess.run(command, cwd=project, capture_output=True, check=True).stdout)["loss"] for command in commands]
+    return [
+        json.loads(subprocess.run(command, cwd=project, capture_output=True, check=True).stdout)[
+            "loss"
+        ]
+        for command in commands
+    ]
 
 
 @pytest.mark.slow
-def test_three_sites_get_the_figures_of_the_script_alone_and_keep_their_files(tmp_path, monkeypatch, alone):
+def test_three_sites_get_the_figures_of_the_script_alone_and_keep_their_files(
+    tmp_path, monkeypatch, alone
+):
     run(tmp_path / "without", monkeypatch, baselines=False)
     record = run(tmp_path / "with", monkeypatch, baselines=True)
-    assert own_scores(tmp_path / "with") == [[(record.model["w"][0] - site - 1) ** 2, alone[site]] for site in range(3)]
-    revealed = {event["site"]: event["metrics"]["loss"] for event in record.events if event.get("model") == "alone" and "metrics" in event}
+    assert own_scores(tmp_path / "with") == [
+        [(record.model["w"][0] - site - 1) ** 2, alone[site]] for site in range(3)
+    ]
+    revealed = {
+        event["site"]: event["metrics"]["loss"]
+        for event in record.events
+        if event.get("model") == "alone" and "metrics" in event
+    }
     assert revealed == {"worker-0": alone[0], "worker-1": alone[1]}
     assert len(files(tmp_path / "with")) == 9
     assert files(tmp_path / "with") == files(tmp_path / "without")
@@ -116,7 +157,9 @@ def test_a_worker_that_is_killed_in_its_baseline_begins_it_anew(tmp_path, monkey
             shutil.rmtree(path, **options)
 
     def finish(worker, *arguments, original=WorkerLoop._finish):
-        """Kill worker 1 once, after its training, as if before it had removed its copy and written its report."""
+        """Kill worker 1 once, after its training, as if before it had removed its copy and written
+        its report.
+        """
         contribution = original(worker, *arguments)
         if worker._options.index != 1 or left_behind:
             return contribution
@@ -125,17 +168,23 @@ def test_a_worker_that_is_killed_in_its_baseline_begins_it_anew(tmp_path, monkey
         process.get().killed = True
         raise Killed
 
-    monkeypatch.setattr("fedcore.simulation.baselines.trainer.shutil", SimpleNamespace(rmtree=remove))
+    monkeypatch.setattr(
+        "fedcore.simulation.baselines.trainer.shutil", SimpleNamespace(rmtree=remove)
+    )
     monkeypatch.setattr(WorkerLoop, "_finish", finish)
     record = run(tmp_path, monkeypatch, baselines=True)
     assert [path.exists() for path in left_behind] == [False]
     assert [scores[1] for scores in own_scores(tmp_path)] == alone
-    assert [np.load(tmp_path / f"elsewhere/final-{site}.npy") for site in range(3)] == [record.model["w"]] * 3
+    assert [np.load(tmp_path / f"elsewhere/final-{site}.npy") for site in range(3)] == [
+        record.model["w"]
+    ] * 3
 
 
 def start_baseline(project, **parameters):
     (state_dir := project / "state").mkdir()
-    return load_script("train.py", project)(Context(0, 1, 0, parameters, state_dir=state_dir, is_baseline=True))
+    return load_script("train.py", project)(
+        Context(0, 1, 0, parameters, state_dir=state_dir, is_baseline=True)
+    )
 
 
 @pytest.mark.slow
@@ -160,7 +209,9 @@ def test_a_write_outside_the_copy_is_denied_with_advice(tmp_path, write):
 @pytest.mark.long
 @pytest.mark.torch
 def test_torchrun_and_the_workers_of_a_loader_can_run_confined(tmp_path):
-    project = create_project(tmp_path, DISTRIBUTED.replace("4 // ranks,", "4 // ranks, num_workers=1,"))
+    project = create_project(
+        tmp_path, DISTRIBUTED.replace("4 // ranks,", "4 // ranks, num_workers=1,")
+    )
     task = start_baseline(project, processes="2")
     assert task.train(task.initial_weights(0), Work(1, 0, 1)).samples == 16
 

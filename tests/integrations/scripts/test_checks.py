@@ -1,4 +1,6 @@
-"""Loops that would train, restore or evaluate the wrong object are refused, and similar ones that do not are accepted."""
+"""Loops that would train, restore or evaluate the wrong object are refused, and similar ones that
+do not are accepted.
+"""
 
 import pytest
 
@@ -26,7 +28,7 @@ for epoch in fedcore.epochs(count, model, optimizer, *others, samples=1, evaluat
     model(x).sum().backward()
     optimizer.step()
 SGD(model.parameters(), 0.1).step()
-"""
+"""  # noqa: E501
 WRAPPER = """
 class Wrapper:
     def __init__(self, inner):
@@ -38,14 +40,42 @@ others, optimizer = [optimizer], Wrapper(SGD(model.parameters(), 0.2))
 """
 BY_HAND = "optimizer.param_groups[0]['lr'] = 0.1 * (1 - epoch / count)"
 REFUSED = {
-    "a new optimizer": ("", "if epoch == 1: optimizer = SGD(model.parameters(), 0.01)", "a different optimizer from"),
-    "a new model": ("", "if epoch == 1: model = copy.deepcopy(model); optimizer = SGD(model.parameters(), 0.1)", "a different model from"),
-    "a head beside the model": ("optimizer.add_param_group({'params': nn.Linear(2, 2).parameters()})", "pass", "would never be sent"),
-    "a scheduler that is not passed": ("scheduler = lr_scheduler.StepLR(optimizer, 1)", "pass", "pass that to fedcore.epochs"),
+    "a new optimizer": (
+        "",
+        "if epoch == 1: optimizer = SGD(model.parameters(), 0.01)",
+        "a different optimizer from",
+    ),
+    "a new model": (
+        "",
+        "if epoch == 1: model = copy.deepcopy(model); optimizer = SGD(model.parameters(), 0.1)",
+        "a different model from",
+    ),
+    "a head beside the model": (
+        "optimizer.add_param_group({'params': nn.Linear(2, 2).parameters()})",
+        "pass",
+        "would never be sent",
+    ),
+    "a scheduler that is not passed": (
+        "scheduler = lr_scheduler.StepLR(optimizer, 1)",
+        "pass",
+        "pass that to fedcore.epochs",
+    ),
     "a rate set by hand for fewer epochs": ("count = 2", BY_HAND, "schedule covers only 2"),
-    "evaluating a moving average": ("evaluated = copy.deepcopy(model); others = [evaluated]", "pass", "instead of the global model"),
-    "samples of each batch": ("", "for batch in x.T: fedcore.log(samples=len(batch))", "not of a batch"),
-    "pruning": ("", "prune.l1_unstructured(model, 'weight', 0.5)", "added or removed tensors of the model: weight, weight_mask"),
+    "evaluating a moving average": (
+        "evaluated = copy.deepcopy(model); others = [evaluated]",
+        "pass",
+        "instead of the global model",
+    ),
+    "samples of each batch": (
+        "",
+        "for batch in x.T: fedcore.log(samples=len(batch))",
+        "not of a batch",
+    ),
+    "pruning": (
+        "",
+        "prune.l1_unstructured(model, 'weight', 0.5)",
+        "added or removed tensors of the model: weight, weight_mask",
+    ),
     "a lazy layer": ("model = nn.LazyLinear(2)", "pass", "run it on one batch"),
 }
 ACCEPTED = {
@@ -54,16 +84,25 @@ ACCEPTED = {
     "a wrapped optimizer": (WRAPPER, "pass"),
     "an optimizer for the inputs": ("", "SGD([torch.zeros(1, requires_grad=True)], 0.1).step()"),
     "a personal head": (
-        "others = [nn.Linear(2, 2)]; optimizer.add_param_group({'params': others[0].parameters()}); "
-        "evaluated = nn.Sequential(model, *others)",
+        (
+            "others = [nn.Linear(2, 2)]; optimizer.add_param_group({'params': "
+            "others[0].parameters()}); evaluated = nn.Sequential(model, *others)"
+        ),
         "fedcore.log(samples=1)",
     ),
 }
 
 
 def run(folder, before, inside):
-    spec = {"rounds": 3, "workers.replicas": 1, "workload.epochs": 1, "task.script.path": "train.py"}
-    return run_script(SCRIPT.format(before=before, inside=inside), Scenario(0, spec, Faults()), folder)
+    spec = {
+        "rounds": 3,
+        "workers.replicas": 1,
+        "workload.epochs": 1,
+        "task.script.path": "train.py",
+    }
+    return run_script(
+        SCRIPT.format(before=before, inside=inside), Scenario(0, spec, Faults()), folder
+    )
 
 
 @pytest.mark.parametrize("name", REFUSED)

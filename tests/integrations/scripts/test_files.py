@@ -41,10 +41,21 @@ def described(arrays):
 
 def test_weights_keep_their_order_and_dtypes_and_are_read_into_the_arrays_that_fit(tmp_path):
     files, matrix = ScriptFiles(tmp_path), np.arange(6.0).reshape(2, 3)
-    weights = {"z": np.array([True]), "half": np.ones(3, ml_dtypes.bfloat16), "count": np.array(7), "t": matrix.T, "w": matrix}
+    weights = {
+        "z": np.array([True]),
+        "half": np.ones(3, ml_dtypes.bfloat16),
+        "count": np.array(7),
+        "t": matrix.T,
+        "w": matrix,
+    }
     weights["empty"] = np.zeros((0, 2), np.float32)
     files.write_weights(weights)
-    targets = {"w": np.zeros((2, 3)), "count": np.array(0), "t": np.zeros((2, 3)).T, "half": np.zeros(3, np.float16)}
+    targets = {
+        "w": np.zeros((2, 3)),
+        "count": np.array(0),
+        "t": np.zeros((2, 3)).T,
+        "half": np.zeros(3, np.float16),
+    }
     read = files.read_weights(targets)
     files.write_weights({"other": matrix})
     assert described(read) == described(weights)
@@ -56,27 +67,46 @@ def test_large_tensors_stay_out_of_the_pickle_and_come_back_as_they_were(tmp_pat
     import torch
 
     files, moments = ScriptFiles(tmp_path), torch.randn(100, 101)
-    state = [torch.ones(20_001, dtype=torch.bool), moments, moments, moments.bfloat16(), torch.nn.Parameter(moments + 1), torch.tensor(3.0)]
+    state = [
+        torch.ones(20_001, dtype=torch.bool),
+        moments,
+        moments,
+        moments.bfloat16(),
+        torch.nn.Parameter(moments + 1),
+        torch.tensor(3.0),
+    ]
     saved = dump_state([state, np.arange(5000)], files)
     assert len(saved) < 2000
     for _ in range(2):
         loaded, array = load_state(saved, files)
-        assert [(type(one), one.dtype, one.tolist()) for one in loaded] == [(type(one), one.dtype, one.tolist()) for one in state]
+        assert [(type(one), one.dtype, one.tolist()) for one in loaded] == [
+            (type(one), one.dtype, one.tolist()) for one in state
+        ]
         assert loaded[1] is loaded[2]
         assert array.tolist() == list(range(5000))
         loaded[1] += 1  # must not reach the file
     others = [moments.T, moments.to_sparse()]
-    assert all(torch.equal(a.to_dense(), b.to_dense()) for a, b in zip(load_state(dump_state(others, files), files), others, strict=True))
-    assert (sparse := weakref.ref(load_state(dump_state(others[1], files), files)))() is None, f"{sparse} is kept"
+    assert all(
+        torch.equal(a.to_dense(), b.to_dense())
+        for a, b in zip(load_state(dump_state(others, files), files), others, strict=True)
+    )
+    assert (sparse := weakref.ref(load_state(dump_state(others[1], files), files)))() is None, (
+        f"{sparse} is kept"
+    )
 
 
 def test_small_state_needs_no_file(tmp_path):
     state = np.random.RandomState(0).get_state()
-    assert pickle.dumps(load_state(dump_state(state, ScriptFiles(tmp_path)), ScriptFiles(tmp_path))[1]) == pickle.dumps(state[1])
+    assert pickle.dumps(
+        load_state(dump_state(state, ScriptFiles(tmp_path)), ScriptFiles(tmp_path))[1]
+    ) == pickle.dumps(state[1])
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("damage", [lambda path: path.unlink(), lambda path: path.write_bytes(path.read_bytes()[:-1] + b"\1")])
+@pytest.mark.parametrize(
+    "damage",
+    [lambda path: path.unlink(), lambda path: path.write_bytes(path.read_bytes()[:-1] + b"\1")],
+)
 def test_a_missing_or_damaged_file_is_an_error(tmp_path, damage):
     saved = dump_state(np.zeros(5000), ScriptFiles(tmp_path))
     damage(tmp_path / state_file(saved))
@@ -94,7 +124,9 @@ def test_state_in_files_is_rolled_back_and_survives_a_restart_and_old_files_are_
 
         def step(state):
             context.state.update(state)
-            return task.train({"w": np.zeros(1)}, Work(1, 0, 1)).weights["w"].item(), dict(context.state)
+            return task.train({"w": np.zeros(1)}, Work(1, 0, 1)).weights["w"].item(), dict(
+                context.state
+            )
 
         return step, dict(context.state)
 
@@ -102,7 +134,9 @@ def test_state_in_files_is_rolled_back_and_survives_a_restart_and_old_files_are_
     states = [initial]
     for _ in range(5):
         states.append(step(states[-1])[1])
-    assert len(list(tmp_path.glob("state/.fedcore/script/*"))) == 4, "the initial state, two that have counted, and the pending one"
+    assert len(list(tmp_path.glob("state/.fedcore/script/*"))) == 4, (
+        "the initial state, two that have counted, and the pending one"
+    )
     assert step(states[4])[0] == 32, "the last update did not count"
     step, _ = start()
     assert step(states[3])[0] == 16, "the coordinator has gone back by one more round"
@@ -113,7 +147,13 @@ def test_state_in_files_is_rolled_back_and_survives_a_restart_and_old_files_are_
 def test_a_job_with_state_in_files_survives_crashes(tmp_path, monkeypatch):
     (tmp_path / "train.py").write_text(MOMENTUM)
     monkeypatch.syspath_prepend(tmp_path)
-    spec = expand({"rounds": 4, "workers.replicas": 2, "workload.policy": "fixed", "quorum.percent": 100})
-    spec = {name: value for name, value in spec.items() if not name.startswith("task.")} | {"task.script.path": "train.py"}
-    record = run_job(Scenario(0, spec, Faults(coordinator_crashes={12}, worker_crashes={8, 15})), tmp_path)
+    spec = expand(
+        {"rounds": 4, "workers.replicas": 2, "workload.policy": "fixed", "quorum.percent": 100}
+    )
+    spec = {name: value for name, value in spec.items() if not name.startswith("task.")} | {
+        "task.script.path": "train.py"
+    }
+    record = run_job(
+        Scenario(0, spec, Faults(coordinator_crashes={12}, worker_crashes={8, 15})), tmp_path
+    )
     assert record.model["w"].item() == 2 + 4 + 8 + 16

@@ -1,4 +1,7 @@
-"""The sample counts of loaders. The random scripts in tests/reference/scripts cover the usual samplers in a job."""
+"""The sample counts of loaders.
+
+The random scripts in tests/reference/scripts cover the usual samplers in a job.
+"""
 
 import pytest
 
@@ -14,7 +17,9 @@ class Stream(data.IterableDataset):
 
 
 def distributed():
-    return data.DataLoader(range(10), 2, sampler=data.DistributedSampler(range(10), num_replicas=2, rank=0))
+    return data.DataLoader(
+        range(10), 2, sampler=data.DistributedSampler(range(10), num_replicas=2, rank=0)
+    )
 
 
 @pytest.mark.parametrize(
@@ -22,8 +27,18 @@ def distributed():
     [
         pytest.param(data.DataLoader(range(10), 4), {"batches": 2}, 8, id="the first batches"),
         pytest.param(data.DataLoader(range(10), 4), {"batches": 3}, 10, id="a short last batch"),
-        pytest.param(data.DataLoader(range(10), batch_sampler=[[0], [1, 2, 3]]), {}, 4, id="a list of batches"),
-        pytest.param(data.DataLoader(range(10), batch_sampler=[[0], [1, 2, 3]]), {"batches": 1}, 1, id="the first of a list of batches"),
+        pytest.param(
+            data.DataLoader(range(10), batch_sampler=[[0], [1, 2, 3]]),
+            {},
+            4,
+            id="a list of batches",
+        ),
+        pytest.param(
+            data.DataLoader(range(10), batch_sampler=[[0], [1, 2, 3]]),
+            {"batches": 1},
+            1,
+            id="the first of a list of batches",
+        ),
         pytest.param(distributed(), {}, 5, id="the shard of one rank"),
         pytest.param(distributed(), {"all_ranks": True}, 10, id="the shards of all ranks"),
         pytest.param(data.DataLoader(Stream(), 2), {}, None, id="no length"),

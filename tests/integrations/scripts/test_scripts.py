@@ -1,4 +1,7 @@
-"""Scripts as tasks. Each script is a real process; whole jobs run on the virtual clock of the reference harness."""
+"""Scripts as tasks.
+
+Each script is a real process; whole jobs run on the virtual clock of the reference harness.
+"""
 
 import difflib
 import random
@@ -61,7 +64,7 @@ for epoch in fedcore.epochs(3, model, optimizer, loader):
         fedcore.log(loss=loss)
     if epoch == 2 and os.environ.get("RANK") == "1":
         next(model.parameters()).data += 1
-"""
+"""  # noqa: E501
 
 
 def start(folder, text, parameters=None, **context):
@@ -73,10 +76,23 @@ def start(folder, text, parameters=None, **context):
 def job(folder, monkeypatch, options, faults):
     (folder / "train.py").write_text(WALK)
     monkeypatch.syspath_prepend(folder)
-    spec = expand({"rounds": 3, "workers.replicas": 3, "workload.policy": "fixed", "quorum.percent": 100, **options})
+    spec = expand(
+        {
+            "rounds": 3,
+            "workers.replicas": 3,
+            "workload.policy": "fixed",
+            "quorum.percent": 100,
+            **options,
+        }
+    )
     del spec["task.entrypoint"]
     spec = {name: value for name, value in spec.items() if not name.startswith("task.parameters")}
-    return run_job(Scenario(0, spec | {"task.script.path": "train.py", "task.script.args": ["{index}"]}, faults), folder)
+    return run_job(
+        Scenario(
+            0, spec | {"task.script.path": "train.py", "task.script.args": ["{index}"]}, faults
+        ),
+        folder,
+    )
 
 
 def expected_walk():
@@ -84,7 +100,13 @@ def expected_walk():
     total = np.zeros(2)
     for index in range(3):
         draws = random.Random(index), np.random.RandomState(index), np.random.default_rng(index)
-        total += (index + 1) / 6 * np.sum([[index + epoch, sum(one.random() for one in draws)] for epoch in range(3)], axis=0)
+        total += (
+            (index + 1)
+            / 6
+            * np.sum(
+                [[index + epoch, sum(one.random() for one in draws)] for epoch in range(3)], axis=0
+            )
+        )
     return total
 
 
@@ -98,11 +120,15 @@ def expected_walk():
     ],
     ids=["restarts", "secure", "strategy"],
 )
-def test_a_job_gives_the_weighted_mean_and_hands_it_to_each_script(tmp_path, monkeypatch, options, faults):
+def test_a_job_gives_the_weighted_mean_and_hands_it_to_each_script(
+    tmp_path, monkeypatch, options, faults
+):
     record = job(tmp_path, monkeypatch, options, faults)
     np.testing.assert_allclose(record.model["w"], expected_walk(), rtol=1e-12)
     assert record.summary["metrics"]["loss"] == pytest.approx(8 / 6)
-    assert [np.load(tmp_path / f"final-{index}.npy").tobytes() for index in range(3)] == [record.model["w"].tobytes()] * 3
+    assert [np.load(tmp_path / f"final-{index}.npy").tobytes() for index in range(3)] == [
+        record.model["w"].tobytes()
+    ] * 3
 
 
 @pytest.mark.slow
@@ -126,19 +152,31 @@ def test_a_script_that_imports_opacus_draws_secret_noise_despite_its_own_seed(tm
 @pytest.mark.slow
 @pytest.mark.torch
 def test_pytorch_ends_with_the_loss_of_the_script_alone_despite_a_discarded_round(tmp_path, capfd):
-    alone = subprocess.run([sys.executable, EXAMPLES / "pytorch_federated.py"], capture_output=True, text=True, check=True).stdout
+    alone = subprocess.run(
+        [sys.executable, EXAMPLES / "pytorch_federated.py"],
+        capture_output=True,
+        text=True,
+        check=True,
+    ).stdout
     task, state = start(tmp_path, (EXAMPLES / "pytorch_federated.py").read_text(), planned_epochs=4)
     assert task.samples() == 200
-    assert task.roles() == dict.fromkeys(["1.running_mean", "1.running_var", "1.num_batches_tracked"], "statistic")
+    assert task.roles() == dict.fromkeys(
+        ["1.running_mean", "1.running_var", "1.num_batches_tracked"], "statistic"
+    )
     weights = task.train(task.initial_weights(0), Work(2, 0, 1)).weights
     counted, progress = dict(state), []
-    assert task.train(weights, Work(2, 0, 2, report=progress.append)).weights["1.num_batches_tracked"] == 40
+    assert (
+        task.train(weights, Work(2, 0, 2, report=progress.append)).weights["1.num_batches_tracked"]
+        == 40
+    )
     assert progress == [0.5, 1]
     state.update(counted)
     task.train(weights, Work(2, 0, 2, superseded=lambda: True))
     state.update(counted)
     task.finish(task.train(weights, Work(2, 0, 2)).weights)
-    expected, found = (float(re.search("final loss: (.*)", text)[1]) for text in (alone, capfd.readouterr().out))
+    expected, found = (
+        float(re.search("final loss: (.*)", text)[1]) for text in (alone, capfd.readouterr().out)
+    )
     print(f"final loss {expected:.8f} alone, {found:.8f} in a job")
     assert found == pytest.approx(expected, abs=1e-5)
 
@@ -149,7 +187,9 @@ def test_two_processes_under_torchrun_train_like_one(tmp_path):
     results = []
     for processes in "12":
         task, _ = start(tmp_path, DISTRIBUTED, {"processes": processes})
-        results.append(task.train(task.train(task.initial_weights(0), Work(1, 0, 1)).weights, Work(1, 0, 2)))
+        results.append(
+            task.train(task.train(task.initial_weights(0), Work(1, 0, 1)).weights, Work(1, 0, 2))
+        )
     one, two = results
     assert (two.samples, two.loss) == (16, pytest.approx(one.loss, rel=1e-5))
     assert list(two.weights) == ["weight", "bias"]
@@ -164,7 +204,11 @@ def test_two_processes_under_torchrun_train_like_one(tmp_path):
     ("old", "new", "message"),
     [
         ("fedcore.epochs(2, model, own, evaluate=evaluate)", "()", "ended without a loop"),
-        ('model["w"] += [', 'model = dict(model); model["w"] = model["w"] + [', "update the dict in place"),
+        (
+            'model["w"] += [',
+            'model = dict(model); model["w"] = model["w"] + [',
+            "update the dict in place",
+        ),
         ("own, evaluate", "[], evaluate", "cannot keep the state of a list"),
         ("samples=10 * (index + 1), ", "", "the number of samples is unknown"),
         ("fedcore.log(samples=10 * (index + 1), loss=index)", "break", "left its loop"),
@@ -175,7 +219,9 @@ def test_two_processes_under_torchrun_train_like_one(tmp_path):
 def test_mistakes_are_named(tmp_path, old, new, message):
     assert old in WALK
     with pytest.raises(TaskSetupError) as caught:
-        start(tmp_path, WALK.replace(old, new), {"args": "0"})[0].train({"w": np.zeros(2)}, Work(1, 0, 1))
+        start(tmp_path, WALK.replace(old, new), {"args": "0"})[0].train(
+            {"w": np.zeros(2)}, Work(1, 0, 1)
+        )
     assert re.search(message, caught.value.message)
 
 
@@ -201,7 +247,11 @@ def spec_of(task, **more):
     ("task", "more", "message"),
     [
         ({}, {"simulation": {"clients": 4}}, "cannot be used with simulation"),
-        ({}, {"strategy": {"entrypoint": "a:b", "methods": ["counts"]}}, "with a strategy that does more than train"),
+        (
+            {},
+            {"strategy": {"entrypoint": "a:b", "methods": ["counts"]}},
+            "with a strategy that does more than train",
+        ),
         ({"entrypoint": "a:b"}, {}, "exactly one of entrypoint, script and analysis"),
         ({"parameters": {"a": "b"}}, {}, "use script.args"),
         ({"script": {"path": "../train.py"}}, {}, "invalid path"),
@@ -212,7 +262,9 @@ def test_what_a_script_cannot_do_is_refused(task, more, message):
         spec_of({"script": {"path": "train.py"}, **task}, **more)
 
 
-@pytest.mark.parametrize("change", [{"args": ["--lr", "2"]}, {"args": ["--lr 1"]}, {"args": []}, {"processes": 2}])
+@pytest.mark.parametrize(
+    "change", [{"args": ["--lr", "2"]}, {"args": ["--lr 1"]}, {"args": []}, {"processes": 2}]
+)
 def test_an_approval_covers_the_arguments(change):
     script = {"path": "train.py", "args": ["--lr", "1"]}
     approved = spec_of({"script": script}).task.worker_parameters
@@ -223,23 +275,41 @@ def test_an_approval_covers_the_arguments(change):
 
 @pytest.mark.parametrize("name", ["pytorch", "transformers", "lightning", "keras"])
 def test_the_docs_show_all_changed_lines_which_are_at_most_four(name):
-    before, after = ((EXAMPLES / f"{name}_{kind}.py").read_text().splitlines() for kind in ("alone", "federated"))
-    changed = [line for line in list(difflib.unified_diff(before, after, n=0))[2:] if line[0] in "+-"]
-    shown = (ROOT / "docs/guides/scripts.md").read_text().partition(f"{name}_federated.py")[2].split("```")[1].splitlines()
-    assert [line for line in shown if line.startswith(("+", "-"))] == [line for line in changed if line != "+"]
+    before, after = (
+        (EXAMPLES / f"{name}_{kind}.py").read_text().splitlines() for kind in ("alone", "federated")
+    )
+    changed = [
+        line for line in list(difflib.unified_diff(before, after, n=0))[2:] if line[0] in "+-"
+    ]
+    shown = (
+        (ROOT / "docs/guides/scripts.md")
+        .read_text()
+        .partition(f"{name}_federated.py")[2]
+        .split("```")[1]
+        .splitlines()
+    )
+    assert [line for line in shown if line.startswith(("+", "-"))] == [
+        line for line in changed if line != "+"
+    ]
     assert len(changed) <= 4
 
 
 @pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.parametrize("training_samples", [2, 3])
-def test_an_evaluator_overwrites_no_trained_model_and_warns_of_a_validation_split(tmp_path, training_samples):
+def test_an_evaluator_overwrites_no_trained_model_and_warns_of_a_validation_split(
+    tmp_path, training_samples
+):
     loader = f"torch.utils.data.DataLoader(range({training_samples}))"
-    (tmp_path / "train.py").write_text("import torch" + WALK.replace("model, own, evaluate", f"model, {loader}, evaluate"))
+    (tmp_path / "train.py").write_text(
+        "import torch" + WALK.replace("model, own, evaluate", f"model, {loader}, evaluate")
+    )
     (saved := tmp_path / "final-1.npy").write_text("trained")
     lines = []
     task = load_script("train.py", tmp_path)(Context(0, 0, 0, {"args": "1"}, log=lines.append))
     assert task.evaluate({"w": np.ones(2)}).samples == 2
     task.finish({"w": np.ones(2)})
     assert saved.read_bytes() == b"trained"
-    assert any(line.startswith("warning: the script evaluated 2 samples") for line in lines) == (training_samples > 2)
+    assert any(line.startswith("warning: the script evaluated 2 samples") for line in lines) == (
+        training_samples > 2
+    )

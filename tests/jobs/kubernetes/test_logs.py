@@ -25,7 +25,9 @@ SECOND_ATTEMPT = [{"index": 1, "attempt": 2, "restarts": 1, "lastExit": last_exi
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Answers a path with what the test put there: a status and a body, or a function of the query."""
+    """Answers a path with what the test put there: a status and a body, or a function of
+    the query.
+    """
 
     def do_GET(self):
         url = urlsplit(self.path)
@@ -53,7 +55,10 @@ class Server(socketserver.ThreadingUnixStreamServer):
 @pytest.fixture
 def api(tmp_path):
     with Server(str(tmp_path / "api"), Handler) as server:
-        server.answers, server.asked = {PODS: (200, {"items": []}), EVENTS: (200, {"items": []})}, []
+        server.answers, server.asked = (
+            {PODS: (200, {"items": []}), EVENTS: (200, {"items": []})},
+            [],
+        )
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         server.http = Http(tmp_path / "api", "here")
@@ -69,9 +74,24 @@ def refused(code, message, kind=""):
 @pytest.mark.parametrize(
     ("answer", "code", "words"),
     [
-        ((404, "404 page not found\n"), 4, "FedCore is not installed on the cluster of context here; install it with `helm install"),
-        (refused(404, "not found", "federatedjobs"), 2, 'job "mnist" not found in namespace ns of context here; it has no jobs'),
-        (refused(403, "federatedjobs is forbidden", "federatedjobs"), 4, "access denied: federatedjobs is forbidden"),
+        (
+            (404, "404 page not found\n"),
+            4,
+            (
+                "FedCore is not installed on the cluster of context here; install it with `helm "
+                "install"
+            ),
+        ),
+        (
+            refused(404, "not found", "federatedjobs"),
+            2,
+            'job "mnist" not found in namespace ns of context here; it has no jobs',
+        ),
+        (
+            refused(403, "federatedjobs is forbidden", "federatedjobs"),
+            4,
+            "access denied: federatedjobs is forbidden",
+        ),
         (refused(401, "Unauthorized"), 4, "rejected your login: Unauthorized; log in again"),
         (
             (500, "getting credentials: exec: executable aws not found\n\nmore"),
@@ -116,27 +136,42 @@ def test_which_pods_are_meant(options, names):
 
 
 def test_previous_of_a_scaled_down_worker_is_its_newest():
-    found = select(snapshot(running(spec={"workers": {"replicas": 1}}), [up(), ended(2, 1)]), LogsOptions(previous=True))
+    found = select(
+        snapshot(running(spec={"workers": {"replicas": 1}}), [up(), ended(2, 1)]),
+        LogsOptions(previous=True),
+    )
     assert [pod.name for pod in found] == ["mnist-worker-2-1"]
 
 
 def log_of(*lines):
-    return 200, "".join(f"2026-11-25T12:00:{number:02d}.000000000Z {text}\n" for number, text in lines)
+    return 200, "".join(
+        f"2026-11-25T12:00:{number:02d}.000000000Z {text}\n" for number, text in lines
+    )
 
 
 def test_logs_are_printed_pod_by_pod(api, capsys):
     api.answers[JOB] = (200, running())
-    api.answers[PODS] = (200, {"items": [up(), up(0), waiting(1, reason="ErrImagePull", message="no such image")]})
-    api.answers[f"{PODS}/mnist-coordinator-1/log"] = log_of((1, "round_opened\tround=1"), (2, "\x1b]0;title\x07\r"))
+    api.answers[PODS] = (
+        200,
+        {"items": [up(), up(0), waiting(1, reason="ErrImagePull", message="no such image")]},
+    )
+    api.answers[f"{PODS}/mnist-coordinator-1/log"] = log_of(
+        (1, "round_opened\tround=1"), (2, "\x1b]0;title\x07\r")
+    )
     api.answers[f"{PODS}/mnist-worker-0-1/log"] = refused(404, 'pods "mnist-worker-0-1" not found')
     assert logs(api.http, "ns", "mnist", LogsOptions(tail=5)) == 0
     out, err = capsys.readouterr()
-    assert out == "[mnist-coordinator-1] round_opened    round=1\n[mnist-coordinator-1] \\x1b]0;title\\x07\n"
+    assert out == (
+        "[mnist-coordinator-1] round_opened    round=1\n[mnist-coordinator-1] \\x1b]0;title\\x07\n"
+    )
     assert err.splitlines() == [
         'mnist-worker-0-1: the API server returned 404: pods "mnist-worker-0-1" not found',
         "mnist-worker-1-1 has no log yet: ImagePullFailed: no such image",
     ]
-    assert (f"{PODS}/mnist-coordinator-1/log", {"container": "coordinator", "timestamps": "true", "tailLines": "5"}) in api.asked
+    assert (
+        f"{PODS}/mnist-coordinator-1/log",
+        {"container": "coordinator", "timestamps": "true", "tailLines": "5"},
+    ) in api.asked
 
 
 RUNNING, EXITED = {"running": {}}, {"terminated": {"exitCode": 1}}
@@ -154,24 +189,40 @@ def with_strategy(raw, **status):
     [
         pytest.param({"state": EXITED}, ["now"], id="ended"),
         pytest.param({"state": RUNNING, "lastState": EXITED}, ["before", "now"], id="restarted"),
-        pytest.param({"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": EXITED}, ["now"], id="waits for its restart"),
+        pytest.param(
+            {"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": EXITED},
+            ["now"],
+            id="waits for its restart",
+        ),
         pytest.param({"state": {"waiting": {"reason": "PodInitializing"}}}, [], id="never started"),
     ],
 )
 def test_all_containers_are_shown(api, capsys, status, logs_of_strategy, follow):
     coordinator, path = with_strategy(ended(), **status), f"{PODS}/mnist-coordinator-1"
-    api.answers |= {JOB: (200, job(("Failed", "True", "StrategyFailed", ""))), PODS: (200, {"items": [coordinator]})}
-    api.answers |= {path: (200, coordinator), f"{path}/log": lambda query: log_of((1, "before" if "previous" in query else "now"))}
+    api.answers |= {
+        JOB: (200, job(("Failed", "True", "StrategyFailed", ""))),
+        PODS: (200, {"items": [coordinator]}),
+    }
+    api.answers |= {
+        path: (200, coordinator),
+        f"{path}/log": lambda query: log_of((1, "before" if "previous" in query else "now")),
+    }
     assert logs(api.http, "ns", "mnist", LogsOptions(follow=follow)) == 0
     lines = capsys.readouterr().out.splitlines()
     lines.remove("[mnist-coordinator-1] now")
     assert lines == [f"[mnist-coordinator-1/strategy] {text}" for text in logs_of_strategy]
-    assert {query["container"] for _, query in api.asked if query.get("container")} == {"coordinator", *(["strategy"] if lines else [])}
+    assert {query["container"] for _, query in api.asked if query.get("container")} == {
+        "coordinator",
+        *(["strategy"] if lines else []),
+    }
 
 
 def test_previous_shows_a_pod_that_failed_in_an_init_container(api, capsys):
     failed = pod(1, phase="Failed", initContainerStatuses=[{"name": "fetch", "state": EXITED}])
-    api.answers |= {JOB: (200, running(workerIndexes=SECOND_ATTEMPT)), PODS: (200, {"items": [failed]})}
+    api.answers |= {
+        JOB: (200, running(workerIndexes=SECOND_ATTEMPT)),
+        PODS: (200, {"items": [failed]}),
+    }
     api.answers[f"{PODS}/mnist-worker-1-1/log"] = log_of((1, "no such file"))
     assert logs(api.http, "ns", "mnist", LogsOptions(previous=True)) == 0
     assert capsys.readouterr() == ("[mnist-worker-1-1/fetch] no such file\n", "")
@@ -182,7 +233,10 @@ def test_following_ends_with_the_job_although_a_container_keeps_running(api, cap
     coordinator, path = ended(code=0), f"{PODS}/mnist-coordinator-1"
     coordinator["status"]["phase"] = "Running"
     coordinator["status"]["containerStatuses"].append({"name": "proxy", "state": RUNNING})
-    api.answers |= {JOB: (200, job(("Complete", "True", "Completed", ""))), PODS: (200, {"items": [coordinator]})}
+    api.answers |= {
+        JOB: (200, job(("Complete", "True", "Completed", ""))),
+        PODS: (200, {"items": [coordinator]}),
+    }
     api.answers |= {path: (200, coordinator), f"{path}/log": log_of((1, "one"))}
     assert logs(api.http, "ns", "mnist", LogsOptions(follow=True)) == 0
     for thread in threading.enumerate():
@@ -204,16 +258,27 @@ def test_a_stream_that_breaks_is_taken_up_where_it_was(api, capsys):
         return log_of(*said[1:])
 
     complete = job(("Complete", "True", "Completed", ""))
-    api.answers |= {JOB: (200, complete), PODS: (200, {"items": [up()]}), f"{pod}/log": log, pod: (200, up())}
+    api.answers |= {
+        JOB: (200, complete),
+        PODS: (200, {"items": [up()]}),
+        f"{pod}/log": log,
+        pod: (200, up()),
+    }
     assert logs(api.http, "ns", "mnist", LogsOptions(role="coordinator", follow=True)) == 0
-    assert capsys.readouterr().out.splitlines() == [f"[mnist-coordinator-1] {text}" for _, text in said]
+    assert capsys.readouterr().out.splitlines() == [
+        f"[mnist-coordinator-1] {text}" for _, text in said
+    ]
 
 
 @pytest.mark.parametrize(
     ("pods", "options", "words"),
     [
         ([], {}, "job mnist has no pods; `kubectl fedjob why mnist -n ns` explains why"),
-        ([up(), up(1)], {"indexes": (9,)}, "no such pod; its pods are mnist-coordinator-1, mnist-worker-1-1"),
+        (
+            [up(), up(1)],
+            {"indexes": (9,)},
+            "no such pod; its pods are mnist-coordinator-1, mnist-worker-1-1",
+        ),
     ],
     ids=["none", "another"],
 )

@@ -11,13 +11,31 @@ from support.fedjob_objects import UID, ended, pod, state, unschedulable, up, wa
 @pytest.mark.parametrize(
     ("raw", "fields"),
     [
-        pytest.param(up(3, 2), {"index": 3, "attempt": 2, "ready": True, "started": True, "role": "worker"}, id="ready"),
+        pytest.param(
+            up(3, 2),
+            {"index": 3, "attempt": 2, "ready": True, "started": True, "role": "worker"},
+            id="ready",
+        ),
         pytest.param(up(), {"index": None, "role": "coordinator"}, id="the coordinator"),
         pytest.param(pod(0), {"started": False, "waits_for": "", "over": False}, id="on its way"),
-        pytest.param(waiting(0, reason="ContainerCreating"), {"waits_for": ""}, id="no trouble yet"),
-        pytest.param(waiting(0, reason="ImagePullBackOff", message="x"), {"waits_for": "ImagePullFailed", "message": "x"}, id="image"),
-        pytest.param(waiting(0, reason="CreateContainerConfigError"), {"waits_for": "CreateContainerConfigError"}, id="another trouble"),
-        pytest.param(unschedulable(0, message="full"), {"waits_for": "Unschedulable", "message": "full"}, id="no node"),
+        pytest.param(
+            waiting(0, reason="ContainerCreating"), {"waits_for": ""}, id="no trouble yet"
+        ),
+        pytest.param(
+            waiting(0, reason="ImagePullBackOff", message="x"),
+            {"waits_for": "ImagePullFailed", "message": "x"},
+            id="image",
+        ),
+        pytest.param(
+            waiting(0, reason="CreateContainerConfigError"),
+            {"waits_for": "CreateContainerConfigError"},
+            id="another trouble",
+        ),
+        pytest.param(
+            unschedulable(0, message="full"),
+            {"waits_for": "Unschedulable", "message": "full"},
+            id="no node",
+        ),
         pytest.param(ended(0), {"over": True, "started": True}, id="ended"),
         pytest.param(
             pod(0, phase="Failed", reason="Evicted", message="low\non \x1bdisk"),
@@ -25,11 +43,20 @@ from support.fedjob_objects import UID, ended, pod, state, unschedulable, up, wa
             id="evicted",
         ),
         pytest.param(
-            pod(0, initContainerStatuses=[{"name": "fetch", "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]),
+            pod(
+                0,
+                initContainerStatuses=[
+                    {"name": "fetch", "state": {"waiting": {"reason": "CrashLoopBackOff"}}}
+                ],
+            ),
             {"waits_for": "CrashLoopBackOff"},
             id="init",
         ),
-        pytest.param(state(0, running={"startedAt": "x"}), {"started": True, "ready": False}, id="runs and is not registered"),
+        pytest.param(
+            state(0, running={"startedAt": "x"}),
+            {"started": True, "ready": False},
+            id="runs and is not registered",
+        ),
     ],
 )
 def test_a_pod_as_it_is_seen(raw, fields):

@@ -26,7 +26,11 @@ def test_changes(raw, rounds, changes):
 
 @pytest.mark.parametrize(
     ("raw", "rounds", "words"),
-    [(job(COMPLETE), None, "pass --rounds"), (job(FAILED), 1, "only be increased"), (job(VALID), None, "not ended")],
+    [
+        (job(COMPLETE), None, "pass --rounds"),
+        (job(FAILED), 1, "only be increased"),
+        (job(VALID), None, "not ended"),
+    ],
 )
 def test_refusals(raw, rounds, words):
     with pytest.raises(CommandError, match=words):

@@ -1,4 +1,6 @@
-"""What happened between two looks at a job, in the events of a local run; and what the views make of it."""
+"""What happened between two looks at a job, in the events of a local run; and what the views make
+of it.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +14,43 @@ from fedcore.jobs.kubernetes.watch import closing_lines
 from fedcore.protocol.events import QuorumLost
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.reporting.views.live_state import LiveState, WorkerState, WorkerStatus
-from support.fedjob_objects import NOW, VALID, ago, event, job, last_exit, later, running, snapshot, unschedulable, up, waiting
+from support.fedjob_objects import (
+    NOW,
+    VALID,
+    ago,
+    event,
+    job,
+    last_exit,
+    later,
+    running,
+    snapshot,
+    unschedulable,
+    up,
+    waiting,
+)
 
-ROUNDS = [{"round": number, "seconds": "1.5", "accepted": 4, "required": 3, "late": 4 - number} for number in (3, 4)]
+ROUNDS = [
+    {"round": number, "seconds": "1.5", "accepted": 4, "required": 3, "late": 4 - number}
+    for number in (3, 4)
+]
 
 
 def progress(number, accepted=0, at=1, **more):
-    return {"round": number, "accepted": accepted, "observedTime": ago(at), "recentRounds": ROUNDS, **more}
+    return {
+        "round": number,
+        "accepted": accepted,
+        "observedTime": ago(at),
+        "recentRounds": ROUNDS,
+        **more,
+    }
 
 
 def story(before, after):
     """Names and fields of what is told, without the time."""
-    return [{key: value for key, value in one.to_json().items() if key != "time"} for one in events_between(before, after, NOW)]
+    return [
+        {key: value for key, value in one.to_json().items() if key != "time"}
+        for one in events_between(before, after, NOW)
+    ]
 
 
 def names(before, after):
@@ -33,7 +60,9 @@ def names(before, after):
 def test_the_first_look_tells_what_is_and_not_how_it_came():
     entries = [{"index": 1, "attempt": 2, "restarts": 1, "lastExit": last_exit("OOMKilled", 137)}]
     raw = running(workerIndexes=entries, progress=progress(5, 2))
-    told = names(None, snapshot(raw, [up(), up(0), up(1, 2)], [event("PodCreateFailed", "of yesterday")]))
+    told = names(
+        None, snapshot(raw, [up(), up(0), up(1, 2)], [event("PodCreateFailed", "of yesterday")])
+    )
     assert told[0] == "run_started"
     assert "worker_exited" not in told
     assert "job_event" not in told
@@ -53,7 +82,13 @@ def test_rounds_and_the_accuracy_of_their_versions():
     metrics["best"] = {"round": 2, "metric": "accuracy", "value": "0.95"}
     told = story(before, snapshot(running(progress=progress(5, 1, **metrics))))
     assert [one["event"] for one in told] == ["evaluated", "round_closed", "progress"]
-    assert told[0] == {"event": "evaluated", "version": 3, "metrics": {"accuracy": 0.9}, "main_metric": "accuracy", "best_version": 2}
+    assert told[0] == {
+        "event": "evaluated",
+        "version": 3,
+        "metrics": {"accuracy": 0.9},
+        "main_metric": "accuracy",
+        "best_version": 2,
+    }
     assert told[1] == {
         "event": "round_closed",
         "round": 4,
@@ -67,13 +102,26 @@ def test_rounds_and_the_accuracy_of_their_versions():
 
 def test_a_restarted_coordinator_opens_its_round_anew_when_it_speaks():
     before = snapshot(running(progress=progress(5, 2, at=30)))
-    gone = {"attempt": 2, "restarts": 1, "ready": False, "notBefore": ago(10), "lastExit": last_exit("Error", 1, at=20)}
+    gone = {
+        "attempt": 2,
+        "restarts": 1,
+        "ready": False,
+        "notBefore": ago(10),
+        "lastExit": last_exit("Error", 1, at=20),
+    }
     between = snapshot(running(coordinator=gone, progress=progress(5, 2, at=30)))
     back = snapshot(running(coordinator=gone | {"ready": True}, progress=progress(5, 0, at=1)))
     told = story(before, between)
     assert told[0] == {
-        "event": "coordinator_exited", "attempt": 1, "exit_code": 1, "reason": "Error", "message": None, "restart": 1, "of": 3, "in_s": 10.0
-    }  # fmt: skip
+        "event": "coordinator_exited",
+        "attempt": 1,
+        "exit_code": 1,
+        "reason": "Error",
+        "message": None,
+        "restart": 1,
+        "of": 3,
+        "in_s": 10.0,
+    }
     assert "round_opened" not in names(before, between)
     assert "round_opened" in names(between, back)
 
@@ -81,22 +129,52 @@ def test_a_restarted_coordinator_opens_its_round_anew_when_it_speaks():
 def test_ends_of_workers_are_told_with_their_count():
     before = snapshot(running())
     entries = [
-        {"index": 0, "attempt": 2, "restarts": 1, "notBefore": later(8), "lastExit": last_exit("OOMKilled", 137, at=2)},
+        {
+            "index": 0,
+            "attempt": 2,
+            "restarts": 1,
+            "notBefore": later(8),
+            "lastExit": last_exit("OOMKilled", 137, at=2),
+        },
         {"index": 1, "attempt": 2, "disruptions": 1, "lastExit": last_exit("Deleted")},
-        {"index": 2, "attempt": 4, "restarts": 3, "gaveUp": True, "lastExit": last_exit("Error", 1)},
+        {
+            "index": 2,
+            "attempt": 4,
+            "restarts": 3,
+            "gaveUp": True,
+            "lastExit": last_exit("Error", 1),
+        },
     ]
     told = story(before, snapshot(running(workerIndexes=entries)))
-    assert [(one["event"], one["worker"]) for one in told[:2]] == [("worker_exited", "worker-0"), ("worker_exited", "worker-1")]
+    assert [(one["event"], one["worker"]) for one in told[:2]] == [
+        ("worker_exited", "worker-0"),
+        ("worker_exited", "worker-1"),
+    ]
     assert (told[0]["restart"], told[0]["of"], told[0]["in_s"]) == (1, 3, 10.0)
     assert (told[1]["disruption"], told[1]["exit_code"]) == (1, None)
-    assert told[2] == {"event": "worker_gave_up", "worker": "worker-2", "attempt": 4, "exit_code": 1, "reason": "Error"}
+    assert told[2] == {
+        "event": "worker_gave_up",
+        "worker": "worker-2",
+        "attempt": 4,
+        "exit_code": 1,
+        "reason": "Error",
+    }
 
 
 def test_workers_that_wait_are_told_once_and_together():
     before = snapshot(running(), [up()])
-    pods = [up(), *(waiting(index, reason="ErrImagePull", message="no such image") for index in range(3)), unschedulable(3)]
-    told = [one for one in story(before, snapshot(running(), pods)) if one["event"] == "workers_waiting"]
-    assert [(one["count"], one["reason"]) for one in told] == [(3, "ImagePullFailed"), (1, "Unschedulable")]
+    pods = [
+        up(),
+        *(waiting(index, reason="ErrImagePull", message="no such image") for index in range(3)),
+        unschedulable(3),
+    ]
+    told = [
+        one for one in story(before, snapshot(running(), pods)) if one["event"] == "workers_waiting"
+    ]
+    assert [(one["count"], one["reason"]) for one in told] == [
+        (3, "ImagePullFailed"),
+        (1, "Unschedulable"),
+    ]
     assert told[0]["workers"] == "worker-0, worker-1, worker-2"
     later_pods = [
         up(),
@@ -113,7 +191,10 @@ def test_workers_that_wait_are_told_once_and_together():
         (job(("Accepted", "False", "InvalidPodTemplate", "no")), "InvalidPodTemplate"),
         (job(VALID, ("Suspended", "True", "Suspended", "")), "Suspended"),
         (running(("CoordinatorReady", "False", "ImagePullFailed", "")), "ImagePullFailed"),
-        (running(ending={"reason": "DeadlineExceeded", "message": "15 s", "since": ago(1)}), "DeadlineExceeded"),
+        (
+            running(ending={"reason": "DeadlineExceeded", "message": "15 s", "since": ago(1)}),
+            "DeadlineExceeded",
+        ),
         (running(("QuorumMet", "False", "BelowQuorum", "2 of 4")), "BelowQuorum"),
         (running(), "Enough"),
         (job(VALID, ("Complete", "True", "Completed", "")), "Completed"),
@@ -126,17 +207,28 @@ def test_what_a_job_is_at(raw, reason):
 
 def test_a_new_matter_is_a_line_and_new_words_for_it_are_not():
     before = snapshot(running(("QuorumMet", "False", "BelowQuorum", "2 of 4")))
-    assert names(before, snapshot(running(("QuorumMet", "False", "BelowQuorum", "1 of 4")))) == ["job_message"]
+    assert names(before, snapshot(running(("QuorumMet", "False", "BelowQuorum", "1 of 4")))) == [
+        "job_message"
+    ]
     assert names(before, snapshot(running())) == ["job_status"]
 
 
 def test_quorum_is_lost_since_the_time_in_the_status_until_it_is_back():
-    lost = snapshot(running(("QuorumMet", "False", "BelowQuorum", "2 of 4"), quorum={"required": 3, "present": 2, "lostSince": ago(60)}))
-    event = next(one for one in events_between(snapshot(running()), lost, NOW) if isinstance(one, QuorumLost))
+    lost = snapshot(
+        running(
+            ("QuorumMet", "False", "BelowQuorum", "2 of 4"),
+            quorum={"required": 3, "present": 2, "lostSince": ago(60)},
+        )
+    )
+    event = next(
+        one for one in events_between(snapshot(running()), lost, NOW) if isinstance(one, QuorumLost)
+    )
     assert (event.live, event.required, event.time) == (2, 3, NOW - timedelta(seconds=60))
     state = LiveState(10, 3, {}, loss_grace_seconds=900)
     state.feed(event)
-    assert state.warning(NOW) == "no quorum: 2 of 3 required workers are live; the job fails in 840 s"
+    assert (
+        state.warning(NOW) == "no quorum: 2 of 3 required workers are live; the job fails in 840 s"
+    )
     assert "quorum_regained" in names(lost, snapshot(running()))
 
 
@@ -154,12 +246,32 @@ def test_events_that_the_status_does_not_tell_are_told():
 
 
 def test_the_end_comes_last_with_the_metrics_of_the_final_model():
-    result = {"reason": "Completed", "rounds": 20, "metrics": [{"name": "accuracy", "value": "0.97"}]}
-    raw = job(VALID, ("Complete", "True", "Completed", "20 rounds"), startTime=ago(60), completionTime=ago(5), result=result)
+    result = {
+        "reason": "Completed",
+        "rounds": 20,
+        "metrics": [{"name": "accuracy", "value": "0.97"}],
+    }
+    raw = job(
+        VALID,
+        ("Complete", "True", "Completed", "20 rounds"),
+        startTime=ago(60),
+        completionTime=ago(5),
+        result=result,
+    )
     told = story(snapshot(running()), snapshot(raw))
     assert told[-2:] == [
-        {"event": "evaluated", "version": 20, "metrics": {"accuracy": 0.97}, "main_metric": "accuracy"},
-        {"event": "run_finished", "phase": "Succeeded", "reason": "Completed", "message": "20 rounds"},
+        {
+            "event": "evaluated",
+            "version": 20,
+            "metrics": {"accuracy": 0.97},
+            "main_metric": "accuracy",
+        },
+        {
+            "event": "run_finished",
+            "phase": "Succeeded",
+            "reason": "Completed",
+            "message": "20 rounds",
+        },
     ]
     assert names(snapshot(raw), snapshot(raw)) == []
     assert closing_lines(snapshot(raw)) == ["✔ Succeeded: 20 rounds in 55.0 s · accuracy 0.970"]
@@ -172,8 +284,15 @@ def test_exit_codes_are_those_of_a_local_run(reason):
 
 
 def test_a_failed_job_closes_with_its_message_and_the_next_command():
-    status = {"startTime": ago(65), "completionTime": ago(5), "workers": {"restarts": 2}, "progress": progress(5, late=1)}
-    lines = closing_lines(snapshot(job(VALID, ("Failed", "True", "QuorumLost", "1 of 3 are there"), **status)))
+    status = {
+        "startTime": ago(65),
+        "completionTime": ago(5),
+        "workers": {"restarts": 2},
+        "progress": progress(5, late=1),
+    }
+    lines = closing_lines(
+        snapshot(job(VALID, ("Failed", "True", "QuorumLost", "1 of 3 are there"), **status))
+    )
     assert lines == [
         "✖ Failed: QuorumLost after 4 rounds in 60.0 s · 1 late update · 2 worker restarts",
         "  1 of 3 are there",
@@ -182,31 +301,57 @@ def test_a_failed_job_closes_with_its_message_and_the_next_command():
 
 
 def test_the_board_of_a_job_on_a_cluster():
-    board = LiveState(20, 3, {f"worker-{index}": WorkerStatus(f"worker-{index}") for index in range(4)}, registered=WorkerState.READY)
+    board = LiveState(
+        20,
+        3,
+        {f"worker-{index}": WorkerStatus(f"worker-{index}") for index in range(4)},
+        registered=WorkerState.READY,
+    )
     slow = [{"worker": "worker-1", "round": 4, "seconds": "2.5"}]
     first = snapshot(
-        running(progress=progress(5, 2, slowestWorkers=slow)), [up(), up(0), up(1), waiting(2, reason="ErrImagePull", message="no")]
+        running(progress=progress(5, 2, slowestWorkers=slow)),
+        [up(), up(0), up(1), waiting(2, reason="ErrImagePull", message="no")],
     )
     for one in events_between(None, first, NOW):
         board.feed(one)
     assert (board.round, board.accepted, board.completed) == (5, 2, 4)
-    assert [worker.state for worker in board.workers.values()][:3] == [WorkerState.READY, WorkerState.READY, WorkerState.WAITING]
+    assert [worker.state for worker in board.workers.values()][:3] == [
+        WorkerState.READY,
+        WorkerState.READY,
+        WorkerState.WAITING,
+    ]
     assert board.workers["worker-2"].note == "ImagePullFailed: no"
     assert board.workers["worker-1"].trip_s == 2.5
     second = snapshot(
-        running(("CoordinatorReady", "False", "Restarting", "it starts"), coordinator={"ready": False}, spec={"workers": {"replicas": 2}})
+        running(
+            ("CoordinatorReady", "False", "Restarting", "it starts"),
+            coordinator={"ready": False},
+            spec={"workers": {"replicas": 2}},
+        )
     )
     for one in events_between(first, second, NOW):
         board.feed(one)
-    assert (board.opened, board.status, list(board.workers)) == (None, "Restarting: it starts", ["worker-0", "worker-1"])
+    assert (board.opened, board.status, list(board.workers)) == (
+        None,
+        "Restarting: it starts",
+        ["worker-0", "worker-1"],
+    )
 
 
 def test_sites_are_shown_by_name_with_their_reports():
-    workers = {"replicas": 2, "sites": [{"name": "clinic", "indexes": "0"}, {"name": "bank", "indexes": "1"}]}
+    workers = {
+        "replicas": 2,
+        "sites": [{"name": "clinic", "indexes": "0"}, {"name": "bank", "indexes": "1"}],
+    }
     reports = [{"site": "bank", "reason": "it is waiting for approval", "note": "next week"}]
-    now = snapshot(running(spec={"workers": workers}, progress={"sites": "0", "siteReports": reports}), [up()])
+    now = snapshot(
+        running(spec={"workers": workers}, progress={"sites": "0", "siteReports": reports}), [up()]
+    )
     state = LiveState.begin(now.rounds, now.replicas, now.quorum)
     for one in events_between(None, now, NOW):
         state.feed(one)
-    assert list(state.problems(NOW)) == ["bank is missing: it is waiting for approval", 'bank says: "next week"']
+    assert list(state.problems(NOW)) == [
+        "bank is missing: it is waiting for approval",
+        'bank says: "next week"',
+    ]
     assert 'bank says: "next week"' in explain(now, NOW)

@@ -1,4 +1,6 @@
-"""``kubectl fedjob submit`` without a cluster: the objects for a folder. tests/e2e/test_submit.py creates them."""
+"""``kubectl fedjob submit`` without a cluster: the objects for a folder. tests/e2e/test_submit.py
+creates them.
+"""
 
 import base64
 import json
@@ -15,7 +17,13 @@ from fedcore.cli.init import init, templates
 from fedcore.jobs.kubernetes.errors import ApiError, CommandError
 from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.origin import ORIGIN_ANNOTATION
-from fedcore.jobs.kubernetes.submit import SubmitOptions, check_replaceable, continued_spec, prepare, submit
+from fedcore.jobs.kubernetes.submit import (
+    SubmitOptions,
+    check_replaceable,
+    continued_spec,
+    prepare,
+    submit,
+)
 from fedcore.shipping.archive import read_archive, unpack
 from fedcore.spec.loading import parse_job, resolved
 from support.cluster_model import Cluster, Operator
@@ -36,7 +44,9 @@ def project(tmp_path):
 
 
 def dry_run(*arguments, code=0):
-    result = CliRunner().invoke(main.app, ["submit", *map(str, arguments), "--dry-run"], env={"PATH": ""})
+    result = CliRunner().invoke(
+        main.app, ["submit", *map(str, arguments), "--dry-run"], env={"PATH": ""}
+    )
     assert result.exit_code == code, result.stderr
     assert bool(result.stdout) == (code == 0)
     return result
@@ -83,17 +93,31 @@ def test_the_digest_follows_the_code_and_not_the_job_file(project):
 
 
 def test_options_change_the_job(project):
-    (config_map,), job = objects(project / "job.yaml", "--name=other", "-n", "team", "--image=mine:1")
+    (config_map,), job = objects(
+        project / "job.yaml", "--name=other", "-n", "team", "--image=mine:1"
+    )
     assert job["metadata"] == {"name": "other", "namespace": "team"}
-    assert (config_map["metadata"]["name"][:14], config_map["metadata"]["namespace"]) == ("other-project-", "team")
+    assert (config_map["metadata"]["name"][:14], config_map["metadata"]["namespace"]) == (
+        "other-project-",
+        "team",
+    )
     assert job["spec"]["workers"]["image"] == "mine:1"
 
 
 def test_set_changes_any_field_but_not_the_files(project):
-    fields = ("spec.rounds=7", "spec.task.parameters.learningRate=0.10", "spec.quorum={percent: 100}", "metadata.name=loses")
+    fields = (
+        "spec.rounds=7",
+        "spec.task.parameters.learningRate=0.10",
+        "spec.quorum={percent: 100}",
+        "metadata.name=loses",
+    )
     config_maps, job = objects(project, *(f"--set={field}" for field in fields), "--name=mine")
     spec = job["spec"]
-    assert (spec["rounds"], spec["task"]["parameters"]["learningRate"], spec["quorum"]) == (7, "0.10", {"percent": 100})
+    assert (spec["rounds"], spec["task"]["parameters"]["learningRate"], spec["quorum"]) == (
+        7,
+        "0.10",
+        {"percent": 100},
+    )
     assert config_maps == objects(project)[0]
 
 
@@ -111,11 +135,19 @@ def test_an_option_that_cannot_take_effect_is_refused(project, option, said):
 
 
 @pytest.mark.parametrize(("claim", "flag"), [("c", "--continue"), ("", "--replace")])
-def test_the_command_that_why_prints_submits_the_same_job_from_any_directory(project, monkeypatch, claim, flag):
+def test_the_command_that_why_prints_submits_the_same_job_from_any_directory(
+    project, monkeypatch, claim, flag
+):
     monkeypatch.chdir(project)
     options = SubmitOptions("mnist", "ns", "mine:1", (("spec.task.parameters.note", "it's {a} b"),))
     first = prepare(project.relative_to(project), options)
-    job = stored(VALID, FAILED, spec=first.job["spec"], metadata={"annotations": first.annotations}, checkpointClaim=claim)
+    job = stored(
+        VALID,
+        FAILED,
+        spec=first.job["spec"],
+        metadata={"annotations": first.annotations},
+        checkpointClaim=claim,
+    )
     words = shlex.split(re.findall("`kubectl fedjob submit (.*?)`", explain(snapshot(job), NOW))[0])
     words.remove(flag)
     monkeypatch.chdir(project.parent)
@@ -125,37 +157,76 @@ def test_the_command_that_why_prints_submits_the_same_job_from_any_directory(pro
 def refused_prefix(**fields):
     """Return a job whose coordinator has found another run in its bucket."""
     failed = ("Failed", "True", "NonRetryableExit", "")
-    return snapshot(stored(VALID, failed, coordinator={"lastExit": last_exit("PrefixInUse", 2)}, checkpointUrl="s3://bucket/run", **fields))
+    return snapshot(
+        stored(
+            VALID,
+            failed,
+            coordinator={"lastExit": last_exit("PrefixInUse", 2)},
+            checkpointUrl="s3://bucket/run",
+            **fields,
+        )
+    )
 
 
 def test_why_prints_only_a_command_with_another_prefix_if_the_prefix_is_in_use(project):
-    first = prepare(project, SubmitOptions("mnist", "ns", assignments=(("spec.coordinator.checkpoint.url", "s3://bucket/run"),)))
+    first = prepare(
+        project,
+        SubmitOptions(
+            "mnist", "ns", assignments=(("spec.coordinator.checkpoint.url", "s3://bucket/run"),)
+        ),
+    )
     job = refused_prefix(spec=first.job["spec"], metadata={"annotations": first.annotations})
     (command,) = re.findall("`(.*?)`", explain(job, NOW))
     words = shlex.split(command.removeprefix("kubectl fedjob submit "))
     words.remove("--replace")
     assert words.count("--set") == 1
-    assert objects(*words)[1]["spec"]["coordinator"]["checkpoint"]["url"] == f"s3://bucket/run-{job.uid[:8]}"
+    assert (
+        objects(*words)[1]["spec"]["coordinator"]["checkpoint"]["url"]
+        == f"s3://bucket/run-{job.uid[:8]}"
+    )
 
 
 def test_why_does_not_resume_a_job_whose_prefix_is_in_use():
     advice = explain(refused_prefix(spec=BUCKET), NOW).partition("What to do: ")[2]
-    assert advice == "Delete the job and apply it with another prefix in spec.coordinator.checkpoint.url."
+    assert (
+        advice
+        == "Delete the job and apply it with another prefix in spec.coordinator.checkpoint.url."
+    )
 
 
-@pytest.mark.parametrize("annotations", [{}, {ORIGIN_ANNOTATION: "{"}, {ORIGIN_ANNOTATION: '{"path": "--replace"}'}])
+@pytest.mark.parametrize(
+    "annotations", [{}, {ORIGIN_ANNOTATION: "{"}, {ORIGIN_ANNOTATION: '{"path": "--replace"}'}]
+)
 def test_why_names_the_option_although_the_folder_is_unknown(annotations):
-    job = stored(VALID, FAILED, spec={"project": {}}, metadata={"annotations": annotations}, checkpointClaim="c")
-    assert "`kubectl fedjob submit FOLDER --continue --name mnist -n ns`" in explain(snapshot(job), NOW)
+    job = stored(
+        VALID,
+        FAILED,
+        spec={"project": {}},
+        metadata={"annotations": annotations},
+        checkpointClaim="c",
+    )
+    assert "`kubectl fedjob submit FOLDER --continue --name mnist -n ns`" in explain(
+        snapshot(job), NOW
+    )
 
 
 @pytest.mark.parametrize(
     ("job", "rounds", "expected"),
     [
         pytest.param(stored(FAILED, checkpointClaim="c"), 20, (20, 1), id="failed"),
-        pytest.param(stored(FAILED, spec=BUCKET, observedResumeCount=4), 5, (20, 5), id="its rounds were raised"),
+        pytest.param(
+            stored(FAILED, spec=BUCKET, observedResumeCount=4),
+            5,
+            (20, 5),
+            id="its rounds were raised",
+        ),
         pytest.param(stored(COMPLETE, spec=BUCKET), 21, (21, 1), id="succeeded"),
-        pytest.param(stored(COMPLETE, spec={**BUCKET, "rounds": 30}, progress=PROGRESS), 30, (30, 1), id="the last try was refused"),
+        pytest.param(
+            stored(COMPLETE, spec={**BUCKET, "rounds": 30}, progress=PROGRESS),
+            30,
+            (30, 1),
+            id="the last try was refused",
+        ),
     ],
 )
 def test_continue_keeps_the_submitted_spec_and_asks_for_more(job, rounds, expected):
@@ -165,7 +236,11 @@ def test_continue_keeps_the_submitted_spec_and_asks_for_more(job, rounds, expect
 
 @pytest.mark.parametrize(
     ("job", "said"),
-    [(stored(VALID, spec=BUCKET), "has not ended"), (stored(FAILED), "ephemeral"), (stored(COMPLETE, spec=BUCKET), "more than 20")],
+    [
+        (stored(VALID, spec=BUCKET), "has not ended"),
+        (stored(FAILED), "ephemeral"),
+        (stored(COMPLETE, spec=BUCKET), "more than 20"),
+    ],
 )
 def test_continue_is_refused_if_the_new_files_would_not_run(job, said):
     with pytest.raises(CommandError, match=said):
@@ -182,12 +257,21 @@ def test_replace_is_refused_if_the_new_job_would_find_the_old_run():
 
 
 class Namespace:
-    """Takes the place of `Http` and `Kubectl`. It has a job that has failed, and the operator's model decides about new ones."""
+    """Takes the place of `Http` and `Kubectl`.
+
+    It has a job that has failed, and the operator's model decides about new ones.
+    """
 
     namespace = "ns"
 
     def __init__(self, *, has_operator=True):
-        self.jobs = {"mnist": {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", **stored(VALID, FAILED)}}
+        self.jobs = {
+            "mnist": {
+                "apiVersion": "fedcore.dev/v1alpha1",
+                "kind": "FederatedJob",
+                **stored(VALID, FAILED),
+            }
+        }
         self.started, self._has_operator = [], has_operator
 
     def get(self, path, **_):
@@ -218,11 +302,19 @@ def test_replace_starts_only_the_new_job(project):
     assert (list(namespace.jobs), namespace.started) == (["mnist"], ["mnist"])
 
 
-@pytest.mark.parametrize(("has_operator", "said"), [(True, "has no profile typo"), (False, "the operator has not answered")])
-def test_replace_keeps_the_earlier_job_unless_the_new_one_is_accepted(project, monkeypatch, has_operator, said):
+@pytest.mark.parametrize(
+    ("has_operator", "said"),
+    [(True, "has no profile typo"), (False, "the operator has not answered")],
+)
+def test_replace_keeps_the_earlier_job_unless_the_new_one_is_accepted(
+    project, monkeypatch, has_operator, said
+):
     monkeypatch.setattr("fedcore.jobs.kubernetes.submit._ACCEPT_SECONDS", -1)
     namespace = Namespace(has_operator=has_operator)
-    before, submission = dict(namespace.jobs), prepare(project, SubmitOptions("mnist", assignments=(("spec.profile", "typo"),)))
+    before, submission = (
+        dict(namespace.jobs),
+        prepare(project, SubmitOptions("mnist", assignments=(("spec.profile", "typo"),))),
+    )
     with pytest.raises(CommandError, match=said):
         submit(namespace, namespace, submission, replace=True)
     assert namespace.jobs == before
@@ -259,8 +351,16 @@ def test_it_says_what_stays_behind(project):
     ("old", "new", "said"),
     [
         ("rounds: 5", "rounds: 0", "job.yaml:7: spec.rounds: 0 is out of range"),
-        ("    parameters:", "    initialWeights: gone.safetensors\n    parameters:", "needs gone.safetensors, which does not exist"),
-        ("    parameters:", "    initialWeights: ../outside\n    parameters:", "needs ../outside, which is ignored or outside"),
+        (
+            "    parameters:",
+            "    initialWeights: gone.safetensors\n    parameters:",
+            "needs gone.safetensors, which does not exist",
+        ),
+        (
+            "    parameters:",
+            "    initialWeights: ../outside\n    parameters:",
+            "needs ../outside, which is ignored or outside",
+        ),
     ],
 )
 def test_a_job_that_could_not_run_is_refused(project, old, new, said):
@@ -284,13 +384,26 @@ def test_a_job_file_with_all_defaults_can_be_submitted(project):
 STUDY = REPOSITORY / "examples/heart-study"
 
 
-@pytest.mark.parametrize(("folder", "files"), [pytest.param("statistics", None, marks=pytest.mark.slow), ("network", ["task.py"])])
+@pytest.mark.parametrize(
+    ("folder", "files"),
+    [pytest.param("statistics", None, marks=pytest.mark.slow), ("network", ["task.py"])],
+)
 def test_a_study_goes_to_all_sites_which_get_only_the_code_that_they_run(folder, files):
-    submission = prepare(STUDY / folder, SubmitOptions(validation_sites=("b",)), lambda _: ["d", "c", "b", "a"])
+    submission = prepare(
+        STUDY / folder, SubmitOptions(validation_sites=("b",)), lambda _: ["d", "c", "b", "a"]
+    )
     spec = parse_job(submission.job, "job").spec
-    assert ([site.name for site in spec.workers.sites], spec.workers.evaluators) == (["a", "c", "d", "b"], 1)
-    assert (spec.project.for_sites and list(read_archive(base64.b64decode(submission.config_maps[0]["binaryData"]["archive"])))) == files
-    assert submission.origin.command("job", "study", "--continue").endswith("--sites a,c,d --validation-sites b")
+    assert ([site.name for site in spec.workers.sites], spec.workers.evaluators) == (
+        ["a", "c", "d", "b"],
+        1,
+    )
+    assert (
+        spec.project.for_sites
+        and list(read_archive(base64.b64decode(submission.config_maps[0]["binaryData"]["archive"])))
+    ) == files
+    assert submission.origin.command("job", "study", "--continue").endswith(
+        "--sites a,c,d --validation-sites b"
+    )
 
 
 @pytest.mark.parametrize(
@@ -299,7 +412,11 @@ def test_a_study_goes_to_all_sites_which_get_only_the_code_that_they_run(folder,
         (SubmitOptions(), None, "name them with --sites"),
         (SubmitOptions(), lambda _: [], "has no admitted sites"),
         (SubmitOptions(sites=("a", "b", "x")), lambda _: ["a", "b", "c"], "x has not joined"),
-        (SubmitOptions(sites=("a", "b", "c"), assignments=(("spec.study.purpose", " "),)), None, "purpose"),
+        (
+            SubmitOptions(sites=("a", "b", "c"), assignments=(("spec.study.purpose", " "),)),
+            None,
+            "purpose",
+        ),
     ],
 )
 def test_a_study_is_checked_before_any_site_is_asked(options, find_sites, message):
@@ -308,6 +425,12 @@ def test_a_study_is_checked_before_any_site_is_asked(options, find_sites, messag
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("folder", "change"), [("network", "entrypoint=task:tusk"), ("regression", "parameters.model=tusk")])
+@pytest.mark.parametrize(
+    ("folder", "change"),
+    [("network", "entrypoint=task:tusk"), ("regression", "parameters.model=tusk")],
+)
 def test_a_mistake_in_the_task_of_a_study_is_found_at_once(folder, change):
-    assert "tusk" in dry_run(STUDY / folder, "--sites=a,b,c", f"--set=spec.task.{change}", code=2).stderr
+    assert (
+        "tusk"
+        in dry_run(STUDY / folder, "--sites=a,b,c", f"--set=spec.task.{change}", code=2).stderr
+    )

@@ -28,7 +28,9 @@ def test_nobody_else_can_read_them_and_the_authoritys_key_is_nowhere(made, tmp_p
         "tls.crt": 0o600,
         "tls.key": 0o600,
     }
-    assert [path.name for path in tmp_path.iterdir() if b"PRIVATE KEY" in path.read_bytes()] == ["tls.key"]
+    assert [path.name for path in tmp_path.iterdir() if b"PRIVATE KEY" in path.read_bytes()] == [
+        "tls.key"
+    ]
 
 
 def test_the_certificate_is_one_for_this_machine_and_outlives_the_run(made):

@@ -45,7 +45,9 @@ def test_a_new_one_is_made_below_the_base_and_has_the_job(tmp_path, job):
     assert found.path.name.endswith("-steps")
     assert not found.resumed
     assert load_job(found.path / "job.yaml") == job()
-    assert [stat.S_IMODE(path.stat().st_mode) for path in (found.path, found.private)] == [0o700] * 2
+    assert [stat.S_IMODE(path.stat().st_mode) for path in (found.path, found.private)] == [
+        0o700
+    ] * 2
     found.close()
     assert not found.private.exists()
 
@@ -85,7 +87,9 @@ def test_an_unfinished_one_goes_on_with_higher_attempts(tmp_path, opened):
 def test_a_finished_one_is_refused(tmp_path, opened):
     opened()
     write_events(tmp_path, event_line("run_started"), event_line("run_finished"))
-    with pytest.raises(RunDirectoryError, match=r"has completed its 3 rounds; raise spec\.rounds to continue it"):
+    with pytest.raises(
+        RunDirectoryError, match=r"has completed its 3 rounds; raise spec\.rounds to continue it"
+    ):
         opened()
 
 
@@ -105,7 +109,14 @@ def test_one_of_another_job_is_refused(opened, override, said):
         opened(override)
 
 
-@pytest.mark.parametrize("override", [("spec.rounds", "5"), ("spec.quorum.percent", "100"), ("spec.workers.maxRestartsPerWorker", "0")])
+@pytest.mark.parametrize(
+    "override",
+    [
+        ("spec.rounds", "5"),
+        ("spec.quorum.percent", "100"),
+        ("spec.workers.maxRestartsPerWorker", "0"),
+    ],
+)
 def test_what_may_change_while_a_job_runs_may_change_between_two_parts_of_a_run(opened, override):
     opened()
     opened(override)

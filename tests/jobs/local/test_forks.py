@@ -1,4 +1,7 @@
-"""The processes of ``fedcore run`` come from a fork server. A task cannot tell them from new interpreters."""
+"""The processes of ``fedcore run`` come from a fork server.
+
+A task cannot tell them from new interpreters.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ def task(context):
     with open(f"seen-{context.index}.json", "w") as file:
         json.dump(seen, file)
     return Steps(context.index)
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture
@@ -62,8 +65,12 @@ def runs(runs):
 
 def probe(runs, *arguments, first="", imports="", more="[]"):
     """Run two workers, and return what each has seen."""
-    (runs.folder / "probe.py").write_text(PROBE.replace("FIRST", first).replace("IMPORTS", imports).replace("MORE", more))
-    done = runs.run("--workers=2", "--rounds=1", "--set=spec.task.entrypoint=probe:task", *arguments)
+    (runs.folder / "probe.py").write_text(
+        PROBE.replace("FIRST", first).replace("IMPORTS", imports).replace("MORE", more)
+    )
+    done = runs.run(
+        "--workers=2", "--rounds=1", "--set=spec.task.entrypoint=probe:task", *arguments
+    )
     assert done.exit_code == 0, done.stderr
     assert "Warning" not in done.stderr
     for index in range(2):
@@ -71,7 +78,9 @@ def probe(runs, *arguments, first="", imports="", more="[]"):
         log = (done.run_dir / f"logs/worker-{index}.log").read_text().splitlines()
         # The runner sends SIGTERM to a worker that is slow to exit, which the worker logs.
         assert [line for line in log if " drain " not in line][-2:] == ["in a thread", "at exit"]
-    one, other = (json.loads((runs.folder / f"seen-{index}.json").read_text()) for index in range(2))
+    one, other = (
+        json.loads((runs.folder / f"seen-{index}.json").read_text()) for index in range(2)
+    )
     assert not set(one["drawn"]) & set(other["drawn"])
     return one, other
 
@@ -84,7 +93,9 @@ def test_a_fork_is_like_a_new_interpreter_and_has_no_file_of_the_runner(runs):
     assert forked["title"].startswith("fedcore worker --coordinator")
     assert " -m fedcore.cli.main worker " in new["title"]
     assert forked["same"] == new["same"]
-    assert not [name for name in forked["files"] if "runner.lock" in name or name.startswith("socket:")]
+    assert not [
+        name for name in forked["files"] if "runner.lock" in name or name.startswith("socket:")
+    ]
 
 
 @pytest.mark.torch
@@ -95,7 +106,9 @@ def test_workers_share_pytorch_but_not_its_random_numbers(runs):
 
 @pytest.mark.torch
 def test_a_task_that_sets_a_variable_for_pytorch_imports_it_itself(runs):
-    seen = probe(runs, first="os.environ['TORCH_SHOW_CPP_STACKTRACES'] = '0'", imports="import torch")
+    seen = probe(
+        runs, first="os.environ['TORCH_SHOW_CPP_STACKTRACES'] = '0'", imports="import torch"
+    )
     assert [one["shared"] for one in seen] == [False, False]
 
 
@@ -116,13 +129,29 @@ def test_a_module_beside_the_job_is_not_hidden_by_one_that_the_runner_has_import
 
 
 def test_a_run_needs_no_stdin(runs):
-    command = ["sh", "-c", 'exec "$@" <&-', "sh", *COMMAND, "run", "job.yaml", "--rounds=1", "--workers=1", "--no-report"]
-    done = subprocess.run(command, cwd=runs.folder, capture_output=True, text=True, timeout=HANG_SECONDS)
+    command = [
+        "sh",
+        "-c",
+        'exec "$@" <&-',
+        "sh",
+        *COMMAND,
+        "run",
+        "job.yaml",
+        "--rounds=1",
+        "--workers=1",
+        "--no-report",
+    ]
+    done = subprocess.run(
+        command, cwd=runs.folder, capture_output=True, text=True, timeout=HANG_SECONDS
+    )
     assert done.returncode == 0, done.stderr
 
 
 def test_sigterm_to_the_fork_server_too_lets_the_workers_drain(runs):
-    """systemd signals every process. If that ended the fork server, the runner would take all its processes for dead."""
+    """systemd signals every process.
+
+    If that ended the fork server, the runner would take all its processes for dead.
+    """
     process = runs.start("--rounds=1000", "--workers=1")
     runs.wait_for(process, "round_closed")
     for one in [psutil.Process(process.pid), *psutil.Process(process.pid).children()]:

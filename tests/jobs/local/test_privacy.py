@@ -47,10 +47,16 @@ def test_a_job_spends_its_budget_and_its_seed_does_not_repeat_the_noise(runs):
 
 def test_a_training_that_was_killed_is_spent_and_the_job_succeeds_a_round_early(runs):
     done = runs.run(*PRIVATE, *MASKED, "--set=spec.task.parameters.dies=2")
-    assert (done.exit_code, done.summary["reason"], done.summary["rounds_completed"]) == (0, "PrivacyBudgetSpent", 2), done.stderr
+    assert (done.exit_code, done.summary["reason"], done.summary["rounds_completed"]) == (
+        0,
+        "PrivacyBudgetSpent",
+        2,
+    ), done.stderr
     assert "round 3 would exceed the privacy budget of worker-0" in done.stdout + done.stderr
     assert booked(runs, 0) == [1, 2, 2]
-    assert [float(path.read_text()) for path in runs.run_dir.glob("state/*/final")] == [final_mean(runs)] * 3
+    assert [float(path.read_text()) for path in runs.run_dir.glob("state/*/final")] == [
+        final_mean(runs)
+    ] * 3
 
 
 def test_each_training_is_booked_when_the_coordinator_is_killed(runs):
@@ -58,7 +64,9 @@ def test_each_training_is_booked_when_the_coordinator_is_killed(runs):
     assert (done.exit_code, done.summary["coordinator_restarts"]) == (0, 1), done.stderr
     assert done.summary["epsilon"] <= 1
     for index in range(3):
-        assert booked(runs, index) == list(map(int, (runs.run_dir / f"state/worker-{index}/trainings").read_text().split()))
+        assert booked(runs, index) == list(
+            map(int, (runs.run_dir / f"state/worker-{index}/trainings").read_text().split())
+        )
 
 
 def test_a_trial_names_a_task_without_noise(runs):

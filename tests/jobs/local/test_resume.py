@@ -14,10 +14,25 @@ def test_it_keeps_all_flags_and_names_the_directory_once(tmp_path, monkeypatch, 
     monkeypatch.chdir(tmp_path)
     (tmp_path / "run").mkdir()
     save_command(tmp_path / "run", [*given, *FLAGS])
-    assert shlex.split(resume_command(tmp_path / "run")) == ["fedcore", "run", *FLAGS, "--run-dir", "run"]
+    assert shlex.split(resume_command(tmp_path / "run")) == [
+        "fedcore",
+        "run",
+        *FLAGS,
+        "--run-dir",
+        "run",
+    ]
 
     monkeypatch.chdir(tmp_path / "run")
-    expected = ["cd", str(tmp_path), "&&", "fedcore", "run", *FLAGS, "--run-dir", str(tmp_path / "run")]
+    expected = [
+        "cd",
+        str(tmp_path),
+        "&&",
+        "fedcore",
+        "run",
+        *FLAGS,
+        "--run-dir",
+        str(tmp_path / "run"),
+    ]
     assert shlex.split(resume_command(tmp_path / "run")) == expected
 
 

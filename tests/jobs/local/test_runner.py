@@ -44,9 +44,24 @@ def runner(tmp_path):
 
 def events():
     common = {"resume": 0, "time": "2026-11-24T09:11:03.000Z"}
-    yield {**common, "event": "run_started", "run_id": "r", "job": "steps", "rounds": 2, "workers": 1, "required": 1}
+    yield {
+        **common,
+        "event": "run_started",
+        "run_id": "r",
+        "job": "steps",
+        "rounds": 2,
+        "workers": 1,
+        "required": 1,
+    }
     for number in (1, 2):
-        yield {**common, "event": "round_opened", "round": number, "version": number - 1, "participants": 1, "required": 1}
+        yield {
+            **common,
+            "event": "round_opened",
+            "round": number,
+            "version": number - 1,
+            "participants": 1,
+            "required": 1,
+        }
         yield {
             **common,
             "event": "round_closed",
@@ -57,17 +72,30 @@ def events():
             "accepted": 1,
             "required": 1,
         }
-    yield {**common, "event": "run_finished", "phase": "Succeeded", "reason": "Completed", "message": "", "exit_code": 0}
+    yield {
+        **common,
+        "event": "run_finished",
+        "phase": "Succeeded",
+        "reason": "Completed",
+        "message": "",
+        "exit_code": 0,
+    }
 
 
-def test_coordinator_that_died_behind_its_last_word_leaves_the_newest_model_and_whole_tables(runner, tmp_path):
-    """An earlier part of the run has left a model; this one was killed between ``run_finished`` and the last files."""
+def test_coordinator_that_died_behind_its_last_word_leaves_the_newest_model_and_whole_tables(
+    runner, tmp_path
+):
+    """An earlier part of the run has left a model; this one was killed between ``run_finished`` and
+    the last files.
+    """
     run = tmp_path / "run"
     for version in (1, 2):
         write_checkpoint(run / "versions", version, f"version {version:06d}".encode())
     (run / "model.safetensors").write_text("version 000001")
     (run / "rounds.csv").write_text("torn")
-    (run / "events.jsonl").write_text("".join(json.dumps({"seq": seq, **event}) + "\n" for seq, event in enumerate(events())))
+    (run / "events.jsonl").write_text(
+        "".join(json.dumps({"seq": seq, **event}) + "\n" for seq, event in enumerate(events()))
+    )
 
     for _ in range(2):
         summary = runner.conclude()

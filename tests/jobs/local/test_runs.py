@@ -35,4 +35,7 @@ def test_a_run_is_listed_explained_watched_and_stopped(runs):
 def test_a_missing_run_is_a_clear_error(runs):
     for command in ("why", "logs", "watch", "stop"):
         done = runs.command(command)
-        assert (done.exit_code, done.stderr) == (2, "error: no run found in runs/; `fedcore run` starts one\n")
+        assert (done.exit_code, done.stderr) == (
+            2,
+            "error: no run found in runs/; `fedcore run` starts one\n",
+        )

@@ -1,4 +1,6 @@
-"""``fedcore run --simulate``: a few processes train many clients, and the model has the same bytes as with a process for each."""
+"""``fedcore run --simulate``: a few processes train many clients, and the model has the same bytes
+as with a process for each.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,7 @@ class Complete(Client):
 
 def task(context):
     return Complete(context)
-'''
+'''  # noqa: E501
 JOB = {
     "apiVersion": "fedcore.dev/v1alpha1",
     "kind": "FederatedJob",
@@ -89,8 +91,15 @@ def model(done):
 
 @pytest.mark.slow
 def test_the_model_has_the_same_bytes_as_with_a_process_for_each_client(clients):
-    # All take part: of a sample, a busy machine may lose a worker, which is then replaced by another one.
-    chosen = ("-q", "--set", "spec.aggregation.serverOptimizer=fedadam", "--set", "spec.quorum.workersPerRound=6")
+    # All take part: of a sample, a busy machine may lose a worker, which is then replaced by
+    # another one.
+    chosen = (
+        "-q",
+        "--set",
+        "spec.aggregation.serverOptimizer=fedadam",
+        "--set",
+        "spec.quorum.workersPerRound=6",
+    )
     real = clients.run(*chosen)
     expected = model(real)
     clients.run_dir.rename(clients.folder / "real")
@@ -100,28 +109,49 @@ def test_the_model_has_the_same_bytes_as_with_a_process_for_each_client(clients)
     assert simulated.summary["rounds_completed"] == 4
     assert {row["samples"] for row in simulated.rounds} != {""}
     states = {path.parent.name for path in (simulated.run_dir / "state").glob("client-*/final")}
-    assert states == {f"client-{index}" for index in range(6)}, "each client has finished, in a folder of its own"
+    assert states == {f"client-{index}" for index in range(6)}, (
+        "each client has finished, in a folder of its own"
+    )
 
 
 @pytest.mark.torch
 @pytest.mark.long
 def test_a_network_has_the_same_bytes_as_with_a_process_for_each_client(clients):
-    chosen = {"spec.task.entrypoint": "fedcore.tasks.mnist:task", "spec.task.parameters.images": 60, "spec.quorum.workersPerRound": 3}
+    chosen = {
+        "spec.task.entrypoint": "fedcore.tasks.mnist:task",
+        "spec.task.parameters.images": 60,
+        "spec.quorum.workersPerRound": 3,
+    }
     fields = [part for name, value in chosen.items() for part in ("--set", f"{name}={value}")]
     expected = model(clients.run("-q", "--rounds", "2", "--workers", "3", *fields))
     clients.run_dir.rename(clients.folder / "real")
-    assert model(clients.run("-q", "--rounds", "2", "--workers", "3", "--simulate", *fields)) == expected
+    assert (
+        model(clients.run("-q", "--rounds", "2", "--workers", "3", "--simulate", *fields))
+        == expected
+    )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [5000, pytest.param(100_000, marks=pytest.mark.long)])  # the last evaluation creates every client
+# The last evaluation creates every client.
+@pytest.mark.parametrize("count", [5000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_many_clients_leave_no_traces_of_each(clients, count):
-    chosen = {"spec.workers.replicas": count, "spec.quorum.workersPerRound": 30, "spec.task.entrypoint": "clients_task:Client"}
-    done = clients.run("-q", "--simulate", *(part for name, value in chosen.items() for part in ("--set", f"{name}={value}")))
+    chosen = {
+        "spec.workers.replicas": count,
+        "spec.quorum.workersPerRound": 30,
+        "spec.task.entrypoint": "clients_task:Client",
+    }
+    done = clients.run(
+        "-q",
+        "--simulate",
+        *(part for name, value in chosen.items() for part in ("--set", f"{name}={value}")),
+    )
     assert done.exit_code == 0, done.stderr
-    assert [event["clients"] for event in done.events if event["event"] == "round_closed"] == [30] * 4
+    assert [event["clients"] for event in done.events if event["event"] == "round_closed"] == [
+        30
+    ] * 4
     assert not list(done.run_dir.glob("state/client-*"))
-    assert sum(path.stat().st_size for path in done.run_dir.rglob("*") if path.is_file()) < 65_000  # 50 kB and 3 bytes a client
+    # 50 kB and 3 bytes a client
+    assert sum(path.stat().st_size for path in done.run_dir.rglob("*") if path.is_file()) < 65_000
 
 
 @pytest.mark.smoke
@@ -135,9 +165,18 @@ def test_a_client_keeps_its_state(clients):
 
 @pytest.mark.slow
 def test_an_update_that_would_be_refused_is_left_out(clients):
-    done = clients.run("-q", "--simulate", "--set", "spec.task.parameters.diverges=2", "--set", "spec.quorum.workersPerRound=6")
+    done = clients.run(
+        "-q",
+        "--simulate",
+        "--set",
+        "spec.task.parameters.diverges=2",
+        "--set",
+        "spec.quorum.workersPerRound=6",
+    )
     assert done.exit_code == 0, done.stderr
-    assert [event["clients"] for event in done.events if event["event"] == "round_closed"] == [5] * 4
+    assert [event["clients"] for event in done.events if event["event"] == "round_closed"] == [
+        5
+    ] * 4
     logs = "".join(path.read_text() for path in (done.run_dir / "logs").glob("worker-*.log"))
     assert logs.count("client=2") == 4
     assert "has NaN or infinity at flat index 0" in logs
@@ -145,7 +184,14 @@ def test_an_update_that_would_be_refused_is_left_out(clients):
 
 @pytest.mark.slow
 def test_a_task_that_fails_ends_the_job_and_names_the_client(clients):
-    done = clients.run("-q", "--simulate", "--set", "spec.task.parameters.fails=2", "--set", "spec.workers.maxRestartsPerWorker=0")
+    done = clients.run(
+        "-q",
+        "--simulate",
+        "--set",
+        "spec.task.parameters.fails=2",
+        "--set",
+        "spec.workers.maxRestartsPerWorker=0",
+    )
     assert (done.exit_code, done.summary["phase"]) == (3, "Failed")
     assert "client 2: training failed: ValueError" in done.summary["message"]
 
@@ -153,7 +199,14 @@ def test_a_task_that_fails_ends_the_job_and_names_the_client(clients):
 @pytest.mark.slow
 @pytest.mark.parametrize("kills", [1, pytest.param(10, marks=pytest.mark.long)])
 def test_killed_at_random_instants_it_resumes_with_the_same_bytes(clients, kills):
-    chosen = ("-q", "--simulate", "--set", "spec.aggregation.serverOptimizer=fedadam", "--rounds", "40")
+    chosen = (
+        "-q",
+        "--simulate",
+        "--set",
+        "spec.aggregation.serverOptimizer=fedadam",
+        "--rounds",
+        "40",
+    )
     expected = model(clients.run(*chosen))
     clients.run_dir.rename(clients.folder / "undisturbed")
     chosen += (*hold(clients.folder, "clients_task:task", 40),)
@@ -185,23 +238,39 @@ def task(context):
         train_data=data,
         batch_size=4,
     )
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.long
-def test_batched_clients_give_the_same_bytes_after_kills_and_say_once_why_one_trains_in_turn(clients):
+def test_batched_clients_give_the_same_bytes_after_kills_and_say_once_why_one_trains_in_turn(
+    clients,
+):
     pytest.importorskip("torch")
     (clients.folder / "clients_task.py").write_text(TORCH_TASK)
-    chosen = ("--simulate", "--workers", "24", "--set", "spec.quorum.workersPerRound=20", "--set", "spec.simulation.batched=true")
+    chosen = (
+        "--simulate",
+        "--workers",
+        "24",
+        "--set",
+        "spec.quorum.workersPerRound=20",
+        "--set",
+        "spec.simulation.batched=true",
+    )
     first = clients.run(*chosen, "--rounds", "12")
     expected = model(first)
     reason = "the optimizer is RMSprop, not PyTorch's SGD, Adam or AdamW"
     assert f"simulated clients trained in turn, not in batches: {reason}" in first.stdout
     clients.run_dir.rename(clients.folder / "undisturbed")
-    killed = clients.run(*chosen, "--rounds", "12", "--kill", "worker-0@3", "--kill", "coordinator@7")
+    killed = clients.run(
+        *chosen, "--rounds", "12", "--kill", "worker-0@3", "--kill", "coordinator@7"
+    )
     assert model(killed) == expected
     summary = json.loads((killed.run_dir / "summary.json").read_text())
-    assert (summary["worker_restarts"], summary["coordinator_restarts"], summary["clients_unbatched"]) == (1, 1, [reason])
+    assert (
+        summary["worker_restarts"],
+        summary["coordinator_restarts"],
+        summary["clients_unbatched"],
+    ) == (1, 1, [reason])
     assert (killed.run_dir / "events.jsonl").read_text().count("clients_unbatched") == 1
 
 

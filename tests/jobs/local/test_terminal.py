@@ -22,7 +22,7 @@ header = "fedcore 0.1.0 · steps · 3 workers · quorum 3 of 3 (75 %) · 1000 ro
 with LiveView(Console(stderr=True), LiveState.begin(1000, 3, Quorum()), header) as view, open("again") as again:
     for _ in again:  # a drawing for each line, so that the terminal is never resized in the middle of one
         view._draw()
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture
@@ -31,14 +31,18 @@ def tmux(tmp_path):
 
     def ask(*words):
         command = [program("tmux"), "-S", str(tmp_path / "tmux"), "-f", os.devnull, *words]
-        return subprocess.run(command, check=True, capture_output=True, text=True, timeout=HANG_SECONDS, cwd=tmp_path).stdout
+        return subprocess.run(
+            command, check=True, capture_output=True, text=True, timeout=HANG_SECONDS, cwd=tmp_path
+        ).stdout
 
     yield ask
     ask("kill-server")
 
 
 def columns(tmux):
-    return os.get_terminal_size(os.open(tmux("display-message", "-p", "#{pane_tty}").strip(), os.O_RDONLY | os.O_NOCTTY)).columns
+    return os.get_terminal_size(
+        os.open(tmux("display-message", "-p", "#{pane_tty}").strip(), os.O_RDONLY | os.O_NOCTTY)
+    ).columns
 
 
 def test_a_resized_terminal_shows_the_job_once_and_all_it_says(tmux, tmp_path):
@@ -46,11 +50,25 @@ def test_a_resized_terminal_shows_the_job_once_and_all_it_says(tmux, tmp_path):
     (tmp_path / "draw.py").write_text(DRAW, "utf-8")
     tmux("new-session", "-d", "-x", "150", "-y", "50", f"env -u COLUMNS {sys.executable} draw.py")
     with (tmp_path / "again").open("w") as again:
-        for width, end in ((150, "1000 rounds"), (60, "(75 %) · …"), (130, "1000 rounds"), (40, "quo…"), (90, "1000 rounds")):
+        for width, end in (
+            (150, "1000 rounds"),
+            (60, "(75 %) · …"),
+            (130, "1000 rounds"),
+            (40, "quo…"),
+            (90, "1000 rounds"),
+        ):
             tmux("resize-window", "-x", str(width), "-y", "50")
-            wait_until("the program is told the size, which tmux does later", lambda width=width: columns(tmux) == width, seconds=25)
+            wait_until(
+                "the program is told the size, which tmux does later",
+                lambda width=width: columns(tmux) == width,
+                seconds=25,
+            )
             print(file=again, flush=True)
-            wait_until(f"the header for {width} columns", lambda end=end: end in tmux("capture-pane", "-p"), seconds=25)
+            wait_until(
+                f"the header for {width} columns",
+                lambda end=end: end in tmux("capture-pane", "-p"),
+                seconds=25,
+            )
             screen = tmux("capture-pane", "-p")
             assert screen.count("fedcore 0") == 1, screen
             assert [screen.count(f"worker-{index}") for index in range(3)] == [1, 1, 1], screen

@@ -43,22 +43,35 @@ def runs(runs):
 
 @pytest.mark.long
 def test_a_job_survives_a_killed_coordinator(runs):
-    """The model is large enough to be synced while it is written, and there are enough rounds to prune versions."""
+    """The model is large enough to be synced while it is written, and there are enough rounds to
+    prune versions.
+    """
     from fedcore.coordinator.storage.checkpoints import _SYNC_BYTES
 
     (runs.folder / "large.py").write_text(LARGE.replace("VALUES", str(_SYNC_BYTES // 4 + 1)))
-    process = runs.start("-v", "--workers=1", "--rounds=6", "--kill=coordinator@2", *hold(runs.folder, "large:task", 2))
+    process = runs.start(
+        "-v",
+        "--workers=1",
+        "--rounds=6",
+        "--kill=coordinator@2",
+        *hold(runs.folder, "large:task", 2),
+    )
     runs.wait_for(process, "kill=coordinator")
     release(runs.folder)
     done = runs.finish(process)
     assert done.exit_code == 0, done.stderr
-    assert (done.summary["coordinator_restarts"], done.summary["metrics"]["accuracy"]) == (1, pytest.approx(0.6))
+    assert (done.summary["coordinator_restarts"], done.summary["metrics"]["accuracy"]) == (
+        1,
+        pytest.approx(0.6),
+    )
 
 
 @pytest.mark.long
 def test_a_strategy(runs):
     shutil.copy(SUPPORT / "momentum_strategy.py", runs.folder)
-    done = runs.run("--workers=2", "--rounds=2", "--set=spec.strategy.entrypoint=momentum_strategy:Momentum")
+    done = runs.run(
+        "--workers=2", "--rounds=2", "--set=spec.strategy.entrypoint=momentum_strategy:Momentum"
+    )
     assert done.exit_code == 0, done.stderr
     assert done.summary["metrics"]["accuracy"] == pytest.approx(0.25)
 
@@ -72,17 +85,29 @@ def test_simulated_clients(runs):
 
 @pytest.mark.long
 def test_sites_with_secure_aggregation():
-    test = "tests/faults/test_sites.py::test_three_sites_mask_their_updates_among_the_partners_that_were_approved"
+    test = "tests/faults/test_sites.py::test_three_sites_mask_their_updates_among_the_partners_that_were_approved"  # noqa: E501
     environment = {**os.environ, "PYTHONPATH": str(SUPPORT / "without_linux")}
-    done = subprocess.run([sys.executable, "-m", "pytest", test], cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", test],
+        cwd=ROOT,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert "1 passed" in done.stdout, done.stdout
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("target", tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].values())
+@pytest.mark.parametrize(
+    "target", tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].values()
+)
 def test_on_windows_a_command_points_to_wsl(target):
     module, _, function = target.partition(":")
-    code = f"import sys; sys.platform = 'win32'; sys.modules.update(fcntl=None, resource=None); import {module}; {module}.{function}()"
+    code = (
+        "import sys; sys.platform = 'win32'; sys.modules.update(fcntl=None, resource=None); "
+        f"import {module}; {module}.{function}()"
+    )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     (line,) = done.stderr.splitlines()
     assert (done.returncode, done.stdout, "WSL" in line) == (1, "", True)
@@ -97,7 +122,10 @@ def test_on_macos_no_process_is_forked(monkeypatch, tmp_path):
     assert (child.sentinel, child.wait()) == (None, 0)
 
 
-@pytest.mark.parametrize(("error", "expected"), [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"]), (errno.EIO, ["full", "raised"])])
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"]), (errno.EIO, ["full", "raised"])],
+)
 def test_on_macos_the_drive_is_flushed_where_it_can_be(monkeypatch, error, expected):
     calls = []
 

@@ -16,14 +16,22 @@ pytestmark = pytest.mark.slow
 def test_the_notebook(tmp_path):
     notebook = nbformat.read(REPOSITORY / "examples/notebook.ipynb", as_version=4)
     assert not any(cell.get("outputs") for cell in notebook.cells)
-    NotebookClient(notebook, timeout=HANG_SECONDS, coalesce_streams=True, resources={"metadata": {"path": str(tmp_path)}}).execute()
-    live, said, rounds, accuracy, stopped, job = [output for cell in notebook.cells for output in cell.get("outputs", [])]
+    NotebookClient(
+        notebook,
+        timeout=HANG_SECONDS,
+        coalesce_streams=True,
+        resources={"metadata": {"path": str(tmp_path)}},
+    ).execute()
+    live, said, rounds, accuracy, stopped, job = [
+        output for cell in notebook.cells for output in cell.get("outputs", [])
+    ]
     assert "Round 6/6" in live.data["text/html"]
     assert said.text.startswith("✔ Succeeded: 6 rounds in ")
     assert rounds.data["text/html"].count("<tr>") == 7
     assert float(accuracy.text.partition("%")[0]) > 85
     first = min(tmp_path.glob("runs/*/summary.json"), key=lambda path: path.stat().st_mtime).parent
-    assert accuracy.text.startswith(f"{reported_metrics(first)['accuracy']:.1%} ")  # the cell evaluates the delivered weights
+    # The cell evaluates the delivered weights.
+    assert accuracy.text.startswith(f"{reported_metrics(first)['accuracy']:.1%} ")
     assert stopped.text.startswith("Stopped runs/")
     (tmp_path / "job.yaml").write_text(job.text)
     assert load_job(tmp_path / "job.yaml").spec.workers.replicas == 4

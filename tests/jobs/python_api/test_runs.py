@@ -1,4 +1,6 @@
-"""``fedcore.run`` in scripts with real processes: a run that goes well, one that fails, and every way to stop one."""
+"""``fedcore.run`` in scripts with real processes: a run that goes well, one that fails, and every
+way to stop one.
+"""
 
 import os
 import signal
@@ -69,7 +71,11 @@ def script(tmp_path):
     def start(text):
         (tmp_path / "script.py").write_text(TASK + text)
         command = [sys.executable, "script.py"]
-        started.append(subprocess.Popen(command, cwd=tmp_path, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE))
+        started.append(
+            subprocess.Popen(
+                command, cwd=tmp_path, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+            )
+        )
         return started[-1]
 
     yield start
@@ -90,10 +96,16 @@ print(run.weights["w"].tolist())
 print(run.job_yaml(image="example.com/steps:1"))
 """).communicate(timeout=HANG_SECONDS)
     assert err.split()[1] == "run_started"
-    headline, head, *rounds, weights = [line for line in out.partition("# The workers")[0].splitlines() if not line.startswith("  ")]
+    headline, head, *rounds, weights = [
+        line for line in out.partition("# The workers")[0].splitlines() if not line.startswith("  ")
+    ]
     assert headline.startswith("✔ Succeeded: 3 rounds in ")
     assert head.split() == ["round", "accuracy", "outcome", "accepted", "late", "duration_s"]
-    assert [row.split()[:4] for row in rounds] == [["1", "0.2", "full", "2"], ["2", "0.4", "full", "2"], ["3", "0.6", "full", "2"]]
+    assert [row.split()[:4] for row in rounds] == [
+        ["1", "0.2", "full", "2"],
+        ["2", "0.4", "full", "2"],
+        ["3", "0.6", "full", "2"],
+    ]
     assert weights == "[6.0, 6.0, 6.0, 6.0]"
 
     (run_dir,) = tmp_path.glob("runs/*-steps")
@@ -106,7 +118,9 @@ print(run.job_yaml(image="example.com/steps:1"))
     again = Run(run_dir)
     assert again.summary["phase"] == "Succeeded"
     assert [row["accuracy"] for row in again.rounds] == pytest.approx([0.2, 0.4, 0.6])
-    assert again.best_weights["w"].tolist() == [0.0] * 4, "the lowest value is that of the initial model"
+    assert again.best_weights["w"].tolist() == [0.0] * 4, (
+        "the lowest value is that of the initial model"
+    )
     assert again._repr_html_().count("<tr>") == 4
 
 
@@ -116,7 +130,10 @@ def test_the_weights_of_a_module(tmp_path):
     from safetensors.numpy import save_file
 
     saved = torch.nn.Linear(2, 3)
-    save_file({name: value.numpy() for name, value in saved.state_dict().items()}, tmp_path / "model.safetensors")
+    save_file(
+        {name: value.numpy() for name, value in saved.state_dict().items()},
+        tmp_path / "model.safetensors",
+    )
     (tmp_path / "events.jsonl").touch()
     module = Run(tmp_path).load_into(torch.nn.Linear(2, 3))
     assert torch.equal(module.weight, saved.weight)
@@ -135,12 +152,21 @@ def test_a_failure_is_raised_with_its_cause(script):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ('steps, parameters={"stepp": 1}', 'spec.task.parameters.stepp: unknown parameter (did you mean "step"?); allowed: step'),
+        (
+            'steps, parameters={"stepp": 1}',
+            'spec.task.parameters.stepp: unknown parameter (did you mean "step"?); allowed: step',
+        ),
         (
             "steps, rounds=0, quorum=200",
-            "spec.rounds: 0 is out of range; allowed: a whole number from 1 to 100000\nspec.quorum.percent: 200",
+            (
+                "spec.rounds: 0 is out of range; allowed: a whole number from 1 to 100000\n"
+                "spec.quorum.percent: 200"
+            ),
         ),
-        ('steps, job={"spec": {"wokers": {}}}', 'job: spec.wokers: unknown field, did you mean "workers"?'),
+        (
+            'steps, job={"spec": {"wokers": {}}}',
+            'job: spec.wokers: unknown field, did you mean "workers"?',
+        ),
         ('"no_module:task"', 'spec.task.entrypoint: cannot import "no_module"'),
         ('"jobb.yaml"', "jobb.yaml: no such file"),
     ],
@@ -153,12 +179,20 @@ def test_an_invalid_job_leaves_nothing_behind(script, tmp_path, arguments, words
 
 @pytest.mark.slow
 def test_the_version_is_imported_without_what_runs_jobs():
-    code = "import sys; before = set(sys.modules); import fedcore; print(*sorted(set(sys.modules) - before))"
-    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "fedcore fedcore.version\n"
+    code = (
+        "import sys; before = set(sys.modules); import fedcore; print(*sorted(set(sys.modules) - "
+        "before))"
+    )
+    assert (
+        subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout
+        == "fedcore fedcore.version\n"
+    )
 
 
 def test_a_task_object_is_refused_with_what_to_pass():
-    with pytest.raises(TypeError, match="pass a function that takes a context and returns the object"):
+    with pytest.raises(
+        TypeError, match="pass a function that takes a context and returns the object"
+    ):
         run(object())
     with pytest.raises(RunError, match="/usr is not empty"):
         run("fedcore.tasks.mnist:numpy_task", run_dir="/usr")
@@ -174,7 +208,9 @@ kind: FederatedJob
 metadata: {name: own}
 spec: {rounds: 9, workers: {replicas: 2}, task: {entrypoint: "own_task:steps"}}
 """)
-    out, err = script('fedcore.run("project", rounds=1, report=False)').communicate(timeout=HANG_SECONDS)
+    out, err = script('fedcore.run("project", rounds=1, report=False)').communicate(
+        timeout=HANG_SECONDS
+    )
     assert out.startswith("✔ Succeeded: 1 round in "), err
 
 
@@ -192,13 +228,15 @@ def test_an_interrupt_stops_a_run_that_can_be_continued(script, tmp_path):
     assert 0 < stopped.summary["rounds_completed"] < 1000
 
     changed = "def step_of(context):\n    return 2.0\n\n"
-    _, err = script(changed + 'fedcore.run(steps, workers=2, rounds=1000, run_dir="run")').communicate(timeout=HANG_SECONDS)
+    _, err = script(
+        changed + 'fedcore.run(steps, workers=2, rounds=1000, run_dir="run")'
+    ).communicate(timeout=HANG_SECONDS)
     assert "RunError: run contains a run whose task had different code" in err
     assert "2.0" not in (tmp_path / "run/notebook_task.py").read_text()
 
-    out, err = script('print(fedcore.run(steps, workers=2, rounds=1000, run_dir="run", wait=False).run_dir.name)').communicate(
-        timeout=HANG_SECONDS
-    )
+    out, err = script(
+        'print(fedcore.run(steps, workers=2, rounds=1000, run_dir="run", wait=False).run_dir.name)'
+    ).communicate(timeout=HANG_SECONDS)
     assert out == "run\n", err
 
 

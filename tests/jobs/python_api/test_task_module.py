@@ -1,4 +1,6 @@
-"""The module of a notebook's task works in another process, whatever the order in which its cells were executed."""
+"""The module of a notebook's task works in another process, whatever the order in which its cells
+were executed.
+"""
 
 import functools
 import subprocess
@@ -41,75 +43,187 @@ def call(task, folder):
 @pytest.mark.parametrize(
     ("cells", "result"),
     [
-        pytest.param(["K = 2", "def half(x): return x / K", "def task(x): return half(x)"], "1.5", id="functions and constants"),
-        pytest.param(["K = 2", "def task(x): return x + K", "K = 5"], "8", id="the last value counts"),
-        pytest.param(["def f(x): return x", "def task(x): return f(x)", "def f(x): return -x"], "-3", id="the last definition counts"),
-        pytest.param(["def f(x): return x", "def task(x): return f(x)", "f = abs"], "3", id="a function replaced by a value"),
         pytest.param(
-            ["class A: n = 1", "class B(A): pass", "class A: n = 1", "def task(x): return x + B().n"], "4", id="base executed again"
+            ["K = 2", "def half(x): return x / K", "def task(x): return half(x)"],
+            "1.5",
+            id="functions and constants",
         ),
         pytest.param(
-            ["class Node:\n    def leaf(self): return Leaf()\nclass Leaf(Node): n = 4", "def task(x): return x + Node().leaf().n"],
+            ["K = 2", "def task(x): return x + K", "K = 5"], "8", id="the last value counts"
+        ),
+        pytest.param(
+            ["def f(x): return x", "def task(x): return f(x)", "def f(x): return -x"],
+            "-3",
+            id="the last definition counts",
+        ),
+        pytest.param(
+            ["def f(x): return x", "def task(x): return f(x)", "f = abs"],
+            "3",
+            id="a function replaced by a value",
+        ),
+        pytest.param(
+            [
+                "class A: n = 1",
+                "class B(A): pass",
+                "class A: n = 1",
+                "def task(x): return x + B().n",
+            ],
+            "4",
+            id="base executed again",
+        ),
+        pytest.param(
+            [
+                "class Node:\n    def leaf(self): return Leaf()\nclass Leaf(Node): n = 4",
+                "def task(x): return x + Node().leaf().n",
+            ],
             "7",
             id="classes that need each other",
         ),
         pytest.param(
-            ["import xml.dom", "import xml.sax", "def task(x): return xml.dom.__name__ + xml.sax.__name__"], "xml.domxml.sax", id="parts"
+            [
+                "import xml.dom",
+                "import xml.sax",
+                "def task(x): return xml.dom.__name__ + xml.sax.__name__",
+            ],
+            "xml.domxml.sax",
+            id="parts",
         ),
-        pytest.param(["import math as m, os", "from math import floor", "def task(x): return floor(m.pi) + x"], "6", id="imports"),
         pytest.param(
-            ["if True:\n    def f(x): return x + 1\nelse:\n    def f(x): return x - 1", "def task(x): return f(x)"], "4", id="first branch"
+            [
+                "import math as m, os",
+                "from math import floor",
+                "def task(x): return floor(m.pi) + x",
+            ],
+            "6",
+            id="imports",
         ),
         pytest.param(
-            ["if True:\n    def f(x, n=1): return x + n\nelse:\n    def f(x, n=2): return x + n", "def task(x): return f(x)"],
+            [
+                "if True:\n    def f(x): return x + 1\nelse:\n    def f(x): return x - 1",
+                "def task(x): return f(x)",
+            ],
+            "4",
+            id="first branch",
+        ),
+        pytest.param(
+            [
+                "if True:\n    def f(x, n=1): return x + n\nelse:\n    def f(x, n=2): return x + n",
+                "def task(x): return f(x)",
+            ],
             "4",
             id="branches that differ in a default",
         ),
         pytest.param(
             [
-                "if True:\n    class A:\n        def f(_): return 1\nelse:\n    class A:\n        def f(_): return 2",
+                (
+                    "if True:\n    class A:\n        def f(_): return 1\nelse:\n    class A:\n"
+                    "        def f(_): return 2"
+                ),
                 "def task(x): return A().f()",
             ],
             "1",
             id="branches with classes",
         ),
-        pytest.param(["if True:\n    class A: n = 1\nelse:\n    class A: n = 2", "def task(x): return A.n"], "1", id="class constants"),
+        pytest.param(
+            ["if True:\n    class A: n = 1\nelse:\n    class A: n = 2", "def task(x): return A.n"],
+            "1",
+            id="class constants",
+        ),
         pytest.param(
             [
-                "from functools import cache\nif True:\n    @cache\n    def f(x): return 1\nelse:\n    @cache\n    def f(x): return 2",
+                (
+                    "from functools import cache\nif True:\n    @cache\n    def f(x): return 1\n"
+                    "else:\n    @cache\n    def f(x): return 2"
+                ),
                 "def task(x): return f(x)",
             ],
             "1",
             id="branches with decorators",
         ),
-        pytest.param(["def f(x): return x", "if False:\n    def f(x): return -x", "def task(x): return f(x)"], "3", id="branch not taken"),
-        pytest.param(["def f(x): return x\nif False:\n    f = abs", "def task(x): return f(-x)"], "-3", id="assignment not executed"),
         pytest.param(
-            ["try:\n    import math as m\nexcept ImportError:\n    import cmath as m", "def task(x): return m.__name__"],
+            [
+                "def f(x): return x",
+                "if False:\n    def f(x): return -x",
+                "def task(x): return f(x)",
+            ],
+            "3",
+            id="branch not taken",
+        ),
+        pytest.param(
+            ["def f(x): return x\nif False:\n    f = abs", "def task(x): return f(-x)"],
+            "-3",
+            id="assignment not executed",
+        ),
+        pytest.param(
+            [
+                "try:\n    import math as m\nexcept ImportError:\n    import cmath as m",
+                "def task(x): return m.__name__",
+            ],
             "math",
             id="fallback not imported",
         ),
-        pytest.param(["import math\nm = math", "def task(x): return m.floor(x)"], "3", id="alias of a module"),
-        pytest.param(["from math import *", "def task(x): return floor(pi) + x"], "6", id="star import"),
         pytest.param(
-            ["try:\n    import no_such_library as m\nexcept ImportError:\n    import math as m", "def task(x): return m.floor(x)"],
+            ["import math\nm = math", "def task(x): return m.floor(x)"], "3", id="alias of a module"
+        ),
+        pytest.param(
+            ["from math import *", "def task(x): return floor(pi) + x"], "6", id="star import"
+        ),
+        pytest.param(
+            [
+                "try:\n    import no_such_library as m\nexcept ImportError:\n    import math as m",
+                "def task(x): return m.floor(x)",
+            ],
             "3",
             id="try",
         ),
         pytest.param(
-            ["def twice(f): return lambda x: 2 * f(x)", "@twice\ndef inner(x): return x", "def task(x): return inner(x)"],
+            [
+                "def twice(f): return lambda x: 2 * f(x)",
+                "@twice\ndef inner(x): return x",
+                "def task(x): return inner(x)",
+            ],
             "6",
             id="decorator",
         ),
-        pytest.param(["def double(x): return 2 * x", "def task(x, f=double): return f(x)"], "6", id="default of an argument"),
         pytest.param(
-            ["def f(x): return x", "class T:\n    n = [f(i) for i in range(3)]", "def task(x): return x + T.n[2]"], "5", id="class body"
+            ["def double(x): return 2 * x", "def task(x, f=double): return f(x)"],
+            "6",
+            id="default of an argument",
         ),
-        pytest.param(["from __future__ import annotations\ndef task(x: Unknown): return x"], "3", id="annotations that are not evaluated"),
-        pytest.param(["x = open", "y = 1", "def task(x): return [y for y in [x]][0]"], "3", id="names of its own"),
-        pytest.param(["import numpy as np", "table = np.arange(50)", "def task(x): return table[x] + len(table)"], "53", id="array"),
         pytest.param(
-            ["class Site:\n    def __init__(self, n): self.n = n", "sites = [Site(n) for n in range(5)]", "def task(x): return sites[x].n"],
+            [
+                "def f(x): return x",
+                "class T:\n    n = [f(i) for i in range(3)]",
+                "def task(x): return x + T.n[2]",
+            ],
+            "5",
+            id="class body",
+        ),
+        pytest.param(
+            ["from __future__ import annotations\ndef task(x: Unknown): return x"],
+            "3",
+            id="annotations that are not evaluated",
+        ),
+        pytest.param(
+            ["x = open", "y = 1", "def task(x): return [y for y in [x]][0]"],
+            "3",
+            id="names of its own",
+        ),
+        pytest.param(
+            [
+                "import numpy as np",
+                "table = np.arange(50)",
+                "def task(x): return table[x] + len(table)",
+            ],
+            "53",
+            id="array",
+        ),
+        pytest.param(
+            [
+                "class Site:\n    def __init__(self, n): self.n = n",
+                "sites = [Site(n) for n in range(5)]",
+                "def task(x): return sites[x].n",
+            ],
             "3",
             id="objects of the notebook's classes",
         ),
@@ -142,13 +256,18 @@ def test_a_script_and_a_task_from_a_module(execute, tmp_path):
     [
         ("np.arange(3)", "np.arange(1, 4)"),
         ("{'a': {0, 8}}", "{'a': {0, 9}}"),
-        pytest.param("[__import__('torch').ones(2)]", "[__import__('torch').zeros(2)]", marks=pytest.mark.torch),
+        pytest.param(
+            "[__import__('torch').ones(2)]",
+            "[__import__('torch').zeros(2)]",
+            marks=pytest.mark.torch,
+        ),
     ],
 )
 def test_the_module_changes_only_if_a_value_does(execute, made, other):
     sources, kept = [], []
     for value in (made, made.replace("0, 8", "8, 0"), other):
-        kept.append(execute("import numpy as np", f"value = {value}", "def task(x): return value"))  # at different addresses
+        # At different addresses.
+        kept.append(execute("import numpy as np", f"value = {value}", "def task(x): return value"))
         sources.append(task_module(kept[-1]["task"])[1]["notebook_task.py"])
     assert sources[0] == sources[1] != sources[2]
 
@@ -157,27 +276,46 @@ def test_the_module_can_be_read(execute):
     text = "def task(context):\n    # of this worker\n    return np.ones(SIZE)"
     namespace = execute("import numpy as np\nimport sys", "SIZE = (3, 2)", text)
     (module,) = task_module(namespace["task"])[1].values()
-    assert module.decode().splitlines()[2:] == ["import numpy as np", "", *text.splitlines(), "", "SIZE = (3, 2)"]
+    assert module.decode().splitlines()[2:] == [
+        "import numpy as np",
+        "",
+        *text.splitlines(),
+        "",
+        "SIZE = (3, 2)",
+    ]
 
 
 @pytest.mark.parametrize(
     ("cells", "words"),
     [
         pytest.param(
-            ["if True:\n    class A(int): pass\nelse:\n    class A(str): pass", "def task(x): return A(x)"], "A, .* unclear", id="ambiguous"
+            [
+                "if True:\n    class A(int): pass\nelse:\n    class A(str): pass",
+                "def task(x): return A(x)",
+            ],
+            "A, .* unclear",
+            id="ambiguous",
         ),
         pytest.param(
-            ["def f(x): return x\nold = f", "def f(x): return -x", "def task(x): return old(x)"], "earlier definition of f", id="replaced"
+            ["def f(x): return x\nold = f", "def f(x): return -x", "def task(x): return old(x)"],
+            "earlier definition of f",
+            id="replaced",
         ),
         pytest.param(
-            ["def task(x): return x", "exec('def task(x): return -x')"], "task, because its source is unknown", id="defined by a magic"
+            ["def task(x): return x", "exec('def task(x): return -x')"],
+            "task, because its source is unknown",
+            id="defined by a magic",
         ),
         pytest.param(["task = lambda x: x"], "source is unknown", id="lambda"),
         pytest.param(
-            ["def make():\n    def task(x): return x\n    return task", "task = make()"], "outside of other functions", id="inner"
+            ["def make():\n    def task(x): return x\n    return task", "task = make()"],
+            "outside of other functions",
+            id="inner",
         ),
         pytest.param(
-            ["import threading", "lock = threading.Lock()", "def task(x): return lock"], '"lock" .lock., .*create it in the task', id="lock"
+            ["import threading", "lock = threading.Lock()", "def task(x): return lock"],
+            '"lock" .lock., .*create it in the task',
+            id="lock",
         ),
     ],
 )

@@ -53,7 +53,7 @@ class Counter:
 
 
 task = checked_by(Counter)(lambda context: Counter(context))
-'''
+'''  # noqa: E501
 JOB = """
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
@@ -72,9 +72,18 @@ STEP = "spec.task.parameters.step"
 def fedcore(tmp_path):
     (tmp_path / "counter.py").write_text(TASK)
     (tmp_path / "job.yaml").write_text(JOB)
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("FEDCORE_")}
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith("FEDCORE_")
+    }
     command = [sys.executable, "-P", "-m", "fedcore.cli.main"]
-    return lambda *words: warm.run([*command, *words], cwd=tmp_path, env=environment, text=True, capture_output=True, timeout=HANG_SECONDS)
+    return lambda *words: warm.run(
+        [*command, *words],
+        cwd=tmp_path,
+        env=environment,
+        text=True,
+        capture_output=True,
+        timeout=HANG_SECONDS,
+    )
 
 
 def test_an_invalid_value_is_found_before_anything_starts(fedcore, tmp_path):
@@ -85,7 +94,14 @@ def test_an_invalid_value_is_found_before_anything_starts(fedcore, tmp_path):
 
 
 def test_runs_cannot_share_a_location_in_a_bucket(fedcore):
-    done = fedcore("sweep", "job.yaml", "--grid", f"{STEP}=1,2", "--set", "spec.coordinator.checkpoint.url=s3://bucket/run")
+    done = fedcore(
+        "sweep",
+        "job.yaml",
+        "--grid",
+        f"{STEP}=1,2",
+        "--set",
+        "spec.coordinator.checkpoint.url=s3://bucket/run",
+    )
     assert done.returncode == 2
     assert "the location of a single run" in done.stderr
 
@@ -110,12 +126,18 @@ def test_a_sweep_is_interrupted_resumed_and_extended(fedcore, tmp_path):
     assert first.read_text() == events
     assert done.stderr.count("has failed") == 2
 
-    _, command, pattern = shlex.split(done.stdout.splitlines()[-1].removeprefix("To see the results: "))
+    _, command, pattern = shlex.split(
+        done.stdout.splitlines()[-1].removeprefix("To see the results: ")
+    )
     done = fedcore(command, *sorted(tmp_path.glob(pattern)), "--json")
     assert done.returncode == 0, done.stderr
-    settings = {setting["name"]: setting["results"] for setting in json.loads(done.stdout)["settings"]}
+    settings = {
+        setting["name"]: setting["results"] for setting in json.loads(done.stdout)["settings"]
+    }
     assert settings["step 0"] == {}
     moving = settings["step 0.125"]
-    assert moving["accuracy (mean of sites)"]["mean"] == (3 * 0.125 + 2 * 0.25) / 2, "the second seed stops at the target"
+    assert moving["accuracy (mean of sites)"]["mean"] == (3 * 0.125 + 2 * 0.25) / 2, (
+        "the second seed stops at the target"
+    )
     assert moving["best accuracy"] == moving["accuracy (mean of sites)"]
     assert moving["rounds to target"] == {"mean": 2, "std": None, "n": 1}

@@ -49,9 +49,16 @@ def test_wrong_syntax_is_refused(text, said):
 
 
 def test_every_combination_gets_every_seed():
-    made = trials("spec.rounds=1,2", "spec.workload.epochs=3,4", overrides=[("spec.seed", "7")], seeds=2)
-    found = [(trial.job.spec.seed, trial.job.spec.rounds, trial.job.spec.workload.epochs) for trial in made]
-    assert found == [(seed, rounds, epochs) for seed in (7, 8) for rounds in (1, 2) for epochs in (3, 4)]
+    made = trials(
+        "spec.rounds=1,2", "spec.workload.epochs=3,4", overrides=[("spec.seed", "7")], seeds=2
+    )
+    found = [
+        (trial.job.spec.seed, trial.job.spec.rounds, trial.job.spec.workload.epochs)
+        for trial in made
+    ]
+    assert found == [
+        (seed, rounds, epochs) for seed in (7, 8) for rounds in (1, 2) for epochs in (3, 4)
+    ]
 
 
 def test_names_are_distinct_and_independent_of_the_rest_of_the_grid():
@@ -63,8 +70,15 @@ def test_names_are_distinct_and_independent_of_the_rest_of_the_grid():
 
 
 def test_fields_that_end_alike_keep_their_paths():
-    setting = (("spec.task.parameters.rate", "1"), ("spec.aggregation.parameters.rate", "2"), ("spec.rounds", "3"))
-    assert describe(setting) == "spec.task.parameters.rate=1, spec.aggregation.parameters.rate=2, rounds=3"
+    setting = (
+        ("spec.task.parameters.rate", "1"),
+        ("spec.aggregation.parameters.rate", "2"),
+        ("spec.rounds", "3"),
+    )
+    assert (
+        describe(setting)
+        == "spec.task.parameters.rate=1, spec.aggregation.parameters.rate=2, rounds=3"
+    )
 
 
 def test_all_invalid_settings_are_reported():

@@ -19,7 +19,7 @@ apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
 metadata: {name: mine}
 spec: {rounds: 2, task: {entrypoint: "mine:task"}, simulation: {clients: 4}, quorum: {percent: 100}, workers: {replicas: 2}}
-""",
+""",  # noqa: E501
     "mine.py": "import numpy\ndef task(context):\n    from helpers.model import make\n",
     "helpers/model.py": "import constants, mine\n",
     "constants.py": "",
@@ -38,7 +38,13 @@ def open_sweep(tmp_path, monkeypatch):
 
     def opened(*overrides):
         overrides = (("spec.task.initialWeights", str(tmp_path / "start.safetensors")), *overrides)
-        return closing(Sweep(tmp_path / "sweep", expand([], overrides, 2, partial(load_job, tmp_path / "job.yaml")), tmp_path))
+        return closing(
+            Sweep(
+                tmp_path / "sweep",
+                expand([], overrides, 2, partial(load_job, tmp_path / "job.yaml")),
+                tmp_path,
+            )
+        )
 
     with opened() as sweep:
         first = sweep.trials[0]
@@ -56,10 +62,15 @@ def refusal(opening):
 
 
 def test_a_changed_job_is_refused(open_sweep):
-    assert refusal(lambda: open_sweep(("spec.rounds", "3"), ("spec.task.parameters.x", "1"))) == "spec.rounds, spec.task.parameters.x"
+    assert (
+        refusal(lambda: open_sweep(("spec.rounds", "3"), ("spec.task.parameters.x", "1")))
+        == "spec.rounds, spec.task.parameters.x"
+    )
 
 
-@pytest.mark.parametrize("name", ["mine.py", "helpers/model.py", "constants.py", "start.safetensors"])
+@pytest.mark.parametrize(
+    "name", ["mine.py", "helpers/model.py", "constants.py", "start.safetensors"]
+)
 def test_changed_code_or_weights_are_refused(open_sweep, tmp_path, name):
     (tmp_path / name).write_text(FILES[name] + "x = 1\n")
     assert refusal(open_sweep) == name.replace("start.safetensors", "the initial weights")

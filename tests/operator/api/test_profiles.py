@@ -1,4 +1,6 @@
-"""Profiles: what a job gets from the one that it names, what it cannot get, and what happens if the profile changes."""
+"""Profiles: what a job gets from the one that it names, what it cannot get, and what happens if the
+profile changes.
+"""
 
 import json
 
@@ -17,7 +19,10 @@ from tests.operator.controller.test_continuation import end, settle
 from tests.operator.controller.test_delivery import see, succeeded
 
 HTTPS = {"ports": [{"port": 443}]}
-KEY = {"name": "AWS_SECRET_ACCESS_KEY", "valueFrom": {"secretKeyRef": {"name": "store", "key": "key"}}}
+KEY = {
+    "name": "AWS_SECRET_ACCESS_KEY",
+    "valueFrom": {"secretKeyRef": {"name": "store", "key": "key"}},
+}
 DEFAULT = {"coordinator": {"nodeSelector": {"capacity": "on-demand"}}, "scratchSize": "1Gi"}
 GPU = {
     "namespaces": ["ns", "team-*"],
@@ -36,7 +41,9 @@ URL = "s3://bucket/runs/ns/mnist-0f3c5a7e"
 
 
 def started(settings=SETTINGS, **spec):
-    cluster = Cluster({"rounds": 5, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 2}, **spec})
+    cluster = Cluster(
+        {"rounds": 5, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 2}, **spec}
+    )
     cluster.settings = settings
     settle(cluster)
     return cluster
@@ -44,7 +51,9 @@ def started(settings=SETTINGS, **spec):
 
 def told_url(cluster):
     """Return the location that the latest coordinator was given."""
-    job_input = json.loads(cluster.pods_of("coordinator")[-1]["metadata"]["annotations"][JOB_INPUT_ANNOTATION])
+    job_input = json.loads(
+        cluster.pods_of("coordinator")[-1]["metadata"]["annotations"][JOB_INPUT_ANNOTATION]
+    )
     return job_input["spec"]["coordinator"]["checkpoint"].get("url")
 
 
@@ -57,33 +66,73 @@ def replace_coordinator(cluster):
 
 def test_pods_have_the_placement_identity_and_bucket_of_the_profile():
     cluster = started(profile="gpu")
-    coordinator, worker = cluster.pods_of("coordinator")[0]["spec"], cluster.pods_of("worker")[0]["spec"]
-    assert (coordinator["nodeSelector"], worker["nodeSelector"]) == ({"capacity": "on-demand"}, {"capacity": "spot"})
-    assert (coordinator["serviceAccountName"], worker.get("serviceAccountName")) == ("checkpoints", None)
-    assert (KEY in coordinator["containers"][0]["env"], KEY in worker["containers"][0]["env"]) == (True, False)
-    assert (worker["containers"][0]["image"], worker["containers"][0]["resources"]) == ("cuda:1", GPU["workers"]["resources"])
+    coordinator, worker = (
+        cluster.pods_of("coordinator")[0]["spec"],
+        cluster.pods_of("worker")[0]["spec"],
+    )
+    assert (coordinator["nodeSelector"], worker["nodeSelector"]) == (
+        {"capacity": "on-demand"},
+        {"capacity": "spot"},
+    )
+    assert (coordinator["serviceAccountName"], worker.get("serviceAccountName")) == (
+        "checkpoints",
+        None,
+    )
+    assert (KEY in coordinator["containers"][0]["env"], KEY in worker["containers"][0]["env"]) == (
+        True,
+        False,
+    )
+    assert (worker["containers"][0]["image"], worker["containers"][0]["resources"]) == (
+        "cuda:1",
+        GPU["workers"]["resources"],
+    )
     assert [toleration["key"] for toleration in worker["tolerations"]][2:] == ["gpu"]
     assert {"name": "tmp", "emptyDir": {"sizeLimit": "1Gi"}} in worker["volumes"]
-    assert (told_url(cluster), cluster.status.checkpoint_url, cluster.status.checkpoint_claim) == (URL, URL, "")
-    egress = [cluster.objects["NetworkPolicy", f"mnist-{role}"]["spec"]["egress"] for role in ("coordinator", "workers")]
+    assert (told_url(cluster), cluster.status.checkpoint_url, cluster.status.checkpoint_claim) == (
+        URL,
+        URL,
+        "",
+    )
+    egress = [
+        cluster.objects["NetworkPolicy", f"mnist-{role}"]["spec"]["egress"]
+        for role in ("coordinator", "workers")
+    ]
     assert [HTTPS in rules for rules in egress] == [True, False]
 
 
 def test_the_template_wins_over_the_profile():
-    template = {"spec": {"nodeSelector": {"zone": "a"}, "containers": [{"name": "worker", "resources": {"limits": {"nvidia.com/gpu": 2}}}]}}
-    worker = dry_run_manifests(make_job({"profile": "gpu", "workers.template": template}), SETTINGS)[1]["spec"]
+    template = {
+        "spec": {
+            "nodeSelector": {"zone": "a"},
+            "containers": [{"name": "worker", "resources": {"limits": {"nvidia.com/gpu": 2}}}],
+        }
+    }
+    worker = dry_run_manifests(
+        make_job({"profile": "gpu", "workers.template": template}), SETTINGS
+    )[1]["spec"]
     assert worker["nodeSelector"] == {"capacity": "spot", "zone": "a"}
-    assert worker["containers"][0]["resources"] == {"requests": {"cpu": "2"}, "limits": {"nvidia.com/gpu": 2}}
+    assert worker["containers"][0]["resources"] == {
+        "requests": {"cpu": "2"},
+        "limits": {"nvidia.com/gpu": 2},
+    }
 
 
 def test_the_strategy_does_not_get_the_variables_of_the_coordinator():
-    pod = dry_run_manifests(make_job({"profile": "gpu", "strategy": {"entrypoint": "a:B"}}), SETTINGS)[0]
+    pod = dry_run_manifests(
+        make_job({"profile": "gpu", "strategy": {"entrypoint": "a:B"}}), SETTINGS
+    )[0]
     assert KEY not in pod["spec"]["initContainers"][0]["env"]
 
 
 @pytest.mark.parametrize(
     "checkpoint",
-    [{"ephemeral": True}, {"claimName": "mine"}, {"volumeClaimTemplate": {}}, {"whenDeleted": "Delete"}, {"url": "s3://bucket/runs/ns/a"}],
+    [
+        {"ephemeral": True},
+        {"claimName": "mine"},
+        {"volumeClaimTemplate": {}},
+        {"whenDeleted": "Delete"},
+        {"url": "s3://bucket/runs/ns/a"},
+    ],
     ids=lambda checkpoint: next(iter(checkpoint)),
 )
 def test_a_job_may_choose_its_own_storage(checkpoint):
@@ -91,10 +140,15 @@ def test_a_job_may_choose_its_own_storage(checkpoint):
     assert (with_bucket(job, SETTINGS.profiles), forbidden_fields(job, SETTINGS)) == (job, [])
 
 
-@pytest.mark.parametrize(("profile", "namespace", "usable"), [("gpu", "other", "default"), ("typo", "team-a", "default, gpu")])
+@pytest.mark.parametrize(
+    ("profile", "namespace", "usable"),
+    [("gpu", "other", "default"), ("typo", "team-a", "default, gpu")],
+)
 def test_a_profile_that_the_namespace_lacks_is_refused(profile, namespace, usable):
     problems = forbidden_fields(make_job({"profile": profile}, namespace=namespace), SETTINGS)
-    assert problems == [f"spec.profile: the namespace {namespace} has no profile {profile}; it may use {usable}"]
+    assert problems == [
+        f"spec.profile: the namespace {namespace} has no profile {profile}; it may use {usable}"
+    ]
 
 
 def coordinator(**spec):
@@ -116,23 +170,56 @@ WAYS_AROUND = {
     "another bucket": (url("s3://other/runs/ns/run"), "checkpoint.url"),
     "another image": ({"profile": "gpu", "coordinator.image": "mine"}, "coordinator.image"),
     "another command": (own_container(command=["sh"]), "containers[0].command"),
-    "code in a variable": (own_container(env=[{"name": "FEDCORE_TRACKERS", "value": "a:B"}]), "containers[0].env"),
-    "a sidecar": (coordinator(containers=[{"name": "mine", "image": "mine"}]), "containers[0].image"),
-    "an init container": (coordinator(initContainers=[{"name": "mine", "image": "mine"}]), "initContainers[0].image"),
-    "the processes of the coordinator": (coordinator(shareProcessNamespace=True), "shareProcessNamespace"),
+    "code in a variable": (
+        own_container(env=[{"name": "FEDCORE_TRACKERS", "value": "a:B"}]),
+        "containers[0].env",
+    ),
+    "a sidecar": (
+        coordinator(containers=[{"name": "mine", "image": "mine"}]),
+        "containers[0].image",
+    ),
+    "an init container": (
+        coordinator(initContainers=[{"name": "mine", "image": "mine"}]),
+        "initContainers[0].image",
+    ),
+    "the processes of the coordinator": (
+        coordinator(shareProcessNamespace=True),
+        "shareProcessNamespace",
+    ),
     "another server under the bucket's name": (coordinator(hostAliases=[]), "hostAliases"),
     "the role for the strategy": (
-        {"profile": "gpu", "coordinator.template": {"metadata": {"annotations": {"eks.amazonaws.com/skip-containers": ""}}}},
+        {
+            "profile": "gpu",
+            "coordinator.template": {
+                "metadata": {"annotations": {"eks.amazonaws.com/skip-containers": ""}}
+            },
+        },
         "metadata.annotations",
     ),
     "a volume with links to the credentials": (
         {"profile": "gpu", "coordinator.checkpoint": {"url": URL, "volumeClaimTemplate": {}}},
         "checkpoint.url together with a volume",
     ),
-    "the account for workers": ({"profile": "gpu", "workers.template": {"spec": {"serviceAccountName": "checkpoints"}}}, "AccountName"),
-    "the account without the profile": ({"coordinator.template": {"spec": {"serviceAccount": "checkpoints"}}}, "serviceAccount"),
-    "the Secret for workers": ({"workers.template": {"spec": {"containers": [{"name": "worker", "env": [KEY]}]}}}, "secretKeyRef"),
-    "the Secret as data": ({"workers.data": [{"indexes": "0", "mountPath": "/a", "volume": {"secret": {"secretName": "store"}}}]}, "data"),
+    "the account for workers": (
+        {"profile": "gpu", "workers.template": {"spec": {"serviceAccountName": "checkpoints"}}},
+        "AccountName",
+    ),
+    "the account without the profile": (
+        {"coordinator.template": {"spec": {"serviceAccount": "checkpoints"}}},
+        "serviceAccount",
+    ),
+    "the Secret for workers": (
+        {"workers.template": {"spec": {"containers": [{"name": "worker", "env": [KEY]}]}}},
+        "secretKeyRef",
+    ),
+    "the Secret as data": (
+        {
+            "workers.data": [
+                {"indexes": "0", "mountPath": "/a", "volume": {"secret": {"secretName": "store"}}}
+            ]
+        },
+        "data",
+    ),
 }
 
 
@@ -146,7 +233,10 @@ def test_a_job_cannot_use_the_credentials_of_a_profile_for_anything_else(way):
 
 
 def test_inherited_credentials_are_guarded_without_a_bucket_too():
-    settings = make_settings({"bucket": "s3://bucket", "coordinator": GPU["coordinator"]}, gpu={"namespaces": ["ns"], "bucket": ""})
+    settings = make_settings(
+        {"bucket": "s3://bucket", "coordinator": GPU["coordinator"]},
+        gpu={"namespaces": ["ns"], "bucket": ""},
+    )
     (problem,) = forbidden_fields(make_job(url("s3://bucket/team-a/run")), settings)
     assert problem.endswith("the profile gpu has no bucket")
 
@@ -154,13 +244,23 @@ def test_inherited_credentials_are_guarded_without_a_bucket_too():
 def test_a_coordinator_with_credentials_may_be_placed_and_sized():
     resources = {"resources": {"limits": {"memory": "8Gi"}}}
     spec = {"nodeSelector": {"a": "b"}, "containers": [{"name": "coordinator", **resources}]}
-    template = {"metadata": {"labels": {"team": "a"}}, "spec": {**spec, "initContainers": [{"name": "strategy", **resources}]}}
-    assert forbidden_fields(make_job({"profile": "gpu", "coordinator.template": template}), SETTINGS) == []
+    template = {
+        "metadata": {"labels": {"team": "a"}},
+        "spec": {**spec, "initContainers": [{"name": "strategy", **resources}]},
+    }
+    assert (
+        forbidden_fields(make_job({"profile": "gpu", "coordinator.template": template}), SETTINGS)
+        == []
+    )
 
 
 def test_a_job_without_its_profile_waits_for_it():
     cluster = started(make_settings(), profile="gpu")
-    assert (condition(cluster.status, "Accepted").reason, cluster.pods, cluster.objects) == ("JobForbidden", {}, {})
+    assert (condition(cluster.status, "Accepted").reason, cluster.pods, cluster.objects) == (
+        "JobForbidden",
+        {},
+        {},
+    )
     cluster.settings = SETTINGS
     settle(cluster)
     assert told_url(cluster) == URL
@@ -168,10 +268,19 @@ def test_a_job_without_its_profile_waits_for_it():
 
 def test_new_pods_follow_a_changed_profile_but_keep_image_and_storage():
     cluster = started()
-    cluster.settings = make_settings({"bucket": "s3://bucket", "coordinator": {"image": "coordinator:2", "nodeSelector": {"a": "b"}}})
+    cluster.settings = make_settings(
+        {
+            "bucket": "s3://bucket",
+            "coordinator": {"image": "coordinator:2", "nodeSelector": {"a": "b"}},
+        }
+    )
     replace_coordinator(cluster)
     pod = cluster.pods["mnist-coordinator-2"]["spec"]
-    assert (pod["nodeSelector"], pod["containers"][0]["image"], told_url(cluster)) == ({"a": "b"}, "coordinator:1", None)
+    assert (pod["nodeSelector"], pod["containers"][0]["image"], told_url(cluster)) == (
+        {"a": "b"},
+        "coordinator:1",
+        None,
+    )
     assert "persistentVolumeClaim" in pod["volumes"][0]
 
 
@@ -186,12 +295,20 @@ def test_a_job_that_loses_its_profile_keeps_its_pods_but_gets_no_new_ones(profil
     cluster.settings = make_settings(DEFAULT, **profiles)
     settle(cluster)
     assert condition(cluster.status, "Accepted").reason == "JobForbidden"
-    assert (set(cluster.pods), cluster.objects["NetworkPolicy", "mnist-coordinator"], told_url(cluster)) == (pods, policy, URL)
+    assert (
+        set(cluster.pods),
+        cluster.objects["NetworkPolicy", "mnist-coordinator"],
+        told_url(cluster),
+    ) == (pods, policy, URL)
     replace_coordinator(cluster)
     assert cluster.pods_of("coordinator") == []
     told = " ".join(explain(take_snapshot(cluster.job), cluster.now).split())
     assert "mnist-coordinator-2 is not created" in told
-    assert [words for words in ("latest change", "checkpoint.url", "apply the job again", "is being created") if words in told] == []
+    assert [
+        words
+        for words in ("latest change", "checkpoint.url", "apply the job again", "is being created")
+        if words in told
+    ] == []
     cluster.settings = SETTINGS
     settle(cluster)
     assert (condition(cluster.status, "Accepted").status, told_url(cluster)) == ("True", URL)
@@ -204,27 +321,43 @@ def test_a_job_that_has_lost_its_profile_can_still_succeed():
 
 
 def test_a_job_continues_in_its_bucket_with_another_profile():
-    cluster = end(started(make_settings(gpu=GPU, large={**GPU, "workers": {"image": "cuda:2"}}), profile="gpu"))
+    cluster = end(
+        started(
+            make_settings(gpu=GPU, large={**GPU, "workers": {"image": "cuda:2"}}), profile="gpu"
+        )
+    )
     cluster.edit(lambda spec: spec.update(rounds=9, profile="large"))
     settle(cluster)
-    assert (cluster.status.images.worker, cluster.status.coordinator.attempt, told_url(cluster)) == ("cuda:2", 2, URL)
+    assert (
+        cluster.status.images.worker,
+        cluster.status.coordinator.attempt,
+        told_url(cluster),
+    ) == ("cuda:2", 2, URL)
 
 
-@pytest.mark.parametrize("other", [{}, {"bucket": "s3://other"}], ids=["no bucket", "another bucket"])
+@pytest.mark.parametrize(
+    "other", [{}, {"bucket": "s3://other"}], ids=["no bucket", "another bucket"]
+)
 def test_a_job_does_not_continue_with_a_profile_that_lacks_its_bucket(other):
     cluster = end(started(make_settings(other, gpu=GPU), profile="gpu"))
     cluster.edit(lambda spec: (spec.update(rounds=9), spec.pop("profile")))
     settle(cluster)
     accepted = condition(cluster.status, "Accepted")
     assert (cluster.status.phase, accepted.reason) == ("Succeeded", "JobForbidden")
-    assert accepted.message.startswith(f"spec.profile: the run is kept in {URL}, but the profile default")
+    assert accepted.message.startswith(
+        f"spec.profile: the run is kept in {URL}, but the profile default"
+    )
     cluster.edit(lambda spec: spec.update(profile="gpu"))
     settle(cluster)
     assert (cluster.status.coordinator.attempt, told_url(cluster)) == (2, URL)
 
 
 def test_the_dry_run_of_a_continuation_has_the_images_that_will_run():
-    cluster = end(started(make_settings(gpu=GPU, large={**GPU, "workers": {"image": "cuda:2"}}), profile="gpu"))
+    cluster = end(
+        started(
+            make_settings(gpu=GPU, large={**GPU, "workers": {"image": "cuda:2"}}), profile="gpu"
+        )
+    )
     job = make_job({"profile": "large"}, status=cluster.status)
     assert dry_run_manifests(job, cluster.settings)[1]["spec"]["containers"][0]["image"] == "cuda:2"
 
@@ -235,12 +368,22 @@ def test_the_image_of_a_job_never_delivers_its_model_with_the_credentials_of_ano
     cluster.edit(lambda spec: (spec.update(profile="gpu"), spec["coordinator"].pop("image")))
     assert see(cluster, "bank").serving == ("bank",)
     pod = cluster.pods_of("coordinator")[-1]["spec"]
-    assert (pod["serviceAccountName"], pod["containers"][0]["image"]) == ("checkpoints", SETTINGS.profiles["gpu"].coordinator.image)
+    assert (pod["serviceAccountName"], pod["containers"][0]["image"]) == (
+        "checkpoints",
+        SETTINGS.profiles["gpu"].coordinator.image,
+    )
 
 
 def test_a_request_of_the_job_is_not_capped_by_a_limit_of_the_profile():
-    settings = make_settings({"workers": {"resources": {"limits": {"cpu": "4", "memory": "8Gi", "nvidia.com/gpu": 1}}}})
+    settings = make_settings(
+        {"workers": {"resources": {"limits": {"cpu": "4", "memory": "8Gi", "nvidia.com/gpu": 1}}}}
+    )
     requests = {"memory": "16Gi", "nvidia.com/gpu": 2}
     template = {"spec": {"containers": [{"name": "worker", "resources": {"requests": requests}}]}}
-    worker = dry_run_manifests(make_job({"workers.template": template}), settings)[1]["spec"]["containers"][0]
-    assert worker["resources"] == {"requests": {"cpu": "100m", **requests}, "limits": {"cpu": "4", "nvidia.com/gpu": 2}}
+    worker = dry_run_manifests(make_job({"workers.template": template}), settings)[1]["spec"][
+        "containers"
+    ][0]
+    assert worker["resources"] == {
+        "requests": {"cpu": "100m", **requests},
+        "limits": {"cpu": "4", "nvidia.com/gpu": 2},
+    }

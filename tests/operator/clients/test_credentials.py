@@ -7,7 +7,11 @@ import pytest
 from cryptography import x509
 
 from fedcore.protocol.auth.certificates import Pair, authority, check_pair
-from fedcore_operator.clients.credentials import OperatorCredentials, open_credentials, reload_credentials
+from fedcore_operator.clients.credentials import (
+    OperatorCredentials,
+    open_credentials,
+    reload_credentials,
+)
 from fedcore_operator.clients.kubernetes_api import ApiResponse
 from fedcore_operator.errors import CredentialsError
 from support.operator_objects import NOW, SETTINGS, make_job
@@ -37,10 +41,14 @@ def test_a_jobs_key_depends_only_on_the_key_and_the_job():
 
 
 def test_a_certificate_is_valid_for_the_service():
-    issued = OperatorCredentials(authority("a", now=NOW, valid=timedelta(days=3650)), b"").certificate(make_job(), 1, NOW)
+    issued = OperatorCredentials(
+        authority("a", now=NOW, valid=timedelta(days=3650)), b""
+    ).certificate(make_job(), 1, NOW)
     check_pair(issued)
     certificate = x509.load_pem_x509_certificate(issued.certificate)
-    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value.get_values_for_type(x509.DNSName)
+    names = certificate.extensions.get_extension_for_class(
+        x509.SubjectAlternativeName
+    ).value.get_values_for_type(x509.DNSName)
     assert "mnist.ns.svc" in names
     assert certificate.not_valid_after_utc - NOW == timedelta(days=7)
 
@@ -57,7 +65,9 @@ def test_credentials_are_created_once_and_read_later(tmp_path, settings):
 
 
 def test_a_missing_permission_is_reported(settings):
-    with pytest.raises(CredentialsError, match="cannot create Secret fedcore-ca in namespace fedcore: forbidden"):
+    with pytest.raises(
+        CredentialsError, match="cannot create Secret fedcore-ca in namespace fedcore: forbidden"
+    ):
         asyncio.run(open_credentials(SecretApi(403), settings))
 
 
@@ -69,11 +79,17 @@ def test_invalid_files_are_reported_with_what_to_do(tmp_path, settings):
         asyncio.run(open_credentials(SecretApi(201), settings))
 
 
-def test_another_authority_is_taken_from_the_mounted_secret_unless_it_is_broken(tmp_path, settings, capsys):
+def test_another_authority_is_taken_from_the_mounted_secret_unless_it_is_broken(
+    tmp_path, settings, capsys
+):
     old, new = (authority("a", now=datetime.now(UTC), valid=timedelta(days=1)) for _ in range(2))
     known = OperatorCredentials(old, b"k" * 32)
     assert reload_credentials(settings, known) is known, "nothing is mounted yet"
-    files = {"ca.crt": new.certificate + old.certificate, "ca.key": new.key, "token.key": known.token_key.hex().encode()}
+    files = {
+        "ca.crt": new.certificate + old.certificate,
+        "ca.key": new.key,
+        "token.key": known.token_key.hex().encode(),
+    }
     for name, content in files.items():
         (tmp_path / name).write_bytes(content)
     changed = reload_credentials(settings, known)

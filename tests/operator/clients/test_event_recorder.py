@@ -12,7 +12,9 @@ from support.operator_objects import make_job
 
 class EventApi:
     def __init__(self, code, message, cause):
-        self.response = ApiResponse(code, {"kind": "Status", "message": message, "details": {"causes": [{"reason": cause}]}})
+        self.response = ApiResponse(
+            code, {"kind": "Status", "message": message, "details": {"causes": [{"reason": cause}]}}
+        )
 
     async def create(self, manifest):
         self.note = manifest["note"]
@@ -20,7 +22,9 @@ class EventApi:
 
 
 def post(api, *events):
-    return asyncio.run(EventRecorder(api, "operator-1", lambda _type: None).post(make_job(), events))
+    return asyncio.run(
+        EventRecorder(api, "operator-1", lambda _type: None).post(make_job(), events)
+    )
 
 
 @pytest.mark.parametrize(
@@ -30,11 +34,19 @@ def post(api, *events):
         pytest.param(500, "etcd is busy", "", False, id="server error, so it is kept"),
         pytest.param(409, "already exists", "", False, id="posted before"),
         pytest.param(403, "forbidden", "", True, id="missing permission"),
-        pytest.param(403, "is being terminated", "NamespaceTerminating", False, id="namespace is being deleted"),
+        pytest.param(
+            403,
+            "is being terminated",
+            "NamespaceTerminating",
+            False,
+            id="namespace is being deleted",
+        ),
         pytest.param(404, "namespace not found", "", False, id="namespace was deleted"),
     ],
 )
-def test_a_lost_event_is_logged_unless_the_namespace_is_gone(capsys, code, message, cause, is_logged):
+def test_a_lost_event_is_logged_unless_the_namespace_is_gone(
+    capsys, code, message, cause, is_logged
+):
     post(EventApi(code, message, cause), KubeEvent("Normal", "Started", "m"))
     assert ("event_lost" in capsys.readouterr().err) is is_logged
 
@@ -47,5 +59,11 @@ def test_a_note_cannot_write_to_a_terminal():
 
 def test_the_oldest_events_are_dropped_while_the_api_server_is_unavailable(capsys):
     api = EventApi(503, "unavailable", "")
-    assert not post(api, *(KubeEvent("Normal", "RoundCompleted", f"round {number}") for number in range(MAX_PENDING + 2)))
+    assert not post(
+        api,
+        *(
+            KubeEvent("Normal", "RoundCompleted", f"round {number}")
+            for number in range(MAX_PENDING + 2)
+        ),
+    )
     assert (capsys.readouterr().err.count("event_lost"), api.note) == (2, "round 2")

@@ -32,7 +32,9 @@ def plan(pods, status, changes=None, failures=()):
     """Return the actions in short, without the objects that are applied."""
     job = make_job(changes, status)
     short = []
-    for action in plan_actions(job.status, job, observe(*pods, create_failures=failures), SETTINGS, NOW):
+    for action in plan_actions(
+        job.status, job, observe(*pods, create_failures=failures), SETTINGS, NOW
+    ):
         match action:
             case CreatePod():
                 short.append(f"create {action.manifest['metadata']['name'].removeprefix('mnist-')}")
@@ -46,9 +48,15 @@ def plan(pods, status, changes=None, failures=()):
 
 
 FIRST_WORKERS = [f"create worker-{index}-1" for index in range(4)]
-RESTARTED = {"workerIndexes": [{"index": 1, "attempt": 2, "restarts": 1}], "workers": {"started": "0,2-3"}}
+RESTARTED = {
+    "workerIndexes": [{"index": 1, "attempt": 2, "restarts": 1}],
+    "workers": {"started": "0,2-3"},
+}
 SCALED_DOWN = {"workerIndexes": [{"index": 3, "attempt": 2}], "workers": {"started": "0-2"}}
-SITE = {"security.secureAggregation.mode": "off", "workers.sites": [{"name": "hospital", "indexes": "2-3"}]}
+SITE = {
+    "security.secureAggregation.mode": "off",
+    "workers.sites": [{"name": "hospital", "indexes": "2-3"}],
+}
 ENDING = {"ending": {"reason": "DeadlineExceeded", "since": ago(1)}, "coordinator": {}}
 SUSPENDED = make_status(("Suspended", "True", "Suspended"), startTime=ago(60), attemptBase=2)
 
@@ -62,7 +70,13 @@ SUSPENDED = make_status(("Suspended", "True", "Suspended"), startTime=ago(60), a
             [],
             running_status(coordinator={}, workers={}),
             VOLUME,
-            ["CreateKeySecret", "CreateTlsKey", "CreateJoinSecret", "create coordinator-1", *FIRST_WORKERS],
+            [
+                "CreateKeySecret",
+                "CreateTlsKey",
+                "CreateJoinSecret",
+                "create coordinator-1",
+                *FIRST_WORKERS,
+            ],
             id="start",
         ),
         pytest.param(
@@ -73,13 +87,25 @@ SUSPENDED = make_status(("Suspended", "True", "Suspended"), startTime=ago(60), a
             id="start without TLS",
         ),
         pytest.param(
-            all_pods(w1=make_pod(1, exit=1)), running_status(**RESTARTED), {}, ["CreateJoinSecret", "create worker-1-2"], id="restart"
+            all_pods(w1=make_pod(1, exit=1)),
+            running_status(**RESTARTED),
+            {},
+            ["CreateJoinSecret", "create worker-1-2"],
+            id="restart",
         ),
         pytest.param(
-            [*all_pods(w1=make_pod(1, exit=1)), make_pod(1, attempt=2)], running_status(**RESTARTED), {}, [], id="keep the last log"
+            [*all_pods(w1=make_pod(1, exit=1)), make_pod(1, attempt=2)],
+            running_status(**RESTARTED),
+            {},
+            [],
+            id="keep the last log",
         ),
         pytest.param(
-            [*all_pods(), make_pod(1, attempt=2)], running_status(**RESTARTED), {}, ["delete worker-1-1"], id="earlier attempt runs"
+            [*all_pods(), make_pod(1, attempt=2)],
+            running_status(**RESTARTED),
+            {},
+            ["delete worker-1-1"],
+            id="earlier attempt runs",
         ),
         pytest.param(
             [*all_pods(w1=make_pod(1, deletion_deadline=later(5))), make_pod(1, attempt=2)],
@@ -96,21 +122,55 @@ SUSPENDED = make_status(("Suspended", "True", "Suspended"), startTime=ago(60), a
             id="only a sidecar runs",
         ),
         pytest.param(
-            all_pods(), running_status(**SCALED_DOWN), {"workers.replicas": 3}, ["UpdateJobInput", "delete worker-3-1"], id="scale down"
+            all_pods(),
+            running_status(**SCALED_DOWN),
+            {"workers.replicas": 3},
+            ["UpdateJobInput", "delete worker-3-1"],
+            id="scale down",
         ),
         pytest.param(
-            all_pods(w2=None, w3=None), running_status(workers={"started": "0-1"}), SITE, ["UpdateJobInput"], id="slots of a site"
+            all_pods(w2=None, w3=None),
+            running_status(workers={"started": "0-1"}),
+            SITE,
+            ["UpdateJobInput"],
+            id="slots of a site",
         ),
-        pytest.param(all_pods(c=make_pod()), running_status(), {}, ["UpdateJobInput"], id="job input out of date"),
-        pytest.param(all_pods(c=make_pod(deletion_deadline=later(9))), running_status(), {}, [], id="coordinator is being deleted"),
         pytest.param(
-            all_pods(w0=None), running_status(workerIndexes=[{"index": 0, "gaveUp": True}]), {}, ["UpdateJobInput"], id="worker given up"
+            all_pods(c=make_pod()),
+            running_status(),
+            {},
+            ["UpdateJobInput"],
+            id="job input out of date",
+        ),
+        pytest.param(
+            all_pods(c=make_pod(deletion_deadline=later(9))),
+            running_status(),
+            {},
+            [],
+            id="coordinator is being deleted",
+        ),
+        pytest.param(
+            all_pods(w0=None),
+            running_status(workerIndexes=[{"index": 0, "gaveUp": True}]),
+            {},
+            ["UpdateJobInput"],
+            id="worker given up",
         ),
         pytest.param(all_pods(w0=None, c=None), running_status(**ENDING), {}, [], id="job ends"),
         pytest.param(
-            all_pods(), SUSPENDED, {"suspend": True}, ["delete coordinator-1", *(f"delete worker-{n}-1" for n in range(4))], id="suspended"
+            all_pods(),
+            SUSPENDED,
+            {"suspend": True},
+            ["delete coordinator-1", *(f"delete worker-{n}-1" for n in range(4))],
+            id="suspended",
         ),
-        pytest.param([make_pod(0, exit=1)], SUSPENDED, {"suspend": True}, [], id="suspended, and all pods have terminated"),
+        pytest.param(
+            [make_pod(0, exit=1)],
+            SUSPENDED,
+            {"suspend": True},
+            [],
+            id="suspended, and all pods have terminated",
+        ),
     ],
 )
 def test_plan_actions(pods, status, changes, expected):
@@ -120,13 +180,20 @@ def test_plan_actions(pods, status, changes, expected):
 @pytest.mark.parametrize(
     ("old", "changes", "is_created"),
     [
-        pytest.param(make_pod(deletion_deadline=ago(999)), VOLUME, False, id="volume, and the old one may still write"),
+        pytest.param(
+            make_pod(deletion_deadline=ago(999)),
+            VOLUME,
+            False,
+            id="volume, and the old one may still write",
+        ),
         pytest.param(make_pod(deletion_deadline=ago(999)), {}, True, id="no volume"),
         pytest.param(make_pod(exit=1), VOLUME, True, id="volume, and the old one has terminated"),
     ],
 )
 def test_two_coordinators_never_share_a_volume(old, changes, is_created):
-    status = running_status(coordinator={"attempt": 2}, checkpointClaim="results" if changes else "")
+    status = running_status(
+        coordinator={"attempt": 2}, checkpointClaim="results" if changes else ""
+    )
     assert ("create coordinator-2" in plan(all_pods(c=old), status, changes)) is is_created
 
 
@@ -135,13 +202,19 @@ def test_two_coordinators_never_share_a_volume(old, changes, is_created):
     [
         pytest.param({"notBefore": later(4)}, (), False, id="backoff"),
         pytest.param({"notBefore": ago(1)}, (), True, id="after the backoff"),
-        pytest.param({}, (CreateFailure(1, 2, "quota", ago(24)),), False, id="refused a moment ago"),
+        pytest.param(
+            {}, (CreateFailure(1, 2, "quota", ago(24)),), False, id="refused a moment ago"
+        ),
         pytest.param({}, (CreateFailure(1, 2, "quota", ago(30)),), True, id="refused 30 s ago"),
-        pytest.param({}, (CreateFailure(1, 1, "quota", ago(2)),), True, id="earlier attempt refused"),
+        pytest.param(
+            {}, (CreateFailure(1, 1, "quota", ago(2)),), True, id="earlier attempt refused"
+        ),
     ],
 )
 def test_when_an_attempt_starts(entry, failures, is_created):
-    status = running_status(workerIndexes=[{"index": 1, "attempt": 2, **entry}], workers={"started": "0,2-3"})
+    status = running_status(
+        workerIndexes=[{"index": 1, "attempt": 2, **entry}], workers={"started": "0,2-3"}
+    )
     assert ("create worker-1-2" in plan(all_pods(w1=None), status, failures=failures)) is is_created
 
 
@@ -153,5 +226,14 @@ def test_a_job_that_became_forbidden_keeps_its_pods_and_gets_no_more():
 
 def test_applied_objects():
     job = make_job(status=running_status())
-    applied = [action.manifest for action in plan_actions(job.status, job, observe(), SETTINGS, NOW) if isinstance(action, Apply)]
-    assert [manifest["kind"] for manifest in applied] == ["Service", "NetworkPolicy", "NetworkPolicy", "PodDisruptionBudget"]
+    applied = [
+        action.manifest
+        for action in plan_actions(job.status, job, observe(), SETTINGS, NOW)
+        if isinstance(action, Apply)
+    ]
+    assert [manifest["kind"] for manifest in applied] == [
+        "Service",
+        "NetworkPolicy",
+        "NetworkPolicy",
+        "PodDisruptionBudget",
+    ]

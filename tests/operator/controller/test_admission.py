@@ -17,7 +17,9 @@ from fedcore_operator.controller.observation import CreateFailure
 from support.operator_objects import NOW, SETTINGS, make_job, make_status, observe
 
 POLICY = "ValidatingAdmissionPolicy 'p' with binding 'b' denied request: no"
-DOWN = 'failed calling webhook "w": failed to call webhook: Post "https://w.svc": connection refused'
+DOWN = (
+    'failed calling webhook "w": failed to call webhook: Post "https://w.svc": connection refused'
+)
 ACCEPTED = ("Accepted", "True", "Valid")
 
 
@@ -27,18 +29,40 @@ ACCEPTED = ("Accepted", "True", "Valid")
         pytest.param([], {}, {}, True, id="new job"),
         pytest.param([ACCEPTED], {}, {}, False, id="accepted"),
         pytest.param([ACCEPTED], {}, {"generation": 4}, True, id="changed since"),
-        pytest.param([("Accepted", "False", "InvalidPodTemplate")], {}, {}, True, id="a LimitRange may change"),
-        pytest.param([("Accepted", "False", "InvalidJob")], {}, {}, False, id="invalid until it is changed"),
-        pytest.param([("Accepted", "False", "PodForbidden")], {}, {}, True, id="the namespace may change"),
-        pytest.param([("Complete", "True", "Completed")], {}, {"generation": 4}, False, id="finished"),
-        pytest.param([], {"workers.template": {"spec": {"hostname": "x"}}}, {}, False, id="known to be invalid"),
+        pytest.param(
+            [("Accepted", "False", "InvalidPodTemplate")],
+            {},
+            {},
+            True,
+            id="a LimitRange may change",
+        ),
+        pytest.param(
+            [("Accepted", "False", "InvalidJob")], {}, {}, False, id="invalid until it is changed"
+        ),
+        pytest.param(
+            [("Accepted", "False", "PodForbidden")], {}, {}, True, id="the namespace may change"
+        ),
+        pytest.param(
+            [("Complete", "True", "Completed")], {}, {"generation": 4}, False, id="finished"
+        ),
+        pytest.param(
+            [],
+            {"workers.template": {"spec": {"hostname": "x"}}},
+            {},
+            False,
+            id="known to be invalid",
+        ),
         pytest.param([], {}, {"namespace": "fedcore"}, False, id="known to be forbidden"),
-        pytest.param([("Accepted", "False", "JobForbidden")], {}, {}, True, id="the settings have changed"),
+        pytest.param(
+            [("Accepted", "False", "JobForbidden")], {}, {}, True, id="the settings have changed"
+        ),
         pytest.param([], {}, {"deleting": True}, False, id="being deleted"),
     ],
 )
 def test_needs_dry_run(conditions, changes, fields, expected):
-    assert needs_dry_run(make_job(changes, make_status(*conditions), **fields), SETTINGS) is expected
+    assert (
+        needs_dry_run(make_job(changes, make_status(*conditions), **fields), SETTINGS) is expected
+    )
 
 
 @pytest.mark.parametrize(
@@ -46,13 +70,31 @@ def test_needs_dry_run(conditions, changes, fields, expected):
     [
         pytest.param(ApiStatus(201), "Valid", id="valid"),
         pytest.param(ApiStatus(409), "Valid", id="name taken"),
-        pytest.param(ApiStatus(400, 'strict decoding error: unknown field "spec.x"'), "InvalidPodTemplate", id="unknown field"),
+        pytest.param(
+            ApiStatus(400, 'strict decoding error: unknown field "spec.x"'),
+            "InvalidPodTemplate",
+            id="unknown field",
+        ),
         pytest.param(ApiStatus(422, "Pod is invalid"), "InvalidPodTemplate", id="invalid value"),
-        pytest.param(ApiStatus(400, 'webhook "w" does not support dry run'), "ValidNotDryRun", id="webhook with side effects"),
+        pytest.param(
+            ApiStatus(400, 'webhook "w" does not support dry run'),
+            "ValidNotDryRun",
+            id="webhook with side effects",
+        ),
         pytest.param(ApiStatus(403, "exceeded quota"), "PodForbidden", id="quota"),
-        pytest.param(ApiStatus(422, f'pods "p" is forbidden: {POLICY}'), "PodForbidden", id="policy in CEL"),
-        pytest.param(ApiStatus(400, 'admission webhook "w" denied the request: no'), "PodForbidden", id="webhook"),
-        pytest.param(ApiStatus(500, f"Internal error occurred: {DOWN}"), "PodForbidden", id="webhook that is down"),
+        pytest.param(
+            ApiStatus(422, f'pods "p" is forbidden: {POLICY}'), "PodForbidden", id="policy in CEL"
+        ),
+        pytest.param(
+            ApiStatus(400, 'admission webhook "w" denied the request: no'),
+            "PodForbidden",
+            id="webhook",
+        ),
+        pytest.param(
+            ApiStatus(500, f"Internal error occurred: {DOWN}"),
+            "PodForbidden",
+            id="webhook that is down",
+        ),
         pytest.param(ApiStatus(429), None, id="too many requests"),
         pytest.param(ApiStatus(500), None, id="server error"),
         pytest.param(ApiStatus(0), None, id="no answer"),
@@ -69,11 +111,24 @@ def test_dry_run_result(status, reason):
     [
         pytest.param({}, {}, None, id="nothing known"),
         pytest.param({}, {"dry_run": DryRunResult("Valid")}, ("True", "Valid"), id="valid"),
-        pytest.param({}, {"dry_run": DryRunResult("PodForbidden", "quota")}, ("False", "PodForbidden"), id="forbidden"),
-        pytest.param({"workers.template": {"spec": {"subdomain": "x"}}}, {}, ("False", "InvalidPodTemplate"), id="reserved field"),
         pytest.param(
             {},
-            {"dry_run": DryRunResult("Valid"), "create_failures": (CreateFailure(None, 1, "taken", NOW, "Service mnist"),)},
+            {"dry_run": DryRunResult("PodForbidden", "quota")},
+            ("False", "PodForbidden"),
+            id="forbidden",
+        ),
+        pytest.param(
+            {"workers.template": {"spec": {"subdomain": "x"}}},
+            {},
+            ("False", "InvalidPodTemplate"),
+            id="reserved field",
+        ),
+        pytest.param(
+            {},
+            {
+                "dry_run": DryRunResult("Valid"),
+                "create_failures": (CreateFailure(None, 1, "taken", NOW, "Service mnist"),),
+            },
             ("False", "NameConflict"),
             id="name taken",
         ),
@@ -81,7 +136,9 @@ def test_dry_run_result(status, reason):
 )
 def test_set_accepted(changes, observed, expected):
     job = make_job(changes)
-    accepted = condition(set_accepted(job.status, job, observe(**observed), SETTINGS, NOW), "Accepted")
+    accepted = condition(
+        set_accepted(job.status, job, observe(**observed), SETTINGS, NOW), "Accepted"
+    )
     assert (accepted and (accepted.status, accepted.reason)) == expected
     assert accepted is None or (accepted.observed_generation == 3 and accepted.message)
 
@@ -91,24 +148,60 @@ def test_set_accepted(changes, observed, expected):
     [
         pytest.param(ApiStatus(201), None, False, CreateResult.CREATED, id="created"),
         pytest.param(ApiStatus(409), "me", True, CreateResult.ALREADY_CREATED, id="created before"),
-        pytest.param(ApiStatus(409), "other", True, CreateResult.BEING_DELETED, id="of an earlier job of this name"),
-        pytest.param(ApiStatus(409), "other", False, CreateResult.NAME_TAKEN, id="of another owner"),
+        pytest.param(
+            ApiStatus(409),
+            "other",
+            True,
+            CreateResult.BEING_DELETED,
+            id="of an earlier job of this name",
+        ),
+        pytest.param(
+            ApiStatus(409), "other", False, CreateResult.NAME_TAKEN, id="of another owner"
+        ),
         pytest.param(ApiStatus(409), None, False, CreateResult.NAME_TAKEN, id="without an owner"),
-        pytest.param(ApiStatus(404, "404 page not found"), None, False, CreateResult.REFUSED, id="CRD was deleted"),
-        pytest.param(ApiStatus(404), None, False, CreateResult.NAMESPACE_GONE, id="namespace was deleted"),
-        pytest.param(ApiStatus(403, causes=("NamespaceTerminating",)), None, False, CreateResult.NAMESPACE_GONE, id="being deleted"),
-        pytest.param(ApiStatus(403, "exceeded quota"), None, False, CreateResult.REFUSED, id="quota"),
+        pytest.param(
+            ApiStatus(404, "404 page not found"),
+            None,
+            False,
+            CreateResult.REFUSED,
+            id="CRD was deleted",
+        ),
+        pytest.param(
+            ApiStatus(404), None, False, CreateResult.NAMESPACE_GONE, id="namespace was deleted"
+        ),
+        pytest.param(
+            ApiStatus(403, causes=("NamespaceTerminating",)),
+            None,
+            False,
+            CreateResult.NAMESPACE_GONE,
+            id="being deleted",
+        ),
+        pytest.param(
+            ApiStatus(403, "exceeded quota"), None, False, CreateResult.REFUSED, id="quota"
+        ),
         pytest.param(ApiStatus(422), None, False, CreateResult.REFUSED, id="invalid"),
-        pytest.param(ApiStatus(404, 'admission webhook "w" denied the request: no'), None, False, CreateResult.REFUSED, id="webhook"),
-        pytest.param(ApiStatus(500, DOWN), None, False, CreateResult.REFUSED, id="webhook that is down"),
+        pytest.param(
+            ApiStatus(404, 'admission webhook "w" denied the request: no'),
+            None,
+            False,
+            CreateResult.REFUSED,
+            id="webhook",
+        ),
+        pytest.param(
+            ApiStatus(500, DOWN), None, False, CreateResult.REFUSED, id="webhook that is down"
+        ),
         pytest.param(ApiStatus(429), None, False, CreateResult.UNAVAILABLE, id="too many requests"),
         pytest.param(ApiStatus(503), None, False, CreateResult.UNAVAILABLE, id="server error"),
     ],
 )
 def test_create_result(status, owner, owner_is_job, expected):
-    assert create_result(status, owner_uid=owner, owner_is_job=owner_is_job, job_uid="me") is expected
+    assert (
+        create_result(status, owner_uid=owner, owner_is_job=owner_is_job, job_uid="me") is expected
+    )
 
 
-@pytest.mark.parametrize(("code", "expected"), [(0, "timeout"), (429, "throttled"), (500, "api"), (403, "api")])
+@pytest.mark.parametrize(
+    ("code", "expected"), [(0, "timeout"), (429, "throttled"), (500, "api"), (403, "api")]
+)
 def test_error_class(code, expected):
     assert error_class(code) == expected

@@ -19,13 +19,24 @@ PODS = [make_pod(exit=0), make_pod(0, exit=0), make_pod(1), make_pod(2, deletion
     ],
 )
 def test_clean_pod_policy(policy, seconds, deleted):
-    job = make_job({"cleanPodPolicy": policy}, make_status(("Complete", "True", "Completed"), completionTime=ago(seconds)))
+    job = make_job(
+        {"cleanPodPolicy": policy},
+        make_status(("Complete", "True", "Completed"), completionTime=ago(seconds)),
+    )
     actions = plan_cleanup(job.status, job, observe(*PODS), NOW)
     assert [action.pod.removeprefix("mnist-") for action in actions] == deleted
 
 
-@pytest.mark.parametrize(("ttl", "seconds", "is_due"), [(0, 0, True), (60, 59, False), (60, 60, True), (None, 9999, False)])
+@pytest.mark.parametrize(
+    ("ttl", "seconds", "is_due"),
+    [(0, 0, True), (60, 59, False), (60, 60, True), (None, 9999, False)],
+)
 def test_ttl(ttl, seconds, is_due):
-    job = make_job({"ttlSecondsAfterFinished": ttl}, make_status(("Failed", "True", "QuorumLost"), completionTime=ago(seconds)))
+    job = make_job(
+        {"ttlSecondsAfterFinished": ttl},
+        make_status(("Failed", "True", "QuorumLost"), completionTime=ago(seconds)),
+    )
     assert (plan_cleanup(job.status, job, observe(), NOW) == (DeleteJob(UID),)) is is_due
-    assert next_cleanup(job.status, job, observe(), NOW) == (None if is_due or ttl is None else ago(seconds - ttl))
+    assert next_cleanup(job.status, job, observe(), NOW) == (
+        None if is_due or ttl is None else ago(seconds - ttl)
+    )

@@ -6,7 +6,15 @@ from fedcore.protocol.reasons import EndReason
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.completion import apply_result
 from fedcore_operator.controller.observation import CoordinatorResult, _parse_result
-from support.operator_objects import NOW, make_exit, make_job, make_pod, make_poll, observe, running_status
+from support.operator_objects import (
+    NOW,
+    make_exit,
+    make_job,
+    make_pod,
+    make_poll,
+    observe,
+    running_status,
+)
 
 
 def exited(reason, code=0, **fields):
@@ -21,25 +29,54 @@ def after(pod, status, **observed):
 @pytest.mark.parametrize(
     ("pods", "expected"),
     [
-        pytest.param([make_pod(exit=exited(EndReason.COMPLETED, rounds=20))], "Complete", id="completed"),
-        pytest.param([make_pod(exit=exited(EndReason.QUORUM_LOST, message="m"))], "Failed", id="failed"),
-        pytest.param([make_pod(exit=exited(EndReason.COMPLETED, code=137))], "Complete", id="killed while it waited for a scrape"),
-        pytest.param([make_pod(exit=exited(EndReason.COMPLETED)), make_pod(attempt=2)], "Complete", id="completed while suspended"),
-        pytest.param([make_pod(exit=exited(EndReason.QUORUM_LOST)), make_pod(attempt=2)], None, id="earlier one on a lost node"),
+        pytest.param(
+            [make_pod(exit=exited(EndReason.COMPLETED, rounds=20))], "Complete", id="completed"
+        ),
+        pytest.param(
+            [make_pod(exit=exited(EndReason.QUORUM_LOST, message="m"))], "Failed", id="failed"
+        ),
+        pytest.param(
+            [make_pod(exit=exited(EndReason.COMPLETED, code=137))],
+            "Complete",
+            id="killed while it waited for a scrape",
+        ),
+        pytest.param(
+            [make_pod(exit=exited(EndReason.COMPLETED)), make_pod(attempt=2)],
+            "Complete",
+            id="completed while suspended",
+        ),
+        pytest.param(
+            [make_pod(exit=exited(EndReason.QUORUM_LOST)), make_pod(attempt=2)],
+            None,
+            id="earlier one on a lost node",
+        ),
         pytest.param([make_pod(exit=1)], None, id="crashed"),
     ],
 )
 def test_which_result_counts(pods, expected):
-    job = make_job(status=running_status(coordinator={"started": True, "attempt": pods[-1].attempt}))
+    job = make_job(
+        status=running_status(coordinator={"started": True, "attempt": pods[-1].attempt})
+    )
     status = apply_result(job.status, job, observe(*pods), NOW)
-    assert [kind for kind in ("Complete", "Failed") if condition(status, kind)] == ([expected] if expected else [])
+    assert [kind for kind in ("Complete", "Failed") if condition(status, kind)] == (
+        [expected] if expected else []
+    )
 
 
 def test_a_completed_job():
     metrics = (("accuracy", 0.96234), ("loss", 0.1))
-    result = exited(EndReason.COMPLETED, rounds=20, metrics=metrics, artifact="model.safetensors", sha256="ab")
-    status = after(make_pod(exit=result), running_status(progress={"round": 19, "totalRounds": 20, "display": "19/20"}))
-    assert (status.progress.display, status.progress.accuracy, status.completion_time) == ("20/20", "0.9623", NOW)
+    result = exited(
+        EndReason.COMPLETED, rounds=20, metrics=metrics, artifact="model.safetensors", sha256="ab"
+    )
+    status = after(
+        make_pod(exit=result),
+        running_status(progress={"round": 19, "totalRounds": 20, "display": "19/20"}),
+    )
+    assert (status.progress.display, status.progress.accuracy, status.completion_time) == (
+        "20/20",
+        "0.9623",
+        NOW,
+    )
     assert status.result.model_dump() == {
         "reason": "Completed",
         "rounds": 20,
@@ -56,10 +93,25 @@ def test_a_completed_job():
 def test_the_main_metric_and_the_best_round_of_a_job_that_stopped_early():
     selection = {"main_metric": "f1", "best_round": 3, "best_value": 0.75}
     status = after(
-        make_pod(exit=exited(EndReason.NO_IMPROVEMENT, rounds=6, metrics=(("accuracy", 0.9), ("f1", 0.5)), **selection)), running_status()
+        make_pod(
+            exit=exited(
+                EndReason.NO_IMPROVEMENT,
+                rounds=6,
+                metrics=(("accuracy", 0.9), ("f1", 0.5)),
+                **selection,
+            )
+        ),
+        running_status(),
     )
-    assert status.result.best.model_dump() == status.progress.best.model_dump() == {"round": 3, "metric": "f1", "value": "0.75"}
-    assert (status.progress.metric_display, condition(status, "Complete").message) == ("f1 0.5", "6 rounds, f1 0.5")
+    assert (
+        status.result.best.model_dump()
+        == status.progress.best.model_dump()
+        == {"round": 3, "metric": "f1", "value": "0.75"}
+    )
+    assert (status.progress.metric_display, condition(status, "Complete").message) == (
+        "f1 0.5",
+        "6 rounds, f1 0.5",
+    )
 
 
 def test_the_last_poll_is_kept_even_if_the_progress_is_recent():
@@ -75,22 +127,42 @@ def test_the_last_poll_is_kept_even_if_the_progress_is_recent():
     ("result", "met_at", "quorum"),
     [
         pytest.param(exited(EndReason.COMPLETED, rounds=20), NOW, "True", id="completed"),
-        pytest.param(exited(EndReason.QUORUM_LOST, rounds=3), NOW, "False", id="lost after three rounds"),
+        pytest.param(
+            exited(EndReason.QUORUM_LOST, rounds=3), NOW, "False", id="lost after three rounds"
+        ),
         pytest.param(exited(EndReason.STARTUP_DEADLINE_EXCEEDED), None, "False", id="never met"),
     ],
 )
 def test_rounds_between_two_reconciles_had_a_quorum(result, met_at, quorum):
-    status = after(make_pod(exit=result), running_status(("QuorumMet", "False", "BelowQuorum"), quorumFirstMetTime=None))
+    status = after(
+        make_pod(exit=result),
+        running_status(("QuorumMet", "False", "BelowQuorum"), quorumFirstMetTime=None),
+    )
     assert (status.quorum_first_met_time, condition(status, "QuorumMet").status) == (met_at, quorum)
 
 
 def test_a_job_that_has_spent_its_privacy_budget_is_complete():
-    status = after(make_pod(exit=exited(EndReason.PRIVACY_BUDGET_SPENT, rounds=19, message="m")), running_status())
-    assert (condition(status, "Complete").reason, status.progress.display) == ("PrivacyBudgetSpent", "19/20")
+    status = after(
+        make_pod(exit=exited(EndReason.PRIVACY_BUDGET_SPENT, rounds=19, message="m")),
+        running_status(),
+    )
+    assert (condition(status, "Complete").reason, status.progress.display) == (
+        "PrivacyBudgetSpent",
+        "19/20",
+    )
 
 
-@pytest.mark.parametrize(("reported", "expected"), [(3, 3), (None, 0), (-1, 0), ("3", 0), (10**30, 0)])
+@pytest.mark.parametrize(
+    ("reported", "expected"), [(3, 3), (None, 0), (-1, 0), ("3", 0), (10**30, 0)]
+)
 def test_the_result_counts_the_workers_with_a_client_state(reported, expected):
-    report = {"final": True, "reason": "TaskFailed", "workers_with_state": reported, "workers_lost_state": reported}
-    result = after(make_pod(exit=make_exit(1, result=_parse_result(report))), running_status()).result
+    report = {
+        "final": True,
+        "reason": "TaskFailed",
+        "workers_with_state": reported,
+        "workers_lost_state": reported,
+    }
+    result = after(
+        make_pod(exit=make_exit(1, result=_parse_result(report))), running_status()
+    ).result
     assert (result.workers_with_state, result.workers_lost_state) == (expected, expected)

@@ -18,7 +18,9 @@ from support.operator_objects import SETTINGS, observe
 
 
 def started(**spec):
-    cluster = Cluster({"rounds": 5, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 2}, **spec})
+    cluster = Cluster(
+        {"rounds": 5, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 2}, **spec}
+    )
     settle(cluster)
     return cluster
 
@@ -47,24 +49,43 @@ def change(cluster, **fields):
 
 
 def job_input(cluster):
-    return json.loads(cluster.pods_of("coordinator")[-1]["metadata"]["annotations"][JOB_INPUT_ANNOTATION])
+    return json.loads(
+        cluster.pods_of("coordinator")[-1]["metadata"]["annotations"][JOB_INPUT_ANNOTATION]
+    )
 
 
 def test_more_rounds_continue_a_job_on_its_volume_again_and_again():
     cluster = end(started())
     for count, rounds in ((1, 8), (2, 9)):
         status = change(cluster, rounds=rounds)
-        assert (status.result, status.completion_time, condition(status, "Complete"), status.workers.ready) == (None, None, None, 2)
-        assert (job_input(cluster)["continuations"], job_input(cluster)["spec"]["rounds"]) == (count, rounds)
-        assert {f"mnist-coordinator-{count + 1}", f"mnist-worker-1-{count + 1}"} <= set(cluster.pods)
-        assert (end(cluster, rounds=rounds).status.phase, cluster.status.result.rounds) == ("Succeeded", rounds)
-    assert [name for kind, name in cluster.objects if kind == "PersistentVolumeClaim"] == [status.checkpoint_claim]
+        assert (
+            status.result,
+            status.completion_time,
+            condition(status, "Complete"),
+            status.workers.ready,
+        ) == (None, None, None, 2)
+        assert (job_input(cluster)["continuations"], job_input(cluster)["spec"]["rounds"]) == (
+            count,
+            rounds,
+        )
+        assert {f"mnist-coordinator-{count + 1}", f"mnist-worker-1-{count + 1}"} <= set(
+            cluster.pods
+        )
+        assert (end(cluster, rounds=rounds).status.phase, cluster.status.result.rounds) == (
+            "Succeeded",
+            rounds,
+        )
+    assert [name for kind, name in cluster.objects if kind == "PersistentVolumeClaim"] == [
+        status.checkpoint_claim
+    ]
 
 
 def test_why_counts_the_rounds_before_a_continuation_but_does_not_time_them():
     cluster = end(started())
     change(cluster, rounds=7, suspend=True)
-    assert "after 5 of 7 rounds" in " ".join(explain(take_snapshot(cluster.job), cluster.now).split())
+    assert "after 5 of 7 rounds" in " ".join(
+        explain(take_snapshot(cluster.job), cluster.now).split()
+    )
     change(cluster, suspend=False)
     assert " ago: m. " in explain(take_snapshot(end(cluster, rounds=7).job), cluster.now)
 
@@ -75,11 +96,19 @@ def test_a_failed_job_continues_with_new_budgets_and_deadlines():
         cluster.exit_pod(cluster.pods_of("coordinator")[-1], 1)
         cluster.now += timedelta(seconds=60)
         settle(cluster)
-    assert (condition(cluster.status, "Failed").reason, cluster.status.restarts) == ("CoordinatorFailed", 1)
+    assert (condition(cluster.status, "Failed").reason, cluster.status.restarts) == (
+        "CoordinatorFailed",
+        1,
+    )
     cluster.now += timedelta(days=1)
     assert "increase spec.resumeCount" in condition(change(cluster, rounds=6), "Accepted").message
     status = change(cluster, resumeCount=1, coordinator={"image": "fixed:2"})
-    assert (status.start_time, status.restarts, status.coordinator.attempt, status.ending) == (cluster.now, 0, 3, None)
+    assert (status.start_time, status.restarts, status.coordinator.attempt, status.ending) == (
+        cluster.now,
+        0,
+        3,
+        None,
+    )
     assert cluster.pods["mnist-coordinator-3"]["spec"]["containers"][0]["image"] == "fixed:2"
     assert "resumeCount" not in job_input(cluster)["spec"]
     assert end(cluster, "QuorumLost").status.phase == "Failed", "one request continues it once"
@@ -98,7 +127,9 @@ def test_rounds_that_came_too_late_for_the_coordinator_are_trained():
     Operator(cluster).settle()
     assert cluster.status.continuation.rounds == 8
     cluster.start_all()
-    assert end(cluster, rounds=5).status.phase == "Succeeded", "but only once, if the coordinator does not take them"
+    assert end(cluster, rounds=5).status.phase == "Succeeded", (
+        "but only once, if the coordinator does not take them"
+    )
 
 
 def test_a_job_that_stopped_early_continues_only_on_request():
@@ -110,14 +141,26 @@ def test_a_job_that_stopped_early_continues_only_on_request():
 @pytest.mark.parametrize(
     ("spec", "fields", "words"),
     [
-        ({"coordinator": {"checkpoint": {"ephemeral": True}}}, {"rounds": 6}, "no checkpoint volume"),
-        ({"privacy": {"epsilon": 3, "unit": "client"}}, {"rounds": 6}, "privacy budget was planned"),
+        (
+            {"coordinator": {"checkpoint": {"ephemeral": True}}},
+            {"rounds": 6},
+            "no checkpoint volume",
+        ),
+        (
+            {"privacy": {"epsilon": 3, "unit": "client"}},
+            {"rounds": 6},
+            "privacy budget was planned",
+        ),
         ({}, {"resumeCount": 1}, "increase spec.rounds"),
     ],
 )
 def test_what_cannot_continue_keeps_its_result(spec, fields, words):
     status = change(end(started(**spec)), **fields)
-    assert (status.phase, status.result.rounds, condition(status, "Accepted").reason) == ("Succeeded", 5, "CannotContinue")
+    assert (status.phase, status.result.rounds, condition(status, "Accepted").reason) == (
+        "Succeeded",
+        5,
+        "CannotContinue",
+    )
     assert words in condition(status, "Accepted").message
 
 
@@ -125,7 +168,9 @@ def test_a_job_waits_for_a_quota_without_losing_its_result_or_being_deleted():
     cluster = end(started(ttlSecondsAfterFinished=100))
     cluster.edit(lambda spec: spec.update(rounds=6))
     job, later = parse_job(cluster.job), cluster.now + timedelta(seconds=200)
-    decision = reconcile(job, observe(dry_run=DryRunResult(Reason.POD_FORBIDDEN, "quota")), SETTINGS, later)
+    decision = reconcile(
+        job, observe(dry_run=DryRunResult(Reason.POD_FORBIDDEN, "quota")), SETTINGS, later
+    )
     assert (decision.status.phase, decision.requeue_at > later) == ("Succeeded", True)
     assert DeleteJob(job.uid) not in decision.actions
     decision = reconcile(job, observe(dry_run=DryRunResult(Reason.VALID)), SETTINGS, later)

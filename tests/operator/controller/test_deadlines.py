@@ -5,7 +5,17 @@ import pytest
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.deadlines import deadlines, fail_overdue_job, request_end
 from fedcore_operator.controller.observation import PendingReason
-from support.operator_objects import NOW, ago, all_pods, later, make_job, make_pod, make_poll, observe, running_status
+from support.operator_objects import (
+    NOW,
+    ago,
+    all_pods,
+    later,
+    make_job,
+    make_pod,
+    make_poll,
+    observe,
+    running_status,
+)
 
 
 def given_up(*indexes):
@@ -18,24 +28,53 @@ def test_workers_that_cannot_work_end_the_job_by_their_cause():
     job = make_job({}, running_status(workerIndexes=entries))
     ending = request_end(job.status, job, observe(), NOW).ending
     assert ending.reason == "NonRetryableExit"
-    assert ending.message.endswith("worker-0, worker-3; worker-3 ended with exit code 2 (invalid): no samples")
+    assert ending.message.endswith(
+        "worker-0, worker-3; worker-3 ended with exit code 2 (invalid): no samples"
+    )
 
 
 @pytest.mark.parametrize(
     ("changes", "fields", "reason"),
     [
         pytest.param({}, {}, None, id="running"),
-        pytest.param({"startupDeadlineSeconds": 60}, {"quorumFirstMetTime": None}, "StartupDeadlineExceeded", id="no quorum in time"),
-        pytest.param({"startupDeadlineSeconds": 61}, {"quorumFirstMetTime": None}, None, id="one second left for a quorum"),
+        pytest.param(
+            {"startupDeadlineSeconds": 60},
+            {"quorumFirstMetTime": None},
+            "StartupDeadlineExceeded",
+            id="no quorum in time",
+        ),
+        pytest.param(
+            {"startupDeadlineSeconds": 61},
+            {"quorumFirstMetTime": None},
+            None,
+            id="one second left for a quorum",
+        ),
         pytest.param({"startupDeadlineSeconds": 60}, {}, None, id="quorum in time"),
-        pytest.param({"startupDeadlineSeconds": 0}, {"quorumFirstMetTime": None}, None, id="no startup deadline"),
+        pytest.param(
+            {"startupDeadlineSeconds": 0},
+            {"quorumFirstMetTime": None},
+            None,
+            id="no startup deadline",
+        ),
         pytest.param({"activeDeadlineSeconds": 60}, {}, "DeadlineExceeded", id="ran too long"),
         pytest.param({"activeDeadlineSeconds": 61}, {}, None, id="one second left to run"),
         pytest.param({}, given_up(0), None, id="three of four workers left, three required"),
         pytest.param({}, given_up(0, 3), "QuorumUnreachable", id="two of four workers left"),
-        pytest.param({"workers.evaluators": 1}, given_up(3), None, id="an evaluator is not required"),
-        pytest.param({"workers.evaluators": 1}, given_up(0), "QuorumUnreachable", id="an evaluator replaces no worker"),
-        pytest.param({"workers.replicas": 3}, given_up(1, 3), "QuorumUnreachable", id="removed workers do not count"),
+        pytest.param(
+            {"workers.evaluators": 1}, given_up(3), None, id="an evaluator is not required"
+        ),
+        pytest.param(
+            {"workers.evaluators": 1},
+            given_up(0),
+            "QuorumUnreachable",
+            id="an evaluator replaces no worker",
+        ),
+        pytest.param(
+            {"workers.replicas": 3},
+            given_up(1, 3),
+            "QuorumUnreachable",
+            id="removed workers do not count",
+        ),
     ],
 )
 def test_request_end(changes, fields, reason):
@@ -47,9 +86,17 @@ def test_request_end(changes, fields, reason):
 def test_a_startup_deadline_says_why_pods_are_pending():
     image = PendingReason("ImagePullBackOff", 'Back-off pulling image "x:typo"')
     pods = [make_pod(index, ready=False, running_since=None, pending=image) for index in (0, 1)]
-    status = running_status(("CoordinatorReady", "False", "Unschedulable"), quorumFirstMetTime=None, quorum={"required": 3})
-    conditions = [one.model_copy(update={"message": "no node has room"}) for one in status.conditions]
-    job = make_job({"startupDeadlineSeconds": 60}, status.model_copy(update={"conditions": tuple(conditions)}))
+    status = running_status(
+        ("CoordinatorReady", "False", "Unschedulable"),
+        quorumFirstMetTime=None,
+        quorum={"required": 3},
+    )
+    conditions = [
+        one.model_copy(update={"message": "no node has room"}) for one in status.conditions
+    ]
+    job = make_job(
+        {"startupDeadlineSeconds": 60}, status.model_copy(update={"conditions": tuple(conditions)})
+    )
     assert request_end(job.status, job, observe(*pods), NOW).ending.message == (
         "only 0 of 3 required workers were ready within 60 s; no node has room; "
         '2 workers are pending (worker-0: ImagePullBackOff: Back-off pulling image "x:typo")'
@@ -57,7 +104,10 @@ def test_a_startup_deadline_says_why_pods_are_pending():
 
 
 def test_the_first_reason_to_end_stays():
-    job = make_job({"activeDeadlineSeconds": 1}, running_status(ending={"reason": "NonRetryableExit", "since": ago(1)}))
+    job = make_job(
+        {"activeDeadlineSeconds": 1},
+        running_status(ending={"reason": "NonRetryableExit", "since": ago(1)}),
+    )
     assert request_end(job.status, job, observe(), NOW) == job.status
 
 
@@ -73,17 +123,69 @@ def lost(seconds):
     ("pods", "fields", "changes", "reason"),
     [
         pytest.param(all_pods(), {}, {}, None, id="running"),
-        pytest.param(all_pods(), requested(59), {}, None, id="the coordinator has a second left to end it"),
-        pytest.param(all_pods(), requested(61), {}, "DeadlineExceeded", id="the coordinator did not end it in time"),
-        pytest.param(all_pods(c=make_pod(deletion_deadline=later(5))), requested(1), {}, None, id="the coordinator is being deleted"),
-        pytest.param(all_pods(c=make_pod(deletion_deadline=ago(31))), requested(1), {}, "DeadlineExceeded", id="its node is lost"),
+        pytest.param(
+            all_pods(), requested(59), {}, None, id="the coordinator has a second left to end it"
+        ),
+        pytest.param(
+            all_pods(),
+            requested(61),
+            {},
+            "DeadlineExceeded",
+            id="the coordinator did not end it in time",
+        ),
+        pytest.param(
+            all_pods(c=make_pod(deletion_deadline=later(5))),
+            requested(1),
+            {},
+            None,
+            id="the coordinator is being deleted",
+        ),
+        pytest.param(
+            all_pods(c=make_pod(deletion_deadline=ago(31))),
+            requested(1),
+            {},
+            "DeadlineExceeded",
+            id="its node is lost",
+        ),
         pytest.param(all_pods(c=None), requested(1), {}, "DeadlineExceeded", id="no coordinator"),
-        pytest.param(all_pods(c=make_pod(attempt=2)), requested(1), {}, "DeadlineExceeded", id="only another attempt"),
-        pytest.param(all_pods(c=make_pod(exit=1)), requested(1), {}, "DeadlineExceeded", id="the coordinator crashed"),
-        pytest.param(all_pods(c=make_pod(running_since=None)), requested(1), {}, "DeadlineExceeded", id="the coordinator never ran"),
-        pytest.param([], lost(119), {"quorum.lossGracePeriodSeconds": 60}, None, id="quorum lost for 119 s"),
-        pytest.param([], lost(120), {"quorum.lossGracePeriodSeconds": 60}, "QuorumLost", id="quorum lost for 120 s"),
-        pytest.param([], lost(99999), {"quorum.lossGracePeriodSeconds": 0}, None, id="no limit for a lost quorum"),
+        pytest.param(
+            all_pods(c=make_pod(attempt=2)),
+            requested(1),
+            {},
+            "DeadlineExceeded",
+            id="only another attempt",
+        ),
+        pytest.param(
+            all_pods(c=make_pod(exit=1)),
+            requested(1),
+            {},
+            "DeadlineExceeded",
+            id="the coordinator crashed",
+        ),
+        pytest.param(
+            all_pods(c=make_pod(running_since=None)),
+            requested(1),
+            {},
+            "DeadlineExceeded",
+            id="the coordinator never ran",
+        ),
+        pytest.param(
+            [], lost(119), {"quorum.lossGracePeriodSeconds": 60}, None, id="quorum lost for 119 s"
+        ),
+        pytest.param(
+            [],
+            lost(120),
+            {"quorum.lossGracePeriodSeconds": 60},
+            "QuorumLost",
+            id="quorum lost for 120 s",
+        ),
+        pytest.param(
+            [],
+            lost(99999),
+            {"quorum.lossGracePeriodSeconds": 0},
+            None,
+            id="no limit for a lost quorum",
+        ),
     ],
 )
 def test_fail_overdue_job(pods, fields, changes, reason):
@@ -103,11 +205,24 @@ def test_fail_overdue_job(pods, fields, changes, reason):
 )
 def test_a_run_that_has_ended_may_wait_for_its_last_scrape(phase, seconds, reason):
     job = make_job({"metrics.lingerSeconds": 45}, running_status(**requested(seconds)))
-    failed = condition(fail_overdue_job(job.status, job, observe(*all_pods(), poll=make_poll(phase=phase)), NOW), "Failed")
+    failed = condition(
+        fail_overdue_job(job.status, job, observe(*all_pods(), poll=make_poll(phase=phase)), NOW),
+        "Failed",
+    )
     assert (failed and failed.reason) == reason
 
 
 def test_deadlines():
-    changes = {"activeDeadlineSeconds": 100, "startupDeadlineSeconds": 200, "quorum.lossGracePeriodSeconds": 300}
+    changes = {
+        "activeDeadlineSeconds": 100,
+        "startupDeadlineSeconds": 200,
+        "quorum.lossGracePeriodSeconds": 300,
+    }
     job = make_job(changes, running_status(quorumFirstMetTime=None, **lost(0), **requested(1)))
-    assert sorted((time - NOW).total_seconds() for time in deadlines(job.status, job)) == [40, 59, 104, 140, 360]
+    assert sorted((time - NOW).total_seconds() for time in deadlines(job.status, job)) == [
+        40,
+        59,
+        104,
+        140,
+        360,
+    ]

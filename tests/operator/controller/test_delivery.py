@@ -1,4 +1,6 @@
-"""A site that was away when a job succeeded gets the final model when it returns, and the job's result stays as it is."""
+"""A site that was away when a job succeeded gets the final model when it returns, and the job's
+result stays as it is.
+"""
 
 import json
 from datetime import timedelta
@@ -15,18 +17,36 @@ DELIVERING = "mnist-coordinator-2"
 
 
 def report(cluster, *undelivered, reason="Completed"):
-    result = {"schema": 1, "final": True, "reason": reason, "message": "m", "rounds": 5, "undelivered": undelivered}
-    cluster.exit_pod(cluster.pods_of("coordinator")[-1], int(reason != "Completed"), json.dumps(result))
+    result = {
+        "schema": 1,
+        "final": True,
+        "reason": reason,
+        "message": "m",
+        "rounds": 5,
+        "undelivered": undelivered,
+    }
+    cluster.exit_pod(
+        cluster.pods_of("coordinator")[-1], int(reason != "Completed"), json.dumps(result)
+    )
     settle(cluster)
     return cluster.status.delivery
 
 
 def succeeded(**spec):
     """Return a cluster whose job succeeded weeks ago, while both of its sites were away."""
-    sites = [{"name": name, "indexes": str(index), "publicKey": f"ed25519:{name[0] * 43}="} for index, name in enumerate(SITES)]
-    cluster = started(workers={"replicas": 3, "sites": sites}, security={"secureAggregation": {"mode": "off"}}, **spec)
+    sites = [
+        {"name": name, "indexes": str(index), "publicKey": f"ed25519:{name[0] * 43}="}
+        for index, name in enumerate(SITES)
+    ]
+    cluster = started(
+        workers={"replicas": 3, "sites": sites},
+        security={"secureAggregation": {"mode": "off"}},
+        **spec,
+    )
     cluster.absent_sites = frozenset(SITES)
-    cluster.exit_pod(cluster.pods_of("worker")[0], 0, json.dumps({"schema": 1, "reason": "stopped"}))
+    cluster.exit_pod(
+        cluster.pods_of("worker")[0], 0, json.dumps({"schema": 1, "reason": "stopped"})
+    )
     report(cluster, *SITES)
     wait(cluster, days=40)
     return cluster
@@ -45,15 +65,24 @@ def see(cluster, *present):
 
 def running(cluster):
     return [
-        name for name, pod in cluster.pods.items() if pod["status"]["phase"] == "Running" and "deletionTimestamp" not in pod["metadata"]
+        name
+        for name, pod in cluster.pods.items()
+        if pod["status"]["phase"] == "Running" and "deletionTimestamp" not in pod["metadata"]
     ]
 
 
 def awaited(cluster):
-    return [site["name"] for site in job_input(cluster)["spec"]["workers"]["sites"] if not site["suspended"]]
+    return [
+        site["name"]
+        for site in job_input(cluster)["spec"]["workers"]["sites"]
+        if not site["suspended"]
+    ]
 
 
-@pytest.mark.parametrize(("policy", "left"), [("All", []), ("None", ["mnist-coordinator-1", "mnist-coordinator-3", "mnist-worker-2-1"])])
+@pytest.mark.parametrize(
+    ("policy", "left"),
+    [("All", []), ("None", ["mnist-coordinator-1", "mnist-coordinator-3", "mnist-worker-2-1"])],
+)
 def test_each_site_is_served_when_it_returns(policy, left):
     cluster = succeeded(cleanPodPolicy=policy)
     ended = cluster.status
@@ -63,16 +92,28 @@ def test_each_site_is_served_when_it_returns(policy, left):
         wait(cluster, minutes=1)
         assert see(cluster, site).serving == (site,)
         assert (running(cluster), awaited(cluster)) == ([f"mnist-coordinator-{attempt}"], [site])
-        assert cluster.objects["Service", "mnist"]["spec"]["selector"][ATTEMPT_LABEL] == str(attempt)
-        mounted = [one["secret"]["secretName"] for one in cluster.pods_of("coordinator")[-1]["spec"]["volumes"] if "secret" in one]
+        assert cluster.objects["Service", "mnist"]["spec"]["selector"][ATTEMPT_LABEL] == str(
+            attempt
+        )
+        mounted = [
+            one["secret"]["secretName"]
+            for one in cluster.pods_of("coordinator")[-1]["spec"]["volumes"]
+            if "secret" in one
+        ]
         assert all(("Secret", name) in cluster.objects for name in mounted)
         assert ("NetworkPolicy", "mnist-coordinator") in cluster.objects
-        assert "PersistentVolumeClaim" not in {kind for kind, _ in cluster.objects}, "an empty volume has no model"
+        assert "PersistentVolumeClaim" not in {kind for kind, _ in cluster.objects}, (
+            "an empty volume has no model"
+        )
         before = cluster.status
         assert report(cluster, *others).sites == others
-        assert [one.message for one in delivery_events(before, cluster.status)] == [f"the final model was delivered to {site}"]
+        assert [one.message for one in delivery_events(before, cluster.status)] == [
+            f"the final model was delivered to {site}"
+        ]
     assert sorted(cluster.pods) == left
-    assert cluster.status == ended.model_copy(update={"delivery": cluster.status.delivery, "coordinator": cluster.status.coordinator})
+    assert cluster.status == ended.model_copy(
+        update={"delivery": cluster.status.delivery, "coordinator": cluster.status.coordinator}
+    )
 
 
 def test_attempts_that_deliver_nothing_become_rare():
@@ -87,7 +128,11 @@ def test_attempts_that_deliver_nothing_become_rare():
         assert operator.requeue_at == delivery.not_before
         assert not wait(cluster, seconds=delays[-1] - 1).serving
         assert wait(cluster, seconds=1).serving == SITES
-    assert (delays[:3], delays[-2:], delivery.last_failure) == ([60, 120, 240], [86_400] * 2, "no site fetched the model in time")
+    assert (delays[:3], delays[-2:], delivery.last_failure) == (
+        [60, 120, 240],
+        [86_400] * 2,
+        "no site fetched the model in time",
+    )
     assert len(cluster.pods_of("coordinator")) == 2
     assert report(cluster, "bank").failures == 0
 
@@ -111,7 +156,10 @@ def test_an_attempt_has_a_time_limit():
     cluster.quota_exceeded = False
     wait(cluster)
     assert wait(cluster, minutes=74).serving
-    assert (wait(cluster, minutes=1).last_failure, running(cluster)) == ("mnist-coordinator-3 did not exit in time", [])
+    assert (wait(cluster, minutes=1).last_failure, running(cluster)) == (
+        "mnist-coordinator-3 did not exit in time",
+        [],
+    )
 
 
 def test_nobody_waits_for_a_site_that_leaves_or_is_suspended():
@@ -126,9 +174,17 @@ def test_nobody_waits_for_a_site_that_leaves_or_is_suspended():
 @pytest.mark.parametrize(
     ("spec", "later", "obstacle"),
     [
-        ({"coordinator": {"checkpoint": {"ephemeral": True}}}, {}, "no checkpoint volume or bucket"),
+        (
+            {"coordinator": {"checkpoint": {"ephemeral": True}}},
+            {},
+            "no checkpoint volume or bucket",
+        ),
         ({}, {"suspend": True}, "suspended"),
-        ({}, {"coordinator": {"template": {"spec": {"serviceAccountName": "admin"}}}}, "serviceAccountName"),
+        (
+            {},
+            {"coordinator": {"template": {"spec": {"serviceAccountName": "admin"}}}},
+            "serviceAccountName",
+        ),
     ],
 )
 def test_it_says_why_the_model_cannot_be_delivered(spec, later, obstacle):
@@ -144,7 +200,11 @@ def test_a_job_that_continues_waits_for_its_volume():
     assert change(cluster, rounds=8).delivery is None
     assert running(cluster) == ["mnist-worker-2-2"]
     report(cluster, "clinic")
-    assert (cluster.status.result, job_input(cluster)["continuations"], "end" in job_input(cluster)) == (None, 1, False)
+    assert (
+        cluster.status.result,
+        job_input(cluster)["continuations"],
+        "end" in job_input(cluster),
+    ) == (None, 1, False)
     assert "mnist-coordinator-3" in running(cluster)
 
 

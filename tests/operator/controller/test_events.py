@@ -10,7 +10,9 @@ EXIT = {"reason": "OOMKilled", "exitCode": 137, "time": "2026-11-25T11:59:00Z"}
 SUSPENDED = ("Suspended", "True", "Suspended")
 ENOUGH, BELOW_QUORUM = ("QuorumMet", "True", "Enough"), ("QuorumMet", "False", "BelowQuorum")
 REFUSED = make_status(("Accepted", "False", "PodForbidden"))
-FIRST, SECOND = ({"round": number, "seconds": "1", "accepted": 4, "required": 3, "late": 0} for number in (1, 2))
+FIRST, SECOND = (
+    {"round": number, "seconds": "1", "accepted": 4, "required": 3, "late": 0} for number in (1, 2)
+)
 
 
 def worker(**fields):
@@ -22,7 +24,10 @@ def rounds(*closed, at):
 
 
 def events(before, after, changes=None):
-    return [(event.type, event.reason, event.message) for event in job_events(make_job(changes), before, after)]
+    return [
+        (event.type, event.reason, event.message)
+        for event in job_events(make_job(changes), before, after)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -32,20 +37,64 @@ def events(before, after, changes=None):
         pytest.param(make_status(), REFUSED, ["NotAccepted"], id="not accepted"),
         pytest.param(REFUSED, REFUSED, [], id="still not accepted"),
         pytest.param(running_status(), running_status(SUSPENDED), ["Suspended"], id="suspended"),
-        pytest.param(running_status(SUSPENDED), running_status(("Suspended", "False", "Resumed")), ["Resumed"], id="resumed"),
-        pytest.param(running_status(), worker(restarts=1), ["WorkerRestarted"], id="worker restarted"),
-        pytest.param(running_status(), worker(disruptions=1), ["WorkerDisrupted"], id="worker disrupted"),
-        pytest.param(running_status(), worker(gaveUp=True), ["WorkerGaveUp"], id="worker given up"),
-        pytest.param(running_status(ENOUGH, phase="Running"), running_status(BELOW_QUORUM), ["BelowQuorum"], id="quorum lost"),
-        pytest.param(running_status(BELOW_QUORUM, phase="Degraded"), running_status(ENOUGH), ["QuorumRegained"], id="quorum regained"),
-        pytest.param(running_status(BELOW_QUORUM, phase="Starting"), running_status(ENOUGH), [], id="first quorum"),
         pytest.param(
-            running_status(quorumFirstMetTime=None), running_status(BELOW_QUORUM, quorumFirstMetTime=None), [], id="no quorum yet"
+            running_status(SUSPENDED),
+            running_status(("Suspended", "False", "Resumed")),
+            ["Resumed"],
+            id="resumed",
         ),
-        pytest.param(rounds(FIRST, at=ago(30)), rounds(FIRST, SECOND, at=NOW), ["RoundCompleted"], id="round"),
-        pytest.param(rounds(FIRST, at=ago(30)), rounds(FIRST, SECOND, at=ago(20)), [], id="another round in the same minute"),
-        pytest.param(running_status(), running_status(("Failed", "True", "QuorumLost")), ["QuorumLost"], id="failed"),
-        pytest.param(running_status(), running_status(("Complete", "True", "Completed")), ["Completed"], id="completed"),
+        pytest.param(
+            running_status(), worker(restarts=1), ["WorkerRestarted"], id="worker restarted"
+        ),
+        pytest.param(
+            running_status(), worker(disruptions=1), ["WorkerDisrupted"], id="worker disrupted"
+        ),
+        pytest.param(running_status(), worker(gaveUp=True), ["WorkerGaveUp"], id="worker given up"),
+        pytest.param(
+            running_status(ENOUGH, phase="Running"),
+            running_status(BELOW_QUORUM),
+            ["BelowQuorum"],
+            id="quorum lost",
+        ),
+        pytest.param(
+            running_status(BELOW_QUORUM, phase="Degraded"),
+            running_status(ENOUGH),
+            ["QuorumRegained"],
+            id="quorum regained",
+        ),
+        pytest.param(
+            running_status(BELOW_QUORUM, phase="Starting"),
+            running_status(ENOUGH),
+            [],
+            id="first quorum",
+        ),
+        pytest.param(
+            running_status(quorumFirstMetTime=None),
+            running_status(BELOW_QUORUM, quorumFirstMetTime=None),
+            [],
+            id="no quorum yet",
+        ),
+        pytest.param(
+            rounds(FIRST, at=ago(30)), rounds(FIRST, SECOND, at=NOW), ["RoundCompleted"], id="round"
+        ),
+        pytest.param(
+            rounds(FIRST, at=ago(30)),
+            rounds(FIRST, SECOND, at=ago(20)),
+            [],
+            id="another round in the same minute",
+        ),
+        pytest.param(
+            running_status(),
+            running_status(("Failed", "True", "QuorumLost")),
+            ["QuorumLost"],
+            id="failed",
+        ),
+        pytest.param(
+            running_status(),
+            running_status(("Complete", "True", "Completed")),
+            ["Completed"],
+            id="completed",
+        ),
     ],
 )
 def test_reasons(before, after, reasons):
@@ -54,7 +103,9 @@ def test_reasons(before, after, reasons):
 
 
 def test_many_workers_are_counted():
-    entries = [{"index": index, "attempt": 2, "restarts": 1, "lastExit": EXIT} for index in range(7)]
+    entries = [
+        {"index": index, "attempt": 2, "restarts": 1, "lastExit": EXIT} for index in range(7)
+    ]
     workers = ", ".join(f"worker-{index} (OOMKilled)" for index in range(5))
     assert events(running_status(), running_status(workerIndexes=entries)) == [
         ("Warning", "WorkerRestarted", f"{workers} and 2 more; each worker has 3 restarts")
@@ -77,13 +128,18 @@ def test_many_workers_are_counted():
             id="without volume",
         ),
         pytest.param(
-            {"coordinator.checkpoint.claimName": "c"}, "CoordinatorRestarted", "the job continues from its latest checkpoint", id="volume"
+            {"coordinator.checkpoint.claimName": "c"},
+            "CoordinatorRestarted",
+            "the job continues from its latest checkpoint",
+            id="volume",
         ),
     ],
 )
 def test_a_restarted_coordinator(changes, reason, outcome):
     before = running_status(progress={"round": 7})
-    after = running_status(progress={"round": 7}, coordinator={"attempt": 2, "restarts": 1, "lastExit": EXIT})
+    after = running_status(
+        progress={"round": 7}, coordinator={"attempt": 2, "restarts": 1, "lastExit": EXIT}
+    )
     message = f"attempt 1 ended in round 7 or later (OOMKilled), restart 1 of 3; {outcome}"
     assert events(before, after, changes) == [("Warning", reason, message)]
 

@@ -1,4 +1,6 @@
-"""What the operator's settings forbid in jobs: each refusal names the field, its value and the rule."""
+"""What the operator's settings forbid in jobs: each refusal names the field, its value and the
+rule.
+"""
 
 import pytest
 
@@ -36,7 +38,9 @@ def data(**entry):
 
 
 def secret_variable(name):
-    return container(env=[{"name": "KEY", "valueFrom": {"secretKeyRef": {"name": name, "key": "k"}}}])
+    return container(
+        env=[{"name": "KEY", "valueFrom": {"secretKeyRef": {"name": name, "key": "k"}}}]
+    )
 
 
 def test_the_namespace_of_the_operator_is_its_own():
@@ -55,8 +59,16 @@ def test_the_namespace_of_the_operator_is_its_own():
             FIELDS,
             id="privileged",
         ),
-        pytest.param(pod(securityContext={"runAsUser": 0}), "spec.securityContext", '{"runAsUser": 0}', FIELDS, id="root"),
-        pytest.param(pod(hostNetwork=True), "spec.hostNetwork", "true", FIELDS, id="the node's network"),
+        pytest.param(
+            pod(securityContext={"runAsUser": 0}),
+            "spec.securityContext",
+            '{"runAsUser": 0}',
+            FIELDS,
+            id="root",
+        ),
+        pytest.param(
+            pod(hostNetwork=True), "spec.hostNetwork", "true", FIELDS, id="the node's network"
+        ),
         pytest.param(
             pod(volumes=[{"name": "v", "hostPath": {"path": "/"}}]),
             "spec.volumes",
@@ -64,14 +76,36 @@ def test_the_namespace_of_the_operator_is_its_own():
             FIELDS,
             id="the node's files",
         ),
-        pytest.param(pod(initContainers=[{"name": "x"}]), "spec.initContainers", '"x"', FIELDS, id="an init container"),
-        pytest.param(pod(containers=[{"name": "x"}]), "spec.containers[0]", '"x"', f"{FIELDS} the container worker", id="a sidecar"),
-        pytest.param(container(command=["sh"]), "containers[0].command", "sh", FIELDS, id="another command"),
         pytest.param(
-            container(envFrom=[{"secretRef": {"name": "tracking-1"}}]), "envFrom", "tracking-1", FIELDS, id="all keys of a Secret"
+            pod(initContainers=[{"name": "x"}]),
+            "spec.initContainers",
+            '"x"',
+            FIELDS,
+            id="an init container",
         ),
         pytest.param(
-            {"workers.template": {"metadata": {"labels": {"app": "db"}}}}, "template.metadata", "db", FIELDS, id="labels that others select"
+            pod(containers=[{"name": "x"}]),
+            "spec.containers[0]",
+            '"x"',
+            f"{FIELDS} the container worker",
+            id="a sidecar",
+        ),
+        pytest.param(
+            container(command=["sh"]), "containers[0].command", "sh", FIELDS, id="another command"
+        ),
+        pytest.param(
+            container(envFrom=[{"secretRef": {"name": "tracking-1"}}]),
+            "envFrom",
+            "tracking-1",
+            FIELDS,
+            id="all keys of a Secret",
+        ),
+        pytest.param(
+            {"workers.template": {"metadata": {"labels": {"app": "db"}}}},
+            "template.metadata",
+            "db",
+            FIELDS,
+            id="labels that others select",
         ),
         pytest.param(
             pod(serviceAccountName="admin"),
@@ -101,12 +135,26 @@ def test_the_namespace_of_the_operator_is_its_own():
             "jobs.allowed.claims has site-*, results",
             id="another team's claim",
         ),
-        pytest.param({"workers.stateClaimName": "theirs"}, "workers.stateClaimName", "theirs", "jobs.allowed.claims", id="for the state"),
         pytest.param(
-            {"coordinator.checkpoint.claimName": "theirs"}, "checkpoint.claimName", "theirs", "jobs.allowed.claims", id="for checkpoints"
+            {"workers.stateClaimName": "theirs"},
+            "workers.stateClaimName",
+            "theirs",
+            "jobs.allowed.claims",
+            id="for the state",
         ),
         pytest.param(
-            {"workers.stateClaimTemplate": {"spec": {"dataSource": {"kind": "PersistentVolumeClaim", "name": "theirs"}}}},
+            {"coordinator.checkpoint.claimName": "theirs"},
+            "checkpoint.claimName",
+            "theirs",
+            "jobs.allowed.claims",
+            id="for checkpoints",
+        ),
+        pytest.param(
+            {
+                "workers.stateClaimTemplate": {
+                    "spec": {"dataSource": {"kind": "PersistentVolumeClaim", "name": "theirs"}}
+                }
+            },
             "stateClaimTemplate.spec.dataSource",
             "theirs",
             FIELDS,
@@ -120,14 +168,32 @@ def test_the_namespace_of_the_operator_is_its_own():
             id="the volume under it",
         ),
         pytest.param(
-            data(volume={"nfs": {"server": "theirs"}}), "data[0].volume.nfs", "theirs", f"{FIELDS} claimName", id="another team's server"
+            data(volume={"nfs": {"server": "theirs"}}),
+            "data[0].volume.nfs",
+            "theirs",
+            f"{FIELDS} claimName",
+            id="another team's server",
         ),
         pytest.param(
-            {"workers.image": "evil.example.com/x:1"}, "workers.image", "evil.example.com/x:1", "jobs.allowed.images", id="another image"
+            {"workers.image": "evil.example.com/x:1"},
+            "workers.image",
+            "evil.example.com/x:1",
+            "jobs.allowed.images",
+            id="another image",
         ),
-        pytest.param({"coordinator.image": "x"}, "coordinator.image", "x", "jobs.allowed.images", id="another coordinator"),
         pytest.param(
-            data(volume={"image": {"reference": "x"}}), "volume.image.reference", "x", "jobs.allowed.images", id="an image as a volume"
+            {"coordinator.image": "x"},
+            "coordinator.image",
+            "x",
+            "jobs.allowed.images",
+            id="another coordinator",
+        ),
+        pytest.param(
+            data(volume={"image": {"reference": "x"}}),
+            "volume.image.reference",
+            "x",
+            "jobs.allowed.images",
+            id="an image as a volume",
         ),
     ],
 )
@@ -152,13 +218,21 @@ CREDENTIALS = {
     "initContainers[0].envFrom[0].secretRef.name": pod(initContainers=FROM_SECRET),
     "ephemeralContainers[0].envFrom[0].secretRef.name": pod(ephemeralContainers=FROM_SECRET),
     "volumes[0].secret.secretName": pod(volumes=[{"secret": {"secretName": "theirs"}}]),
-    "projected.sources[0].secret.name": pod(volumes=[{"projected": {"sources": [{"secret": SECRET}]}}]),
+    "projected.sources[0].secret.name": pod(
+        volumes=[{"projected": {"sources": [{"secret": SECRET}]}}]
+    ),
     "csi.nodePublishSecretRef.name": pod(volumes=[{"csi": {"nodePublishSecretRef": SECRET}}]),
-    "csi.volumeAttributes.secretName": pod(volumes=[{"csi": {"volumeAttributes": {"secretName": "theirs"}}}]),
+    "csi.volumeAttributes.secretName": pod(
+        volumes=[{"csi": {"volumeAttributes": {"secretName": "theirs"}}}]
+    ),
     "iscsi.secretRef.name": pod(volumes=[{"iscsi": {"secretRef": SECRET}}]),
     "data[0].volume.secret.secretName": data(volume={"secret": {"secretName": "theirs"}}),
-    "data[0].volume.csi.nodePublishSecretRef.name": data(volume={"csi": {"nodePublishSecretRef": SECRET}}),
-    "coordinator.template.spec.serviceAccountName": {"coordinator.template": {"spec": {"serviceAccountName": "theirs"}}},
+    "data[0].volume.csi.nodePublishSecretRef.name": data(
+        volume={"csi": {"nodePublishSecretRef": SECRET}}
+    ),
+    "coordinator.template.spec.serviceAccountName": {
+        "coordinator.template": {"spec": {"serviceAccountName": "theirs"}}
+    },
 }
 
 
@@ -172,7 +246,12 @@ def test_accounts_and_secrets_must_be_allowed_by_default(field):
 
 def test_what_every_pod_has_may_be_named():
     settings = SETTINGS.model_copy(update={"image_pull_secrets": ("theirs",)})
-    assert forbidden_fields(make_job(pod(serviceAccountName="default", imagePullSecrets=[SECRET])), settings) == []
+    assert (
+        forbidden_fields(
+            make_job(pod(serviceAccountName="default", imagePullSecrets=[SECRET])), settings
+        )
+        == []
+    )
     assert forbidden_fields(make_job(secret_variable("theirs")), settings) != []
 
 
@@ -187,13 +266,27 @@ def test_a_user_who_may_only_create_jobs_gets_no_further():
     worker = {
         "name": "worker",
         "securityContext": {"privileged": True},
-        "env": [{"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "their-secret", "key": "k"}}}],
+        "env": [
+            {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "their-secret", "key": "k"}}}
+        ],
     }
-    template = {"serviceAccountName": "admin", "volumes": [{"name": "root", "hostPath": {"path": "/"}}], "containers": [worker]}
-    decision = reconcile(make_job({**pod(**template), **data(claimName="their-claim")}), observe(), PLACEMENT, NOW)
+    template = {
+        "serviceAccountName": "admin",
+        "volumes": [{"name": "root", "hostPath": {"path": "/"}}],
+        "containers": [worker],
+    }
+    decision = reconcile(
+        make_job({**pod(**template), **data(claimName="their-claim")}), observe(), PLACEMENT, NOW
+    )
     accepted = condition(decision.status, "Accepted")
     assert (accepted.status, accepted.reason) == ("False", "JobForbidden")
-    for name in ("privileged", "hostPath", "serviceAccountName: admin", "their-secret", "claimName: their-claim"):
+    for name in (
+        "privileged",
+        "hostPath",
+        "serviceAccountName: admin",
+        "their-secret",
+        "claimName: their-claim",
+    ):
         assert name in accepted.message
     assert decision.actions == ()
     assert [event.reason for event in decision.events] == ["NotAccepted"]
@@ -201,7 +294,9 @@ def test_a_user_who_may_only_create_jobs_gets_no_further():
 
 ALLOWED = {
     "workers.image": "registry.example.com/ml/mine:1",
-    "workers.stateClaimTemplate": {"spec": {"resources": {"requests": {"storage": "1Gi"}}, "storageClassName": "fast"}},
+    "workers.stateClaimTemplate": {
+        "spec": {"resources": {"requests": {"storage": "1Gi"}}, "storageClassName": "fast"}
+    },
     "workers.data": [
         {"indexes": "0-3", "claimName": "site-{index}", "mountPath": "/data"},
         {"indexes": "1", "volume": {"configMap": {"name": "x"}}, "mountPath": "/mnt/more"},
@@ -214,10 +309,18 @@ def test_what_placement_allows():
     worker = {
         "name": "worker",
         "resources": {"limits": {"nvidia.com/gpu": 1}},
-        "env": [{"name": "MLFLOW_X", "value": "1"}, {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "tracking-key", "key": "k"}}}],
+        "env": [
+            {"name": "MLFLOW_X", "value": "1"},
+            {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "tracking-key", "key": "k"}}},
+        ],
     }
     template = {
-        "spec": {"nodeSelector": {"gpu": "yes"}, "tolerations": [{"key": "spot"}], "serviceAccountName": "trainer", "containers": [worker]}
+        "spec": {
+            "nodeSelector": {"gpu": "yes"},
+            "tolerations": [{"key": "spot"}],
+            "serviceAccountName": "trainer",
+            "containers": [worker],
+        }
     }
     assert forbidden_fields(make_job({**ALLOWED, "workers.template": template}), PLACEMENT) == []
 
@@ -225,10 +328,16 @@ def test_what_placement_allows():
 def test_without_templates_the_other_fields_remain():
     assert forbidden_fields(make_job(ALLOWED), NONE) == []
     (problem,) = forbidden_fields(make_job({**ALLOWED, **pod(nodeSelector={"a": "b"})}), NONE)
-    assert problem == 'spec.workers.template.spec: {"nodeSelector": {"a": "b"}} is forbidden; jobs.templates=none allows no templates'
+    assert problem == (
+        'spec.workers.template.spec: {"nodeSelector": {"a": "b"}} is forbidden; '
+        "jobs.templates=none allows no templates"
+    )
 
 
-@pytest.mark.parametrize(("field", "value"), [("nodeSelector", {"zone": "a"}), ("resources", {"limits": {"memory": "1Gi"}})])
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [("nodeSelector", {"zone": "a"}), ("resources", {"limits": {"memory": "1Gi"}})],
+)
 def test_without_templates_a_data_entry_cannot_place_a_worker(field, value):
     job = make_job(data(claimName="site-0", **{field: value}))
     (problem,) = forbidden_fields(job, NONE)
@@ -238,7 +347,12 @@ def test_without_templates_a_data_entry_cannot_place_a_worker(field, value):
 
 def mounts(*paths, indexes=("0", "0")):
     entries = zip(paths, indexes, strict=False)
-    return {"workers.data": [{"indexes": index, "mountPath": path, "volume": {"configMap": {"name": "x"}}} for path, index in entries]}
+    return {
+        "workers.data": [
+            {"indexes": index, "mountPath": path, "volume": {"configMap": {"name": "x"}}}
+            for path, index in entries
+        ]
+    }
 
 
 def script(path, *args):
@@ -255,22 +369,42 @@ CODE_PATHS = [
     "/database",
     "/data/../opt/fedcore",
 ]
-COORDINATOR_VARIABLE = {"spec": {"containers": [{"name": "coordinator", "env": [{"name": "FEDCORE_TRACKERS", "value": "a:b"}]}]}}
+COORDINATOR_VARIABLE = {
+    "spec": {
+        "containers": [
+            {"name": "coordinator", "env": [{"name": "FEDCORE_TRACKERS", "value": "a:b"}]}
+        ]
+    }
+}
 
 
 @pytest.mark.parametrize(
     ("changes", "field"),
     [
         *(pytest.param(mounts(path), "workers.data[0].mountPath", id=path) for path in CODE_PATHS),
-        pytest.param(mounts("/data/link/mine", "/data/"), "workers.data[0].mountPath", id="through a link in another volume"),
+        pytest.param(
+            mounts("/data/link/mine", "/data/"),
+            "workers.data[0].mountPath",
+            id="through a link in another volume",
+        ),
         *(
-            pytest.param(container(env=[{"name": name, "value": "/data"}]), "workers.template.spec.containers[0].env[0].name", id=name)
+            pytest.param(
+                container(env=[{"name": name, "value": "/data"}]),
+                "workers.template.spec.containers[0].env[0].name",
+                id=name,
+            )
             for name in ("PYTHONPATH", "LD_PRELOAD", "PATH", "HOME", "FEDCORE_JOB_DIR")
         ),
         pytest.param(
-            {"coordinator.template": COORDINATOR_VARIABLE}, "coordinator.template.spec.containers[0].env[0].name", id="in the coordinator"
+            {"coordinator.template": COORDINATOR_VARIABLE},
+            "coordinator.template.spec.containers[0].env[0].name",
+            id="in the coordinator",
         ),
-        pytest.param(script("timeit.py", "import os"), "task.script.path", id="a script of Python that runs its argument"),
+        pytest.param(
+            script("timeit.py", "import os"),
+            "task.script.path",
+            id="a script of Python that runs its argument",
+        ),
     ],
 )
 @pytest.mark.parametrize("projects", ["auto", "never"])
@@ -278,7 +412,10 @@ def test_forbidden_code_has_no_other_way_in(changes, field, projects):
     job = make_job(changes)
     (problem,) = forbidden_fields(job, PLACEMENT.model_copy(update={"projects": projects}))
     assert problem.startswith(f"spec.{field}: ")
-    assert any(problem.startswith("spec.") for problem in forbidden_fields(job, NONE.model_copy(update={"projects": projects})))
+    assert any(
+        problem.startswith("spec.")
+        for problem in forbidden_fields(job, NONE.model_copy(update={"projects": projects}))
+    )
     assert forbidden_fields(job, PLACEMENT.model_copy(update={"projects": "always"})) == []
     assert forbidden_fields(job, OPEN) == []
 
@@ -288,7 +425,9 @@ def test_forbidden_code_has_no_other_way_in(changes, field, projects):
     [
         pytest.param(mounts("/data/", "/mnt"), id="the folders for data"),
         pytest.param(mounts("/data/a", "/data/ab"), id="side by side"),
-        pytest.param(mounts("/data", "/data/a", indexes=("0", "1")), id="nested paths in different workers"),
+        pytest.param(
+            mounts("/data", "/data/a", indexes=("0", "1")), id="nested paths in different workers"
+        ),
         pytest.param(script("approved/train.py"), id="a listed script"),
         pytest.param({"task.entrypoint": "os:system"}, id="any module of the image"),
     ],
@@ -305,7 +444,9 @@ def test_what_remains_where_code_is_forbidden(changes):
         pytest.param("a", "ab", False, id="the whole name"),
         pytest.param("*-data", "x-data", True, id="an end"),
         pytest.param("site-*", "site-{index}", True, id="all indexes"),
-        pytest.param("*index*", "site-{index}", False, id="the word is not in the name that the pod gets"),
+        pytest.param(
+            "*index*", "site-{index}", False, id="the word is not in the name that the pod gets"
+        ),
         pytest.param("site-1", "site-{index}", False, id="only one of the indexes"),
     ],
 )

@@ -26,7 +26,12 @@ def raw_pod(role="worker", index="0", attempt="1", uid=UID, status=None, **metad
 
 def container(state, name="worker", **fields):
     """Return a pod's status with this container and a sidecar that runs."""
-    return {"containerStatuses": [{"name": "sidecar", "state": {"running": {}}}, {"name": name, "state": state, **fields}]}
+    return {
+        "containerStatuses": [
+            {"name": "sidecar", "state": {"running": {}}},
+            {"name": name, "state": state, **fields},
+        ]
+    }
 
 
 def terminated(code=1, message=""):
@@ -51,30 +56,70 @@ def test_other_pods_are_ignored(pod):
 
 
 def test_a_running_pod():
-    status = {"phase": "Running", "podIP": "10.0.0.7", **container({"running": {"startedAt": format_time(ago(9))}}, ready=True)}
-    pod = parse_pod(raw_pod(index="3", attempt="2", status=status, annotations={"fedcore.dev/job-input": "{}"}), UID)
-    assert (pod.index, pod.attempt, pod.ip, pod.ready, pod.running_since, pod.terminated) == (3, 2, "10.0.0.7", True, ago(9), False)
-    assert (pod.exit, pod.pending, pod.deletion_deadline, pod.disruption, pod.job_input) == (None, None, None, None, "{}")
+    status = {
+        "phase": "Running",
+        "podIP": "10.0.0.7",
+        **container({"running": {"startedAt": format_time(ago(9))}}, ready=True),
+    }
+    pod = parse_pod(
+        raw_pod(index="3", attempt="2", status=status, annotations={"fedcore.dev/job-input": "{}"}),
+        UID,
+    )
+    assert (pod.index, pod.attempt, pod.ip, pod.ready, pod.running_since, pod.terminated) == (
+        3,
+        2,
+        "10.0.0.7",
+        True,
+        ago(9),
+        False,
+    )
+    assert (pod.exit, pod.pending, pod.deletion_deadline, pod.disruption, pod.job_input) == (
+        None,
+        None,
+        None,
+        None,
+        "{}",
+    )
 
 
-@pytest.mark.parametrize(("phase", "expected"), [("Running", False), ("Succeeded", True), ("Failed", True)])
+@pytest.mark.parametrize(
+    ("phase", "expected"), [("Running", False), ("Succeeded", True), ("Failed", True)]
+)
 def test_the_final_phase_may_follow_the_end_of_the_container(phase, expected):
-    assert parse_pod(raw_pod(status={"phase": phase, **container(terminated(0))}), UID).has_final_phase is expected
+    assert (
+        parse_pod(raw_pod(status={"phase": phase, **container(terminated(0))}), UID).has_final_phase
+        is expected
+    )
 
 
 def test_a_pod_has_terminated_when_all_of_its_containers_have():
-    """The phase follows a moment later. In between, the pod must not look active, or it would be deleted with its log."""
+    """The phase follows a moment later.
+
+    In between, the pod must not look active, or it would be deleted with its log.
+    """
     alone = {"phase": "Running", "containerStatuses": [{"name": "worker", "state": terminated()}]}
     assert parse_pod(raw_pod(status=alone), UID).terminated
-    assert not parse_pod(raw_pod(status={"phase": "Running", **container(terminated())}), UID).terminated, "the sidecar runs"
+    assert not parse_pod(
+        raw_pod(status={"phase": "Running", **container(terminated())}), UID
+    ).terminated, "the sidecar runs"
     assert not parse_pod(raw_pod(status={"phase": "Pending"}), UID).terminated
 
 
 def test_a_disrupted_pod():
-    target = {"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler", "lastTransitionTime": format_time(ago(3))}
+    target = {
+        "type": "DisruptionTarget",
+        "status": "True",
+        "reason": "PreemptionByScheduler",
+        "lastTransitionTime": format_time(ago(3)),
+    }
     status = {"phase": "Failed", "reason": "Preempting", "message": "m", "conditions": [target]}
     pod = parse_pod(raw_pod(status=status, deletionTimestamp=format_time(NOW)), UID)
-    assert (pod.terminated, pod.terminated_at, pod.disruption, pod.reason) == (True, ago(3), "PreemptionByScheduler", "Preempting")
+    assert (pod.terminated, pod.terminated_at, pod.disruption, pod.reason) == (
+        True,
+        ago(3),
+        "PreemptionByScheduler",
+        "Preempting",
+    )
     assert pod.deletion_deadline == NOW
 
 
@@ -89,30 +134,69 @@ def test_the_init_container_that_failed():
         {"name": "fetch", "state": terminated(4, "no\nroute")},
         {"name": "c", "state": WAITING},
     ]
-    pod = parse_pod(raw_pod(status={"phase": "Failed", **container(WAITING), "initContainerStatuses": containers}), UID)
+    pod = parse_pod(
+        raw_pod(
+            status={"phase": "Failed", **container(WAITING), "initContainerStatuses": containers}
+        ),
+        UID,
+    )
     name, exited = pod.init_exit
-    assert (pod.terminated, pod.exit, name, exited.code, exited.message, exited.at) == (True, None, "fetch", 4, "no route", ago(5))
-    assert parse_pod(raw_pod(status={"initContainerStatuses": [{"name": "done", **DONE}]}), UID).init_exit is None
+    assert (pod.terminated, pod.exit, name, exited.code, exited.message, exited.at) == (
+        True,
+        None,
+        "fetch",
+        4,
+        "no route",
+        ago(5),
+    )
+    assert (
+        parse_pod(
+            raw_pod(status={"initContainerStatuses": [{"name": "done", **DONE}]}), UID
+        ).init_exit
+        is None
+    )
 
 
 @pytest.mark.parametrize(
     ("status", "expected"),
     [
         pytest.param(
-            container({"waiting": {"reason": "ErrImagePull", "message": "typo"}}), PendingReason("ErrImagePull", "typo"), id="image"
+            container({"waiting": {"reason": "ErrImagePull", "message": "typo"}}),
+            PendingReason("ErrImagePull", "typo"),
+            id="image",
         ),
         pytest.param(
-            {"conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/3 nodes"}]},
+            {
+                "conditions": [
+                    {
+                        "type": "PodScheduled",
+                        "status": "False",
+                        "reason": "Unschedulable",
+                        "message": "0/3 nodes",
+                    }
+                ]
+            },
             PendingReason("Unschedulable", "0/3 nodes"),
             id="no node",
         ),
         pytest.param(
-            {**container(WAITING), "initContainerStatuses": [{"name": "done", **DONE}, {"name": "fetch", "state": TYPO}]},
+            {
+                **container(WAITING),
+                "initContainerStatuses": [
+                    {"name": "done", **DONE},
+                    {"name": "fetch", "state": TYPO},
+                ],
+            },
             PendingReason("ImagePullBackOff", "typo"),
             id="image of an init container",
         ),
         pytest.param(
-            {**container({"running": {}}), "initContainerStatuses": [{"name": "sidecar", "state": TYPO}]}, None, id="running with a sidecar"
+            {
+                **container({"running": {}}),
+                "initContainerStatuses": [{"name": "sidecar", "state": TYPO}],
+            },
+            None,
+            id="running with a sidecar",
         ),
         pytest.param({}, None, id="nothing known"),
     ],
@@ -122,8 +206,17 @@ def test_pending_reason(status, expected):
 
 
 def test_the_last_warning_counts():
-    old = {"reason": "FailedMount", "note": "old", "deprecatedLastTimestamp": "2026-11-25T11:00:00Z"}
-    new = {"reason": "FailedMount", "note": "no\nclaim", "eventTime": None, "deprecatedLastTimestamp": "2026-11-25T11:00:09Z"}
+    old = {
+        "reason": "FailedMount",
+        "note": "old",
+        "deprecatedLastTimestamp": "2026-11-25T11:00:00Z",
+    }
+    new = {
+        "reason": "FailedMount",
+        "note": "no\nclaim",
+        "eventTime": None,
+        "deprecatedLastTimestamp": "2026-11-25T11:00:09Z",
+    }
     assert parse_warning([new, old]) == PendingReason("FailedMount", "no claim")
     assert parse_warning([]) is None
 
@@ -133,19 +226,47 @@ def test_the_last_warning_counts():
     [
         pytest.param('{"schema": 1, "reason": "left", "message": "m"}', "left", "m", id="report"),
         pytest.param("Traceback\nKeyError: 1\n", "", "Traceback KeyError: 1", id="log"),
-        pytest.param("a\x1b]52;c;x\x07\r\x9b2Jb", "", "a\\x1b]52;c;x\\x07 \\x9b2Jb", id="terminal sequences in a log"),
-        pytest.param('{"schema": 1, "reason": "\\u001b[1m", "message": "\\u202em\\n"}', "\\x1b[1m", "\\u202em", id="and in a report"),
+        pytest.param(
+            "a\x1b]52;c;x\x07\r\x9b2Jb",
+            "",
+            "a\\x1b]52;c;x\\x07 \\x9b2Jb",
+            id="terminal sequences in a log",
+        ),
+        pytest.param(
+            '{"schema": 1, "reason": "\\u001b[1m", "message": "\\u202em\\n"}',
+            "\\x1b[1m",
+            "\\u202em",
+            id="and in a report",
+        ),
         pytest.param("x" * 600 + "y", "", "x" * 511 + "y", id="end of a long log"),
-        pytest.param('{"schema": 2, "reason": "left"}', "", '{"schema": 2, "reason": "left"}', id="unknown schema"),
-        pytest.param("live_page address=http://HOST:1/?token=abc\nx", "", "live_page address=http://HOST:1/?token=... x", id="token"),
+        pytest.param(
+            '{"schema": 2, "reason": "left"}',
+            "",
+            '{"schema": 2, "reason": "left"}',
+            id="unknown schema",
+        ),
+        pytest.param(
+            "live_page address=http://HOST:1/?token=abc\nx",
+            "",
+            "live_page address=http://HOST:1/?token=... x",
+            id="token",
+        ),
         pytest.param("[1]", "", "[1]", id="other JSON"),
         pytest.param("[" * 4096, "", "[" * 512, id="deeply nested"),
         pytest.param("", "", "", id="empty"),
     ],
 )
 def test_termination_message(text, reason, message):
-    exited = parse_pod(raw_pod("coordinator", None, status=container(terminated(1, text), "coordinator")), UID).exit
-    assert (exited.reason, exited.message, exited.code, exited.at, exited.started_at) == (reason, message, 1, ago(5), ago(9))
+    exited = parse_pod(
+        raw_pod("coordinator", None, status=container(terminated(1, text), "coordinator")), UID
+    ).exit
+    assert (exited.reason, exited.message, exited.code, exited.at, exited.started_at) == (
+        reason,
+        message,
+        1,
+        ago(5),
+        ago(9),
+    )
 
 
 @pytest.mark.parametrize(
@@ -158,23 +279,53 @@ def test_the_end_of_a_workers_log_is_not_read(text, message):
 
 
 def parse_result(**report):
-    status = container(terminated(0, json.dumps({"schema": 1, "final": True, **report})), name="coordinator")
+    status = container(
+        terminated(0, json.dumps({"schema": 1, "final": True, **report})), name="coordinator"
+    )
     return parse_pod(raw_pod("coordinator", None, status=status), UID).exit.result
 
 
 def test_coordinator_result():
-    result = parse_result(reason="Completed", message="m", rounds=20, metrics={"accuracy": 0.9, "odd": "x"}, artifact="a", sha256="s")
-    assert (result.reason, result.message, result.rounds, result.metrics) == ("Completed", "m", 20, (("accuracy", 0.9),))
+    result = parse_result(
+        reason="Completed",
+        message="m",
+        rounds=20,
+        metrics={"accuracy": 0.9, "odd": "x"},
+        artifact="a",
+        sha256="s",
+    )
+    assert (result.reason, result.message, result.rounds, result.metrics) == (
+        "Completed",
+        "m",
+        20,
+        (("accuracy", 0.9),),
+    )
     assert (result.artifact, result.sha256) == ("a", "s")
 
 
-@pytest.mark.parametrize("report", [{"final": False, "reason": "Completed"}, {"reason": "Whatever"}, {"reason": None}, {"reason": []}])
+@pytest.mark.parametrize(
+    "report",
+    [
+        {"final": False, "reason": "Completed"},
+        {"reason": "Whatever"},
+        {"reason": None},
+        {"reason": []},
+    ],
+)
 def test_other_reports_are_no_result(report):
     assert parse_result(**report) is None
 
 
 @pytest.mark.parametrize(
-    "fields", [{"rounds": "many"}, {"rounds": -1}, {"rounds": 10**30}, {"metrics": []}, {"message": None}, {"sha256": "x" * 999}]
+    "fields",
+    [
+        {"rounds": "many"},
+        {"rounds": -1},
+        {"rounds": 10**30},
+        {"metrics": []},
+        {"message": None},
+        {"sha256": "x" * 999},
+    ],
 )
 def test_invalid_fields_of_a_result_are_ignored(fields):
     assert parse_result(reason="Completed", **fields).reason == "Completed"

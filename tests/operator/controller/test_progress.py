@@ -4,7 +4,16 @@ import pytest
 
 from fedcore.spec.status import Status
 from fedcore_operator.controller.progress import belongs_to, poll_address, set_progress
-from support.operator_objects import NOW, ago, make_job, make_pod, make_poll, make_progress, observe, running_status
+from support.operator_objects import (
+    NOW,
+    ago,
+    make_job,
+    make_pod,
+    make_poll,
+    make_progress,
+    observe,
+    running_status,
+)
 
 
 def after(poll, **fields):
@@ -38,9 +47,25 @@ def test_all_fields():
 def test_the_main_metric_its_best_round_and_the_metrics_of_training():
     metrics = {"zeal": 0.5, **{f"m{number}": 1.0 for number in range(40)}}
     closed = {"round": 6, "train_loss": 2.0, "train_metrics": {"f1": 0.25}}
-    progress = after(make_poll(age=0, metrics=metrics, main_metric="zeal", best_version=0, best_value=0.75, recent_rounds=[closed]))
-    assert (progress.metric_display, progress.best.round, progress.best.value) == ("zeal 0.5", 0, "0.75")
-    assert [(one.name, one.value) for one in progress.train_metrics] == [("loss", "2"), ("f1", "0.25")]
+    progress = after(
+        make_poll(
+            age=0,
+            metrics=metrics,
+            main_metric="zeal",
+            best_version=0,
+            best_value=0.75,
+            recent_rounds=[closed],
+        )
+    )
+    assert (progress.metric_display, progress.best.round, progress.best.value) == (
+        "zeal 0.5",
+        0,
+        "0.75",
+    )
+    assert [(one.name, one.value) for one in progress.train_metrics] == [
+        ("loss", "2"),
+        ("f1", "0.25"),
+    ]
 
 
 def written(age, **progress):
@@ -69,14 +94,23 @@ def test_a_coordinator_that_cannot_reach_its_bucket_knows_no_progress():
 
 
 def test_extreme_values_fit_the_schema():
-    huge = {"metrics": {f"m{number}" * 40: 1.0 for number in range(99)} | {"x": float("inf")}, "round": -5, "late": 10**30}
-    odd = {"recent_rounds": [{"round": "x", "duration_s": []}], "slowest_workers": [{"worker": "w" * 999}]}
+    huge = {
+        "metrics": {f"m{number}" * 40: 1.0 for number in range(99)} | {"x": float("inf")},
+        "round": -5,
+        "late": 10**30,
+    }
+    odd = {
+        "recent_rounds": [{"round": "x", "duration_s": []}],
+        "slowest_workers": [{"worker": "w" * 999}],
+    }
     status = Status(progress=after(make_poll(**huge, **odd)))
     assert Status.model_validate(status.to_api()) == status
 
 
 def test_names_that_a_task_chose_cannot_write_to_a_terminal():
-    progress = after(make_poll(metrics={"loss": 1.0, "\x1b[2J": 1.0}, slowest_workers=[{"worker": "\x1bw"}]))
+    progress = after(
+        make_poll(metrics={"loss": 1.0, "\x1b[2J": 1.0}, slowest_workers=[{"worker": "\x1bw"}])
+    )
     assert [metric.name for metric in progress.metrics] == ["loss"]
     assert progress.slowest_workers[0].worker == "\\x1bw"
 
@@ -95,5 +129,11 @@ def test_answers_of_other_coordinators_are_ignored():
 
 
 def test_who_is_missing_is_safe_to_show():
-    (missing,) = after(make_poll(age=0, missing=[{"workers": "bank", "reason": "full\n\x1b" + "x" * 600}])).missing
-    assert (missing.workers, missing.reason[:10], len(missing.reason)) == ("bank", "full \\x1bx", 512)
+    (missing,) = after(
+        make_poll(age=0, missing=[{"workers": "bank", "reason": "full\n\x1b" + "x" * 600}])
+    ).missing
+    assert (missing.workers, missing.reason[:10], len(missing.reason)) == (
+        "bank",
+        "full \\x1bx",
+        512,
+    )

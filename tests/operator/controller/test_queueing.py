@@ -1,4 +1,7 @@
-"""Admission by quorum, in the cluster model. The test plays the scheduler; tests/e2e/test_gang_scheduling.py has the real one."""
+"""Admission by quorum, in the cluster model.
+
+The test plays the scheduler; tests/e2e/test_gang_scheduling.py has the real one.
+"""
 
 import json
 from datetime import timedelta
@@ -19,7 +22,9 @@ class Queue:
     """A job of four workers with a quorum of three, after its first reconciles."""
 
     def __init__(self, changes=None, settings=GANG_SETTINGS):
-        self.cluster = Cluster(make_spec(changes).model_dump(mode="json", by_alias=True, exclude_unset=True))
+        self.cluster = Cluster(
+            make_spec(changes).model_dump(mode="json", by_alias=True, exclude_unset=True)
+        )
         self.cluster.settings = settings
         self.operator = Operator(self.cluster)
         self.operator.settle()
@@ -70,14 +75,21 @@ def test_a_gang_that_gets_only_some_of_its_nodes_does_not_hold_them_for_ever():
 
 def test_the_condition_quotes_the_scheduler():
     job = Queue()
-    job.pod("worker-1-1")["status"]["conditions"] = [{"type": "PodScheduled", "status": "False", "message": "Insufficient nvidia.com/gpu"}]
+    job.pod("worker-1-1")["status"]["conditions"] = [
+        {"type": "PodScheduled", "status": "False", "message": "Insufficient nvidia.com/gpu"}
+    ]
     assert condition(job.settle(), "Queued").message == (
-        "gang has yet to find room for 3 workers at once; 1 worker is pending (worker-1: Unschedulable: Insufficient nvidia.com/gpu)"
+        "gang has yet to find room for 3 workers at once; 1 worker is pending (worker-1: "
+        "Unschedulable: Insufficient nvidia.com/gpu)"
     )
 
 
 @pytest.mark.parametrize(
-    ("field", "reason"), [("startupDeadlineSeconds", "StartupDeadlineExceeded"), ("activeDeadlineSeconds", "DeadlineExceeded")]
+    ("field", "reason"),
+    [
+        ("startupDeadlineSeconds", "StartupDeadlineExceeded"),
+        ("activeDeadlineSeconds", "DeadlineExceeded"),
+    ],
 )
 def test_deadlines_start_with_the_admission(field, reason):
     job = Queue({field: 100})
@@ -91,7 +103,10 @@ def test_an_evaluator_is_not_in_the_gang_and_waits_for_its_admission():
     job = Queue({"workers.evaluators": 1, "quorum.percent": 100})
     assert (job.pods, job.minimum("worker-0-1")) == (WORKERS[:3], 3)
     job.bind(*WORKERS[:3])
-    assert (job.group("worker-3-1"), job.pod("worker-3-1")["spec"]["schedulerName"]) == (None, "gang")
+    assert (job.group("worker-3-1"), job.pod("worker-3-1")["spec"]["schedulerName"]) == (
+        None,
+        "gang",
+    )
 
 
 def test_sites_lower_the_minimum_and_are_offered_the_job_after_its_admission():
@@ -104,13 +119,25 @@ def test_sites_lower_the_minimum_and_are_offered_the_job_after_its_admission():
     ("changes", "settings"),
     [
         pytest.param({}, SETTINGS, id="there is no gang scheduler"),
-        pytest.param({**SITES, "workers.sites": [{"name": "bank", "indexes": "1-3"}]}, GANG_SETTINGS, id="the sites are a quorum"),
-        pytest.param({"workers.template": {"spec": {"schedulerName": "mine"}}}, GANG_SETTINGS, id="the job names its scheduler"),
+        pytest.param(
+            {**SITES, "workers.sites": [{"name": "bank", "indexes": "1-3"}]},
+            GANG_SETTINGS,
+            id="the sites are a quorum",
+        ),
+        pytest.param(
+            {"workers.template": {"spec": {"schedulerName": "mine"}}},
+            GANG_SETTINGS,
+            id="the job names its scheduler",
+        ),
     ],
 )
 def test_a_job_without_a_gang_starts_at_once(changes, settings):
     job = Queue(changes, settings)
-    assert (job.cluster.status.phase, condition(job.cluster.status, "Queued"), job.group("worker-0-1")) == ("Starting", None, None)
+    assert (
+        job.cluster.status.phase,
+        condition(job.cluster.status, "Queued"),
+        job.group("worker-0-1"),
+    ) == ("Starting", None, None)
     assert "PodGroup" not in {kind for kind, _ in job.cluster.objects}
 
 
@@ -123,7 +150,9 @@ def test_a_replacement_joins_the_group_and_the_job_stays_admitted():
 
 
 def test_the_group_keeps_changing_while_a_member_waits_for_a_node():
-    """Only a change of the group makes the scheduler try again with pods that its plugin has rejected."""
+    """Only a change of the group makes the scheduler try again with pods that its plugin has
+    rejected.
+    """
     job = Queue()
 
     def versions():
@@ -165,15 +194,25 @@ def test_a_job_that_resumes_or_continues_is_queued_again_in_a_new_group():
     assert job.edit(lambda spec: spec.update(suspend=False)).phase == "Queued"
     groups.add(job.group("worker-0-2"))
     job.bind(*job.pods)
-    job.cluster.exit_pod(job.pod("coordinator-2"), 0, json.dumps({"schema": 1, "final": True, "reason": "Completed", "rounds": 20}))
+    job.cluster.exit_pod(
+        job.pod("coordinator-2"),
+        0,
+        json.dumps({"schema": 1, "final": True, "reason": "Completed", "rounds": 20}),
+    )
     assert job.settle().phase == "Succeeded"
     assert job.edit(lambda spec: spec.update(rounds=30)).phase == "Queued"
     assert len({*groups, job.group("worker-0-3")}) == 3
 
 
-@pytest.mark.parametrize(("before", "after"), [(SETTINGS, GANG_SETTINGS), (GANG_SETTINGS, SETTINGS)], ids=["turned on", "turned off"])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(SETTINGS, GANG_SETTINGS), (GANG_SETTINGS, SETTINGS)],
+    ids=["turned on", "turned off"],
+)
 def test_a_job_keeps_its_scheduler_when_the_setting_changes(before, after):
-    """A single replacement could never be scheduled in a group that the other workers are not in."""
+    """A single replacement could never be scheduled in a group that the other workers are
+    not in.
+    """
     job = Queue(settings=before)
     job.bind(*WORKERS)
     job.cluster.settings = after

@@ -33,20 +33,37 @@ def test_a_rejected_job_keeps_its_pods():
     decision = reconcile(job, observe(*all_pods(w0=make_pod(0, exit=1))), SETTINGS, NOW)
     assert (decision.actions, decision.requeue_at, decision.status.phase) == ((), None, "Running")
     accepted = condition(decision.status, "Accepted")
-    assert (accepted.reason, accepted.message, decision.status.observed_generation) == ("InvalidJob", "spec.quorum: no", 3)
+    assert (accepted.reason, accepted.message, decision.status.observed_generation) == (
+        "InvalidJob",
+        "spec.quorum: no",
+        3,
+    )
     assert [event.reason for event in decision.events] == ["NotAccepted"]
 
 
 def test_a_rejected_job_ends_with_its_coordinator():
-    result = make_exit(0, result=CoordinatorResult(EndReason.COMPLETED, message="20 rounds", rounds=20))
-    decision = reconcile(make_rejected_job(running_status(phase="Running")), observe(make_pod(exit=result)), SETTINGS, NOW)
-    assert (decision.actions, decision.status.phase, decision.status.progress.display) == ((), "Succeeded", "20/20")
+    result = make_exit(
+        0, result=CoordinatorResult(EndReason.COMPLETED, message="20 rounds", rounds=20)
+    )
+    decision = reconcile(
+        make_rejected_job(running_status(phase="Running")),
+        observe(make_pod(exit=result)),
+        SETTINGS,
+        NOW,
+    )
+    assert (decision.actions, decision.status.phase, decision.status.progress.display) == (
+        (),
+        "Succeeded",
+        "20/20",
+    )
     assert [event.reason for event in decision.events] == ["NotAccepted", "Completed"]
 
 
 def test_a_job_with_invalid_data_entries_continues():
     job = make_job(status=running_status(phase="Running"), problem="spec.workers.data: no")
-    decision = reconcile(job, observe(*all_pods(w0=make_pod(0, exit=137, reason="Evicted"))), SETTINGS, NOW)
+    decision = reconcile(
+        job, observe(*all_pods(w0=make_pod(0, exit=137, reason="Evicted"))), SETTINGS, NOW
+    )
     assert decision.status.worker_indexes[0].disruptions == 1
     assert CreatePod in {type(action) for action in decision.actions}
     accepted = condition(decision.status, "Accepted")
@@ -56,17 +73,35 @@ def test_a_job_with_invalid_data_entries_continues():
 
 
 @pytest.mark.parametrize(
-    ("make", "reason", "words"), [(make_job, "Finished", "increase spec.rounds"), (make_rejected_job, "InvalidJob", "spec.quorum")]
+    ("make", "reason", "words"),
+    [
+        (make_job, "Finished", "increase spec.rounds"),
+        (make_rejected_job, "InvalidJob", "spec.quorum"),
+    ],
 )
 def test_a_change_of_a_finished_job_is_observed_and_has_no_effect(make, reason, words):
-    job = make(status=make_status(("Complete", "True", "Completed"), observedGeneration=2, phase="Succeeded"))
+    job = make(
+        status=make_status(
+            ("Complete", "True", "Completed"), observedGeneration=2, phase="Succeeded"
+        )
+    )
     decision = reconcile(job, observe(), SETTINGS, NOW)
     accepted = condition(decision.status, "Accepted")
-    assert (decision.status.observed_generation, accepted.status, accepted.reason) == (3, "False", reason)
+    assert (decision.status.observed_generation, accepted.status, accepted.reason) == (
+        3,
+        "False",
+        reason,
+    )
     assert words in accepted.message
     assert is_true(decision.status, "Stalled") is (reason != "Finished")
-    assert ([event.reason for event in decision.events], decision.actions, decision.status.phase) == (["NotAccepted"], (), "Succeeded")
-    assert reconcile(make(status=decision.status), observe(), SETTINGS, NOW) == Decision(decision.status)
+    assert (
+        [event.reason for event in decision.events],
+        decision.actions,
+        decision.status.phase,
+    ) == (["NotAccepted"], (), "Succeeded")
+    assert reconcile(make(status=decision.status), observe(), SETTINGS, NOW) == Decision(
+        decision.status
+    )
 
 
 def test_times_have_whole_seconds():
@@ -84,14 +119,38 @@ SUSPENDED = ("Suspended", "True", "Suspended")
         pytest.param(running_status(coordinator={}, workers={}), "Pending", id="no pod yet"),
         pytest.param(running_status(quorumFirstMetTime=None), "Starting", id="no quorum yet"),
         pytest.param(running_status(("QuorumMet", "True", "Enough")), "Running", id="quorum"),
-        pytest.param(running_status(("QuorumMet", "False", "BelowQuorum"), phase="Starting"), "Starting", id="only the pods are ready"),
-        pytest.param(running_status(("QuorumMet", "False", "BelowQuorum"), phase="Running"), "Degraded", id="no quorum any more"),
-        pytest.param(running_status(coordinator={}, workers={}, phase="Running"), "Degraded", id="all pods are replaced"),
-        pytest.param(running_status(("QuorumMet", "Unknown", "CoordinatorUnreachable"), phase="Running"), "Degraded", id="quorum unknown"),
+        pytest.param(
+            running_status(("QuorumMet", "False", "BelowQuorum"), phase="Starting"),
+            "Starting",
+            id="only the pods are ready",
+        ),
+        pytest.param(
+            running_status(("QuorumMet", "False", "BelowQuorum"), phase="Running"),
+            "Degraded",
+            id="no quorum any more",
+        ),
+        pytest.param(
+            running_status(coordinator={}, workers={}, phase="Running"),
+            "Degraded",
+            id="all pods are replaced",
+        ),
+        pytest.param(
+            running_status(("QuorumMet", "Unknown", "CoordinatorUnreachable"), phase="Running"),
+            "Degraded",
+            id="quorum unknown",
+        ),
         pytest.param(running_status(SUSPENDED), "Suspended", id="suspended"),
-        pytest.param(running_status(("Suspended", "False", "Resumed"), ("QuorumMet", "True", "Enough")), "Running", id="resumed"),
-        pytest.param(running_status(SUSPENDED, ("Failed", "True", "QuorumLost")), "Failed", id="failed"),
-        pytest.param(running_status(("Complete", "True", "Completed")), "Succeeded", id="completed"),
+        pytest.param(
+            running_status(("Suspended", "False", "Resumed"), ("QuorumMet", "True", "Enough")),
+            "Running",
+            id="resumed",
+        ),
+        pytest.param(
+            running_status(SUSPENDED, ("Failed", "True", "QuorumLost")), "Failed", id="failed"
+        ),
+        pytest.param(
+            running_status(("Complete", "True", "Completed")), "Succeeded", id="completed"
+        ),
     ],
 )
 def test_phase(status, expected):
@@ -99,7 +158,9 @@ def test_phase(status, expected):
 
 
 def backoff(until):
-    return running_status(workerIndexes=[{"index": 1, "attempt": 2, "notBefore": until}], workers={"started": "0,2-3"})
+    return running_status(
+        workerIndexes=[{"index": 1, "attempt": 2, "notBefore": until}], workers={"started": "0,2-3"}
+    )
 
 
 def refused(at):
@@ -110,14 +171,36 @@ def refused(at):
     ("pods", "status", "changes", "failures", "expected"),
     [
         pytest.param(all_pods(), running_status(), {}, (), later(10), id="next poll"),
-        pytest.param(all_pods(), running_status(), {"activeDeadlineSeconds": 63}, (), later(3), id="deadline"),
-        pytest.param(all_pods(w0=make_pod(0, deletion_deadline=ago(28))), running_status(), {}, (), later(2), id="lost node"),
+        pytest.param(
+            all_pods(), running_status(), {"activeDeadlineSeconds": 63}, (), later(3), id="deadline"
+        ),
+        pytest.param(
+            all_pods(w0=make_pod(0, deletion_deadline=ago(28))),
+            running_status(),
+            {},
+            (),
+            later(2),
+            id="lost node",
+        ),
         pytest.param(all_pods(w1=None), backoff(later(4)), {}, (), later(4), id="backoff"),
-        pytest.param(all_pods(w1=None), running_status(), {}, refused(ago(24)), later(6), id="refused pod"),
+        pytest.param(
+            all_pods(w1=None), running_status(), {}, refused(ago(24)), later(6), id="refused pod"
+        ),
         pytest.param([], make_status(), {}, (), later(30), id="not accepted"),
-        pytest.param(all_pods(), make_status(), {"suspend": True}, (), later(30), id="suspended, with pods"),
+        pytest.param(
+            all_pods(), make_status(), {"suspend": True}, (), later(30), id="suspended, with pods"
+        ),
         pytest.param([], make_status(), {"suspend": True}, (), None, id="suspended"),
     ],
 )
 def test_requeue_at(pods, status, changes, failures, expected):
-    assert requeue_at(status, make_job(changes, status), observe(*pods, create_failures=failures), SETTINGS, NOW) == expected
+    assert (
+        requeue_at(
+            status,
+            make_job(changes, status),
+            observe(*pods, create_failures=failures),
+            SETTINGS,
+            NOW,
+        )
+        == expected
+    )

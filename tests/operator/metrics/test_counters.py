@@ -24,9 +24,25 @@ def write(before, after):
 @pytest.mark.parametrize(
     ("before", "after", "result", "reason", "seconds"),
     [
-        pytest.param(running_status(), running_status(COMPLETE, **ENDED), "succeeded", "Completed", 90, id="completed"),
-        pytest.param(running_status(), running_status(LOST, **ENDED), "failed", "QuorumLost", 90, id="failed"),
-        pytest.param(make_status(), make_status(LOST, **ENDED), "failed", "QuorumLost", None, id="never started"),
+        pytest.param(
+            running_status(),
+            running_status(COMPLETE, **ENDED),
+            "succeeded",
+            "Completed",
+            90,
+            id="completed",
+        ),
+        pytest.param(
+            running_status(), running_status(LOST, **ENDED), "failed", "QuorumLost", 90, id="failed"
+        ),
+        pytest.param(
+            make_status(),
+            make_status(LOST, **ENDED),
+            "failed",
+            "QuorumLost",
+            None,
+            id="never started",
+        ),
     ],
 )
 def test_the_end_of_a_job_counts_once(before, after, result, reason, seconds):
@@ -42,7 +58,9 @@ def test_the_end_of_a_job_counts_once(before, after, result, reason, seconds):
     [
         pytest.param(STARTING, running_status(), 1, id="first quorum"),
         pytest.param(running_status(), running_status(), 0, id="quorum before"),
-        pytest.param(STARTING, running_status(("Suspended", "False", "Resumed")), 0, id="was suspended"),
+        pytest.param(
+            STARTING, running_status(("Suspended", "False", "Resumed")), 0, id="was suspended"
+        ),
         pytest.param(STARTING, STARTING, 0, id="no quorum yet"),
     ],
 )
@@ -55,7 +73,14 @@ def test_time_to_first_round(before, after, count):
 def test_every_possible_end_has_an_initial_series():
     registry = CollectorRegistry()
     OperatorCounters(registry)
-    (family,) = [family for family in registry.collect() if f"{family.name}_total" == metrics.JOBS_FINISHED.name]
+    (family,) = [
+        family
+        for family in registry.collect()
+        if f"{family.name}_total" == metrics.JOBS_FINISHED.name
+    ]
     pairs = {(sample.labels["result"], sample.labels["reason"]) for sample in family.samples}
     successes = {"Completed", "TargetReached", "NoImprovement", "PrivacyBudgetSpent"}
-    assert pairs == {("succeeded" if reason in successes else "failed", reason) for reason in set(EndReason) - {EndReason.INTERRUPTED}}
+    assert pairs == {
+        ("succeeded" if reason in successes else "failed", reason)
+        for reason in set(EndReason) - {EndReason.INTERRUPTED}
+    }

@@ -9,7 +9,9 @@ import aiohttp
 import pytest
 from aiohttp import web
 from prometheus_client import CollectorRegistry
-from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open_metrics
+from prometheus_client.openmetrics.parser import (
+    text_string_to_metric_families as parse_open_metrics,
+)
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
 from fedcore._util.process.metrics import Kind
@@ -31,8 +33,12 @@ def operator():
     counters = OperatorCounters(operator.registry)
     operator.cache = JobCache(lambda: operator.now)
     operator.queue = WorkQueue(lambda: operator.now, counters.dequeued)
-    operator.registry.register(StateCollector(operator.cache, operator.queue, lambda: operator.is_leader))
-    operator.value = lambda metric, **labels: operator.registry.get_sample_value(metric.name, labels)
+    operator.registry.register(
+        StateCollector(operator.cache, operator.queue, lambda: operator.is_leader)
+    )
+    operator.value = lambda metric, **labels: operator.registry.get_sample_value(
+        metric.name, labels
+    )
     operator.cache.handle_job_event("ADDED", raw_job("mnist"))
     return operator
 
@@ -56,7 +62,9 @@ def scrape(registry, headers=None):
         try:
             port = site._server.sockets[0].getsockname()[1]
             async with (
-                aiohttp.ClientSession(auto_decompress=False, skip_auto_headers=["Accept", "Accept-Encoding"]) as session,
+                aiohttp.ClientSession(
+                    auto_decompress=False, skip_auto_headers=["Accept", "Accept-Encoding"]
+                ) as session,
                 session.get(f"http://127.0.0.1:{port}/metrics", headers=headers) as response,
             ):
                 return await response.read(), response.headers
@@ -81,14 +89,22 @@ def test_format_and_encoding_follow_the_request(operator):
     assert any(family.name == "fedcore_operator_job_phase" for family in parse_text(body.decode()))
     accept = {"Accept": "application/openmetrics-text; version=1.0.0", "Accept-Encoding": "gzip"}
     body, headers = scrape(operator.registry, accept)
-    assert (headers["Content-Type"].split(";")[0], headers["Content-Encoding"]) == ("application/openmetrics-text", "gzip")
-    assert any(family.name == "fedcore_operator_job_phase" for family in parse_open_metrics(gzip.decompress(body).decode()))
+    assert (headers["Content-Type"].split(";")[0], headers["Content-Encoding"]) == (
+        "application/openmetrics-text",
+        "gzip",
+    )
+    assert any(
+        family.name == "fedcore_operator_job_phase"
+        for family in parse_open_metrics(gzip.decompress(body).decode())
+    )
 
 
 @pytest.mark.slow
 def test_promtool_finds_no_problem(operator):
     body, _ = scrape(operator.registry)
-    done = subprocess.run([program("promtool"), "check", "metrics"], input=body, capture_output=True, timeout=60)
+    done = subprocess.run(
+        [program("promtool"), "check", "metrics"], input=body, capture_output=True, timeout=60
+    )
     assert (done.returncode, done.stdout + done.stderr) == (0, b"")
 
 
@@ -100,13 +116,23 @@ def test_only_the_leader_exports_series_of_jobs(operator):
     operator.is_leader = False
     assert operator.value(metrics.LEADER) == 0
     of_jobs = {metric.name for metric in (metrics.JOBS, *metrics.PER_JOB)}
-    of_model = (metrics.JOB_ACCURACY, metrics.JOB_LOSS, metrics.JOB_MAIN_METRIC, metrics.JOB_BEST_METRIC, metrics.JOB_BEST_ROUND)
-    assert leader - names() == of_jobs - {metric.name for metric in (metrics.JOB_FINISHED, metrics.JOB_STALLED, *of_model)}
+    of_model = (
+        metrics.JOB_ACCURACY,
+        metrics.JOB_LOSS,
+        metrics.JOB_MAIN_METRIC,
+        metrics.JOB_BEST_METRIC,
+        metrics.JOB_BEST_ROUND,
+    )
+    assert leader - names() == of_jobs - {
+        metric.name for metric in (metrics.JOB_FINISHED, metrics.JOB_STALLED, *of_model)
+    }
 
 
 def test_series_follow_the_status_and_disappear_with_the_job(operator):
     assert operator.value(metrics.JOB_RESTARTS, **JOB, role="worker") == 0
-    operator.cache.handle_job_event("MODIFIED", raw_job("mnist", "2", status={"workers": {"restarts": 3}}))
+    operator.cache.handle_job_event(
+        "MODIFIED", raw_job("mnist", "2", status={"workers": {"restarts": 3}})
+    )
     assert operator.value(metrics.JOB_RESTARTS, **JOB, role="worker") == 3
     operator.cache.handle_job_event("DELETED", raw_job("mnist", "3"))
     assert operator.value(metrics.JOB_RESTARTS, **JOB, role="worker") is None
@@ -125,6 +151,9 @@ def test_a_missed_event_counts_once_even_if_it_comes_later(operator):
     operator.cache.store_read(key, raw_job("mnist", "9"), ())
     assert operator.value(metrics.MISSED_EVENTS, resource="federatedjobs") == 0
     operator.now += 121
-    assert [operator.value(metrics.MISSED_EVENTS, resource="federatedjobs") for _ in range(2)] == [1, 1]
+    assert [operator.value(metrics.MISSED_EVENTS, resource="federatedjobs") for _ in range(2)] == [
+        1,
+        1,
+    ]
     operator.cache.handle_job_event("MODIFIED", raw_job("mnist", "9"))
     assert operator.value(metrics.MISSED_EVENTS, resource="federatedjobs") == 1

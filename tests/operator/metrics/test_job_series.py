@@ -31,16 +31,25 @@ def test_a_running_job():
     status = running_status(
         ("QuorumMet", "True", "Enough"),
         phase="Running",
-        progress={**PROGRESS, "metrics": [{"name": "accuracy", "value": "0.91"}, {"name": "loss", "value": "2"}]},
+        progress={
+            **PROGRESS,
+            "metrics": [{"name": "accuracy", "value": "0.91"}, {"name": "loss", "value": "2"}],
+        },
         coordinator={"restarts": 1, "disruptions": 2},
         workers={"ready": 3, "restarts": 3, "disruptions": 4},
         quorum={"required": 3},
     )
     found = samples(make_job(status=status))
-    phases = {labels[0]: value for (metric, labels), value in found.items() if metric is metrics.JOB_PHASE}
+    phases = {
+        labels[0]: value for (metric, labels), value in found.items() if metric is metrics.JOB_PHASE
+    }
     assert {phase for phase, value in phases.items() if value} == {"Running"}
     assert len(phases) == 8
-    assert {key: value for key, value in found.items() if key[0] not in {metrics.JOB_PHASE, metrics.JOB_PODS}} == {
+    assert {
+        key: value
+        for key, value in found.items()
+        if key[0] not in {metrics.JOB_PHASE, metrics.JOB_PODS}
+    } == {
         (metrics.JOB_INFO, ("my.task:make", "aimd")): 1,
         (metrics.JOB_TARGET_ROUNDS, ()): 20,
         (metrics.JOB_DESIRED_WORKERS, ()): 4,
@@ -65,20 +74,35 @@ def test_a_job_that_was_never_reconciled():
     found = samples(make_job())
     assert found[metrics.JOB_PHASE, ("Pending",)] == 1
     assert {
-        found[metric, ()] for metric in (metrics.JOB_CURRENT_ROUND, metrics.JOB_QUORUM_MET, metrics.JOB_START, metrics.JOB_PROGRESS)
+        found[metric, ()]
+        for metric in (
+            metrics.JOB_CURRENT_ROUND,
+            metrics.JOB_QUORUM_MET,
+            metrics.JOB_START,
+            metrics.JOB_PROGRESS,
+        )
     } == {0}
 
 
 def test_a_job_that_is_refused():
-    assert samples(make_job(status=make_status(("Stalled", "True", "JobForbidden"))))[metrics.JOB_STALLED, ("JobForbidden",)] == 1
-    assert metrics.JOB_STALLED not in {metric for metric, _ in samples(make_job(status=running_status()))}
+    assert (
+        samples(make_job(status=make_status(("Stalled", "True", "JobForbidden"))))[
+            metrics.JOB_STALLED, ("JobForbidden",)
+        ]
+        == 1
+    )
+    assert metrics.JOB_STALLED not in {
+        metric for metric, _ in samples(make_job(status=running_status()))
+    }
 
 
 def test_a_finished_job():
     status = running_status(("Failed", "True", "QuorumLost"), completionTime="2026-11-25T11:59:30Z")
     found = samples(make_job(status=status))
     assert found[metrics.JOB_COMPLETION, ()] == unix("2026-11-25T11:59:30")
-    assert {labels for metric, labels in found if metric is metrics.JOB_FINISHED} == {("QuorumLost",)}
+    assert {labels for metric, labels in found if metric is metrics.JOB_FINISHED} == {
+        ("QuorumLost",)
+    }
 
 
 @pytest.mark.parametrize(
@@ -87,19 +111,29 @@ def test_a_finished_job():
         pytest.param(None, None, None, id="nothing evaluated"),
         pytest.param("", None, None, id="empty"),
         pytest.param("nan", None, None, id="not a number"),
-        pytest.param("0.9", {"reason": "Completed", "metrics": [{"name": "accuracy", "value": "0.95"}]}, 0.95, id="final value"),
+        pytest.param(
+            "0.9",
+            {"reason": "Completed", "metrics": [{"name": "accuracy", "value": "0.95"}]},
+            0.95,
+            id="final value",
+        ),
         pytest.param("0.9", {"reason": "QuorumLost"}, 0.9, id="last value of a failed job"),
     ],
 )
 def test_accuracy(progress, result, expected):
     listed = [] if progress is None else [{"name": "accuracy", "value": progress}]
-    status = running_status(progress={"metrics": listed}, **({} if result is None else {"result": result}))
+    status = running_status(
+        progress={"metrics": listed}, **({} if result is None else {"result": result})
+    )
     assert samples(make_job(status=status)).get((metrics.JOB_ACCURACY, ())) == expected
 
 
 def raw_pod(role, phase, uid=UID):
     owner = {"controller": True, "uid": uid}
-    return {"metadata": {"labels": {"fedcore.dev/role": role}, "ownerReferences": [owner]}, "status": {"phase": phase} if phase else {}}
+    return {
+        "metadata": {"labels": {"fedcore.dev/role": role}, "ownerReferences": [owner]},
+        "status": {"phase": phase} if phase else {},
+    }
 
 
 def test_pods_by_role_and_phase():
@@ -110,7 +144,9 @@ def test_pods_by_role_and_phase():
         {"metadata": {}},
     ]
     found = samples(make_job(), *pods)
-    counts = {labels: value for (metric, labels), value in found.items() if metric is metrics.JOB_PODS}
+    counts = {
+        labels: value for (metric, labels), value in found.items() if metric is metrics.JOB_PODS
+    }
     assert len(counts) == 10, "zeros are exported too"
     assert {labels: value for labels, value in counts.items() if value} == {
         ("coordinator", "Running"): 1,
@@ -133,11 +169,18 @@ def test_jobs_by_namespace_and_phase():
         make_job(namespace="b"),
     ]
     found = {labels: value for _, labels, value in phase_samples(jobs)}
-    assert {labels: value for labels, value in found.items() if value} == {("ns", "Running"): 2, ("b", "Pending"): 1}
+    assert {labels: value for labels, value in found.items() if value} == {
+        ("ns", "Running"): 2,
+        ("b", "Pending"): 1,
+    }
     assert len(found) == 16, "every phase of both namespaces"
     assert list(phase_samples([])) == []
 
 
 def test_the_best_round():
-    found = samples(make_job(status=running_status(progress={"best": {"round": 3, "metric": "f1", "value": "0.75"}})))
+    found = samples(
+        make_job(
+            status=running_status(progress={"best": {"round": 3, "metric": "f1", "value": "0.75"}})
+        )
+    )
     assert (found[metrics.JOB_BEST_ROUND, ()], found[metrics.JOB_BEST_METRIC, ("f1",)]) == (3, 0.75)

@@ -30,7 +30,11 @@ def created(checkpoint, settings=SETTINGS):
 )
 def test_run_volume(checkpoint, claim, is_kept):
     job = make_job({"coordinator.checkpoint": checkpoint})
-    assert (mounted(job), keeps_checkpoints(job), created(checkpoint) is not None) == (claim, is_kept, claim == NEW)
+    assert (mounted(job), keeps_checkpoints(job), created(checkpoint) is not None) == (
+        claim,
+        is_kept,
+        claim == NEW,
+    )
 
 
 def test_a_job_that_has_started_keeps_its_volume():
@@ -39,16 +43,34 @@ def test_a_job_that_has_started_keeps_its_volume():
 
 def test_the_template_wins_over_the_profile():
     settings = make_settings({"checkpointVolume": {"size": "9Gi", "storageClass": "slow"}})
-    spec = {"accessModes": ["ReadWriteOnce"], "storageClassName": "slow", "resources": {"requests": {"storage": "9Gi"}}}
+    spec = {
+        "accessModes": ["ReadWriteOnce"],
+        "storageClassName": "slow",
+        "resources": {"requests": {"storage": "9Gi"}},
+    }
     assert created({}, settings)["spec"] == spec
-    claim = created({"volumeClaimTemplate": {"metadata": {"labels": {"a": "b"}}, "spec": {"storageClassName": "gp3"}}}, settings)
-    assert (claim["metadata"]["labels"]["a"], claim["spec"]) == ("b", {**spec, "storageClassName": "gp3"})
+    claim = created(
+        {
+            "volumeClaimTemplate": {
+                "metadata": {"labels": {"a": "b"}},
+                "spec": {"storageClassName": "gp3"},
+            }
+        },
+        settings,
+    )
+    assert (claim["metadata"]["labels"]["a"], claim["spec"]) == (
+        "b",
+        {**spec, "storageClassName": "gp3"},
+    )
 
 
 @pytest.mark.parametrize("checkpoint", [{}, {"volumeClaimTemplate": {}}])
 def test_the_claim_is_deleted_with_the_job_only_on_request(checkpoint):
     assert "ownerReferences" not in created(checkpoint)["metadata"]
-    assert [owner["uid"] for owner in created({**checkpoint, "whenDeleted": "Delete"})["metadata"]["ownerReferences"]] == [UID]
+    assert [
+        owner["uid"]
+        for owner in created({**checkpoint, "whenDeleted": "Delete"})["metadata"]["ownerReferences"]
+    ] == [UID]
 
 
 @pytest.mark.parametrize("other", [{"claimName": "mine"}, {"url": "s3://bucket/run"}])

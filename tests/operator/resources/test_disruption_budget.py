@@ -21,7 +21,14 @@ def test_worker_budget(replicas, percent, available):
 
 def test_sites_have_no_pods_to_evict():
     _check(
-        make_job({"workers.replicas": 4, "security.secureAggregation.mode": "off", "workers.sites": [{"name": "a", "indexes": "0-2"}]}), 0
+        make_job(
+            {
+                "workers.replicas": 4,
+                "security.secureAggregation.mode": "off",
+                "workers.sites": [{"name": "a", "indexes": "0-2"}],
+            }
+        ),
+        0,
     )
 
 
@@ -34,6 +41,10 @@ def _check(job, available):
 
 
 def test_evaluators_are_not_covered():
-    budget = worker_budget(make_job({"workers.replicas": 6, "workers.evaluators": 2, "quorum.percent": 50}))["spec"]
+    budget = worker_budget(
+        make_job({"workers.replicas": 6, "workers.evaluators": 2, "quorum.percent": 50})
+    )["spec"]
     assert budget["minAvailable"] == 2
-    assert budget["selector"]["matchExpressions"] == [{"key": INDEX_LABEL, "operator": "NotIn", "values": ["4", "5"]}]
+    assert budget["selector"]["matchExpressions"] == [
+        {"key": INDEX_LABEL, "operator": "NotIn", "values": ["4", "5"]}
+    ]

@@ -13,7 +13,11 @@ from support.operator_objects import UID, make_job
 
 def test_the_coordinator_learns_how_workers_ended(tmp_path):
     last = LastExit(reason="OOMKilled", exit_code=137, time=datetime(2026, 11, 24, tzinfo=UTC))
-    ended = [WorkerIndex(index=1, attempt=2, last_exit=last), WorkerIndex(index=2, gave_up=True, last_exit=last), WorkerIndex(index=0)]
+    ended = [
+        WorkerIndex(index=1, attempt=2, last_exit=last),
+        WorkerIndex(index=2, gave_up=True, last_exit=last),
+        WorkerIndex(index=0),
+    ]
     path = tmp_path / "job.json"
     path.write_text(job_input(make_job(), {2}, None, ended))
     exits = read_job_input(path).exits
@@ -30,7 +34,12 @@ def test_the_coordinator_reads_it(tmp_path):
     path = tmp_path / "job.json"
     path.write_text(job_input(job, {3, 0}, ending))
     parsed = read_job_input(path)
-    assert (parsed.uid, parsed.generation, parsed.gone, parsed.end) == (UID, 3, frozenset({0, 3}), ("DeadlineExceeded", "m"))
+    assert (parsed.uid, parsed.generation, parsed.gone, parsed.end) == (
+        UID,
+        3,
+        frozenset({0, 3}),
+        ("DeadlineExceeded", "m"),
+    )
     assert parsed.job.spec.quorum == job.spec.quorum
     assert (parsed.job.spec.workers.template, parsed.job.spec.workers.data) == (None, ())
     assert job_input(job, (0, 3), ending) == path.read_text(), "deterministic"
@@ -47,9 +56,24 @@ def test_unset_fields_are_left_out_since_a_coordinator_from_before_an_upgrade_ma
     [
         ({}, "profile=default"),
         ({"profile": "gpu"}, "profile=gpu"),
-        ({"project": {"configMaps": ["a"], "sha256": "a" * 64}, "workers.image": "mine:1"}, "project=aaaaaaaaaaaa image=mine:1"),
-        ({"workers.template": {"spec": {"containers": [{"name": "proxy", "image": "proxy:1"}, {"name": "worker"}]}}}, "profile=default"),
-        ({"workers.template": {"spec": {"containers": [{"name": "worker", "image": "mine:2"}]}}}, "image=mine:2"),
+        (
+            {"project": {"configMaps": ["a"], "sha256": "a" * 64}, "workers.image": "mine:1"},
+            "project=aaaaaaaaaaaa image=mine:1",
+        ),
+        (
+            {
+                "workers.template": {
+                    "spec": {
+                        "containers": [{"name": "proxy", "image": "proxy:1"}, {"name": "worker"}]
+                    }
+                }
+            },
+            "profile=default",
+        ),
+        (
+            {"workers.template": {"spec": {"containers": [{"name": "worker", "image": "mine:2"}]}}},
+            "image=mine:2",
+        ),
     ],
 )
 def test_the_code_is_the_project_and_the_image_that_the_job_names(tmp_path, changes, code):

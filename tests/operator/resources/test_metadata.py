@@ -43,7 +43,11 @@ def test_pods_have_no_labels_of_the_job():
 @pytest.mark.parametrize(
     ("live", "expected"),
     [
-        pytest.param({"a": {"b": 1, "default": 2}, "l": [{"x": 1, "y": 2}], "more": 1}, True, id="more fields"),
+        pytest.param(
+            {"a": {"b": 1, "default": 2}, "l": [{"x": 1, "y": 2}], "more": 1},
+            True,
+            id="more fields",
+        ),
         pytest.param({"a": {"b": 1}, "l": [{"x": 1}], "e": []}, True, id="equal"),
         pytest.param({"a": {"b": 2}, "l": [{"x": 1}]}, False, id="other value"),
         pytest.param({"a": {"b": 1}, "l": [{"x": 1}, {"x": 2}]}, False, id="longer list"),

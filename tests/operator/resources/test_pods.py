@@ -6,7 +6,12 @@ import pytest
 
 from fedcore.client.options import WorkerOptions
 from fedcore.coordinator.config import CoordinatorOptions
-from fedcore_operator.resources.pods import coordinator_pod, dry_run_manifests, resolve_images, worker_pod
+from fedcore_operator.resources.pods import (
+    coordinator_pod,
+    dry_run_manifests,
+    resolve_images,
+    worker_pod,
+)
 from fedcore_operator.resources.template_merge import COORDINATOR_ENV, RESERVED_PATHS, WORKER_ENV
 from support.operator_objects import SETTINGS, UID, make_job, make_settings, make_status
 
@@ -19,7 +24,12 @@ SECURITY = {
     "seccompProfile": {"type": "RuntimeDefault"},
 }
 TOLERATIONS = [
-    {"key": f"node.kubernetes.io/{taint}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 60}
+    {
+        "key": f"node.kubernetes.io/{taint}",
+        "operator": "Exists",
+        "effect": "NoExecute",
+        "tolerationSeconds": 60,
+    }
     for taint in ("not-ready", "unreachable")
 ]
 OWNER = {
@@ -53,7 +63,12 @@ def env(pod):
 
 
 def probe(path, period, failures):
-    return {"httpGet": {"path": path, "port": "metrics"}, "periodSeconds": period, "timeoutSeconds": 5, "failureThreshold": failures}
+    return {
+        "httpGet": {"path": path, "port": "metrics"},
+        "periodSeconds": period,
+        "timeoutSeconds": 5,
+        "failureThreshold": failures,
+    }
 
 
 def test_coordinator_pod():
@@ -126,18 +141,37 @@ def test_coordinator_pod():
                 }
             ],
             "volumes": [
-                {"name": "fedcore-run", "persistentVolumeClaim": {"claimName": "mnist-0f3c5a7e-checkpoint"}},
+                {
+                    "name": "fedcore-run",
+                    "persistentVolumeClaim": {"claimName": "mnist-0f3c5a7e-checkpoint"},
+                },
                 {
                     "name": "fedcore-job",
                     "downwardAPI": {
                         "items": [
-                            {"path": "job.json", "fieldRef": {"fieldPath": "metadata.annotations['fedcore.dev/job-input']"}},
-                            {"path": "tls.crt", "fieldRef": {"fieldPath": "metadata.annotations['fedcore.dev/certificates']"}},
+                            {
+                                "path": "job.json",
+                                "fieldRef": {
+                                    "fieldPath": "metadata.annotations['fedcore.dev/job-input']"
+                                },
+                            },
+                            {
+                                "path": "tls.crt",
+                                "fieldRef": {
+                                    "fieldPath": "metadata.annotations['fedcore.dev/certificates']"
+                                },
+                            },
                         ]
                     },
                 },
-                {"name": "fedcore-key", "secret": {"secretName": "mnist-0f3c5a7e-key", "defaultMode": 0o440}},
-                {"name": "fedcore-tls", "secret": {"secretName": "mnist-0f3c5a7e-tls-2", "defaultMode": 0o440}},
+                {
+                    "name": "fedcore-key",
+                    "secret": {"secretName": "mnist-0f3c5a7e-key", "defaultMode": 0o440},
+                },
+                {
+                    "name": "fedcore-tls",
+                    "secret": {"secretName": "mnist-0f3c5a7e-tls-2", "defaultMode": 0o440},
+                },
                 {"name": "tmp", "emptyDir": {"sizeLimit": "20Gi"}},
             ],
         },
@@ -149,7 +183,12 @@ def test_worker_pod():
     assert pod["metadata"] == {
         "name": "mnist-worker-3-2",
         "namespace": "ns",
-        "labels": {**LABELS, "fedcore.dev/role": "worker", "fedcore.dev/index": "3", "fedcore.dev/attempt": "2"},
+        "labels": {
+            **LABELS,
+            "fedcore.dev/role": "worker",
+            "fedcore.dev/index": "3",
+            "fedcore.dev/attempt": "2",
+        },
         "ownerReferences": [OWNER],
         "annotations": {"kubectl.kubernetes.io/default-container": "worker"},
     }
@@ -173,7 +212,10 @@ def test_worker_pod():
     assert container["terminationMessagePolicy"] == "File"
     assert container["readinessProbe"]["exec"] == {"command": ["cat", "/run/fedcore/ready"]}
     assert not {"livenessProbe", "startupProbe", "ports"} & container.keys()
-    assert (pod["spec"]["hostname"], pod["spec"]["terminationGracePeriodSeconds"]) == ("worker-3", 30)
+    assert (pod["spec"]["hostname"], pod["spec"]["terminationGracePeriodSeconds"]) == (
+        "worker-3",
+        30,
+    )
     assert [one["topologyKey"] for one in pod["spec"]["topologySpreadConstraints"]] == [
         "kubernetes.io/hostname",
         "topology.kubernetes.io/zone",
@@ -190,14 +232,18 @@ def test_the_processes_accept_their_environment(pod, options, reserved):
     ours = {name for name in env(pod) if name.startswith("FEDCORE_")}
     assert ours <= set(reserved)
     for mount in pod["spec"]["containers"][0]["volumeMounts"]:
-        assert mount["mountPath"] in {"/tmp", "/dev/shm"} or mount["mountPath"].startswith(RESERVED_PATHS)
+        assert mount["mountPath"] in {"/tmp", "/dev/shm"} or mount["mountPath"].startswith(
+            RESERVED_PATHS
+        )
 
 
 def test_a_worker_gets_its_own_token_only():
     pod = worker()["spec"]
     secrets = [volume["secret"] for volume in pod["volumes"] if "secret" in volume]
     items = [{"key": "worker-3", "path": "token"}]
-    assert secrets == [{"secretName": "mnist-0f3c5a7e-join-0-2", "defaultMode": 0o440, "items": items}]
+    assert secrets == [
+        {"secretName": "mnist-0f3c5a7e-join-0-2", "defaultMode": 0o440, "items": items}
+    ]
 
 
 def test_without_tls():
@@ -212,7 +258,10 @@ def test_without_tls():
 def test_recorded_images_win_over_those_of_the_job():
     assert worker({"workers.image": "mine:2"})["spec"]["containers"][0]["image"] == "mine:2"
     recorded = make_status(images={"coordinator": "c:0", "worker": "w:0"})
-    assert worker({"workers.image": "mine:2"}, status=recorded)["spec"]["containers"][0]["image"] == "w:0"
+    assert (
+        worker({"workers.image": "mine:2"}, status=recorded)["spec"]["containers"][0]["image"]
+        == "w:0"
+    )
     assert coordinator(status=recorded)["spec"]["containers"][0]["image"] == "c:0"
 
 
@@ -227,8 +276,14 @@ def test_settings():
 def test_all_containers_log_json_on_request():
     settings = SETTINGS.model_copy(update={"job_log_format": "json"})
     pod = coordinator({"strategy": {"entrypoint": "study:Newton"}}, settings=settings)["spec"]
-    containers = [*pod["containers"], *pod["initContainers"], *worker(settings=settings)["spec"]["containers"]]
-    assert [{"name": "FEDCORE_LOG_FORMAT", "value": "json"} in one["env"] for one in containers] == [True, True, True]
+    containers = [
+        *pod["containers"],
+        *pod["initContainers"],
+        *worker(settings=settings)["spec"]["containers"],
+    ]
+    assert [
+        {"name": "FEDCORE_LOG_FORMAT", "value": "json"} in one["env"] for one in containers
+    ] == [True, True, True]
 
 
 def test_pod_template():
@@ -241,7 +296,11 @@ def test_pod_template():
             "tolerations": [{"key": "spot", "effect": "NoSchedule", "operator": "Exists"}],
             "volumes": [{"name": "tmp", "emptyDir": {"medium": "Memory"}}],
             "containers": [
-                {"name": "worker", "resources": {"limits": {"nvidia.com/gpu": 1}}, "env": [{"name": "A", "value": "1"}]},
+                {
+                    "name": "worker",
+                    "resources": {"limits": {"nvidia.com/gpu": 1}},
+                    "env": [{"name": "A", "value": "1"}],
+                },
                 {"name": "sidecar", "image": "s"},
             ],
         },
@@ -264,20 +323,38 @@ def test_pod_template():
     [
         pytest.param({}, {"cpu": "100m", "memory": "256Mi"}, id="none"),
         pytest.param({"requests": {"cpu": "2"}}, {"cpu": "2", "memory": "256Mi"}, id="some"),
-        pytest.param({"limits": {"memory": "64Mi"}}, {"cpu": "100m"}, id="a limit is the request too"),
-        pytest.param({"limits": None, "requests": {"memory": "1Gi"}}, {"cpu": "100m", "memory": "1Gi"}, id="null"),
+        pytest.param(
+            {"limits": {"memory": "64Mi"}}, {"cpu": "100m"}, id="a limit is the request too"
+        ),
+        pytest.param(
+            {"limits": None, "requests": {"memory": "1Gi"}},
+            {"cpu": "100m", "memory": "1Gi"},
+            id="null",
+        ),
     ],
 )
 def test_requests_where_the_job_says_nothing(resources, requests):
-    template = {"spec": {"containers": [{"name": "worker", "resources": resources}, {"name": "sidecar"}]}}
+    template = {
+        "spec": {"containers": [{"name": "worker", "resources": resources}, {"name": "sidecar"}]}
+    }
     own, sidecar = worker({"workers.template": template})["spec"]["containers"]
     assert own["resources"]["requests"] == requests
     assert "resources" not in sidecar
 
 
 def test_a_size_that_the_job_sets_remains():
-    template = {"spec": {"volumes": [{"name": "tmp", "emptyDir": {"sizeLimit": "1Gi"}}, {"name": "data", "nfs": {}}]}}
-    volumes = {volume["name"]: volume for volume in worker({"workers.template": template})["spec"]["volumes"]}
+    template = {
+        "spec": {
+            "volumes": [
+                {"name": "tmp", "emptyDir": {"sizeLimit": "1Gi"}},
+                {"name": "data", "nfs": {}},
+            ]
+        }
+    }
+    volumes = {
+        volume["name"]: volume
+        for volume in worker({"workers.template": template})["spec"]["volumes"]
+    }
     assert volumes["tmp"]["emptyDir"] == {"sizeLimit": "1Gi"}
     assert volumes["data"] == {"name": "data", "nfs": {}}
     assert volumes["fedcore-shm"]["emptyDir"] == {"medium": "Memory", "sizeLimit": "20Gi"}
@@ -285,14 +362,26 @@ def test_a_size_that_the_job_sets_remains():
 
 DATA = [
     {"indexes": "0-3", "claimName": "site-{index}", "mountPath": "/data"},
-    {"indexes": "3", "volume": {"nfs": {"server": "s", "path": "/p"}}, "mountPath": "/more", "readOnly": False, "nodeSelector": {"a": "b"}},
+    {
+        "indexes": "3",
+        "volume": {"nfs": {"server": "s", "path": "/p"}},
+        "mountPath": "/more",
+        "readOnly": False,
+        "nodeSelector": {"a": "b"},
+    },
     {"indexes": "3", "resources": {"limits": {"memory": "8Gi"}}},
     {"indexes": "900", "nodeSelector": {"c": "d"}},
 ]
 
 
 def test_worker_data():
-    template = {"spec": {"containers": [{"name": "worker", "resources": {"limits": {"memory": "1Gi", "cpu": "1"}}}]}}
+    template = {
+        "spec": {
+            "containers": [
+                {"name": "worker", "resources": {"limits": {"memory": "1Gi", "cpu": "1"}}}
+            ]
+        }
+    }
     pod = worker({"workers.data": DATA, "workers.template": template})
     assert pod["spec"]["volumes"][-2:] == [
         {"name": "fedcore-data-0", "persistentVolumeClaim": {"claimName": "site-3"}},
@@ -318,21 +407,43 @@ def test_the_dry_run_has_one_pod_of_each_kind():
         "mnist-worker-900-1",
         "mnist-0f3c5a7e-checkpoint",
     ]
-    assert [one["metadata"]["name"] for one in dry_run_manifests(make_job(), SETTINGS)][:-1] == ["mnist-coordinator-1", "mnist-worker-0-1"]
+    assert [one["metadata"]["name"] for one in dry_run_manifests(make_job(), SETTINGS)][:-1] == [
+        "mnist-coordinator-1",
+        "mnist-worker-0-1",
+    ]
 
 
 def test_a_strategy_runs_beside_the_coordinator_without_its_secrets():
     workers = {"spec": {"imagePullSecrets": [{"name": "registry"}]}}
-    own = {"spec": {"initContainers": [{"name": "strategy", "resources": {"limits": {"memory": "2Gi"}}}]}}
-    pod = coordinator({"strategy": {"entrypoint": "study:Newton"}, "workers.template": workers, "coordinator.template": own})
+    own = {
+        "spec": {
+            "initContainers": [{"name": "strategy", "resources": {"limits": {"memory": "2Gi"}}}]
+        }
+    }
+    pod = coordinator(
+        {
+            "strategy": {"entrypoint": "study:Newton"},
+            "workers.template": workers,
+            "coordinator.template": own,
+        }
+    )
     [sidecar], [main] = pod["spec"]["initContainers"], pod["spec"]["containers"]
-    assert (sidecar["image"], sidecar["restartPolicy"]) == (worker()["spec"]["containers"][0]["image"], "Always")
+    assert (sidecar["image"], sidecar["restartPolicy"]) == (
+        worker()["spec"]["containers"][0]["image"],
+        "Always",
+    )
     assert sidecar["securityContext"] == main["securityContext"]
     assert "memory" not in sidecar["resources"]["requests"]
-    mounts = [{mount["name"] for mount in container["volumeMounts"]} for container in (sidecar, main)]
+    mounts = [
+        {mount["name"] for mount in container["volumeMounts"]} for container in (sidecar, main)
+    ]
     assert mounts[0] & mounts[1] == {"fedcore-strategy"}
-    assert all("emptyDir" in volume for volume in pod["spec"]["volumes"] if volume["name"] in mounts[0])
-    socket = CoordinatorOptions.read({one["name"]: one["value"] for one in main["env"]}).strategy_socket
+    assert all(
+        "emptyDir" in volume for volume in pod["spec"]["volumes"] if volume["name"] in mounts[0]
+    )
+    socket = CoordinatorOptions.read(
+        {one["name"]: one["value"] for one in main["env"]}
+    ).strategy_socket
     assert sidecar["command"] == ["fedcore", "strategy", "study:Newton", f"--socket={socket}"]
     assert pod["metadata"]["annotations"]["eks.amazonaws.com/skip-containers"] == "strategy"
     assert {"name": "registry"} in pod["spec"]["imagePullSecrets"]

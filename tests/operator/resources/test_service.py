@@ -10,7 +10,11 @@ def test_service_selects_one_attempt():
     assert manifest["spec"] == {
         "clusterIP": "None",
         "publishNotReadyAddresses": True,
-        "selector": {"fedcore.dev/job": "mnist", "fedcore.dev/role": "coordinator", "fedcore.dev/attempt": "7"},
+        "selector": {
+            "fedcore.dev/job": "mnist",
+            "fedcore.dev/role": "coordinator",
+            "fedcore.dev/attempt": "7",
+        },
         "ports": [
             {"name": "rpc", "port": 8470, "targetPort": "rpc", "protocol": "TCP"},
             {"name": "metrics", "port": 9464, "targetPort": "metrics", "protocol": "TCP"},

@@ -22,9 +22,15 @@ def test_each_attempt_mounts_the_same_claim(changes, claim):
     job = make_job(changes)
     for attempt in (1, 2):
         pod = worker_pod(job, SETTINGS, resolve_images(job, SETTINGS), 3, attempt)["spec"]
-        assert {"name": "fedcore-state", "persistentVolumeClaim": {"claimName": claim}} in pod["volumes"]
-        assert {"name": "fedcore-state", "mountPath": "/var/lib/fedcore"} in pod["containers"][0]["volumeMounts"]
-        assert {"name": "FEDCORE_STATE_DIR", "value": "/var/lib/fedcore/mnist-0f3c5a7e"} in pod["containers"][0]["env"]
+        assert {"name": "fedcore-state", "persistentVolumeClaim": {"claimName": claim}} in pod[
+            "volumes"
+        ]
+        assert {"name": "fedcore-state", "mountPath": "/var/lib/fedcore"} in pod["containers"][0][
+            "volumeMounts"
+        ]
+        assert {"name": "FEDCORE_STATE_DIR", "value": "/var/lib/fedcore/mnist-0f3c5a7e"} in pod[
+            "containers"
+        ][0]["env"]
 
 
 def test_only_claims_from_the_template_are_the_jobs():
@@ -39,23 +45,47 @@ def test_only_claims_from_the_template_are_the_jobs():
 def test_a_private_job_needs_a_claim_for_its_ledgers():
     (problem,) = template_problems(make_job({"privacy": {"epsilon": 3}}).spec)
     assert "would forget the budget" in problem
-    assert template_problems(make_job({"privacy": {"epsilon": 3}, "workers.stateClaimName": "state"}).spec) == []
+    assert (
+        template_problems(
+            make_job({"privacy": {"epsilon": 3}, "workers.stateClaimName": "state"}).spec
+        )
+        == []
+    )
 
 
 def test_client_level_privacy_needs_a_claim_for_the_coordinators_ledger():
     private = {"privacy": {"unit": "client", "epsilon": 3}, "workers.stateClaimName": "state"}
-    (problem,) = template_problems(make_job(private | {"coordinator": {"checkpoint": {"ephemeral": True}}}).spec)
+    (problem,) = template_problems(
+        make_job(private | {"coordinator": {"checkpoint": {"ephemeral": True}}}).spec
+    )
     assert "remove coordinator.checkpoint.ephemeral" in problem
-    assert template_problems(make_job({"privacy": private["privacy"], "coordinator": {"checkpoint": {"claimName": "run"}}}).spec) == []
+    assert (
+        template_problems(
+            make_job(
+                {"privacy": private["privacy"], "coordinator": {"checkpoint": {"claimName": "run"}}}
+            ).spec
+        )
+        == []
+    )
 
 
 def test_each_attempt_finds_the_ledger_of_its_worker_on_the_claim():
     job = make_job({"privacy": {"epsilon": 3}, "workers.stateClaimName": "shared"})
 
     def ledger(index, attempt):
-        container = worker_pod(job, SETTINGS, resolve_images(job, SETTINGS), index, attempt)["spec"]["containers"][0]
-        path = budget_options(WorkerOptions.read({one["name"]: one["value"] for one in container["env"] if "value" in one})).ledger
-        assert [one["name"] for one in container["volumeMounts"] if path.is_relative_to(one["mountPath"])] == ["fedcore-state"]
+        container = worker_pod(job, SETTINGS, resolve_images(job, SETTINGS), index, attempt)[
+            "spec"
+        ]["containers"][0]
+        path = budget_options(
+            WorkerOptions.read(
+                {one["name"]: one["value"] for one in container["env"] if "value" in one}
+            )
+        ).ledger
+        assert [
+            one["name"]
+            for one in container["volumeMounts"]
+            if path.is_relative_to(one["mountPath"])
+        ] == ["fedcore-state"]
         return path
 
     assert ledger(3, 1) == ledger(3, 2) != ledger(2, 1)

@@ -1,4 +1,6 @@
-"""The cache: newer versions win, deleted objects stay deleted, and missing watch events are noticed."""
+"""The cache: newer versions win, deleted objects stay deleted, and missing watch events are
+noticed.
+"""
 
 from types import SimpleNamespace
 
@@ -12,8 +14,18 @@ KEY = JobKey("lab", "mnist")
 def raw(name="mnist", uid="u1", version=1, labels=None, **metadata):
     """Return a job or pod whose phase is its version."""
     labels = {"fedcore.dev/job": "mnist"} if labels is None else labels
-    defaults = {"namespace": "lab", "name": name, "uid": uid, "resourceVersion": str(version), "labels": labels}
-    return {"metadata": {**defaults, **metadata}, "spec": {"big": "x"}, "status": {"phase": version}}
+    defaults = {
+        "namespace": "lab",
+        "name": name,
+        "uid": uid,
+        "resourceVersion": str(version),
+        "labels": labels,
+    }
+    return {
+        "metadata": {**defaults, **metadata},
+        "spec": {"big": "x"},
+        "status": {"phase": version},
+    }
 
 
 @pytest.fixture
@@ -60,7 +72,10 @@ def test_pods_without_a_job_label_are_ignored(cache):
 
 
 def test_pods_are_reduced(cache):
-    cache.handle_pod_event("ADDED", raw("p", annotations={"fedcore.dev/job-input": "{}", "other": "x"}, managedFields=[1]))
+    cache.handle_pod_event(
+        "ADDED",
+        raw("p", annotations={"fedcore.dev/job-input": "{}", "other": "x"}, managedFields=[1]),
+    )
     (pod,) = cache.pods(KEY)
     assert "spec" not in pod
     assert pod["metadata"]["annotations"] == {"fedcore.dev/job-input": "{}"}
@@ -80,7 +95,9 @@ def test_a_change_of_a_pod_without_an_event_is_a_missed_event(cache, clock):
     cache.store_read(KEY, raw(), [raw("p", uid="p", version=1)])
     cache.store_read(KEY, raw(), [raw("p", uid="p", version=1)])
     clock.now = 1000.0
-    assert cache.overdue_events() == 0, "the first read expects no events, the second found no change"
+    assert cache.overdue_events() == 0, (
+        "the first read expects no events, the second found no change"
+    )
     cache.store_read(KEY, raw(), [raw("p", uid="p", version=7)])
     clock.now += 119
     assert cache.overdue_events() == 0
@@ -115,7 +132,10 @@ def test_a_pod_deleted_during_a_read_is_neither_stored_nor_expected(cache, clock
 
 
 def test_events_may_arrive_while_overdue_ones_are_counted():
-    """Scrapes count in a thread of their own. Here the event arrives during the first comparison of times."""
+    """Scrapes count in a thread of their own.
+
+    Here the event arrives during the first comparison of times.
+    """
 
     class ArrivingEvent(float):
         def __gt__(self, other):
@@ -131,13 +151,17 @@ def test_events_may_arrive_while_overdue_ones_are_counted():
 
 def test_pod_events_after_the_deletion_of_a_job_cause_no_reconcile(cache):
     """Garbage collection causes two events for each pod of a deleted job."""
-    assert cache.handle_pod_event("ADDED", raw("p", uid="p")) is None, "the event of the job will come"
+    assert cache.handle_pod_event("ADDED", raw("p", uid="p")) is None, (
+        "the event of the job will come"
+    )
     cache.handle_job_event("ADDED", raw())
     assert cache.handle_pod_event("MODIFIED", raw("p", uid="p", version=2)) == KEY
     cache.handle_job_event("DELETED", raw(version=3))
     assert cache.handle_pod_event("MODIFIED", raw("p", uid="p", version=4)) is None
     assert cache.handle_pod_event("DELETED", raw("p", uid="p", version=5)) is None
-    assert (cache.pods(KEY), cache._pods, cache._deleted_pods) == ((), {}, {}), "nothing is left in memory"
+    assert (cache.pods(KEY), cache._pods, cache._deleted_pods) == ((), {}, {}), (
+        "nothing is left in memory"
+    )
 
 
 def test_events_of_own_writes_cause_no_reconcile(cache):

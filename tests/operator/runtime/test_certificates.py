@@ -1,4 +1,6 @@
-"""Certificates of a running job, from the operator through the pods' volumes to a real coordinator and a worker's client."""
+"""Certificates of a running job, from the operator through the pods' volumes to a real coordinator
+and a worker's client.
+"""
 
 import ssl
 from datetime import UTC, datetime, timedelta
@@ -37,22 +39,32 @@ class Job:
     def __init__(self, api, folder):
         self.api, self.folder = api, folder
         self.change_authority(OLD)
-        (key,) = (stored["stringData"]["tls.key"] for (_, name), stored in api.objects.items() if "-tls-" in name)
+        (key,) = (
+            stored["stringData"]["tls.key"]
+            for (_, name), stored in api.objects.items()
+            if "-tls-" in name
+        )
         write_volume(folder / "key", {"tls.key": key})
         flags = ["--tls-cert", folder / "job/tls.crt", "--tls-key", folder / "key/tls.key"]
-        files = SimpleNamespace(flags=flags, asking=lambda: ssl.create_default_context(cafile=folder / "ca/ca.crt"))
+        files = SimpleNamespace(
+            flags=flags, asking=lambda: ssl.create_default_context(cafile=folder / "ca/ca.crt")
+        )
         self.coordinator = start_coordinator(folder, files=files)
         self.client = HttpClient(self.coordinator.url, folder / "ca/ca.crt")
 
     def change_authority(self, pair):
         reconcile(self.api, credentials=OperatorCredentials(pair, b"k" * 32))
-        write_volume(self.folder / "job", {"tls.crt": certificates(self.api, "mnist-coordinator-1")})
+        write_volume(
+            self.folder / "job", {"tls.crt": certificates(self.api, "mnist-coordinator-1")}
+        )
         write_volume(self.folder / "ca", {"ca.crt": certificates(self.api, "mnist-worker-1-1")})
 
     def is_trusted(self):
         """Whether the worker trusts the coordinator, on a new connection."""
         self.client.disconnect()
-        with pytest.raises((RpcFaultError, TransientError), match=r"is not trusted|unknown_session") as raised:
+        with pytest.raises(
+            (RpcFaultError, TransientError), match=r"is not trusted|unknown_session"
+        ) as raised:
             self.client.call("fedcore.status", ("nobody",))
         return raised.type is RpcFaultError
 
@@ -76,11 +88,15 @@ def test_a_running_job_follows_a_change_of_authority(api, tmp_path):
         stop_coordinator(job.coordinator)
 
 
-@pytest.mark.parametrize(("age", "renewed"), [(timedelta(days=3), False), (timedelta(days=4), True)])
+@pytest.mark.parametrize(
+    ("age", "renewed"), [(timedelta(days=3), False), (timedelta(days=4), True)]
+)
 def test_a_certificate_is_renewed_when_half_of_its_time_has_passed(api, age, renewed):
     reconcile(api)
     old = CREDENTIALS.pod_certificates(parse_job(api.job), None, 1, datetime.now(UTC) - age)
-    api.objects["Pod", "mnist-coordinator-1"]["metadata"]["annotations"][CERTIFICATES_ANNOTATION] = old
+    api.objects["Pod", "mnist-coordinator-1"]["metadata"]["annotations"][
+        CERTIFICATES_ANNOTATION
+    ] = old
     reconcile(api)
     assert (certificates(api, "mnist-coordinator-1") != old) is renewed
 

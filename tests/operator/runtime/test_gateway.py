@@ -14,7 +14,14 @@ from aiohttp import web
 
 from fedcore.client.transport.http import HttpClient
 from fedcore.federation.offers import read_offers
-from fedcore.protocol.auth.keys import Challenger, check_challenge, create_site_key, prove, public_text, read_site_key
+from fedcore.protocol.auth.keys import (
+    Challenger,
+    check_challenge,
+    create_site_key,
+    prove,
+    public_text,
+    read_site_key,
+)
 from fedcore.protocol.errors import RpcFaultError
 from fedcore_operator.clients.kubernetes_api import ApiResponse
 from fedcore_operator.runtime.gateway import Hub
@@ -32,7 +39,9 @@ class Cluster:
         self.statuses = []
 
     async def list_all(self, kind, _namespace):
-        return ApiResponse(200, {"metadata": {"resourceVersion": "1"}, "items": copy.deepcopy(self.objects[kind])})
+        return ApiResponse(
+            200, {"metadata": {"resourceVersion": "1"}, "items": copy.deepcopy(self.objects[kind])}
+        )
 
     async def watch(self, kind, _namespace, _version):
         while True:
@@ -44,8 +53,16 @@ class Cluster:
 
 
 def job(namespace, name, *sites, phase="Running", **spec):
-    metadata = {"name": name, "namespace": namespace, "uid": f"{namespace}-{name}", "creationTimestamp": "2026-11-25T12:00:00Z"}
-    workers = {"replicas": 3, "sites": [{"name": site, "indexes": str(index)} for index, site in enumerate(sites)]}
+    metadata = {
+        "name": name,
+        "namespace": namespace,
+        "uid": f"{namespace}-{name}",
+        "creationTimestamp": "2026-11-25T12:00:00Z",
+    }
+    workers = {
+        "replicas": 3,
+        "sites": [{"name": site, "indexes": str(index)} for index, site in enumerate(sites)],
+    }
     status = {"phase": phase, "coordinator": {"publicKey": COORDINATOR}}
     return {
         "metadata": metadata,
@@ -61,7 +78,10 @@ def job(namespace, name, *sites, phase="Running", **spec):
 
 
 def site(namespace, name, key, **spec):
-    return {"metadata": {"name": name, "namespace": namespace}, "spec": {"publicKey": public_text(key), **spec}}
+    return {
+        "metadata": {"name": name, "namespace": namespace},
+        "spec": {"publicKey": public_text(key), **spec},
+    }
 
 
 @pytest.fixture
@@ -97,7 +117,9 @@ async def serving(cluster):
     async def jobs(name, key, report=None, **more):
         while hub.jobs.unlisted or hub.sites.unlisted:  # noqa: ASYNC110 - a few turns of the loop
             await asyncio.sleep(0)
-        return await asyncio.to_thread(ask, name, key, {"version": "1.2", "refused": report or {}, **more})
+        return await asyncio.to_thread(
+            ask, name, key, {"version": "1.2", "refused": report or {}, **more}
+        )
 
     try:
         yield jobs
@@ -113,30 +135,57 @@ def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(ke
     async def scenario():
         cluster = Cluster()
         ended = job("study", "old", "hospital")
-        end = {"type": "Complete", "status": "True", "reason": "Completed", "lastTransitionTime": "2026-11-25T12:00:00Z"}
+        end = {
+            "type": "Complete",
+            "status": "True",
+            "reason": "Completed",
+            "lastTransitionTime": "2026-11-25T12:00:00Z",
+        }
         ended["status"]["conditions"] = [end]
         cluster.objects["FederatedJob"] = [
-            job("study", "sepsis", "bank", "hospital"), job("study", "stroke", "hospital"), job("study", "other", "bank"), ended,
+            job("study", "sepsis", "bank", "hospital"),
+            job("study", "stroke", "hospital"),
+            job("study", "other", "bank"),
+            ended,
             job("elsewhere", "sepsis", "hospital"),
-        ]  # fmt: skip
-        cluster.objects["FederatedJob"][1]["status"]["continuation"] = {"count": 2, "rounds": 2, "firstAttempt": 3}
-        cluster.objects["FederatedSite"] = [site("study", "hospital", hospital), site("elsewhere", "hospital", stranger)]
+        ]
+        cluster.objects["FederatedJob"][1]["status"]["continuation"] = {
+            "count": 2,
+            "rounds": 2,
+            "firstAttempt": 3,
+        }
+        cluster.objects["FederatedSite"] = [
+            site("study", "hospital", hospital),
+            site("elsewhere", "hospital", stranger),
+        ]
         async with serving(cluster) as jobs:
             offers = await jobs("hospital", hospital, {"study-stroke": "not approved"})
-            assert [one.restarts for one in offers] == [0, 2], "so that a site takes part again in a job that continues"
+            assert [one.restarts for one in offers] == [0, 2], (
+                "so that a site takes part again in a job that continues"
+            )
             assert [(one.path, one.indexes, one.coordinator_key) for one in offers] == [
                 ("/jobs/study/sepsis", (1,), COORDINATOR),
                 ("/jobs/study/stroke", (0,), COORDINATOR),
             ]
             await jobs("hospital", hospital, {"study-stroke": "not approved"})
-            assert [one.path for one in await jobs("hospital", stranger)] == ["/jobs/elsewhere/sepsis"]
+            assert [one.path for one in await jobs("hospital", stranger)] == [
+                "/jobs/elsewhere/sepsis"
+            ]
         minute = datetime.now(UTC).replace(second=0, microsecond=0)
         (namespace, name, status), *later = cluster.statuses
-        assert datetime.fromisoformat(status.pop("lastSeen")) in {minute, minute - timedelta(minutes=1)}
+        assert datetime.fromisoformat(status.pop("lastSeen")) in {
+            minute,
+            minute - timedelta(minutes=1),
+        }
         assert (namespace, name, status) == (
             "study",
             "hospital",
-            {"version": "1.2", "jobs": ["sepsis"], "refused": [{"job": "stroke", "reason": "not approved"}], "notes": []},
+            {
+                "version": "1.2",
+                "jobs": ["sepsis"],
+                "refused": [{"job": "stroke", "reason": "not approved"}],
+                "notes": [],
+            },
         )
         assert later[-1][0] == "elsewhere"
 
@@ -152,7 +201,9 @@ def test_a_suspended_site_gets_no_jobs_and_a_stranger_no_answer(keys):
         cluster.objects["FederatedSite"] = [site("study", "hospital", hospital)]
         async with serving(cluster) as jobs:
             for name, key in (("hospital", stranger), ("bank", hospital)):
-                with pytest.raises(RpcFaultError, match="no site with this name and key is known here"):
+                with pytest.raises(
+                    RpcFaultError, match="no site with this name and key is known here"
+                ):
                     await jobs(name, key)
             assert len(await jobs("hospital", hospital)) == 1
             suspended = site("study", "hospital", hospital, suspended=True)
@@ -165,12 +216,25 @@ def test_a_suspended_site_gets_no_jobs_and_a_stranger_no_answer(keys):
 @pytest.mark.slow
 def test_the_process_outlives_an_api_server_that_is_away_and_ends_when_it_is_told(tmp_path):
     (tmp_path / "key").write_text(HUB_KEY)
-    cluster = {"clusters": [{"name": "a", "cluster": {"server": "http://127.0.0.1:9"}}], "users": [{"name": "a", "user": {"token": "x"}}]}
-    config = {"current-context": "a", "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}], **cluster}
+    cluster = {
+        "clusters": [{"name": "a", "cluster": {"server": "http://127.0.0.1:9"}}],
+        "users": [{"name": "a", "user": {"token": "x"}}],
+    }
+    config = {
+        "current-context": "a",
+        "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+        **cluster,
+    }
     (tmp_path / "config").write_text(json.dumps(config))
-    settings = {"FEDCORE_HUB_KEY_FILE": tmp_path / "key", "FEDCORE_HUB_PORT": "0", "KUBECONFIG": tmp_path / "config"}
+    settings = {
+        "FEDCORE_HUB_KEY_FILE": tmp_path / "key",
+        "FEDCORE_HUB_PORT": "0",
+        "KUBECONFIG": tmp_path / "config",
+    }
     command = [sys.executable, "-m", "fedcore_operator", "hub"]
-    with subprocess.Popen(command, env={**os.environ, **settings}, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        command, env={**os.environ, **settings}, stderr=subprocess.PIPE, text=True
+    ) as process:
         assert "hub_started" in process.stderr.readline()
         assert "objects_unreadable" in process.stderr.readline()
         process.terminate()
@@ -181,11 +245,20 @@ def test_the_process_outlives_an_api_server_that_is_away_and_ends_when_it_is_tol
 def test_an_offer_with_secure_aggregation_has_the_keys_of_the_partners(keys):
     async def scenario():
         cluster = Cluster()
-        cluster.objects["FederatedJob"] = [job("study", "sepsis", "hospital", "bank", "clinic", security={})]
-        cluster.objects["FederatedSite"] = [site("study", "hospital", keys[0]), site("study", "bank", keys[1], suspended=True)]
+        cluster.objects["FederatedJob"] = [
+            job("study", "sepsis", "hospital", "bank", "clinic", security={})
+        ]
+        cluster.objects["FederatedSite"] = [
+            site("study", "hospital", keys[0]),
+            site("study", "bank", keys[1], suspended=True),
+        ]
         async with serving(cluster) as jobs:
             (offer,) = await jobs("hospital", keys[0])
-        assert offer.cohort.roster == {0: public_text(keys[0]), 1: public_text(keys[1]), 2: "nobody"}
+        assert offer.cohort.roster == {
+            0: public_text(keys[0]),
+            1: public_text(keys[1]),
+            2: "nobody",
+        }
 
     asyncio.run(scenario())
 
@@ -194,11 +267,16 @@ def test_a_site_is_told_which_code_the_others_have(keys):
     async def scenario():
         cluster = Cluster()
         cluster.objects["FederatedJob"] = [job("study", "sepsis", "hospital", "bank")]
-        cluster.objects["FederatedSite"] = [site("study", "hospital", keys[0]), site("study", "bank", keys[1])]
+        cluster.objects["FederatedSite"] = [
+            site("study", "hospital", keys[0]),
+            site("study", "bank", keys[1]),
+        ]
         async with serving(cluster) as jobs:
             (offer,) = await jobs("hospital", keys[0])
             for name, key, digit in (("hospital", keys[0], "0"), ("bank", keys[1], "1")):
-                (offer,) = await jobs(name, key, code={offer.uid: json.dumps({"task.py": digit * 16})})
+                (offer,) = await jobs(
+                    name, key, code={offer.uid: json.dumps({"task.py": digit * 16})}
+                )
         assert (offer.code.site, offer.code.files) == ("hospital", {"task.py": "0" * 16})
 
     asyncio.run(scenario())
@@ -207,14 +285,27 @@ def test_a_site_is_told_which_code_the_others_have(keys):
 def test_a_job_that_has_succeeded_is_offered_only_to_the_sites_that_are_served(keys):
     async def scenario():
         cluster = Cluster()
-        end = {"type": "Complete", "status": "True", "reason": "Completed", "lastTransitionTime": "2026-11-25T12:00:00Z"}
+        end = {
+            "type": "Complete",
+            "status": "True",
+            "reason": "Completed",
+            "lastTransitionTime": "2026-11-25T12:00:00Z",
+        }
         for name, served in (("sepsis", ["hospital"]), ("stroke", [])):
             ended = job("study", name, "hospital", "bank", phase="Succeeded")
-            ended["status"] |= {"conditions": [end], "delivery": {"sites": ["hospital", "bank"], "serving": served, "firstAttempt": 2}}
+            ended["status"] |= {
+                "conditions": [end],
+                "delivery": {"sites": ["hospital", "bank"], "serving": served, "firstAttempt": 2},
+            }
             cluster.objects["FederatedJob"].append(ended)
-        cluster.objects["FederatedSite"] = [site("study", "hospital", keys[0]), site("study", "bank", keys[1])]
+        cluster.objects["FederatedSite"] = [
+            site("study", "hospital", keys[0]),
+            site("study", "bank", keys[1]),
+        ]
         async with serving(cluster) as jobs:
-            assert [(one.name, one.phase) for one in await jobs("hospital", keys[0])] == [("sepsis", "Delivering")]
+            assert [(one.name, one.phase) for one in await jobs("hospital", keys[0])] == [
+                ("sepsis", "Delivering")
+            ]
             assert await jobs("bank", keys[1]) == ()
 
     asyncio.run(scenario())
@@ -223,14 +314,35 @@ def test_a_job_that_has_succeeded_is_offered_only_to_the_sites_that_are_served(k
 def test_an_offer_has_the_study_the_project_and_who_is_pending(keys):
     async def scenario():
         cluster, project = Cluster(), {"configMaps": ["part"], "sha256": "0" * 64}
-        shipped = job("study", "shipped", "hospital", "bank", project=project | {"forSites": True}, study={"purpose": "to learn"})
+        shipped = job(
+            "study",
+            "shipped",
+            "hospital",
+            "bank",
+            project=project | {"forSites": True},
+            study={"purpose": "to learn"},
+        )
         installed = job("study", "installed", "hospital", "bank", project=project, suspend=True)
-        installed["status"]["progress"] = {"siteReports": [{"site": "bank"}]}  # the bank talks to another replica
+        # The bank talks to another replica.
+        installed["status"]["progress"] = {"siteReports": [{"site": "bank"}]}
         cluster.objects["FederatedJob"] = [shipped, installed]
-        cluster.objects["FederatedSite"] = [site("study", "hospital", keys[0]), site("study", "bank", keys[1])]
+        cluster.objects["FederatedSite"] = [
+            site("study", "hospital", keys[0]),
+            site("study", "bank", keys[1]),
+        ]
         async with serving(cluster) as jobs:
-            first, second = await jobs("hospital", keys[0], states={"study-shipped": "ready"}, notes={"study-shipped": "gladly"})
-        assert (first.purpose, first.project.sha256, first.pending, first.submitted > 0) == ("to learn", "0" * 64, ("bank",), True)
+            first, second = await jobs(
+                "hospital",
+                keys[0],
+                states={"study-shipped": "ready"},
+                notes={"study-shipped": "gladly"},
+            )
+        assert (first.purpose, first.project.sha256, first.pending, first.submitted > 0) == (
+            "to learn",
+            "0" * 64,
+            ("bank",),
+            True,
+        )
         assert (second.project, second.pending, second.phase) == (None, ("hospital",), "Queued")
         assert cluster.statuses[0][2]["notes"] == [{"job": "shipped", "note": "gladly"}]
 
@@ -240,11 +352,25 @@ def test_an_offer_has_the_study_the_project_and_who_is_pending(keys):
 def test_a_site_learns_how_a_job_that_it_knows_has_ended(keys):
     async def scenario():
         cluster, failed = Cluster(), job("study", "sepsis", "hospital", phase="Failed")
-        end = {"type": "Failed", "status": "True", "reason": "QuorumLost", "lastTransitionTime": "2026-11-25T12:00:00Z"}
+        end = {
+            "type": "Failed",
+            "status": "True",
+            "reason": "QuorumLost",
+            "lastTransitionTime": "2026-11-25T12:00:00Z",
+        }
         failed["status"]["conditions"] = [end]
-        cluster.objects = {"FederatedJob": [failed], "FederatedSite": [site("study", "hospital", keys[0])]}
+        cluster.objects = {
+            "FederatedJob": [failed],
+            "FederatedSite": [site("study", "hospital", keys[0])],
+        }
         async with serving(cluster) as jobs:
-            for states, phases in (({}, []), ({"study-sepsis": "waiting"}, ["Failed"]), ({"study-sepsis": "done"}, [])):
-                assert [one.phase for one in await jobs("hospital", keys[0], states=states)] == phases
+            for states, phases in (
+                ({}, []),
+                ({"study-sepsis": "waiting"}, ["Failed"]),
+                ({"study-sepsis": "done"}, []),
+            ):
+                assert [
+                    one.phase for one in await jobs("hospital", keys[0], states=states)
+                ] == phases
 
     asyncio.run(scenario())

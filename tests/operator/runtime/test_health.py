@@ -61,7 +61,9 @@ def test_a_leader_without_jobs_is_ready_at_once(health):
         pytest.param(190.0, 190.0, 0.0, None, id="healthy"),
         pytest.param(190.0, 10.0, None, None, id="no jobs"),
         pytest.param(190.0, 10.0, 150.0, None, id="a job is due for 50 s"),
-        pytest.param(190.0, 10.0, 0.0, "jobs are due, but none has been reconciled for 190 s", id="stuck"),
+        pytest.param(
+            190.0, 10.0, 0.0, "jobs are due, but none has been reconciled for 190 s", id="stuck"
+        ),
         pytest.param(169.0, 190.0, None, "the Lease has not been renewed", id="lease"),
         pytest.param(None, 10.0, 0.0, None, id="follower"),
     ],
@@ -77,6 +79,10 @@ def test_problem(health, clock, elector, queue, renewed_at, reconciled_at, due, 
 
 def test_a_missed_watch_event_is_a_problem(health, clock, elector, cache):
     for version in ("1", "2"):
-        cache.store_read(A, {"metadata": {"namespace": "n", "name": "a", "uid": "u", "resourceVersion": version}}, ())
+        cache.store_read(
+            A,
+            {"metadata": {"namespace": "n", "name": "a", "uid": "u", "resourceVersion": version}},
+            (),
+        )
     clock.now = elector.renewed_at = 121.0
     assert health.problem() == "watch events that did not arrive: 1"

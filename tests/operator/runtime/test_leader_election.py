@@ -18,7 +18,11 @@ class LeaseApi:
         self.lease = None
 
     async def get(self, _manifest):
-        return ApiResponse(404, {}) if self.lease is None else ApiResponse(200, copy.deepcopy(self.lease))
+        return (
+            ApiResponse(404, {})
+            if self.lease is None
+            else ApiResponse(200, copy.deepcopy(self.lease))
+        )
 
     async def create(self, manifest):
         if self.lease is not None:

@@ -42,7 +42,16 @@ def reasons(events, clock):
 
 
 def waiting(index=None, **fields):
-    return make_pod(index, **{"ready": False, "running_since": None, "pending": CREATING, "created_at": ago(5), **fields})
+    return make_pod(
+        index,
+        **{
+            "ready": False,
+            "running_since": None,
+            "pending": CREATING,
+            "created_at": ago(5),
+            **fields,
+        },
+    )
 
 
 def test_the_first_pod_that_does_not_start_has_its_warning(reasons, events):

@@ -39,7 +39,9 @@ def passes(clock, starts):
 
 
 def test_a_burst_is_spread_evenly(clock):
-    assert passes(clock, [(7.0, 200)]) == pytest.approx([7.0 + number / 50 for number in range(200)])
+    assert passes(clock, [(7.0, 200)]) == pytest.approx(
+        [7.0 + number / 50 for number in range(200)]
+    )
 
 
 def test_unused_time_is_not_saved_up(clock):
@@ -49,4 +51,6 @@ def test_unused_time_is_not_saved_up(clock):
 def test_no_burst_follows_a_delay(clock):
     clock.late = 1.0
     times = passes(clock, [(0.0, 40)])
-    assert max(times.count(time) for time in times) <= 2, "the caller that was delayed, and the next one"
+    assert max(times.count(time) for time in times) <= 2, (
+        "the caller that was delayed, and the next one"
+    )

@@ -1,4 +1,6 @@
-"""Reconciles against a small API server: the order of writes, and what follows from each refusal."""
+"""Reconciles against a small API server: the order of writes, and what follows from
+each refusal.
+"""
 
 import asyncio
 import copy
@@ -30,7 +32,9 @@ from support.cluster_model import Cluster
 from support.operator_objects import SETTINGS
 from support.status_invariants import check_status
 
-CREDENTIALS = OperatorCredentials(authority("a", now=datetime.now(UTC), valid=timedelta(days=3650)), b"k" * 32)
+CREDENTIALS = OperatorCredentials(
+    authority("a", now=datetime.now(UTC), valid=timedelta(days=3650)), b"k" * 32
+)
 KEY = JobKey("ns", "mnist")
 
 
@@ -49,24 +53,36 @@ class MemoryApi:
 
     async def get_job(self, *_):
         await asyncio.sleep(0)  # let other tasks run, as a real request does
-        return ApiResponse(404, {}) if self.job is None else ApiResponse(200, copy.deepcopy(self.job))
+        return (
+            ApiResponse(404, {}) if self.job is None else ApiResponse(200, copy.deepcopy(self.job))
+        )
 
     async def list_pods(self, *_):
-        return ApiResponse(200, {"items": [stored for (kind, _), stored in self.objects.items() if kind == "Pod"]})
+        return ApiResponse(
+            200, {"items": [stored for (kind, _), stored in self.objects.items() if kind == "Pod"]}
+        )
 
     async def create(self, manifest, *, dry_run=False):
         kind, name = manifest["kind"], manifest["metadata"]["name"]
-        response = self._record("dry-run" if dry_run else "create", kind if kind == "Event" else name)
+        response = self._record(
+            "dry-run" if dry_run else "create", kind if kind == "Event" else name
+        )
         if response is not None:
             return response
         if (kind, name) in self.objects:
             return ApiResponse(409, {"message": "exists"})
         stored = copy.deepcopy(manifest)
-        stored["metadata"] |= {"uid": f"u{next(self._ids)}", "resourceVersion": "5", "creationTimestamp": "2026-11-25T12:00:00Z"}
+        stored["metadata"] |= {
+            "uid": f"u{next(self._ids)}",
+            "resourceVersion": "5",
+            "creationTimestamp": "2026-11-25T12:00:00Z",
+        }
         if kind == "PersistentVolumeClaim":
             stored["spec"].setdefault("storageClassName", "default")
         if kind == "Event":
-            return ApiResponse(201 if self.events.setdefault(name, stored) is stored else 409, stored)
+            return ApiResponse(
+                201 if self.events.setdefault(name, stored) is stored else 409, stored
+            )
         if not dry_run:
             self.objects[kind, name] = stored
         return ApiResponse(201, stored)
@@ -126,8 +142,14 @@ def start(api, credentials=CREDENTIALS):
     cache, queue = JobCache(clock), WorkQueue(clock, counters.dequeued)
     health = Health(cache, queue, SimpleNamespace(renewed_at=None), clock)
     executor = Executor(api, cache, credentials, RateLimiter(1000, clock))
-    reconciler = Reconciler(api, cache, queue, executor, NoPolls(), health, SETTINGS, clock, counters)
-    return reconciler, queue, lambda name, **labels: registry.get_sample_value(f"fedcore_operator_{name}", labels)
+    reconciler = Reconciler(
+        api, cache, queue, executor, NoPolls(), health, SETTINGS, clock, counters
+    )
+    return (
+        reconciler,
+        queue,
+        lambda name, **labels: registry.get_sample_value(f"fedcore_operator_{name}", labels),
+    )
 
 
 def reconcile(api, times=1, credentials=CREDENTIALS):
@@ -170,7 +192,10 @@ def test_a_new_operator_only_repairs_what_was_changed(api):
     shared = {"mnist", "mnist-coordinator", "mnist-workers"}
     for (kind, name), stored in api.objects.items():
         if name in shared and kind != "Pod":
-            stored["spec"] = {**stored["spec"], **({"selector": {}} if "selector" in stored["spec"] else {"ingress": []})}
+            stored["spec"] = {
+                **stored["spec"],
+                **({"selector": {}} if "selector" in stored["spec"] else {"ingress": []}),
+            }
     reconcile(api)
     assert set(api.names("apply")) == shared
 
@@ -193,13 +218,17 @@ def test_no_pod_is_created_before_the_claim_that_it_mounts(api):
     for _ in range(2):
         reconcile(api)
         claims = sorted(name for _, name in api.objects if name.endswith("-state"))
-        assert claims == [f"{name.removesuffix('-1')}-state" for name in api.pods() if "worker" in name]
+        assert claims == [
+            f"{name.removesuffix('-1')}-state" for name in api.pods() if "worker" in name
+        ]
     assert len(claims) == 100
 
 
 def test_a_worker_whose_claim_is_refused_does_not_hold_up_the_others(api):
     api.job["spec"]["workers"] |= STATE
-    api.responses["create", "mnist-worker-0-state"] = ApiResponse(403, {"message": "exceeded quota: claims"})
+    api.responses["create", "mnist-worker-0-state"] = ApiResponse(
+        403, {"message": "exceeded quota: claims"}
+    )
     reconcile(api, times=3)
     assert api.pods() == ["mnist-coordinator-1", "mnist-worker-1-1"]
     assert api.names("create").count("mnist-worker-0-state") == 1
@@ -211,16 +240,25 @@ def test_a_worker_whose_claim_is_refused_does_not_hold_up_the_others(api):
 
 def test_a_claim_of_someone_else_is_a_conflict(api):
     api.job["spec"]["workers"] |= STATE
-    api.objects["PersistentVolumeClaim", "mnist-worker-0-state"] = {"metadata": {"name": "mnist-worker-0-state"}}
+    api.objects["PersistentVolumeClaim", "mnist-worker-0-state"] = {
+        "metadata": {"name": "mnist-worker-0-state"}
+    }
     reconcile(api, times=2)
     assert (api.accepted.status, api.accepted.reason) == ("False", "NameConflict")
-    assert "PersistentVolumeClaim mnist-worker-0-state exists and does not belong to this job" in api.accepted.message
+    assert (
+        "PersistentVolumeClaim mnist-worker-0-state exists and does not belong to this job"
+        in api.accepted.message
+    )
     assert "mnist-worker-0-1" not in api.pods()
 
 
 def test_no_pod_mounts_a_claim_that_is_being_deleted(api):
     api.job["spec"]["workers"] |= STATE
-    metadata = {**child_metadata(parse_job(api.job), "mnist-worker-0-state"), "uid": "old", "deletionTimestamp": "2026-11-25T12:00:00Z"}
+    metadata = {
+        **child_metadata(parse_job(api.job), "mnist-worker-0-state"),
+        "uid": "old",
+        "deletionTimestamp": "2026-11-25T12:00:00Z",
+    }
     api.objects["PersistentVolumeClaim", "mnist-worker-0-state"] = {"metadata": metadata}
     reconcile(api, times=2)
     assert api.pods() == ["mnist-coordinator-1", "mnist-worker-1-1"]
@@ -236,15 +274,27 @@ def test_no_pod_mounts_a_claim_that_is_being_deleted(api):
 def test_a_worker_that_comes_back_has_its_claim_again(api):
     api.job["spec"]["workers"] |= STATE
     reconcile(api)
-    claims = {name: stored["metadata"]["uid"] for (kind, name), stored in api.objects.items() if kind == "PersistentVolumeClaim"}
+    claims = {
+        name: stored["metadata"]["uid"]
+        for (kind, name), stored in api.objects.items()
+        if kind == "PersistentVolumeClaim"
+    }
     for replicas in (1, 2):
         api.job["spec"]["workers"]["replicas"] = replicas
         api.job["metadata"]["generation"] += 1
         reconcile(api, times=2)
     assert api.pods()[-1] == "mnist-worker-1-2"
-    (volume,) = (one for one in api.objects["Pod", "mnist-worker-1-2"]["spec"]["volumes"] if one["name"] == "fedcore-state")
+    (volume,) = (
+        one
+        for one in api.objects["Pod", "mnist-worker-1-2"]["spec"]["volumes"]
+        if one["name"] == "fedcore-state"
+    )
     assert volume["persistentVolumeClaim"] == {"claimName": "mnist-worker-1-state"}
-    assert claims == {name: stored["metadata"]["uid"] for (kind, name), stored in api.objects.items() if kind == "PersistentVolumeClaim"}
+    assert claims == {
+        name: stored["metadata"]["uid"]
+        for (kind, name), stored in api.objects.items()
+        if kind == "PersistentVolumeClaim"
+    }
 
 
 def test_a_failed_reconcile_waits_for_its_other_requests(api):
@@ -280,12 +330,17 @@ def test_an_event_is_posted_later_if_the_api_server_is_unavailable(api):
 def end_pod(api, name, container):
     reconcile(api, times=2)
     state = {"terminated": {"exitCode": 1, "finishedAt": f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"}}
-    api.objects["Pod", name]["status"] = {"phase": "Failed", "containerStatuses": [{"name": container, "state": state}]}
+    api.objects["Pod", name]["status"] = {
+        "phase": "Failed",
+        "containerStatuses": [{"name": container, "state": state}],
+    }
 
 
 def forbid_pods(api):
     create = api.create
-    api.create = lambda manifest, dry_run=False: asyncio.sleep(0, ApiResponse(403, {"message": "no"})) if dry_run else create(manifest)
+    api.create = lambda manifest, dry_run=False: (
+        asyncio.sleep(0, ApiResponse(403, {"message": "no"})) if dry_run else create(manifest)
+    )
 
 
 def delete_worker(api):
@@ -305,7 +360,10 @@ CAUSES = {
 
 @pytest.mark.parametrize(
     ("reason", "process"),
-    [*((reason, "goes on") for reason in CAUSES), *((reason, "is replaced") for reason in CAUSES if reason != "Suspended")],
+    [
+        *((reason, "goes on") for reason in CAUSES),
+        *((reason, "is replaced") for reason in CAUSES if reason != "Suspended"),
+    ],
 )
 def test_an_event_is_posted_once_if_the_status_was_written_without_an_answer(api, reason, process):
     CAUSES[reason](api)
@@ -330,8 +388,13 @@ def test_an_event_is_posted_once_if_the_status_was_written_without_an_answer(api
 def fail_job(api):
     """Let an operator end the job, and stop before it can post the event."""
     reconcile(api)
-    state = {"terminated": {"exitCode": 1, "finishedAt": "2026-11-25T12:00:00Z", "message": "no luck"}}
-    api.objects["Pod", PODS[0]]["status"] = {"phase": "Failed", "containerStatuses": [{"name": "coordinator", "state": state}]}
+    state = {
+        "terminated": {"exitCode": 1, "finishedAt": "2026-11-25T12:00:00Z", "message": "no luck"}
+    }
+    api.objects["Pod", PODS[0]]["status"] = {
+        "phase": "Failed",
+        "containerStatuses": [{"name": "coordinator", "state": state}],
+    }
     api.job["spec"]["coordinator"] = {"maxRestarts": 0}
     api.responses["create", "Event"] = ApiResponse(0, {"message": "no answer"})
     reconcile(api, times=2)
@@ -354,7 +417,11 @@ def test_a_job_that_fails_again_has_a_second_event_and_the_same_claim(api):
     reconcile(api, times=2)
     api.objects["Pod", "mnist-coordinator-2"]["status"] = api.objects["Pod", PODS[0]]["status"]
     reconcile(api, times=2)
-    assert [event["reason"] for event in api.events.values()] == ["CoordinatorFailed", "Continued", "CoordinatorFailed"]
+    assert [event["reason"] for event in api.events.values()] == [
+        "CoordinatorFailed",
+        "Continued",
+        "CoordinatorFailed",
+    ]
 
 
 def test_a_job_whose_claim_was_deleted_does_not_start_over(api):
@@ -388,7 +455,10 @@ def test_all_names_that_are_taken_are_in_one_message_and_one_event(api):
     asyncio.run(scenario())
     assert (api.accepted.status, api.accepted.reason) == ("False", "NameConflict")
     names = ", ".join(f"{kind} {name}" for kind, name in taken)
-    assert api.accepted.message == f"{names} exist and do not belong to this job; delete them or rename the job"
+    assert (
+        api.accepted.message
+        == f"{names} exist and do not belong to this job; delete them or rename the job"
+    )
     assert api.pods() == ["mnist-worker-1-1"]
     assert api.names("create").count("mnist") == api.names("create").count("Event") == 1
 
@@ -421,7 +491,10 @@ def test_a_budget_that_a_person_deletes_stays_away(api):
         reconciler, _, _ = start(api)
         for replicas in (2, 3, 4):  # the budget depends on their number
             api.job["spec"]["workers"]["replicas"] = replicas
-            api.job["metadata"] |= {"generation": replicas, "resourceVersion": str(int(api.job["metadata"]["resourceVersion"]) + 1)}
+            api.job["metadata"] |= {
+                "generation": replicas,
+                "resourceVersion": str(int(api.job["metadata"]["resourceVersion"]) + 1),
+            }
             reconciler._cache.store_job(api.job)
             await reconciler.reconcile(KEY)
 
@@ -432,9 +505,15 @@ def test_a_budget_that_a_person_deletes_stays_away(api):
 
 
 def forge(api, name, status):
-    """Create a pod as anyone may who can create pods: with the job as its owner, and the labels of a coordinator."""
+    """Create a pod as anyone may who can create pods: with the job as its owner, and the labels of
+    a coordinator.
+    """
     labels = {ROLE_LABEL: "coordinator", ATTEMPT_LABEL: name.rpartition("-")[2]}
-    metadata = {**child_metadata(parse_job(api.job), name, labels), "uid": "forged", "creationTimestamp": "2026-11-25T12:00:00Z"}
+    metadata = {
+        **child_metadata(parse_job(api.job), name, labels),
+        "uid": "forged",
+        "creationTimestamp": "2026-11-25T12:00:00Z",
+    }
     api.objects["Pod", name] = {"metadata": metadata, "status": status}
 
 
@@ -467,7 +546,9 @@ def test_a_refused_pod_is_not_created_again_at_once(api):
 def test_pods_of_a_deleted_job_of_the_same_name_are_no_conflict(api):
     owner = {"controller": True, "kind": "FederatedJob", "name": "mnist", "uid": "earlier"}
     metadata = {"name": PODS[1], "uid": "x", "ownerReferences": [owner], "resourceVersion": "2"}
-    api.objects["Pod", PODS[1]] = {"metadata": {**metadata, "creationTimestamp": "2026-11-25T11:00:00Z"}}
+    api.objects["Pod", PODS[1]] = {
+        "metadata": {**metadata, "creationTimestamp": "2026-11-25T11:00:00Z"}
+    }
     reconcile(api)
     assert api.accepted.status == "True"
 
@@ -486,7 +567,9 @@ def test_a_deleted_job_is_forgotten(api):
 
 
 def run_until(api, result):
-    """Let an operator work on its queue until a reconcile has this result; return a function that reads its metrics."""
+    """Let an operator work on its queue until a reconcile has this result; return a function that
+    reads its metrics.
+    """
 
     async def scenario():
         reconciler, queue, value = start(api)
@@ -504,19 +587,30 @@ def run_until(api, result):
 def test_metrics_of_a_reconcile(api):
     api.job["spec"]["workers"]["template"] = {"spec": {"hostname": "x"}}
     value = run_until(api, "done")
-    assert value("events_total", type="Normal") + value("events_total", type="Warning") == api.names("create").count("Event") > 0
+    assert (
+        value("events_total", type="Normal") + value("events_total", type="Warning")
+        == api.names("create").count("Event")
+        > 0
+    )
     assert value("queue_wait_seconds_count") >= 1
     assert value("reconcile_duration_seconds_count", result="error") == 0
 
 
 @pytest.mark.parametrize(
     ("code", "result", "error_class"),
-    [(500, "error", "api"), (429, "error", "throttled"), (0, "error", "timeout"), (409, "requeue", "conflict")],
+    [
+        (500, "error", "api"),
+        (429, "error", "throttled"),
+        (0, "error", "timeout"),
+        (409, "requeue", "conflict"),
+    ],
 )
 def test_metrics_of_a_failed_reconcile(api, code, result, error_class):
     api.responses["status", "mnist"] = ApiResponse(code, {"message": "no"})
     value = run_until(api, result)
-    assert value("reconcile_errors_total", **{"class": error_class}) == value("reconcile_duration_seconds_count", result=result)
+    assert value("reconcile_errors_total", **{"class": error_class}) == value(
+        "reconcile_duration_seconds_count", result=result
+    )
 
 
 def test_a_bug_counts_as_an_internal_error(api, monkeypatch):

@@ -1,4 +1,6 @@
-"""Sites of a running job: their keys reach its coordinator, and a suspended one is out with the next reconcile."""
+"""Sites of a running job: their keys reach its coordinator, and a suspended one is out with the
+next reconcile.
+"""
 
 import asyncio
 import json
@@ -27,12 +29,21 @@ class Sites(MemoryApi):
         return self.responses.get("sites") or ApiResponse(200, {"items": list(self.sites)})
 
     def seen_by_the_coordinator(self):
-        job = json.loads(self.objects["Pod", "mnist-coordinator-1"]["metadata"]["annotations"][JOB_INPUT_ANNOTATION])
-        return [(site.get("publicKey"), site["suspended"]) for site in job["spec"]["workers"]["sites"]]
+        job = json.loads(
+            self.objects["Pod", "mnist-coordinator-1"]["metadata"]["annotations"][
+                JOB_INPUT_ANNOTATION
+            ]
+        )
+        return [
+            (site.get("publicKey"), site["suspended"]) for site in job["spec"]["workers"]["sites"]
+        ]
 
 
 def site(**spec):
-    return {"metadata": {"name": "hospital", "namespace": KEY.namespace}, "spec": {"publicKey": HOSPITAL, **spec}}
+    return {
+        "metadata": {"name": "hospital", "namespace": KEY.namespace},
+        "spec": {"publicKey": HOSPITAL, **spec},
+    }
 
 
 @pytest.fixture
@@ -56,7 +67,10 @@ def test_a_change_of_a_site_reaches_the_coordinator(api):
         assert api.pods() == ["mnist-coordinator-1", "mnist-worker-0-1"]
         assert api.seen_by_the_coordinator() == [(HOSPITAL, False)]
 
-        for change, now, expected in (("MODIFIED", (site(suspended=True),), (HOSPITAL, True)), ("DELETED", (), (None, True))):
+        for change, now, expected in (
+            ("MODIFIED", (site(suspended=True),), (HOSPITAL, True)),
+            ("DELETED", (), (None, True)),
+        ):
             before, api.sites = api.sites, now
             assert reconciler.sites.handle_event(change, (now or before)[0])
             await reconciler.reconcile(KEY)
@@ -109,6 +123,12 @@ def test_the_status_has_the_public_half_of_the_coordinators_key(api):
             await reconciler.reconcile(KEY)
 
     asyncio.run(scenario())
-    (secret,) = (stored["stringData"] for (kind, name), stored in api.objects.items() if kind == "Secret" and name.endswith("-key"))
-    assert parse_job(api.job).status.coordinator.public_key == public_text(coordinator_key(secret["token.key"]))
+    (secret,) = (
+        stored["stringData"]
+        for (kind, name), stored in api.objects.items()
+        if kind == "Secret" and name.endswith("-key")
+    )
+    assert parse_job(api.job).status.coordinator.public_key == public_text(
+        coordinator_key(secret["token.key"])
+    )
     assert CREDENTIALS.token_key.hex() not in str(api.job)

@@ -7,10 +7,18 @@ from dataclasses import replace
 import pytest
 
 from fedcore import metrics
-from fedcore.privacy.secure_aggregation.errors import InvalidSharesError, ProtocolViolationError, Violation
+from fedcore.privacy.secure_aggregation.errors import (
+    InvalidSharesError,
+    ProtocolViolationError,
+    Violation,
+)
 from fedcore.privacy.secure_aggregation.history import SumHistory
 from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
-from fedcore.privacy.secure_aggregation.metrics import name_statistic, unmask_metric, unmask_statistic
+from fedcore.privacy.secure_aggregation.metrics import (
+    name_statistic,
+    unmask_metric,
+    unmask_statistic,
+)
 from fedcore.protocol.auth.keys import public_text
 from support.masked_sums import AGREED, Members, context, make_cohort
 
@@ -43,27 +51,46 @@ def test_both_shares_of_one_member(masking):
     shares = masking.all[0].open([0, 1, 2, 3, 4], signatures, masking.encrypted_shares[0])
     masking.restart(0)
     refuses(Violation.SECOND_SUM, masking.all[0].agree, [0, 1, 2, 3])
-    refuses(Violation.UNSIGNED_SUM, masking.all[0].open, [0, 1, 2, 3], signatures, masking.encrypted_shares[0])
+    refuses(
+        Violation.UNSIGNED_SUM,
+        masking.all[0].open,
+        [0, 1, 2, 3],
+        signatures,
+        masking.encrypted_shares[0],
+    )
     assert masking.all[0].open([0, 1, 2, 3, 4], signatures, masking.encrypted_shares[0]) == shares
 
 
 def test_shares_without_signatures(masking):
-    """They are revealed only for a complete sum, and only by members that can then sign no other list."""
+    """They are revealed only for a complete sum, and only by members that can then sign no other
+    list.
+    """
     everyone, shorter = [0, 1, 2, 3, 4], [0, 1, 2, 3]
     assert masking.all[0].open_complete(shorter, masking.encrypted_shares[0]) is None
     shares = masking.all[0].open_complete(everyone, masking.encrypted_shares[0])
     masking.restart(0)
     refuses(Violation.SECOND_SUM, masking.all[0].agree, shorter)
-    assert masking.all[0].open(everyone, masking.agree(everyone, range(4)), masking.encrypted_shares[0]) == shares
+    assert (
+        masking.all[0].open(
+            everyone, masking.agree(everyone, range(4)), masking.encrypted_shares[0]
+        )
+        == shares
+    )
     masking.all[4].agree(shorter)
-    refuses(Violation.SECOND_SUM, masking.all[4].open_complete, everyone, masking.encrypted_shares[4])
+    refuses(
+        Violation.SECOND_SUM, masking.all[4].open_complete, everyone, masking.encrypted_shares[4]
+    )
 
 
 def test_two_lists_of_members_for_one_round(members):
     offers = members.offers(context())
     members.all[0].share(make_cohort(context(), offers, members.trust))
     members.restart(0)
-    refuses(Violation.SECOND_COHORT, members.all[0].share, make_cohort(context(), offers[:4], members.trust))
+    refuses(
+        Violation.SECOND_COHORT,
+        members.all[0].share,
+        make_cohort(context(), offers[:4], members.trust),
+    )
 
 
 def test_two_sums_of_one_round(masking):
@@ -79,7 +106,8 @@ def test_two_sums_of_one_round(masking):
 def test_too_small_a_list():
     two = Members(2)
     refuses(Violation.SMALL_COHORT, two.all[0].share, two.cohort())
-    slots = Members(6, organisations=2)  # three slots of one organization are no three organizations
+    # Three slots of one organization are no three organizations.
+    slots = Members(6, organisations=2)
     refuses(Violation.SMALL_COHORT, slots.all[0].share, slots.cohort())
     members = Members(7)
     refuses(
@@ -96,22 +124,34 @@ def test_too_small_a_sum(masking):
 
 def test_an_invented_member(members):
     roster = {index: public_text(key) for index, key in enumerate(members.keys)}
-    careful = Member(0, members.keys[0], Trust(5, roster=roster), members.states[0], lambda _: None, SumHistory())
+    careful = Member(
+        0, members.keys[0], Trust(5, roster=roster), members.states[0], lambda _: None, SumHistory()
+    )
     stranger = Members(5, seed=1)
-    offers = [careful.offer(context(), bytes(32)), *members.offers(context(), range(1, 4)), *stranger.offers(context(), [4])]
+    offers = [
+        careful.offer(context(), bytes(32)),
+        *members.offers(context(), range(1, 4)),
+        *stranger.offers(context(), [4]),
+    ]
     refuses(Violation.UNKNOWN_KEY, careful.share, make_cohort(context(), offers, members.trust))
 
 
 def test_keys_that_their_owner_has_not_signed(members):
     offers = members.offers(context())
     offers[3] = offers[3].model_copy(update={"pair": offers[2].pair})
-    refuses(Violation.UNKNOWN_KEY, members.all[0].share, make_cohort(context(), offers, members.trust))
+    refuses(
+        Violation.UNKNOWN_KEY, members.all[0].share, make_cohort(context(), offers, members.trust)
+    )
 
 
 def test_keys_of_another_round(members):
     old = members.offers(context(1))
     new = members.offers(context(2))
-    refuses(Violation.UNKNOWN_KEY, members.all[0].share, make_cohort(context(2), [*new[:4], old[4]], members.trust))
+    refuses(
+        Violation.UNKNOWN_KEY,
+        members.all[0].share,
+        make_cohort(context(2), [*new[:4], old[4]], members.trust),
+    )
 
 
 def test_an_old_list(members):
@@ -122,15 +162,26 @@ def test_an_old_list(members):
 
 
 def test_another_base_for_one_worker(members):
-    """Differences to bases that differ would add up to a mean of nothing, and tell the one that is far away."""
-    offers = [members.all[0].offer(context(base="cd" * 32), bytes(32)), *members.offers(context(), range(1, 5))]
-    refuses(Violation.OTHER_BASE, members.all[0].share, make_cohort(context(), offers, members.trust))
-    refuses(Violation.UNKNOWN_KEY, members.all[1].share, make_cohort(context(), offers, members.trust))
+    """Differences to bases that differ would add up to a mean of nothing, and tell the one that is
+    far away.
+    """
+    offers = [
+        members.all[0].offer(context(base="cd" * 32), bytes(32)),
+        *members.offers(context(), range(1, 5)),
+    ]
+    refuses(
+        Violation.OTHER_BASE, members.all[0].share, make_cohort(context(), offers, members.trust)
+    )
+    refuses(
+        Violation.UNKNOWN_KEY, members.all[1].share, make_cohort(context(), offers, members.trust)
+    )
 
 
 def test_another_list_for_one_worker(members):
     offers = members.offers(context())
-    complete, shorter = (make_cohort(context(), some, members.trust) for some in (offers, offers[:4]))
+    complete, shorter = (
+        make_cohort(context(), some, members.trust) for some in (offers, offers[:4])
+    )
     encrypted_shares = {index: members.all[index].share(complete)[0] for index in range(1, 5)}
     members.all[0].share(shorter)
     with pytest.raises(InvalidSharesError, match="worker-1, worker-2, worker-3"):
@@ -140,9 +191,21 @@ def test_another_list_for_one_worker(members):
 def test_a_sum_on_which_too_few_agree(masking):
     counted = [0, 1, 2, 3, 4]
     signatures = masking.agree(counted, range(3))
-    refuses(Violation.UNSIGNED_SUM, masking.all[0].open, counted, signatures, masking.encrypted_shares[0])
+    refuses(
+        Violation.UNSIGNED_SUM,
+        masking.all[0].open,
+        counted,
+        signatures,
+        masking.encrypted_shares[0],
+    )
     others = masking.agree([0, 1, 2, 3], [3, 4])
-    refuses(Violation.UNSIGNED_SUM, masking.all[0].open, counted, signatures | others, masking.encrypted_shares[0])
+    refuses(
+        Violation.UNSIGNED_SUM,
+        masking.all[0].open,
+        counted,
+        signatures | others,
+        masking.encrypted_shares[0],
+    )
 
 
 def test_an_update_without_masks(members):
@@ -192,13 +255,21 @@ def test_a_sum_of_one_worker_and_those_that_collude():
 
 def test_other_terms_for_one_worker(members):
     offers = [members.offer(0, context(terms="cd" * 32)), *members.offers(context(), range(1, 5))]
-    refuses(Violation.OTHER_BASE, members.all[0].share, make_cohort(context(), offers, members.trust))
-    refuses(Violation.UNKNOWN_KEY, members.all[1].share, make_cohort(context(), offers, members.trust))
+    refuses(
+        Violation.OTHER_BASE, members.all[0].share, make_cohort(context(), offers, members.trust)
+    )
+    refuses(
+        Violation.UNKNOWN_KEY, members.all[1].share, make_cohort(context(), offers, members.trust)
+    )
 
 
-@pytest.mark.parametrize("again", [context(2), context().model_copy(update={"run": "another"})], ids=["round", "run"])
+@pytest.mark.parametrize(
+    "again", [context(2), context().model_copy(update={"run": "another"})], ids=["round", "run"]
+)
 def test_the_same_model_with_other_members(masking, again):
-    """Training is deterministic, so the difference of the two sums would be exactly the missing update."""
+    """Training is deterministic, so the difference of the two sums would be exactly the missing
+    update.
+    """
     masking.agree(range(5), range(5))
     masking.restart(0)
     refuses(Violation.OTHER_MEMBERS, masking.all[0].share, masking.cohort(again, range(4)))
@@ -210,14 +281,17 @@ def test_the_same_model_with_other_members(masking, again):
 def test_a_sum_without_one_member_when_all_are_required():
     members = Members(4, all_members=True)
     refuses(Violation.OTHER_MEMBERS, members.all[0].share, members.cohort(indexes=range(3)))
-    refuses(Violation.SMALL_COHORT, members.all[0].share, members.cohort())  # three others could unmask a sum of three
+    # Three others could unmask a sum of three.
+    refuses(Violation.SMALL_COHORT, members.all[0].share, members.cohort())
     members.exchange(members.cohort().model_copy(update={"threshold": 4}))
     refuses(Violation.OTHER_MEMBERS, members.all[0].agree, range(3))
 
 
 def test_members_invented_in_the_slots_of_the_organizer(members):
     roster = {0: public_text(members.keys[0])} | dict.fromkeys(range(1, 5), "organizer")
-    careful = Member(0, members.keys[0], Trust(5, roster=roster), MemberState(), lambda _: None, SumHistory())
+    careful = Member(
+        0, members.keys[0], Trust(5, roster=roster), MemberState(), lambda _: None, SumHistory()
+    )
     offers = [careful.offer(context(), bytes(32)), *members.offers(context(), range(1, 5))]
     refuses(Violation.SMALL_COHORT, careful.share, make_cohort(context(), offers, members.trust))
 
@@ -238,7 +312,11 @@ def test_the_history_outlives_the_process_and_a_line_that_was_cut_short(tmp_path
     path.write_text(path.read_text() + path.read_text().replace("0 1 2;", "7"))
     SumHistory(path).add("cd", {"loss": [1, 2, 3]})
     history = SumHistory(path)
-    assert (history.members("ab"), history.members("cd"), history.members("cd", "loss")) == ((0, 1, 2), (), (1, 2, 3))
+    assert (history.members("ab"), history.members("cd"), history.members("cd", "loss")) == (
+        (0, 1, 2),
+        (),
+        (1, 2, 3),
+    )
     assert SumHistory(path, "another run").members("ab") == ()
 
 
@@ -248,11 +326,18 @@ def test_the_jobs_of_a_site_share_their_history(tmp_path):
     first.add("ab", {"": [0, 1, 2]})
     second.add("ab", {"": [0, 1, 3]})
     first.add_epochs("ab", 0.5)
-    assert (first.members("ab"), second.members("ab"), second.epochs("ab")) == ((0, 1, 2), (0, 1, 2), 0.5)
+    assert (first.members("ab"), second.members("ab"), second.epochs("ab")) == (
+        (0, 1, 2),
+        (0, 1, 2),
+        0.5,
+    )
 
 
 def test_a_sum_of_empty_updates_does_not_restrict_the_next(members):
-    offers = [member.offer(context(), bytes([index]) * 32, [], is_empty=True) for index, member in enumerate(members.all)]
+    offers = [
+        member.offer(context(), bytes([index]) * 32, [], is_empty=True)
+        for index, member in enumerate(members.all)
+    ]
     members.exchange(make_cohort(context(), offers, members.trust))
     members.restart(0)
     members.agree(range(5), range(5))
@@ -261,9 +346,14 @@ def test_a_sum_of_empty_updates_does_not_restrict_the_next(members):
 
 def test_statistics_that_overlap_have_one_set_of_holders(masking):
     """Otherwise, recall among three and F1 among four would reveal the counts of the fourth."""
-    own = {name_statistic(function.__name__, one := function([0, 1, 1], [1, 1, 0])): one for function in (metrics.f1, metrics.recall)}
+    own = {
+        name_statistic(function.__name__, one := function([0, 1, 1], [1, 1, 0])): one
+        for function in (metrics.f1, metrics.recall)
+    }
     f1, recall = own
-    masked = [masking.all[index].mask_metrics(own, {recall: range(3), f1: range(4)}) for index in range(4)]
+    masked = [
+        masking.all[index].mask_metrics(own, {recall: range(3), f1: range(4)}) for index in range(4)
+    ]
     assert [list(one) for one in masked] == [[f1]] * 4
     assert unmask_statistic(f1, [one[f1] for one in masked]) == sum([own[f1]] * 4)
     assert unmask_statistic(f1, [one[f1] for one in masked[:3]]) != sum([own[f1]] * 3)
@@ -273,11 +363,23 @@ def test_statistics_that_overlap_have_one_set_of_holders(masking):
 
 
 @pytest.mark.parametrize("exponents", [AGREED, None], ids=["round", "final-evaluation"])
-@pytest.mark.parametrize(("all_members", "holders", "is_sent"), [(True, 4, True), (True, 3, False), (False, 3, True)])
-def test_a_metric_without_one_member_when_all_are_required(exponents, all_members, holders, is_sent):
-    """The difference from the sum of all four, for a model that differs in one bit, would be the values of the fourth."""
+@pytest.mark.parametrize(
+    ("all_members", "holders", "is_sent"), [(True, 4, True), (True, 3, False), (False, 3, True)]
+)
+def test_a_metric_without_one_member_when_all_are_required(
+    exponents, all_members, holders, is_sent
+):
+    """The difference from the sum of all four, for a model that differs in one bit, would be the
+    values of the fourth.
+    """
     members = Members(4, all_members=all_members)
-    offers = [member.offer(context(), members.random.randbytes(32), exponents) for member in members.all][: 4 if exponents else holders]
-    members.exchange(make_cohort(context(), offers, members.trust).model_copy(update={"threshold": len(offers)}))
+    offers = [
+        member.offer(context(), members.random.randbytes(32), exponents) for member in members.all
+    ][: 4 if exponents else holders]
+    members.exchange(
+        make_cohort(context(), offers, members.trust).model_copy(update={"threshold": len(offers)})
+    )
     own = {"loss": (0.5, 10), name_statistic("f1", f1 := metrics.f1([0, 1], [1, 1])): f1}
-    assert set(members.all[0].mask_metrics(own, dict.fromkeys(own, range(holders)))) == (set(own) if is_sent else set())
+    assert set(members.all[0].mask_metrics(own, dict.fromkeys(own, range(holders)))) == (
+        set(own) if is_sent else set()
+    )

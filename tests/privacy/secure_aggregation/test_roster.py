@@ -14,7 +14,12 @@ def test_indexes_and_ranges(tmp_path):
 
 @pytest.mark.parametrize(
     ("line", "error"),
-    [("1: ssh-rsa", "not a public key"), (f"3-1: {KEY}", "reversed"), (f"0: {KEY}", "duplicate"), ("1: a: b", "not YAML")],
+    [
+        ("1: ssh-rsa", "not a public key"),
+        (f"3-1: {KEY}", "reversed"),
+        (f"0: {KEY}", "duplicate"),
+        ("1: a: b", "not YAML"),
+    ],
 )
 def test_an_error_has_its_line(tmp_path, line, error):
     (tmp_path / "roster.yaml").write_text(f"0: {KEY}\n{line}\n")

@@ -20,7 +20,9 @@ def random_words(index, size=70_000):
 @settings(max_examples=25, deadline=None)
 @given(st.data())
 def test_masked_sum_is_the_plain_one(data):
-    """Any number of members, some of them lost before their upload and others after it, some restarted."""
+    """Any number of members, some of them lost before their upload and others after it, some
+    restarted.
+    """
     count, width = data.draw(st.integers(3, 32)), data.draw(st.sampled_from([32, 40, 64]))
     members = Members(count, seed=data.draw(st.integers(0, 1000)))
     cohort = members.cohort()
@@ -30,7 +32,10 @@ def test_masked_sum_is_the_plain_one(data):
     silent = data.draw(st.integers(0, min(spare, count - 3)))
     gone = data.draw(st.integers(0, spare - silent))
     words = {index: random_words(index, 100) for index in range(count)}
-    uploads = {index: masked(members.all[index], encrypted_shares[index], words[index], width)[1] for index in order[silent:]}
+    uploads = {
+        index: masked(members.all[index], encrypted_shares[index], words[index], width)[1]
+        for index in order[silent:]
+    }
     openers = order[: count - gone] if data.draw(st.booleans()) else order[silent : count - gone]
     for index in openers[::3]:
         members.restart(index)
@@ -40,26 +45,41 @@ def test_masked_sum_is_the_plain_one(data):
 
 
 def test_masks_reach_every_word():
-    """Long updates, whose masks are made in several pieces: nothing of them can be seen, neither in one upload nor in two."""
+    """Long updates, whose masks are made in several pieces: nothing of them can be seen, neither in
+    one upload nor in two.
+    """
     members = Members(4)
     cohort = members.cohort()
     encrypted_shares = members.exchange(cohort)
     words = {index: random_words(index) % 2**40 for index in range(4)}
-    uploads = {index: masked(members.all[index], encrypted_shares[index], words[index])[1] % 2**40 for index in range(4)}
+    uploads = {
+        index: masked(members.all[index], encrypted_shares[index], words[index])[1] % 2**40
+        for index in range(4)
+    }
     for index in range(4):
         other = (index + 1) % 4
         assert np.mean(uploads[index] == words[index]) < 0.001
-        assert np.mean((uploads[index] - words[index] - uploads[other] + words[other]) % 2**40 == 0) < 0.001
-        assert np.mean((uploads[index] + uploads[other] - words[index] - words[other]) % 2**40 == 0) < 0.001
+        assert (
+            np.mean((uploads[index] - words[index] - uploads[other] + words[other]) % 2**40 == 0)
+            < 0.001
+        )
+        assert (
+            np.mean((uploads[index] + uploads[other] - words[index] - words[other]) % 2**40 == 0)
+            < 0.001
+        )
     total = add_up(members, cohort, encrypted_shares, uploads, range(4))
-    np.testing.assert_array_equal(total % 2**40, np.sum(list(words.values()), axis=0, dtype=np.uint64) % 2**40)
+    np.testing.assert_array_equal(
+        total % 2**40, np.sum(list(words.values()), axis=0, dtype=np.uint64) % 2**40
+    )
 
 
 def test_a_wrong_share_is_left_out():
     members = Members(5)
     cohort = members.cohort()
     encrypted_shares, counted = members.exchange(cohort), [0, 1, 2, 3, 4]
-    answers = open_sum(members, counted, members.agree(counted, range(5)), encrypted_shares, range(5))
+    answers = open_sum(
+        members, counted, members.agree(counted, range(5)), encrypted_shares, range(5)
+    )
     answers[1] = answers[1] | {3: "11" * 32}
     recover_masks(cohort, range(5), answers, AGREED)
     with pytest.raises(UnmaskingError, match="worker-0: 3 shares, 4 are needed"):

@@ -1,4 +1,6 @@
-"""The published test vectors, and a second implementation of a member's masks from the text of docs/reference/protocol.md."""
+"""The published test vectors, and a second implementation of a member's masks from the text of
+docs/reference/protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +30,15 @@ def test_upload_follows_from_the_vectors_alone():
     def hkdf(secret, purpose):
         return HKDF(SHA256(), 32, None, f"fedcore {purpose}".encode()).derive(secret)
 
-    base, trained = (load(bytes.fromhex(text)) for text in (vectors["base_file"], vectors["trained_files"][1]))
+    base, trained = (
+        load(bytes.fromhex(text)) for text in (vectors["base_file"], vectors["trained_files"][1])
+    )
     samples, (exponent,) = vectors["samples"][1], vectors["agreed_exponents"]
     assert exponent == max(own for (own,) in vectors["exponents"])
-    deltas = [Fraction(float(new)) - Fraction(float(old)) for new, old in zip(trained["weight"], base["weight"], strict=True)]
+    deltas = [
+        Fraction(float(new)) - Fraction(float(old))
+        for new, old in zip(trained["weight"], base["weight"], strict=True)
+    ]
     elements = [int(trained["count"][0]) * samples]
     elements += [int(Fraction(float(value)) * 2**149) * samples for value in trained["bias"]]
     elements += [round(delta * samples / Fraction(2) ** (exponent - 33)) for delta in deltas]
@@ -40,15 +47,22 @@ def test_upload_follows_from_the_vectors_alone():
     def add_mask(key, sign):
         stream = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
         return [
-            element + sign * int.from_bytes(stream.update(bytes(size)), "little") for element, size in zip(elements, sizes, strict=True)
+            element + sign * int.from_bytes(stream.update(bytes(size)), "little")
+            for element, size in zip(elements, sizes, strict=True)
         ]
 
     def packed():
-        return b"".join((element % 256**size).to_bytes(size, "little") for element, size in zip(elements, sizes, strict=True)).hex()
+        return b"".join(
+            (element % 256**size).to_bytes(size, "little")
+            for element, size in zip(elements, sizes, strict=True)
+        ).hex()
 
     assert packed() == vectors["uploads_without_masks"][1]
     root = bytes.fromhex(vectors["roots"][1])
-    purpose = f"mask {vectors['cohort']} {hashlib.sha256(exponent.to_bytes(2, 'little', signed=True)).hexdigest()}"
+    purpose = (
+        f"mask {vectors['cohort']} "
+        f"{hashlib.sha256(exponent.to_bytes(2, 'little', signed=True)).hexdigest()}"
+    )
     pair = X25519PrivateKey.from_private_bytes(hkdf(root, "pair"))
     own = bytearray(hkdf(root, "own"))
     own[0], own[31] = own[0] & 0xF8, own[31] & 0x7F | 0x40

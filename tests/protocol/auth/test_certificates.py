@@ -6,7 +6,11 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+)
 
 from fedcore.protocol.auth.certificates import (
     BACKDATED,
@@ -30,7 +34,9 @@ def signer():
 
 
 def server(signer, *, now=NOW, valid=DAY, dns_names=("localhost",), ip_addresses=("127.0.0.1",)):
-    return issue(signer, "coordinator", dns_names=dns_names, ip_addresses=ip_addresses, now=now, valid=valid)
+    return issue(
+        signer, "coordinator", dns_names=dns_names, ip_addresses=ip_addresses, now=now, valid=valid
+    )
 
 
 def handshake(trusted, pair, name, tmp_path):
@@ -58,12 +64,18 @@ def handshake(trusted, pair, name, tmp_path):
 def test_a_strict_client_trusts_what_the_authority_issued(tmp_path, name):
     now = datetime.now(UTC)
     signer = authority("x" * 100, now=now, valid=DAY)
-    pair = server(signer, now=now, dns_names=["localhost", "a.b.svc"], ip_addresses=["127.0.0.1", "::1"])
+    pair = server(
+        signer, now=now, dns_names=["localhost", "a.b.svc"], ip_addresses=["127.0.0.1", "::1"]
+    )
     assert handshake(signer.certificate, pair, name, tmp_path) is None
 
 
 @pytest.mark.parametrize(
-    ("name", "said"), [pytest.param("elsewhere", "Hostname mismatch", id="name"), pytest.param("127.0.0.2", "IP address", id="address")]
+    ("name", "said"),
+    [
+        pytest.param("elsewhere", "Hostname mismatch", id="name"),
+        pytest.param("127.0.0.2", "IP address", id="address"),
+    ],
 )
 def test_a_client_elsewhere_is_not_fooled(tmp_path, name, said):
     now = datetime.now(UTC)
@@ -101,14 +113,24 @@ def test_a_certificate_is_checked_against_the_time(signer):
         check_certificate(pair.certificate, NOW + DAY)
 
 
-@pytest.mark.parametrize("content", [b"", b"nonsense", b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n", b"\xff\xfe"])
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"",
+        b"nonsense",
+        b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
+        b"\xff\xfe",
+    ],
+)
 def test_what_is_no_certificate_is_named(content):
     with pytest.raises(CertificateError, match="has no certificate"):
         check_certificate(content, NOW)
 
 
 def encrypted():
-    return ec.generate_private_key(ec.SECP256R1()).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
+    return ec.generate_private_key(ec.SECP256R1()).private_bytes(
+        Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret")
+    )
 
 
 @pytest.mark.parametrize(
@@ -117,7 +139,9 @@ def encrypted():
         pytest.param(lambda _: b"", "no private key", id="empty"),
         pytest.param(lambda pair: pair.certificate, "no private key", id="a certificate"),
         pytest.param(lambda _: encrypted(), "encrypted", id="encrypted"),
-        pytest.param(lambda _: authority("b", now=NOW, valid=DAY).key, "does not belong", id="of another"),
+        pytest.param(
+            lambda _: authority("b", now=NOW, valid=DAY).key, "does not belong", id="of another"
+        ),
     ],
 )
 def test_what_is_no_key_of_it_is_named(signer, key, said):
@@ -128,7 +152,8 @@ def test_what_is_no_key_of_it_is_named(signer, key, said):
 
 def test_a_seed_gives_the_same_key_again(signer):
     first, second, other = (
-        issue(signer, "c", dns_names=["a"], ip_addresses=(), now=NOW, valid=DAY, seed=seed) for seed in (b"1" * 64, b"1" * 64, b"2" * 64)
+        issue(signer, "c", dns_names=["a"], ip_addresses=(), now=NOW, valid=DAY, seed=seed)
+        for seed in (b"1" * 64, b"1" * 64, b"2" * 64)
     )
     assert first.key == second.key != other.key
     assert first.certificate != second.certificate
@@ -139,10 +164,16 @@ def test_when_a_certificate_has_to_be_renewed(signer):
     other = authority("a job", now=NOW, valid=90 * DAY)
     own = server(signer, valid=10 * DAY).certificate
     trusted = other.certificate + signer.certificate
-    assert [is_renewal_due(own, trusted, NOW + days * DAY) for days in (0, 4, 6, 11)] == [False, False, True, True]
+    assert [is_renewal_due(own, trusted, NOW + days * DAY) for days in (0, 4, 6, 11)] == [
+        False,
+        False,
+        True,
+        True,
+    ]
     assert is_renewal_due(own, other.certificate, NOW)
     assert is_renewal_due(b"changed by somebody", trusted, NOW)
-    last = server(signer, valid=99 * DAY).certificate  # as long as its authority: the next one could not last longer
+    # As long as its authority: the next one could not last longer.
+    last = server(signer, valid=99 * DAY).certificate
     assert not is_renewal_due(last, signer.certificate, NOW + 29 * DAY)
     assert is_renewal_due(last, trusted, NOW + 29 * DAY)
 

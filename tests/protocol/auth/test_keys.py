@@ -38,17 +38,26 @@ def hospital(tmp_path):
 def sites(hospital, tmp_path):
     create_site_key(tmp_path / "bank.key")
     bank = public_text(read_site_key(tmp_path / "bank.key"))
-    return (Site(name="hospital", indexes="1-2", public_key=public_text(hospital)), Site(name="bank", indexes="3", public_key=bank))
+    return (
+        Site(name="hospital", indexes="1-2", public_key=public_text(hospital)),
+        Site(name="bank", indexes="3", public_key=bank),
+    )
 
 
 def test_a_proof_is_good_for_one_slot_and_one_time(hospital, sites):
     clock = Clock()
     coordinator = Challenger(KEY, clock)
-    token = prove(hospital, "hospital", 2, 1, coordinator.challenge("why").nonce, coordinator.public)
+    token = prove(
+        hospital, "hospital", 2, 1, coordinator.challenge("why").nonce, coordinator.public
+    )
     assert coordinator.identify(token, sites) == Identity(2, 1)
     assert coordinator.identify(token.replace("/2/1/", "/1/1/"), sites) is None
-    higher = prove(hospital, "hospital", 2, 2, coordinator.challenge("why").nonce, coordinator.public)
-    assert coordinator.identify(higher, sites) is None, "it would replace the worker that is connected"
+    higher = prove(
+        hospital, "hospital", 2, 2, coordinator.challenge("why").nonce, coordinator.public
+    )
+    assert coordinator.identify(higher, sites) is None, (
+        "it would replace the worker that is connected"
+    )
     assert coordinator.identify(token, sites[1:]) is None, "the site was removed"
     restarted = Challenger(KEY, clock)
     assert restarted.identify(token, sites) == Identity(2, 1)
@@ -59,7 +68,9 @@ def test_a_proof_is_good_for_one_slot_and_one_time(hospital, sites):
 def test_a_proof_is_refused_after_a_minute_by_the_clock_of_the_coordinator(hospital, sites):
     clock = Clock()
     coordinator = Challenger(KEY, clock)
-    token = prove(hospital, "hospital", 1, 1, coordinator.challenge("why").nonce, coordinator.public)
+    token = prove(
+        hospital, "hospital", 1, 1, coordinator.challenge("why").nonce, coordinator.public
+    )
     clock.now += NONCE_SECONDS - 1
     assert coordinator.identify(token, sites) == Identity(1, 1)
     clock.now += 2
@@ -69,7 +80,13 @@ def test_a_proof_is_refused_after_a_minute_by_the_clock_of_the_coordinator(hospi
 @pytest.mark.parametrize("site", ["bank", "clinic"])
 def test_a_site_cannot_speak_for_another(hospital, sites, site):
     coordinator = Challenger(KEY)
-    assert coordinator.identify(prove(hospital, site, 3, 1, coordinator.challenge("why").nonce, coordinator.public), sites) is None
+    assert (
+        coordinator.identify(
+            prove(hospital, site, 3, 1, coordinator.challenge("why").nonce, coordinator.public),
+            sites,
+        )
+        is None
+    )
 
 
 def test_a_proof_for_one_coordinator_is_worth_nothing_at_another(hospital, sites):
@@ -81,7 +98,10 @@ def test_a_proof_for_one_coordinator_is_worth_nothing_at_another(hospital, sites
 def test_a_nonce_that_the_coordinator_did_not_make_is_refused(hospital, sites):
     coordinator = Challenger(KEY)
     invented = f"{2**60:x}.{'0' * 32}.{'0' * 32}"
-    assert coordinator.identify(prove(hospital, "hospital", 1, 1, invented, coordinator.public), sites) is None
+    assert (
+        coordinator.identify(prove(hospital, "hospital", 1, 1, invented, coordinator.public), sites)
+        is None
+    )
 
 
 def test_a_challenge_shows_whose_it_is():
@@ -90,7 +110,12 @@ def test_a_challenge_shows_whose_it_is():
     assert coordinator.public == public_text(coordinator_key(KEY))
     assert check_challenge(coordinator.public, "why", made.nonce, made.signature)
     assert not check_challenge(coordinator.public, "who", made.nonce, made.signature)
-    assert not check_challenge(Challenger("another key, which is as long as the first").public, "why", made.nonce, made.signature)
+    assert not check_challenge(
+        Challenger("another key, which is as long as the first").public,
+        "why",
+        made.nonce,
+        made.signature,
+    )
     assert not check_challenge(coordinator.public, "why", made.nonce, "not a signature")
 
 

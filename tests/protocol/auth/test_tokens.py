@@ -9,7 +9,14 @@ import pytest
 from typer.testing import CliRunner
 
 from fedcore.cli.main import app
-from fedcore.protocol.auth.tokens import Identity, make_token, new_key, read_key, read_or_create_key, read_token
+from fedcore.protocol.auth.tokens import (
+    Identity,
+    make_token,
+    new_key,
+    read_key,
+    read_or_create_key,
+    read_token,
+)
 
 KEY = new_key()
 
@@ -19,14 +26,27 @@ def test_a_token_proves_one_attempt_of_one_slot():
     assert read_token(KEY, token) == Identity(3, 2)
     assert Identity(3, 2).name == "worker-3"
     mac = token.rpartition(".")[2]
-    others = [f"worker-4.2.{mac}", f"worker-3.3.{mac}", f"worker-03.2.{mac}", token[:-1], f"{token}0", token.upper(), mac, "", "é"]
+    others = [
+        f"worker-4.2.{mac}",
+        f"worker-3.3.{mac}",
+        f"worker-03.2.{mac}",
+        token[:-1],
+        f"{token}0",
+        token.upper(),
+        mac,
+        "",
+        "é",
+    ]
     assert [read_token(KEY, other) for other in others] == [None] * len(others)
     assert read_token(new_key(), token) is None
 
 
 def test_command_makes_the_key_once_and_a_token_for_each_worker(tmp_path):
     key = tmp_path / "token.key"
-    first, again, other = (CliRunner().invoke(app, ["token", str(key), *more]) for more in (["0"], ["0"], ["1", "--attempt", "2"]))
+    first, again, other = (
+        CliRunner().invoke(app, ["token", str(key), *more])
+        for more in (["0"], ["0"], ["1", "--attempt", "2"])
+    )
     assert "created" in first.stderr
     assert "created" not in again.stderr
     assert first.stdout == again.stdout

@@ -1,4 +1,6 @@
-"""Compare random scripts with the reference: ``python -m tests.reference.scripts SEED`` replays one, ``START STOP [STEP]`` runs a range."""
+"""Compare random scripts with the reference: ``python -m tests.reference.scripts SEED`` replays
+one, ``START STOP [STEP]`` runs a range.
+"""
 
 import sys
 

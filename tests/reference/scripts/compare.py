@@ -1,7 +1,8 @@
 """The reference for a script, and its comparison with a job.
 
-The reference keeps each copy of the script in memory from its first epoch to its last. It saves and restores nothing, and takes from the
-job only what the coordinator has recorded: which updates counted, and for how many epochs.
+The reference keeps each copy of the script in memory from its first epoch to its last. It saves and
+restores nothing, and takes from the job only what the coordinator has recorded: which updates
+counted, and for how many epochs.
 """
 
 import io
@@ -45,7 +46,9 @@ class ScriptCopy:
         return fmean(losses)
 
     def lengthen(self, epochs):
-        """Go on with the rates that the script would have had from here on, if it had been started with this many epochs."""
+        """Go on with the rates that the script would have had from here on, if it had been started
+        with this many epochs.
+        """
         variables = self._variables
         variables["EPOCHS"] = epochs
         if self._script.idioms["scheduler"] in {"none", "by hand", "plateau"}:
@@ -66,18 +69,26 @@ def alone(script, epochs):
 
 
 def fedavg(script, scenario, updates):
-    """Return the final weights, and the samples and loss of each update. ``updates`` has the epochs by round and worker."""
+    """Return the final weights, and the samples and loss of each update.
+
+    ``updates`` has the epochs by round and worker.
+    """
     spec, first_rounds = scenario.spec, scenario.faults.first_rounds
     planned = (first_rounds or spec["rounds"]) * spec["workload.epochs"]
     copies = [ScriptCopy(script, index, planned) for index in range(spec["workers.replicas"])]
-    weights, reports = {name: tensor.clone() for name, tensor in copies[0].model.state_dict().items()}, {}
+    weights, reports = (
+        {name: tensor.clone() for name, tensor in copies[0].model.state_dict().items()},
+        {},
+    )
     for number in range(1, spec["rounds"] + 1):
         counted = {index: epochs for (at, index), epochs in updates.items() if at == number}
         for index, epochs in counted.items():
             reports[number, index] = copies[index].samples, copies[index].train(weights, epochs)
         states = [(copies[index].samples, copies[index].model.state_dict()) for index in counted]
         for name, tensor in weights.items():
-            mean = sum(samples * state[name].double() for samples, state in states) / sum(samples for samples, _ in states)
+            mean = sum(samples * state[name].double() for samples, state in states) / sum(
+                samples for samples, _ in states
+            )
             tensor.copy_(mean if torch.is_floating_point(tensor) else mean.round())
         if number == first_rounds:
             for one in copies:
@@ -86,45 +97,79 @@ def fedavg(script, scenario, updates):
 
 
 def counted_updates(events):
-    """Return the events of the updates that counted, by round and worker. An update is lost with the coordinator until its round closes."""
-    closed = {event["round"]: event["resume"] for event in events if event["event"] == "round_closed"}
+    """Return the events of the updates that counted, by round and worker.
+
+    An update is lost with the coordinator until its round closes.
+    """
+    closed = {
+        event["round"]: event["resume"] for event in events if event["event"] == "round_closed"
+    }
     return {
         (event["round"], int(event["worker"].removeprefix("worker-"))): event
         for event in events
-        if event["event"] == "update" and event["result"] == "accepted" and event["resume"] == closed.get(event["round"])
+        if event["event"] == "update"
+        and event["result"] == "accepted"
+        and event["resume"] == closed.get(event["round"])
     }
 
 
 def check(script, scenario):
-    """Raise `AssertionError` if the job differs from the reference. Otherwise return the epochs of its updates, by round and worker."""
+    """Raise `AssertionError` if the job differs from the reference.
+
+    Otherwise return the epochs of its updates, by round and worker.
+    """
     with tempfile.TemporaryDirectory() as folder:
         outcome = run_script(script.text(), scenario, Path(folder))
     spec, record = scenario.spec, outcome.record
-    succeeded = record.summary is not None and (record.summary["phase"], record.summary["rounds_completed"]) == (
+    succeeded = record.summary is not None and (
+        record.summary["phase"],
+        record.summary["rounds_completed"],
+    ) == (
         "Succeeded",
         spec["rounds"],
     )
     if script.idioms["scheduler"] == "two" and scenario.faults.first_rounds:
-        assert any("cannot be continued" in message for message in outcome.refusals), "two schedulers were continued"
+        assert any("cannot be continued" in message for message in outcome.refusals), (
+            "two schedulers were continued"
+        )
         assert not succeeded
         return {}
     assert not outcome.refusals, f"refused: {outcome.refusals[0]}"
     assert succeeded, f"the job has not succeeded: {record.summary and record.summary['message']}"
     events = counted_updates(record.events)
     allowed = range(1, spec["workload.epochs"] + 1)
-    assert not (odd := [event["epochs"] for event in events.values() if event["epochs"] not in allowed]), f"updates of {odd} epochs"
+    assert not (
+        odd := [event["epochs"] for event in events.values() if event["epochs"] not in allowed]
+    ), f"updates of {odd} epochs"
     updates = {key: int(event["epochs"]) for key, event in events.items()}
     expected, reports = fedavg(script, scenario, updates)
     if spec["workers.replicas"] == 1 and not scenario.faults.first_rounds:
         expected = alone(script, spec["rounds"] * spec["workload.epochs"])
     for key, (samples, loss) in reports.items():
-        assert events[key]["samples"] == samples, f"{events[key]['samples']} samples instead of {samples} in (round, worker) {key}"
-        np.testing.assert_allclose(events[key]["train_loss"], loss, rtol=TOLERANCE, err_msg=f"loss of (round, worker) {key}")
+        assert events[key]["samples"] == samples, (
+            f"{events[key]['samples']} samples instead of {samples} in (round, worker) {key}"
+        )
+        np.testing.assert_allclose(
+            events[key]["train_loss"],
+            loss,
+            rtol=TOLERANCE,
+            err_msg=f"loss of (round, worker) {key}",
+        )
     assert outcome.finished, "no script has run to its end"
-    for found in (record.model, *(variables["model"].state_dict() for variables in outcome.finished.values())):
+    for found in (
+        record.model,
+        *(variables["model"].state_dict() for variables in outcome.finished.values()),
+    ):
         assert found.keys() == expected.keys()
         for name, tensor in expected.items():
-            np.testing.assert_allclose(np.asarray(found[name]), tensor.numpy(), rtol=0, atol=TOLERANCE, equal_nan=False, err_msg=name)
+            np.testing.assert_allclose(
+                np.asarray(found[name]),
+                tensor.numpy(),
+                rtol=0,
+                atol=TOLERANCE,
+                equal_nan=False,
+                err_msg=name,
+            )
     return updates
 
 
@@ -135,5 +180,8 @@ def check_seed(seed):
         with redirect_stderr(log):
             return check(script, scenario)
     except Exception as error:
-        error.add_note(f"\n{log.getvalue()}\n{script.text()}\n{scenario}\nreplay: python -m tests.reference.scripts {seed}")
+        error.add_note(
+            f"\n{log.getvalue()}\n{script.text()}\n{scenario}\n"
+            f"replay: python -m tests.reference.scripts {seed}"
+        )
         raise

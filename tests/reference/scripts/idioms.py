@@ -17,9 +17,18 @@ _LOADERS = {
     "shuffled": "DataLoader(Subset(data, rows), 4, shuffle=True)",
     "own generator": "DataLoader(Subset(data, rows), 4, shuffle=True, generator=generator)",
     "sampler": "DataLoader(data, 4, sampler=SubsetRandomSampler(rows))",
-    "shorter epoch": "DataLoader(data, 4, sampler=RandomSampler(data, num_samples=len(rows), generator=generator))",
-    "batch sampler": "DataLoader(data, batch_sampler=BatchSampler(SubsetRandomSampler(rows, generator), 4, drop_last=False))",
-    "batches as items": "DataLoader(data, None, sampler=BatchSampler(SubsetRandomSampler(rows), 4, drop_last=False))",
+    "shorter epoch": (
+        "DataLoader(data, 4, sampler=RandomSampler(data, num_samples=len(rows), "
+        "generator=generator))"
+    ),
+    "batch sampler": (
+        "DataLoader(data, batch_sampler=BatchSampler(SubsetRandomSampler(rows, generator), 4, "
+        "drop_last=False))"
+    ),
+    "batches as items": (
+        "DataLoader(data, None, sampler=BatchSampler(SubsetRandomSampler(rows), 4, "
+        "drop_last=False))"
+    ),
     "own batch sampler": "DataLoader(data, batch_sampler=Buckets())",
 }
 _OPTIMIZERS = {"SGD": f"SGD(trained, {RATE}, momentum=0.9)", "AdamW": f"AdamW(trained, {RATE})"}
@@ -32,8 +41,13 @@ _SCHEDULERS = {
     "cosine": "CosineAnnealingLR(optimizer, LENGTH)",
     "lambda": "LambdaLR(optimizer, lambda step: 1 - step / LENGTH)",
     "one cycle": f"OneCycleLR(optimizer, {RATE}, total_steps=LENGTH + 1)",
-    "sequential": "SequentialLR(optimizer, [LinearLR(optimizer, 0.5, total_iters=1), CosineAnnealingLR(optimizer, LENGTH)], [1])",
-    "chained": "ChainedScheduler([ExponentialLR(optimizer, 0.9), PolynomialLR(optimizer, LENGTH, 2)])",
+    "sequential": (
+        "SequentialLR(optimizer, [LinearLR(optimizer, 0.5, total_iters=1), "
+        "CosineAnnealingLR(optimizer, LENGTH)], [1])"
+    ),
+    "chained": (
+        "ChainedScheduler([ExponentialLR(optimizer, 0.9), PolynomialLR(optimizer, LENGTH, 2)])"
+    ),
     "two": "ExponentialLR(optimizer, 0.9), CosineAnnealingLR(optimizer, LENGTH)",
 }
 IDIOMS = {
@@ -79,7 +93,7 @@ class Buckets:
 def evaluate():
     losses = [(model["net"](inputs) - targets).square().mean().item() for inputs, targets in DataLoader(data, 12)]
     return {"samples": len(data), "loss": sum(losses) / 2}
-"""
+"""  # noqa: E501
 
 
 @dataclass(frozen=True)
@@ -97,8 +111,9 @@ class Script:
         """Return the file, which takes the worker's index and the number of epochs as arguments."""
         evaluate = "evaluate" if self.idioms["evaluates"] else None
         return (
-            f"import sys\nimport fedcore\n\nINDEX, EPOCHS = map(int, sys.argv[1:])\n{self.setup}{self.schedule}"
-            f"for epoch in fedcore.epochs(EPOCHS, model, *schedulers, optimizer, loader, *others, evaluate={evaluate}):\n"
+            "import sys\nimport fedcore\n\nINDEX, EPOCHS = map(int, sys.argv[1:])\n"
+            f"{self.setup}{self.schedule}for epoch in fedcore.epochs(EPOCHS, model, *schedulers, "
+            f"optimizer, loader, *others, evaluate={evaluate}):\n"
             f"{indent(self.epoch, '    ')}    fedcore.log(loss=mean_loss)\n"
         )
 
@@ -109,7 +124,8 @@ def draw(seed):
     idioms = {name: rng.choice(values) for name, values in IDIOMS.items()}
     if idioms["accumulation"] == 8:  # more than an epoch has, so the script would never train
         idioms["last batches"] = "step"
-    if idioms["freezing"] == "new group":  # PyTorch's schedulers with a plan cannot follow a new group
+    # PyTorch's schedulers with a plan cannot follow a new group.
+    if idioms["freezing"] == "new group":
         idioms["scheduler"] = rng.choice(["none", "by hand"])
     workers, rounds = rng.choice([1, 3]), rng.randint(2, 4)
     # A mean in float32 may differ from the reference in its last bit, which Adam would amplify.
@@ -138,7 +154,10 @@ def write(idioms):
     """Return the script with these idioms."""
     rounded = "ceil" if idioms["last batches"] == "step" else "floor"
     steps = f"math.{rounded}(len(loader) / {idioms['accumulation']})" if _by_step(idioms) else 1
-    schedule = f"PER_EPOCH = {steps}\nLENGTH = EPOCHS * PER_EPOCH\nschedulers = [{_SCHEDULERS[idioms['scheduler']]}]\n"
+    schedule = (
+        f"PER_EPOCH = {steps}\nLENGTH = EPOCHS * PER_EPOCH\n"
+        f"schedulers = [{_SCHEDULERS[idioms['scheduler']]}]\n"
+    )
     return Script(idioms, _IMPORTS + _setup(idioms), schedule, _epoch(idioms))
 
 
@@ -154,11 +173,16 @@ def _setup(idioms):
     return _lines(
         f"DTYPE = torch.{idioms['dtype']}",
         "torch.manual_seed(0)",
-        f"net = nn.Sequential(nn.Linear(3, 3), nn.{idioms['layer']}, nn.Tanh(), nn.Linear(3, 3), nn.Tanh(), nn.Linear(3, 3)).to(DTYPE)",
+        (
+            f"net = nn.Sequential(nn.Linear(3, 3), nn.{idioms['layer']}, nn.Tanh(), nn.Linear(3, "
+            "3), nn.Tanh(), nn.Linear(3, 3)).to(DTYPE)"
+        ),
         idioms["tied"] and "net[5].weight = net[3].weight",
-        idioms["freezing"] in {"always", "at first", "new group"} and "net[0].requires_grad_(False)",
+        idioms["freezing"] in {"always", "at first", "new group"}
+        and "net[0].requires_grad_(False)",
         "model, others, trained = nn.ModuleDict({'net': net}), [], list(net.parameters())",
-        idioms["freezing"] in {"always", "new group"} and "trained = [parameter for parameter in trained if parameter.requires_grad]",
+        idioms["freezing"] in {"always", "new group"}
+        and "trained = [parameter for parameter in trained if parameter.requires_grad]",
         idioms["ema"] != "none" and "ema = copy.deepcopy(net).requires_grad_(False).eval()",
         idioms["ema"] == "beside the model" and "others.append(ema)",
         idioms["ema"] == "in the model" and "model['ema'] = ema",
@@ -171,24 +195,35 @@ def _setup(idioms):
 def _epoch(idioms):
     has_ema, every = idioms["ema"] != "none", idioms["accumulation"]
     return _lines(
-        idioms["freezing"] in {"at first", "later"} and f"if epoch == 1:\n    net[0].requires_grad_({idioms['freezing'] == 'at first'})",
+        idioms["freezing"] in {"at first", "later"}
+        and f"if epoch == 1:\n    net[0].requires_grad_({idioms['freezing'] == 'at first'})",
         idioms["freezing"] == "new group" and _NEW_GROUP,
-        idioms["scheduler"] == "by hand" and f"optimizer.param_groups[0]['lr'] = {RATE} * (1 - epoch / EPOCHS)",
+        idioms["scheduler"] == "by hand"
+        and f"optimizer.param_groups[0]['lr'] = {RATE} * (1 - epoch / EPOCHS)",
         "total = 0.0",
         "for step, (inputs, targets) in enumerate(loader, 1):",
         idioms["noise"] and "    inputs = inputs + 0.1 * (random.random() + np.random.random())",
-        idioms["zero_grad"] == "before the batch" and f"    if (step - 1) % {every} == 0:\n        optimizer.zero_grad()",
+        idioms["zero_grad"] == "before the batch"
+        and f"    if (step - 1) % {every} == 0:\n        optimizer.zero_grad()",
         "    outputs = net(inputs)",
         "    loss = (outputs - targets).square().mean()",
         has_ema and "    loss = loss + (outputs - ema(inputs)).square().mean()",
         f"    (loss / {every}).backward()",
         "    total += loss.item()",
-        f"    if step % {every} == 0{' or step == len(loader)' * (idioms['last batches'] == 'step')}:",
+        (
+            f"    if step % {every} == "
+            f"0{' or step == len(loader)' * (idioms['last batches'] == 'step')}:"
+        ),
         "        optimizer.step()",
-        idioms["zero_grad"] != "before the batch" and f"        optimizer.zero_grad(set_to_none={idioms['zero_grad'] != 'in place'})",
+        idioms["zero_grad"] != "before the batch"
+        and f"        optimizer.zero_grad(set_to_none={idioms['zero_grad'] != 'in place'})",
         _by_step(idioms) and "        for scheduler in schedulers:\n            scheduler.step()",
         has_ema and "        for mean, parameter in zip(ema.parameters(), net.parameters()):",
         has_ema and "            mean.lerp_(parameter.detach(), 0.1)",
         "mean_loss = total / len(loader)",
-        not _by_step(idioms) and f"for scheduler in schedulers:\n    scheduler.step({'mean_loss' * (idioms['scheduler'] == 'plateau')})",
+        not _by_step(idioms)
+        and (
+            "for scheduler in schedulers:\n    "
+            f"scheduler.step({'mean_loss' * (idioms['scheduler'] == 'plateau')})"
+        ),
     )

@@ -1,6 +1,8 @@
-"""Measure how much the random scripts detect: ``python -m tests.reference.scripts.mutations`` puts former bugs back, one at a time.
+"""Measure how much the random scripts detect: ``python -m tests.reference.scripts.mutations`` puts
+former bugs back, one at a time.
 
-Each bug goes into a temporary copy of the package, and the scripts of ``make test`` run until one of them differs from the reference.
+Each bug goes into a temporary copy of the package, and the scripts of ``make test`` run until one
+of them differs from the reference.
 """
 
 import sys
@@ -21,17 +23,25 @@ MUTATIONS = {
         loader.__class__ = type("Short", (own,), {"__iter__": lambda self: iter(list(own.__iter__(self))[:batches])})
         yield epoch
         loader.__class__ = own
-""",
+""",  # noqa: E501
         ),
     ],
     "the coordinator records a fraction, and the script rounds it up": [_FRACTIONS],
-    "a continued run restores the old length of a schedule": [(f"{_SCRIPTS}/schedules.py", "if plan == self._plan:", "if True:")],
-    "requires_grad is not restored": [(f"{_SCRIPTS}/torch_model.py", "parameter.requires_grad = requires_grad", "pass")],
+    "a continued run restores the old length of a schedule": [
+        (f"{_SCRIPTS}/schedules.py", "if plan == self._plan:", "if True:")
+    ],
+    "requires_grad is not restored": [
+        (f"{_SCRIPTS}/torch_model.py", "parameter.requires_grad = requires_grad", "pass")
+    ],
     "accumulated gradients are cleared between rounds": [
         (f"{_SCRIPTS}/optimizers.py", "parameter.grad = gradient", "parameter.grad = None")
     ],
     "a batch sampler counts the whole dataset": [
-        (f"{_SCRIPTS}/loaders.py", 'if _is(data, "IterableDataset") or', "if not loader.batch_size or")
+        (
+            f"{_SCRIPTS}/loaders.py",
+            'if _is(data, "IterableDataset") or',
+            "if not loader.batch_size or",
+        )
     ],
     "the generator of a batch sampler is not restored": [
         (

@@ -1,4 +1,7 @@
-"""Random scripts give the result of the reference. ``python -m tests.reference.scripts SEED`` replays one."""
+"""Random scripts give the result of the reference.
+
+``python -m tests.reference.scripts SEED`` replays one.
+"""
 
 import threading
 from multiprocessing.connection import Connection
@@ -41,7 +44,11 @@ for epoch in fedcore.epochs(epochs, model, optimizer, scheduler, samples=10):
 
 def job(options, **faults):
     script = {"task.script.path": "train.py", "task.script.args": ["{index}", "{epochs}"]}
-    return Scenario(0, {"rounds": 4, "workers.replicas": 1, "workload.epochs": 1, **script, **options}, Faults(**faults))
+    return Scenario(
+        0,
+        {"rounds": 4, "workers.replicas": 1, "workload.epochs": 1, **script, **options},
+        Faults(**faults),
+    )
 
 
 @pytest.mark.parametrize("seed", slow_except(SHORT_RUN, QUICK_RUN))
@@ -70,15 +77,27 @@ def test_a_former_bug_can_still_be_put_back(bug):
 
 def test_the_short_run_has_every_idiom():
     scripts = [draw(seed)[0] for seed in SHORT_RUN]
-    assert {name: {script.idioms[name] for script in scripts} for name in IDIOMS} == {name: {*values} for name, values in IDIOMS.items()}
+    assert {name: {script.idioms[name] for script in scripts} for name in IDIOMS} == {
+        name: {*values} for name, values in IDIOMS.items()
+    }
 
 
 @pytest.mark.slow
 def test_a_straggler_trains_fewer_whole_epochs():
-    options = {"rounds": 3, "workers.replicas": 3, "quorum.percent": 66, "quorum.graceSeconds": 5, "workload.epochs": 3}
+    options = {
+        "rounds": 3,
+        "workers.replicas": 3,
+        "quorum.percent": 66,
+        "quorum.graceSeconds": 5,
+        "workload.epochs": 3,
+    }
     scenario = job(options, slow={(2, 1): 30.0})
     epochs = check(write(_PLAIN | {"accumulation": 8}), scenario)
-    assert [[epochs.get((number, index)) for number in (1, 2, 3)] for index in range(3)] == [[3, 3, 3], [3, 3, 3], [None, 1, 1]]
+    assert [[epochs.get((number, index)) for number in (1, 2, 3)] for index in range(3)] == [
+        [3, 3, 3],
+        [3, 3, 3],
+        [None, 1, 1],
+    ]
 
 
 def test_a_straggler_may_read_its_stop_command_while_another_script_trains(monkeypatch):
@@ -115,27 +134,42 @@ def test_a_straggler_may_read_its_stop_command_while_another_script_trains(monke
 
 @pytest.mark.parametrize("last_batches", ["step", "carry over"])
 def test_only_gradients_that_no_step_has_used_are_kept(last_batches):
-    script = write(_PLAIN | {"accumulation": 2, "zero_grad": "before the batch", "last batches": last_batches})
+    script = write(
+        _PLAIN | {"accumulation": 2, "zero_grad": "before the batch", "last batches": last_batches}
+    )
     copy = ScriptCopy(script, 0, 1)  # with three batches
     gradients = PendingGradients(copy.model)
     copy.train(copy.model.state_dict(), 1)
     assert all(parameter.grad is not None for parameter in copy.model.parameters())
-    assert {gradient is not None for gradient in gradients.state_dict()} == {last_batches == "carry over"}
+    assert {gradient is not None for gradient in gradients.state_dict()} == {
+        last_batches == "carry over"
+    }
 
 
 def test_a_continued_run_has_the_rates_of_the_longer_schedule(tmp_path):
-    assert run_script(_LINEAR_DECAY, job({}, first_rounds=2), tmp_path).record.model["sum"] == pytest.approx([1 + 0.5 + 0.5 + 0.25])
+    assert run_script(_LINEAR_DECAY, job({}, first_rounds=2), tmp_path).record.model[
+        "sum"
+    ] == pytest.approx([1 + 0.5 + 0.5 + 0.25])
 
 
 @pytest.mark.parametrize(
     ("ending", "epochs", "advice"),
     [
-        pytest.param("", 0.25, "define a shorter epoch through a sampler", id="a fraction of an epoch"),
+        pytest.param(
+            "", 0.25, "define a shorter epoch through a sampler", id="a fraction of an epoch"
+        ),
         pytest.param("    if epoch == 2:\n        break\n", 1, "remove the break", id="break"),
-        pytest.param("    optimizer.add_param_group({'params': torch.zeros(1)})\n", 1, "add that group before", id="foreign parameter"),
+        pytest.param(
+            "    optimizer.add_param_group({'params': torch.zeros(1)})\n",
+            1,
+            "add that group before",
+            id="foreign parameter",
+        ),
     ],
 )
 def test_a_refused_script_fails_the_job_without_a_restart(tmp_path, ending, epochs, advice):
-    summary = run_script(_LINEAR_DECAY + ending, job({"workload.epochs": epochs}), tmp_path).record.summary
+    summary = run_script(
+        _LINEAR_DECAY + ending, job({"workload.epochs": epochs}), tmp_path
+    ).record.summary
     assert summary["reason"] == "NonRetryableExit"
     assert advice in summary["message"]

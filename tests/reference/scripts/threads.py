@@ -1,7 +1,9 @@
-"""Run a job whose scripts are threads instead of processes, each of which would spend seconds on importing PyTorch.
+"""Run a job whose scripts are threads instead of processes, each of which would spend seconds on
+importing PyTorch.
 
-The worker, its socket, the messages and the script's entry point are the real ones. A script runs only while its worker waits for it, and
-the harness runs one worker at a time. So the scripts can share the global generators: each gets its own state back with its next command.
+The worker, its socket, the messages and the script's entry point are the real ones. A script runs
+only while its worker waits for it, and the harness runs one worker at a time. So the scripts can
+share the global generators: each gets its own state back with its next command.
 """
 
 import os
@@ -63,7 +65,8 @@ class _ScriptConnection(Connection):
             message = super().recv()
         except (EOFError, OSError):
             raise SystemExit from None
-        if message[0] is not ScriptCommand.STOP:  # the worker does not wait for this one, so another script may be running
+        # The worker does not wait for this one, so another script may be running.
+        if message[0] is not ScriptCommand.STOP:
             set_generators(self._generators)
         return message
 
@@ -96,13 +99,17 @@ class _ScriptThread(threading.Thread):
         return None if self.is_alive() else self.returncode
 
     def wait(self, _timeout=None):
-        if threading.current_thread() is not self:  # the garbage collector may end a script from any thread
+        # The garbage collector may end a script from any thread.
+        if threading.current_thread() is not self:
             self.join()
 
 
 @contextmanager
 def timed_training():
-    """Let the training of a script take virtual time, so that it can be a straggler. Yield the global model of each round."""
+    """Let the training of a script take virtual time, so that it can be a straggler.
+
+    Yield the global model of each round.
+    """
     bases, train = {}, task.ScriptTask.train
 
     def timed(script, weights, work):
@@ -116,7 +123,10 @@ def timed_training():
 
 @contextmanager
 def script_threads(text, folder):
-    """Write a script to ``train.py`` in a folder, and let workers start it as a thread. Yield the `Outcome`."""
+    """Write a script to ``train.py`` in a folder, and let workers start it as a thread.
+
+    Yield the `Outcome`.
+    """
     (folder / "train.py").write_text(text)
     outcome, threads, code = Outcome(), [], compile(text, "train.py", "exec")
 

@@ -29,7 +29,10 @@ def test_a_run_that_succeeded(tmp_path, monkeypatch):
     (run_dir / "rounds.csv").touch()
     (run_dir / "model.safetensors").touch()
     assert closing({**SUMMARY, "run_dir": str(run_dir)}, ["fedcore init my-project"]) == [
-        "✔ Succeeded: 10 rounds in 19.8 s · accuracy 0.974 · loss 0.081 · quorum in 10 of 10 rounds · 3 late updates · 1 worker restart",
+        (
+            "✔ Succeeded: 10 rounds in 19.8 s · accuracy 0.974 · loss 0.081 · quorum in 10 of 10 "
+            "rounds · 3 late updates · 1 worker restart"
+        ),
         "  Metrics mean of sites: accuracy, loss",
         "  Model   runs/a/model.safetensors",
         "  Data    runs/a/  rounds.csv",
@@ -38,24 +41,62 @@ def test_a_run_that_succeeded(tmp_path, monkeypatch):
 
 
 def test_a_run_that_failed(tmp_path):
-    failed = {"phase": "Failed", "reason": "QuorumUnreachable", "message": "5 of 16 workers are gone for good", "metrics": None}
-    lines = closing({**SUMMARY, **failed, "rounds_completed": 1, "quorum": {"rounds_with_quorum": 1}, "run_dir": str(tmp_path)}, ["again"])
-    assert lines[0].startswith("✖ Failed: QuorumUnreachable after 1 round in 19.8 s · quorum in 1 of 1 round")
+    failed = {
+        "phase": "Failed",
+        "reason": "QuorumUnreachable",
+        "message": "5 of 16 workers are gone for good",
+        "metrics": None,
+    }
+    lines = closing(
+        {
+            **SUMMARY,
+            **failed,
+            "rounds_completed": 1,
+            "quorum": {"rounds_with_quorum": 1},
+            "run_dir": str(tmp_path),
+        },
+        ["again"],
+    )
+    assert lines[0].startswith(
+        "✖ Failed: QuorumUnreachable after 1 round in 19.8 s · quorum in 1 of 1 round"
+    )
     assert lines[1] == "  5 of 16 workers are gone for good"
     assert lines[3] == f"  Logs    {tmp_path}/logs/"
 
 
-@pytest.mark.parametrize("at_exit", ["", "tracker: run closed\n" * 1000], ids=["silent", "output at exit"])
+@pytest.mark.parametrize(
+    "at_exit", ["", "tracker: run closed\n" * 1000], ids=["silent", "output at exit"]
+)
 @pytest.mark.parametrize("log_format", ["text", "json"])
-def test_a_run_that_failed_by_an_error_in_the_task(tmp_path, monkeypatch, capsys, log_format, at_exit):
+def test_a_run_that_failed_by_an_error_in_the_task(
+    tmp_path, monkeypatch, capsys, log_format, at_exit
+):
     monkeypatch.setenv("FEDCORE_LOG_FORMAT", log_format)
-    log_event("worker_ended", reason="crashed", exit_code=1, message="training failed: KeyError at task.py:3: '\"a\\b\"'\n" + "x" * 600)
+    log_event(
+        "worker_ended",
+        reason="crashed",
+        exit_code=1,
+        message="training failed: KeyError at task.py:3: '\"a\\b\"'\n" + "x" * 600,
+    )
     (tmp_path / "logs").mkdir()
-    (tmp_path / "logs" / "worker-0.log").write_text('12:00:00 worker_ended reason=stopped exit_code=0 message="the job has ended"\n')
-    (tmp_path / "logs" / "worker-1.log").write_text("Traceback\n" + capsys.readouterr().err + at_exit)
-    failed = {"phase": "Failed", "reason": "TaskFailed", "message": "the task failed", "metrics": None, "run_dir": str(tmp_path)}
+    (tmp_path / "logs" / "worker-0.log").write_text(
+        '12:00:00 worker_ended reason=stopped exit_code=0 message="the job has ended"\n'
+    )
+    (tmp_path / "logs" / "worker-1.log").write_text(
+        "Traceback\n" + capsys.readouterr().err + at_exit
+    )
+    failed = {
+        "phase": "Failed",
+        "reason": "TaskFailed",
+        "message": "the task failed",
+        "metrics": None,
+        "run_dir": str(tmp_path),
+    }
     lines = closing({**SUMMARY, **failed}, [])
-    assert lines[2] == "  Error   worker-1: training failed: KeyError at task.py:3: '\"a\\b\"' " + "x" * 600
+    assert (
+        lines[2]
+        == "  Error   worker-1: training failed: KeyError at task.py:3: '\"a\\b\"' " + "x" * 600
+    )
 
 
 def test_a_run_with_a_report(tmp_path, monkeypatch):
@@ -65,15 +106,28 @@ def test_a_run_with_a_report(tmp_path, monkeypatch):
     assert lines[2:] == ["  Report  report.html", "  Data    ./  rounds.csv"]
 
 
-def test_the_main_metric_is_first_with_its_best_round_and_each_metric_has_its_source(tmp_path, monkeypatch):
+def test_the_main_metric_is_first_with_its_best_round_and_each_metric_has_its_source(
+    tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "best.safetensors").touch()
-    selection = {"main_metric": "roc_auc", "best": {"round": 7, "metrics": {"roc_auc": 0.641}}, "metrics_pooled": ["roc_auc"]}
-    metrics = {"metrics": {"test_loss": 2e-5, "loss": 0.5, "roc_auc": 0.635}, "metrics_clients": 10, "evaluators": 1}
+    selection = {
+        "main_metric": "roc_auc",
+        "best": {"round": 7, "metrics": {"roc_auc": 0.641}},
+        "metrics_pooled": ["roc_auc"],
+    }
+    metrics = {
+        "metrics": {"test_loss": 2e-5, "loss": 0.5, "roc_auc": 0.635},
+        "metrics_clients": 10,
+        "evaluators": 1,
+    }
     lines = closing({**SUMMARY, **selection, **metrics, "run_dir": str(tmp_path)}, [])
     assert " s · roc_auc 0.635 · loss 0.500 · test_loss 2e-05 · " in lines[0]
     assert lines[1:3] == [
-        "  Metrics pooled: roc_auc · mean of sites: loss · test set: test_loss · validated on 10 simulated clients",
+        (
+            "  Metrics pooled: roc_auc · mean of sites: loss · test set: test_loss · validated on "
+            "10 simulated clients"
+        ),
         "  Best    best.safetensors  roc_auc 0.641 in round 7",
     ]
 
@@ -105,23 +159,57 @@ def test_the_warnings_of_a_task_are_shown_once(tmp_path, monkeypatch, capsys, lo
 def test_personal_layers_fit_only_the_last_model(tmp_path, best_round, warns):
     (tmp_path / "state/worker-0").mkdir(parents=True)
     (tmp_path / "state/worker-0/personal.pt").touch()
-    selection = {"main_metric": "loss", "best": {"round": best_round, "metrics": {"loss": 0.05}}, "run_dir": str(tmp_path)}
-    assert any("personal layers of that round are not kept" in line for line in closing(SUMMARY | selection, [])) == warns
+    selection = {
+        "main_metric": "loss",
+        "best": {"round": best_round, "metrics": {"loss": 0.05}},
+        "run_dir": str(tmp_path),
+    }
+    assert (
+        any(
+            "personal layers of that round are not kept" in line
+            for line in closing(SUMMARY | selection, [])
+        )
+        == warns
+    )
 
 
 def test_an_interrupted_run_shows_why_a_worker_kept_crashing(tmp_path):
     (tmp_path / "logs").mkdir()
-    (tmp_path / "logs/worker-0.log").write_text('12:00:00 worker_ended reason=crashed exit_code=1 message="no file a.csv"\n')
-    lines = closing({**SUMMARY, "phase": "Interrupted", "reason": "Interrupted", "run_dir": str(tmp_path)}, [])
+    (tmp_path / "logs/worker-0.log").write_text(
+        '12:00:00 worker_ended reason=crashed exit_code=1 message="no file a.csv"\n'
+    )
+    lines = closing(
+        {**SUMMARY, "phase": "Interrupted", "reason": "Interrupted", "run_dir": str(tmp_path)}, []
+    )
     assert lines[0].startswith("✖ Interrupted after 10 rounds")
     assert lines[1] == "  Error   worker-0: no file a.csv"
 
 
 def test_a_run_with_baselines_shows_the_gain_of_each_site(tmp_path):
-    values = {("alone", "a"): 0.5, ("federated", "a"): 0.25, ("alone", "b"): 0.125, ("federated", "b"): 0.25}
+    values = {
+        ("alone", "a"): 0.5,
+        ("federated", "a"): 0.25,
+        ("alone", "b"): 0.125,
+        ("federated", "b"): 0.25,
+    }
     (tmp_path / "events.jsonl").write_bytes(
-        b"".join(result(*key, error=value).model_copy(update={"version": 10}).to_line() for key, value in values.items())
+        b"".join(
+            result(*key, error=value).model_copy(update={"version": 10}).to_line()
+            for key, value in values.items()
+        )
     )
-    lines = closing({**SUMMARY, "metrics": {"error": 0.25}, "main_metric": "error", "mode": "min", "run_dir": str(tmp_path)}, [])
+    lines = closing(
+        {
+            **SUMMARY,
+            "metrics": {"error": 0.25},
+            "main_metric": "error",
+            "mode": "min",
+            "run_dir": str(tmp_path),
+        },
+        [],
+    )
     title = lines.index("  Training alone vs. federated training: error")
-    assert [line.split() for line in lines[title + 2 : title + 4]] == [["a", "0.500", "0.250", "+0.250"], ["b", "0.125", "0.250", "-0.125"]]
+    assert [line.split() for line in lines[title + 2 : title + 4]] == [
+        ["a", "0.500", "0.250", "+0.250"],
+        ["b", "0.125", "0.250", "-0.125"],
+    ]

@@ -12,7 +12,9 @@ from support.events import START, make_event
 
 @pytest.fixture
 def board():
-    return LiveState(rounds=3, required=2, workers={f"worker-{i}": WorkerStatus(f"worker-{i}") for i in range(3)})
+    return LiveState(
+        rounds=3, required=2, workers={f"worker-{i}": WorkerStatus(f"worker-{i}") for i in range(3)}
+    )
 
 
 def feed(board, at, event, **fields):
@@ -26,7 +28,16 @@ def open_round(board, at, number):
 
 
 def accept(board, at, number, worker, trip=0.5):
-    feed(board, at, "update", round=number, worker=worker, result="accepted", round_trip_s=trip, epochs=2.0)
+    feed(
+        board,
+        at,
+        "update",
+        round=number,
+        worker=worker,
+        result="accepted",
+        round_trip_s=trip,
+        epochs=2.0,
+    )
 
 
 def close(board, at, number):
@@ -38,7 +49,11 @@ def test_a_round_from_opening_to_close(board):
     assert {worker.state for worker in board.workers.values()} == {WorkerState.TRAINING}
     accept(board, 1, 1, "worker-0")
     accept(board, 1, 1, "worker-2")
-    assert (board.accepted, board.workers["worker-0"].state, board.workers["worker-0"].trip_s) == (2, WorkerState.IN, 0.5)
+    assert (board.accepted, board.workers["worker-0"].state, board.workers["worker-0"].trip_s) == (
+        2,
+        WorkerState.IN,
+        0.5,
+    )
     close(board, 2, 1)
     assert (board.completed, board.opened) == (1, None)
     assert board.workers["worker-1"].late_in == 1
@@ -49,7 +64,10 @@ def test_a_killed_worker_until_it_is_back(board):
     open_round(board, 0, 1)
     feed(board, 1, "worker_exited", worker="worker-1", exit_code=137, restart=1, of=3, in_s=8.0)
     worker = board.workers["worker-1"]
-    assert (worker.state, worker.note) == (WorkerState.EXITED, "killed (exit 137), restart 1 of 3 in 8 s")
+    assert (worker.state, worker.note) == (
+        WorkerState.EXITED,
+        "killed (exit 137), restart 1 of 3 in 8 s",
+    )
     feed(board, 2, "worker_lost", worker="worker-1", silent_s=15.0)
     assert worker.note.startswith("killed (exit 137)")
     feed(board, 9, "worker_registered", worker="worker-1", attempt=2, kind="restart")
@@ -95,7 +113,10 @@ def test_warning_tells_what_is_missing_and_when_the_job_fails(board):
     open_round(board, 0, 1)
     assert not board.warning(START)
     feed(board, 10, "quorum_lost", round=1, live=1, required=2)
-    assert board.warning(START + timedelta(seconds=25)) == "no quorum: 1 of 2 required workers are live; the job fails in 45 s"
+    assert (
+        board.warning(START + timedelta(seconds=25))
+        == "no quorum: 1 of 2 required workers are live; the job fails in 45 s"
+    )
     feed(board, 30, "quorum_regained", round=1, lost_s=20.0)
     accept(board, 31, 1, "worker-0")
     feed(board, 40, "round_deadline_missed", round=1, accepted=1, required=2)
@@ -107,7 +128,10 @@ def test_warning_tells_what_is_missing_and_when_the_job_fails(board):
 def test_the_end_of_an_older_attempt_changes_nothing(board):
     feed(board, 1, "worker_registered", worker="worker-1", attempt=2, kind="restart")
     feed(board, 2, "worker_exited", worker="worker-1", attempt=1, exit_code=137, restart=1, of=3)
-    assert (board.workers["worker-1"].state, board.workers["worker-1"].note) == (WorkerState.IDLE, "")
+    assert (board.workers["worker-1"].state, board.workers["worker-1"].note) == (
+        WorkerState.IDLE,
+        "",
+    )
 
 
 def test_a_worker_may_be_removed_in_an_open_round(board):

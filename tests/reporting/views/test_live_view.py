@@ -21,17 +21,41 @@ def drawn(board, width=120):
 
 
 def a_board(workers=3):
-    board = LiveState(rounds=10, required=2, workers={f"worker-{i}": WorkerStatus(f"worker-{i}") for i in range(workers)})
-    board.round, board.opened, board.accepted, board.completed = 7, NOW - timedelta(seconds=1.4), 1, 6
+    board = LiveState(
+        rounds=10,
+        required=2,
+        workers={f"worker-{i}": WorkerStatus(f"worker-{i}") for i in range(workers)},
+    )
+    board.round, board.opened, board.accepted, board.completed = (
+        7,
+        NOW - timedelta(seconds=1.4),
+        1,
+        6,
+    )
     for version, value in ((5, 0.95), (6, 0.934)):
-        board.feed(make_event("evaluated", version=version, metrics={"loss": 0.25, "dice": value}, main_metric="dice", best_version=5))
+        board.feed(
+            make_event(
+                "evaluated",
+                version=version,
+                metrics={"loss": 0.25, "dice": value},
+                main_metric="dice",
+                best_version=5,
+            )
+        )
     return board
 
 
 def test_render_shows_round_and_workers():
     board = a_board()
-    board.workers["worker-0"].state, board.workers["worker-0"].trip_s, board.workers["worker-0"].epochs = WorkerState.IN, 0.41, 6.0
-    board.workers["worker-2"].state, board.workers["worker-2"].note = WorkerState.EXITED, "exit 137, restart 1 of 3 in 8 s"
+    (
+        board.workers["worker-0"].state,
+        board.workers["worker-0"].trip_s,
+        board.workers["worker-0"].epochs,
+    ) = WorkerState.IN, 0.41, 6.0
+    board.workers["worker-2"].state, board.workers["worker-2"].note = (
+        WorkerState.EXITED,
+        "exit 137, restart 1 of 3 in 8 s",
+    )
     text = drawn(board)
     assert "Round 7/10" in text
     assert "1.4 s, 1 of 2 updates" in text
@@ -58,7 +82,14 @@ def test_the_view_draws_what_it_was_told(capsys):
     console = Console(width=120, force_terminal=True, color_system=None)
     with LiveView(console, a_board(), "header") as view:
         for _ in range(2):  # the second one is of a restarted coordinator
-            view.event(make_event("listening", url="http://127.0.0.1:8470", metrics="http://127.0.0.1:9464", version=None))
+            view.event(
+                make_event(
+                    "listening",
+                    url="http://127.0.0.1:8470",
+                    metrics="http://127.0.0.1:9464",
+                    version=None,
+                )
+            )
         view.event(make_event("fault", kill="worker-1", round=7))
         view.refresh()
     shown = capsys.readouterr().out
@@ -70,7 +101,10 @@ def test_the_view_draws_what_it_was_told(capsys):
 def test_workers_on_a_cluster_are_ready_or_wait_for_something():
     board = a_board()
     board.workers["worker-0"].state = WorkerState.READY
-    board.workers["worker-1"].state, board.workers["worker-1"].note = WorkerState.WAITING, "ImagePullFailed: no such image"
+    board.workers["worker-1"].state, board.workers["worker-1"].note = (
+        WorkerState.WAITING,
+        "ImagePullFailed: no such image",
+    )
     shown = drawn(board)
     assert "worker-0    ● ready" in shown
     assert "worker-1    ◌ waiting   ImagePullFailed: no such image" in shown

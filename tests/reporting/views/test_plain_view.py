@@ -23,25 +23,58 @@ def _utc(monkeypatch):
 
 
 def view(**changes):
-    extras = {"run_started": {"page": "http://127.0.0.1:9464/"}, "run_finished": {"run_dir": "/runs/a"}}
-    return PlainView(**({"verbose": False, "log_format": "text", "rounds": 10, "extras": extras} | changes))
+    extras = {
+        "run_started": {"page": "http://127.0.0.1:9464/"},
+        "run_finished": {"run_dir": "/runs/a"},
+    }
+    return PlainView(
+        **({"verbose": False, "log_format": "text", "rounds": 10, "extras": extras} | changes)
+    )
 
 
 EVENTS = [
-    {"name": "run_started", "job": "mnist", "workers": 5, "required": 4, "rounds": 10, "seed": 0, "run_id": "x"},
+    {
+        "name": "run_started",
+        "job": "mnist",
+        "workers": 5,
+        "required": 4,
+        "rounds": 10,
+        "seed": 0,
+        "run_id": "x",
+    },
     {"name": "worker_registered", "worker": "worker-2", "attempt": 1, "kind": "new", "samples": 5},
     {"name": "task_sent", "round": 2, "worker": "worker-2", "epochs": 1.0},
     {"name": "evaluated", "version": 1, "metrics": {"accuracy": 0.871}},
-    {"name": "round_closed", "round": 2, "outcome": "quorum", "accepted": 4, "required": 4, "stragglers": 1, "duration_s": 2.004},
-    {"name": "worker_registered", "worker": "worker-2", "attempt": 2, "kind": "restart", "samples": 5},
-    {"name": "run_finished", "phase": "Succeeded", "reason": "Completed", "message": "", "exit_code": 0},
+    {
+        "name": "round_closed",
+        "round": 2,
+        "outcome": "quorum",
+        "accepted": 4,
+        "required": 4,
+        "stragglers": 1,
+        "duration_s": 2.004,
+    },
+    {
+        "name": "worker_registered",
+        "worker": "worker-2",
+        "attempt": 2,
+        "kind": "restart",
+        "samples": 5,
+    },
+    {
+        "name": "run_finished",
+        "phase": "Succeeded",
+        "reason": "Completed",
+        "message": "",
+        "exit_code": 0,
+    },
 ]
 LINES = """\
 09:11:03 run_started job=mnist workers=5 required=4 rounds=10 page=http://127.0.0.1:9464/
 09:11:03 round_closed round=2/10 outcome=quorum accepted=4 required=4 stragglers=1 duration_s=2.004 version=1 accuracy=0.871
 09:11:03 worker_registered worker=worker-2 attempt=2 kind=restart samples=5
 09:11:03 run_finished phase=Succeeded reason=Completed accuracy=0.871 run_dir=/runs/a
-"""
+"""  # noqa: E501
 
 
 def show(seen, events=EVENTS):
@@ -63,10 +96,25 @@ def test_verbose_shows_every_event(capsys):
 def test_json_lines_have_the_same_keys(capsys):
     show(view(log_format="json"))
     lines = [json.loads(text) for text in capsys.readouterr().err.splitlines()]
-    assert [each["event"] for each in lines] == ["run_started", "round_closed", "worker_registered", "run_finished"]
+    assert [each["event"] for each in lines] == [
+        "run_started",
+        "round_closed",
+        "worker_registered",
+        "run_finished",
+    ]
     assert lines[1]["accuracy"] == 0.871
 
 
 def test_line_quotes_what_has_spaces_and_leaves_unknowns_out():
-    event = {"time": NOON, "event": "worker_exited", "worker": "worker-1", "exit_code": 1, "message": 'no "x" here', "reason": None}
-    assert line(event, 10) == r'09:11:03 worker_exited worker=worker-1 exit_code=1 message="no \"x\" here"'
+    event = {
+        "time": NOON,
+        "event": "worker_exited",
+        "worker": "worker-1",
+        "exit_code": 1,
+        "message": 'no "x" here',
+        "reason": None,
+    }
+    assert (
+        line(event, 10)
+        == r'09:11:03 worker_exited worker=worker-1 exit_code=1 message="no \"x\" here"'
+    )

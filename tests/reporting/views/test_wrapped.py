@@ -9,4 +9,8 @@ def test_a_command_is_not_broken_across_lines(monkeypatch):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "40")
     command = "`kubectl fedjob submit /home/me/project --continue --name project -n team`"
-    assert wrapped(f"Continue with {command} when it is fixed.").splitlines() == ["Continue with", command, "when it is fixed."]
+    assert wrapped(f"Continue with {command} when it is fixed.").splitlines() == [
+        "Continue with",
+        command,
+        "when it is fixed.",
+    ]

@@ -21,7 +21,9 @@ def memory(monkeypatch):
 
 @pytest.fixture(scope="module")
 def seaweedfs():
-    with start_seaweedfs(find_seaweedfs() or leave_out("SeaweedFS needs micromamba, or weed on the PATH")) as variables:
+    with start_seaweedfs(
+        find_seaweedfs() or leave_out("SeaweedFS needs micromamba, or weed on the PATH")
+    ) as variables:
         yield variables
 
 

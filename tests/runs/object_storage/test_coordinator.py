@@ -1,4 +1,6 @@
-"""The coordinator in this process, with a store in memory: nothing that workers or supervisors see gets ahead of the bucket."""
+"""The coordinator in this process, with a store in memory: nothing that workers or supervisors see
+gets ahead of the bucket.
+"""
 
 import asyncio
 import json
@@ -32,7 +34,10 @@ pytestmark = pytest.mark.usefixtures("memory")
 
 @pytest.fixture(autouse=True)
 def _in_a_thread(monkeypatch):
-    """Only the main thread can handle signals. A test stops a coordinator through its future instead."""
+    """Only the main thread can handle signals.
+
+    A test stops a coordinator through its future instead.
+    """
 
     def watch_signals(_coordinator):
         Pod.newest.restored = len(Pod.newest.events("listening"))
@@ -49,12 +54,21 @@ class Pod:
 
     def __init__(self, folder, rounds=2, **given):
         folder.mkdir()
-        spec = {"rounds": rounds, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 1}, "coordinator": {"checkpoint": {"url": URL}}}
-        (folder / "job.json").write_text(json.dumps({"name": "study", "uid": "first", "spec": spec, **given}))
+        spec = {
+            "rounds": rounds,
+            "task": {"entrypoint": "a:b"},
+            "workers": {"replicas": 1},
+            "coordinator": {"checkpoint": {"url": URL}},
+        }
+        (folder / "job.json").write_text(
+            json.dumps({"name": "study", "uid": "first", "spec": spec, **given})
+        )
         (folder / "key").write_text(KEY)
         paths = {"job": "job.json", "run_dir": "run", "token_key": "key", "termination_file": "end"}
         paths = {option: folder / name for option, name in paths.items()}
-        self.options = CoordinatorOptions(**paths, host="127.0.0.1", port=0, metrics_port=0, bucket_retry_seconds=0)
+        self.options = CoordinatorOptions(
+            **paths, host="127.0.0.1", port=0, metrics_port=0, bucket_retry_seconds=0
+        )
         self.stopped, self.restored, Pod.newest = None, 0, self
 
     @property
@@ -63,15 +77,29 @@ class Pod:
 
     def events(self, name):
         path = self.options.run_dir / EVENTS
-        return [event for event in (read_json_lines(path) if path.exists() else []) if event["event"] == name]
+        return [
+            event
+            for event in (read_json_lines(path) if path.exists() else [])
+            if event["event"] == name
+        ]
 
     @contextmanager
     def running(self):
         """Yield a registered worker. ``exit_code`` is a future."""
         with ThreadPoolExecutor(1) as thread:
             self.exit_code = thread.submit(main.run, self.options)
-            until(lambda: self.exit_code.done() or (self.stopped and len(self.events("listening")) > self.restored))
-            server = Coordinator(None, self.options.run_dir, int(self.events("listening")[-1]["url"].rpartition(":")[2]), 0)
+            until(
+                lambda: (
+                    self.exit_code.done()
+                    or (self.stopped and len(self.events("listening")) > self.restored)
+                )
+            )
+            server = Coordinator(
+                None,
+                self.options.run_dir,
+                int(self.events("listening")[-1]["url"].rpartition(":")[2]),
+                0,
+            )
             try:
                 yield Worker(server, 0).register()
             finally:
@@ -86,7 +114,12 @@ def answer(worker):
     task = worker.task()
     assert task["kind"] in {"init", "train"}, task
     number = task["round"]
-    assert worker.deliver(number, task.get("base", {}).get("id", "") if number else "", save(model(number, 4))) == "accepted"
+    assert (
+        worker.deliver(
+            number, task.get("base", {}).get("id", "") if number else "", save(model(number, 4))
+        )
+        == "accepted"
+    )
     return number
 
 
@@ -124,7 +157,9 @@ class Outage:
         monkeypatch.setattr(obstore, "put", put)
 
 
-def test_a_coordinator_says_that_its_bucket_is_blocked_and_starts_when_it_is_not(tmp_path, monkeypatch):
+def test_a_coordinator_says_that_its_bucket_is_blocked_and_starts_when_it_is_not(
+    tmp_path, monkeypatch
+):
     allowed, servers, head = threading.Event(), [], obstore.head
 
     def head_if_allowed(store, key):
@@ -156,10 +191,16 @@ def test_a_coordinator_says_that_its_bucket_is_blocked_and_starts_when_it_is_not
         asked = thread.submit(ask)
         assert complete(pod) == [0, 1, 2]
     said = asked.result()
-    assert (said.uid, said.reason, said.message) == ("first", "BucketUnavailable", f"{URL} is unavailable: connection refused")
+    assert (said.uid, said.reason, said.message) == (
+        "first",
+        "BucketUnavailable",
+        f"{URL} is unavailable: connection refused",
+    )
 
 
-def test_a_model_that_is_not_committed_is_not_served_and_its_round_is_repeated(tmp_path, monkeypatch):
+def test_a_model_that_is_not_committed_is_not_served_and_its_round_is_repeated(
+    tmp_path, monkeypatch
+):
     outage = Outage(monkeypatch, lambda key, content: key == MANIFEST and b"000001.json" in content)
     pod = Pod(tmp_path / "old")
     with pod.running() as worker:
@@ -180,7 +221,9 @@ def test_a_model_that_is_not_committed_is_not_served_and_its_round_is_repeated(t
 
 
 def test_workers_are_not_told_of_an_end_that_is_not_committed(tmp_path, monkeypatch):
-    outage = Outage(monkeypatch, lambda key, content: key == MANIFEST and SUMMARY.encode() in content)
+    outage = Outage(
+        monkeypatch, lambda key, content: key == MANIFEST and SUMMARY.encode() in content
+    )
     pod = Pod(tmp_path / "old", rounds=1)
     with pod.running() as worker, ThreadPoolExecutor(1) as thread:
         assert [answer(worker), answer(worker)] == [0, 1]
@@ -203,21 +246,33 @@ def test_a_supervisor_is_told_of_the_end_only_when_the_results_are_published(tmp
         outage.end.set()
         assert pod.exit_code.result(60) == 1
     assert not pod.termination["final"]
-    bucket, key = Bucket(URL, 0), f"{PARTS}/{manifest().files['versions/000001.safetensors'][0].key}"
+    bucket, key = (
+        Bucket(URL, 0),
+        f"{PARTS}/{manifest().files['versions/000001.safetensors'][0].key}",
+    )
     weights = bucket.get(key)[0]
     bucket.put(key, weights[:-1] + b"!")
     assert (main.run(Pod(tmp_path / "damaged", rounds=1).options), bucket.get(MODEL)) == (2, None)
     bucket.put(key, weights)
     new = Pod(tmp_path / "new", rounds=1)
     assert main.run(new.options) == 0
-    assert (new.termination["final"], new.termination["artifact"], published_value()) == (True, f"{URL}/{MODEL}", 1)
+    assert (new.termination["final"], new.termination["artifact"], published_value()) == (
+        True,
+        f"{URL}/{MODEL}",
+        1,
+    )
 
 
 def test_an_idle_coordinator_commits_its_events_and_notices_its_successor(tmp_path, monkeypatch):
     monkeypatch.setattr(bucket_storage, "EVENTS_SECONDS", 0.02)
     old = Pod(tmp_path / "old")
     with old.running():
-        until(lambda: sum(part.size_bytes for part in manifest().files[EVENTS]) == (old.options.run_dir / EVENTS).stat().st_size)
+        until(
+            lambda: (
+                sum(part.size_bytes for part in manifest().files[EVENTS])
+                == (old.options.run_dir / EVENTS).stat().st_size
+            )
+        )
         new = Pod(tmp_path / "new")
         with new.running():
             assert old.exit_code.result(60) == 2
@@ -241,12 +296,16 @@ def test_a_job_that_is_created_again_takes_over_an_unfinished_run(tmp_path):
     assert main.run(Pod(tmp_path / "replaced").options) == 2
 
 
-@pytest.mark.parametrize("first", [pytest.param("first", id="another job"), pytest.param("", id="a local run")])
+@pytest.mark.parametrize(
+    "first", [pytest.param("first", id="another job"), pytest.param("", id="a local run")]
+)
 def test_a_new_job_that_would_not_train_is_refused_until_it_has_more_rounds(tmp_path, first):
     complete(Pod(tmp_path / "first", rounds=1, uid=first))
     before = manifest()
     for continuations in (0, 1):
-        idle = Pod(tmp_path / f"idle-{continuations}", rounds=1, uid="second", continuations=continuations)
+        idle = Pod(
+            tmp_path / f"idle-{continuations}", rounds=1, uid="second", continuations=continuations
+        )
         assert (main.run(idle.options), idle.termination["reason"]) == (2, "PrefixInUse")
         assert f"{URL} contains a run that has completed its 1 round" in idle.termination["message"]
         assert not (idle.options.run_dir / MODEL).exists()
@@ -273,10 +332,17 @@ def test_a_new_job_with_other_code_is_refused(tmp_path, rounds):
     complete(Pod(tmp_path / "first", rounds=1, code="image=a"))
     before = manifest()
     for continuations in (0, 1):
-        other = Pod(tmp_path / f"other-{continuations}", rounds, uid="second", code="image=b", continuations=continuations)
+        other = Pod(
+            tmp_path / f"other-{continuations}",
+            rounds,
+            uid="second",
+            code="image=b",
+            continuations=continuations,
+        )
         assert main.run(other.options) == 2
         assert (
-            f"{URL} contains a run with different code (image=a, not image=b); this job cannot continue it" in other.termination["message"]
+            f"{URL} contains a run with different code (image=a, not image=b); this job cannot "
+            "continue it" in other.termination["message"]
         )
         assert other.termination["reason"] == "PrefixInUse"
     assert manifest() == before
@@ -288,11 +354,15 @@ def test_a_job_continues_its_run_with_other_code_and_the_run_records_that(tmp_pa
     with Pod(tmp_path / "first", rounds=1, code="image=a").running() as worker:
         assert [answer(worker), worker.task()["round"]] == [0, 1]
     assert complete(Pod(tmp_path / "same", rounds=1, uid=uid, code="image=a")) == [1]
-    assert complete(Pod(tmp_path / "changed", rounds=2, uid=uid, code="image=b", continuations=1)) == [2]
+    assert complete(
+        Pod(tmp_path / "changed", rounds=2, uid=uid, code="image=b", continuations=1)
+    ) == [2]
     last = Pod(tmp_path / "unchanged", rounds=3, uid=uid, code="image=b", continuations=2)
     assert complete(last) == [3]
     assert [event["code"] for event in last.events("run_started")] == ["image=a"]
-    assert [(event["round"], event["previous"], event["code"]) for event in last.events("code_changed")] == [(2, "image=a", "image=b")]
+    assert [
+        (event["round"], event["previous"], event["code"]) for event in last.events("code_changed")
+    ] == [(2, "image=a", "image=b")]
     assert main.run(Pod(tmp_path / "old code", rounds=3, uid="third", code="image=a").options) == 2
 
 
@@ -300,11 +370,17 @@ def test_code_that_would_not_train_does_not_succeed_with_the_old_model(tmp_path)
     complete(Pod(tmp_path / "first", rounds=1, code="image=a"))
     idle = Pod(tmp_path / "idle", rounds=1, code="image=b", continuations=1)
     assert main.run(idle.options) == 2
-    assert f"code would not run, because {URL} contains a run that has completed its 1 round" in idle.termination["message"]
+    assert (
+        f"code would not run, because {URL} contains a run that has completed its 1 round"
+        in idle.termination["message"]
+    )
     assert complete(Pod(tmp_path / "longer", rounds=2, code="image=b", continuations=2)) == [2]
 
 
-@pytest.mark.parametrize(("suffix", "damage"), [("safetensors", "flipped"), ("safetensors", "missing"), ("json", "missing")])
+@pytest.mark.parametrize(
+    ("suffix", "damage"),
+    [("safetensors", "flipped"), ("safetensors", "missing"), ("json", "missing")],
+)
 def test_a_damaged_object_is_a_damaged_checkpoint(tmp_path, suffix, damage):
     with Pod(tmp_path / "old").running() as worker:
         assert [answer(worker), answer(worker), worker.task()["round"]] == [0, 1, 2]
@@ -323,4 +399,6 @@ def test_why_explains_a_run_that_has_not_ended(tmp_path, capsys):
         assert [answer(worker), answer(worker), worker.task()["round"]] == [0, 1, 2]
     assert runs.why(URL) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert said.startswith(f"{URL} has completed 1 of 2 rounds, and has not ended. Its coordinator last wrote")
+    assert said.startswith(
+        f"{URL} has completed 1 of 2 rounds, and has not ended. Its coordinator last wrote"
+    )

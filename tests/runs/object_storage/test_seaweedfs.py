@@ -45,8 +45,14 @@ def local(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_continues_on_another_machine_and_is_read_from_the_bucket(local, url, tmp_path, monkeypatch, capsys):
-    fields = {"spec.workers.replicas": 1, "spec.task.parameters.seconds": 0, "spec.coordinator.checkpoint.url": url}
+def test_a_run_continues_on_another_machine_and_is_read_from_the_bucket(
+    local, url, tmp_path, monkeypatch, capsys
+):
+    fields = {
+        "spec.workers.replicas": 1,
+        "spec.task.parameters.seconds": 0,
+        "spec.coordinator.checkpoint.url": url,
+    }
     first = local.run(fields | {"spec.rounds": 1})
     assert first.exit_code == 0, first.stderr
     second = local.run(fields | {"spec.rounds": 2}, run_dir=tmp_path / "second")
@@ -86,15 +92,25 @@ def test_credentials_from_an_agent_as_with_eks_pod_identity(url, seaweedfs, monk
     class Agent(BaseHTTPRequestHandler):
         def do_GET(self):
             tokens.append(self.headers["Authorization"])
-            keys = {"AccessKeyId": seaweedfs["AWS_ACCESS_KEY_ID"], "SecretAccessKey": seaweedfs["AWS_SECRET_ACCESS_KEY"], "Token": ""}
-            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(keys | {"Expiration": "2100-01-01T00:00:00Z"}).encode())
+            keys = {
+                "AccessKeyId": seaweedfs["AWS_ACCESS_KEY_ID"],
+                "SecretAccessKey": seaweedfs["AWS_SECRET_ACCESS_KEY"],
+                "Token": "",
+            }
+            self.wfile.write(
+                b"HTTP/1.0 200 OK\r\n\r\n"
+                + json.dumps(keys | {"Expiration": "2100-01-01T00:00:00Z"}).encode()
+            )
 
     (tmp_path / "token").write_text("of the pod")
     with HTTPServer(("127.0.0.1", 0), Agent) as agent:
         threading.Thread(target=agent.handle_request, daemon=True).start()
         monkeypatch.delenv("AWS_ACCESS_KEY_ID")
         monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-        monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", f"http://127.0.0.1:{agent.server_port}/v1/credentials")
+        monkeypatch.setenv(
+            "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+            f"http://127.0.0.1:{agent.server_port}/v1/credentials",
+        )
         monkeypatch.setenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", str(tmp_path / "token"))
         Bucket(url, 60).check_conditional_writes("probes")
     assert tokens == ["of the pod"]
@@ -102,12 +118,19 @@ def test_credentials_from_an_agent_as_with_eks_pod_identity(url, seaweedfs, monk
 
 @contextmanager
 def failing_at(request, endpoint):
-    """Forward connections to the store until a request starts with these bytes, and drop them from then on. Yield the address."""
+    """Forward connections to the store until a request starts with these bytes, and drop them from
+    then on.
+
+    Yield the address.
+    """
     is_down = threading.Event()
 
     class Forwarder(BaseRequestHandler):
         def handle(self):
-            with suppress(OSError), socket.create_connection(("127.0.0.1", urlsplit(endpoint).port)) as store:
+            with (
+                suppress(OSError),
+                socket.create_connection(("127.0.0.1", urlsplit(endpoint).port)) as store,
+            ):
                 other = {self.request: store, store: self.request}
                 while data := (source := select.select(list(other), [], [])[0][0]).recv(2**16):
                     if data.startswith(request):
@@ -123,13 +146,21 @@ def failing_at(request, endpoint):
 
 
 @pytest.mark.long
-def test_a_local_run_fails_if_its_results_do_not_reach_the_bucket_and_can_be_continued(local, url, seaweedfs, tmp_path):
+def test_a_local_run_fails_if_its_results_do_not_reach_the_bucket_and_can_be_continued(
+    local, url, seaweedfs, tmp_path
+):
     expected = local.run({"spec.rounds": 5}, run_dir=tmp_path / "undisturbed").model
     fields = {"spec.coordinator.checkpoint.url": url, "spec.coordinator.maxRestarts": 2}
-    with failing_at(f"PUT /{url.removeprefix('s3://')}/{MODEL}".encode(), seaweedfs["AWS_ENDPOINT_URL"]) as endpoint:
+    with failing_at(
+        f"PUT /{url.removeprefix('s3://')}/{MODEL}".encode(), seaweedfs["AWS_ENDPOINT_URL"]
+    ) as endpoint:
         local.environment = {"AWS_ENDPOINT_URL": endpoint, "FEDCORE_BUCKET_RETRY_SECONDS": "1"}
         failed = local.run(fields, "--kill", "coordinator@2", limit=120)
-    assert (failed.exit_code, failed.summary["reason"], failed.summary["rounds_completed"]) == (1, "CoordinatorFailed", 4), failed.stderr
+    assert (failed.exit_code, failed.summary["reason"], failed.summary["rounds_completed"]) == (
+        1,
+        "CoordinatorFailed",
+        4,
+    ), failed.stderr
     assert f"{url} is unavailable" in failed.summary["message"]
     local.environment = {}
     assert local.run(fields | {"spec.rounds": 5}).exit_code == 0
@@ -137,27 +168,55 @@ def test_a_local_run_fails_if_its_results_do_not_reach_the_bucket_and_can_be_con
 
 
 class Study:
-    """Three workers with secure aggregation, which outlive any number of coordinators. Each coordinator has an empty directory."""
+    """Three workers with secure aggregation, which outlive any number of coordinators.
+
+    Each coordinator has an empty directory.
+    """
 
     def __init__(self, folder, url, stack):
         self._folder, self._stack, self._count = folder, stack, 0
         self.bucket = Bucket(url, 60)
-        (folder / "stored.yaml").write_text(json.dumps({**JOB, "spec": SPEC | {"coordinator": {"checkpoint": {"url": url}}}}))
+        (folder / "stored.yaml").write_text(
+            json.dumps({**JOB, "spec": SPEC | {"coordinator": {"checkpoint": {"url": url}}}})
+        )
 
     def start_coordinator(self, port):
         self._count += 1
         self.run_dir = self._folder / f"coordinator-{self._count}"
-        options = ["--job", self._folder / "stored.yaml", "--run-dir", self.run_dir, "--host", "127.0.0.1", "--metrics-port", 0]
+        options = [
+            "--job",
+            self._folder / "stored.yaml",
+            "--run-dir",
+            self.run_dir,
+            "--host",
+            "127.0.0.1",
+            "--metrics-port",
+            0,
+        ]
         return self._start(self.run_dir.name, "coordinator", *options, "--port", port)
 
     def start_workers(self, port, attempt=1):
-        options = ["--coordinator", f"http://127.0.0.1:{port}", "--entrypoint", "drift_task:task", "--state-dir", self._folder / "state"]
-        return [self._start(f"worker-{index}", "worker", *options, "--index", index, "--attempt", attempt) for index in range(3)]
+        options = [
+            "--coordinator",
+            f"http://127.0.0.1:{port}",
+            "--entrypoint",
+            "drift_task:task",
+            "--state-dir",
+            self._folder / "state",
+        ]
+        return [
+            self._start(
+                f"worker-{index}", "worker", *options, "--index", index, "--attempt", attempt
+            )
+            for index in range(3)
+        ]
 
     def _start(self, name, *arguments):
         log = self._stack.enter_context((self._folder / f"{name}.log").open("ab"))
         environment = {**os.environ, "FEDCORE_JOB_DIR": str(self._folder)}
-        process = self._stack.enter_context(subprocess.Popen([FEDCORE, *map(str, arguments)], stderr=log, env=environment))
+        process = self._stack.enter_context(
+            subprocess.Popen([FEDCORE, *map(str, arguments)], stderr=log, env=environment)
+        )
         self._stack.callback(process.kill)
         return process
 
@@ -171,12 +230,18 @@ class Study:
     def has_held(self, number):
         """Return whether the sum of this round, or anything later, is in the bucket."""
         files = self.manifest.files
-        state = self.bucket.get(f"{PARTS}/{files[f'{SUM}/state.json'][0].key}") if f"{SUM}/state.json" in files else None
+        state = (
+            self.bucket.get(f"{PARTS}/{files[f'{SUM}/state.json'][0].key}")
+            if f"{SUM}/state.json" in files
+            else None
+        )
         return state is not None and json.loads(state[0])["round"]["number"] >= number
 
     def has_logged(self, name, number):
         path = self.run_dir / EVENTS
-        return path.exists() and any(event["event"] == name and event["round"] >= number for event in read_json_lines(path))
+        return path.exists() and any(
+            event["event"] == name and event["round"] >= number for event in read_json_lines(path)
+        )
 
     @property
     def model(self):
@@ -201,7 +266,9 @@ def test_coordinator_killed_and_its_disk_wiped_ten_times(study):
     moments = [
         study.has_held,
         lambda number: study.has_logged("update", number),
-        lambda number: any(int(path.name[:6]) >= number for path in study.run_dir.glob("versions/[0-9]*")),
+        lambda number: any(
+            int(path.name[:6]) >= number for path in study.run_dir.glob("versions/[0-9]*")
+        ),
         lambda number: study.has_logged("round_closed", number),
     ]
     for number in range(1, 11):
@@ -216,8 +283,14 @@ def test_coordinator_killed_and_its_disk_wiped_ten_times(study):
     assert study.model == expected
     events = [json.loads(line) for line in study.bucket.get(EVENTS)[0].splitlines()]
     names = [event["event"] for event in events]
-    assert (names.count("run_started"), names.count("coordinator_resumed"), names.count("rolled_back")) == (1, 10, 0)
-    assert [event["round"] for event in events if event["event"] == "round_closed"] == list(range(1, 13))
+    assert (
+        names.count("run_started"),
+        names.count("coordinator_resumed"),
+        names.count("rolled_back"),
+    ) == (1, 10, 0)
+    assert [event["round"] for event in events if event["event"] == "round_closed"] == list(
+        range(1, 13)
+    )
     assert set(study.bucket.keys(PARTS)) == study.manifest.keys
 
 
@@ -237,7 +310,9 @@ def test_old_coordinator_continued_after_its_successor_has_started(study):
     assert f"error: another coordinator has taken over {study.bucket.url}" in study.log(1)
     assert study.manifest.writer == taken.writer
     assert study.bucket.get(MODEL) is None
-    assert taken.keys - set(study.bucket.keys(PARTS)) <= {f"{PARTS}/{part.key}" for part in taken.files[EVENTS]}
+    assert taken.keys - set(study.bucket.keys(PARTS)) <= {
+        f"{PARTS}/{part.key}" for part in taken.files[EVENTS]
+    }
     for worker in workers:
         worker.kill()
         worker.wait()

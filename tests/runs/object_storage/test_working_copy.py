@@ -15,7 +15,12 @@ from fedcore.runs.directory import RunDirectoryError
 from fedcore.runs.object_storage import working_copy
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.download import download_run
-from fedcore.runs.object_storage.errors import BucketError, BucketUnavailableError, PrefixInUseError, SupersededError
+from fedcore.runs.object_storage.errors import (
+    BucketError,
+    BucketUnavailableError,
+    PrefixInUseError,
+    SupersededError,
+)
 from fedcore.runs.object_storage.manifest import MANIFEST, PARTS, Manifest, stored_files
 from fedcore.runs.object_storage.working_copy import WorkingCopy
 from fedcore.spec import API_VERSION, KIND
@@ -28,8 +33,17 @@ pytestmark = pytest.mark.usefixtures("memory")
 
 
 def make_job(name="study", url=URL, **spec):
-    spec = {"rounds": 5, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 2}, "coordinator": {"checkpoint": {"url": url}}, **spec}
-    return parse_job({"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": spec}, source="job")
+    spec = {
+        "rounds": 5,
+        "task": {"entrypoint": "a:b"},
+        "workers": {"replicas": 2},
+        "coordinator": {"checkpoint": {"url": url}},
+        **spec,
+    }
+    return parse_job(
+        {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": spec},
+        source="job",
+    )
 
 
 class Machine:
@@ -173,7 +187,9 @@ def test_a_predecessor_can_neither_commit_nor_publish_nor_delete(machine):
     assert objects() == before
 
 
-def test_a_predecessor_that_stalls_while_it_publishes_does_not_overwrite_results(machine, intercept):
+def test_a_predecessor_that_stalls_while_it_publishes_does_not_overwrite_results(
+    machine, intercept
+):
     old = machine("old").start()
     old.end(1, b"old")
 
@@ -239,7 +255,10 @@ def test_only_listed_parts_remain_and_a_retained_version_is_stored_once(machine,
     old = machine("old", retry_seconds=0).start()
     old.close_round(1, b"b" * 100)
     (old.folder / VERSIONS / "retained").mkdir()
-    os.link(old.folder / VERSIONS / "000001.safetensors", old.folder / VERSIONS / "retained" / "000001.safetensors")
+    os.link(
+        old.folder / VERSIONS / "000001.safetensors",
+        old.folder / VERSIONS / "retained" / "000001.safetensors",
+    )
     old.close_round(2)
     assert list(objects().values()).count(b"b" * 100) == 1
     old.close_round(3)
@@ -257,12 +276,15 @@ def test_a_log_of_many_commits_is_sent_a_few_times_and_has_few_parts(machine, mo
     monkeypatch.setattr(working_copy, "PART_BYTES", 2**22)
     old, sent = machine("old").start(), []
     put = old.bucket.put
-    monkeypatch.setattr(old.bucket, "put", lambda key, content: (sent.append(len(content)), put(key, content)))
+    monkeypatch.setattr(
+        old.bucket, "put", lambda key, content: (sent.append(len(content)), put(key, content))
+    )
     for number in range(500):
         old.append(EVENTS, b"x" * (500 - number) + b"\n")
         old.copy.commit(())
         assert len(old.copy.manifest.files[EVENTS]) <= 12
-    assert sum(sent) < 10 * len(old.files[EVENTS])  # sending the whole file each time would take 330 times its size
+    # Sending the whole file each time would take 330 times its size.
+    assert sum(sent) < 10 * len(old.files[EVENTS])
     complete = old.files
     old.append(EVENTS, b'{"torn')
     old.copy.commit(())
@@ -281,7 +303,10 @@ def test_a_log_may_be_shortened_at_a_start(machine):
 @pytest.mark.parametrize(
     ("job", "message"),
     [
-        (make_job("other"), f'{URL} contains a run of "study", not of "other"; choose another prefix'),
+        (
+            make_job("other"),
+            f'{URL} contains a run of "study", not of "other"; choose another prefix',
+        ),
         (make_job(seed=7), "with a different spec.seed"),
     ],
 )
@@ -377,7 +402,17 @@ def test_a_local_run_does_not_continue_without_the_ledgers_of_its_workers(machin
     open_working_copy(job, URL, old.folder, tmp_path / "runs").close()
 
 
-@pytest.mark.parametrize("url", ["s3://bucket", "s3://bucket/", "gs://bucket/run", "s3://bucket/../run", "s3://bucket//run", "s3://B/run"])
+@pytest.mark.parametrize(
+    "url",
+    [
+        "s3://bucket",
+        "s3://bucket/",
+        "gs://bucket/run",
+        "s3://bucket/../run",
+        "s3://bucket//run",
+        "s3://B/run",
+    ],
+)
 def test_invalid_urls(url):
     with pytest.raises(InvalidJobError, match="must be s3://BUCKET/PREFIX"):
         make_job(url=url)

@@ -1,4 +1,6 @@
-"""Real runs with real back ends on disk, read back by other means than they were written; and one that raises and one that blocks."""
+"""Real runs with real back ends on disk, read back by other means than they were written; and one
+that raises and one that blocks.
+"""
 
 from __future__ import annotations
 
@@ -60,28 +62,54 @@ class Keeps:
         threading.Event().wait()
 
     log_round = on_run_end = on_run_start
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    """One run that tells all of them, so that one that is down is seen to leave the others alone."""
+    """One run that tells all of them, so that one that is down is seen to leave the
+    others alone.
+    """
     path = tmp_path_factory.mktemp("tracked")
     (path / "drift_task.py").write_text(TASK.read_text())
     (path / "own_trackers.py").write_text(OWN)
     (path / "job.yaml").write_text(JOB)
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("FEDCORE_")}
+    environment = {
+        key: value for key, value in os.environ.items() if not key.startswith("FEDCORE_")
+    }
     environment |= {
         "PYTHONPATH": import_path(path),
         "FEDCORE_TRACKERS": "tensorboard,mlflow,own_trackers:Raises",
         "MLFLOW_TRACKING_URI": f"file:{path / 'mlruns'}",
         "MLFLOW_ALLOW_FILE_STORE": "true",
     }
-    command = [sys.executable, "-P", "-m", "fedcore.cli.main", "run", "job.yaml", "--run-dir", "run", "--json", "-q", "--no-report"]
-    command += hold(path, "drift_task:task", 1)  # on a busy machine, the libraries take longer to import than a run waits after its end
-    with warm.start(command, cwd=path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "fedcore.cli.main",
+        "run",
+        "job.yaml",
+        "--run-dir",
+        "run",
+        "--json",
+        "-q",
+        "--no-report",
+    ]
+    # On a busy machine, the libraries take longer to import than a run waits after its end.
+    command += hold(path, "drift_task:task", 1)
+    with warm.start(
+        command,
+        cwd=path,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as process:
         deadline = time.monotonic() + HANG_SECONDS
-        while time.monotonic() < deadline and not all(any(path.glob(one)) for one in ("run/tensorboard/*", "mlruns/*/*/params/rounds")):
+        while time.monotonic() < deadline and not all(
+            any(path.glob(one)) for one in ("run/tensorboard/*", "mlruns/*/*/params/rounds")
+        ):
             time.sleep(0.1)
         release(path)
         _, errors = process.communicate(timeout=HANG_SECONDS)
@@ -144,7 +172,11 @@ def test_mlflow_has_the_figures_of_rounds_csv(folder, rounds):
             found[path.name, int(step)] = float(value)
     assert found == figures(rounds)
     tags = {path.name: path.read_text() for path in (run / "tags").iterdir()}
-    assert (tags["fedcore.job"], tags["fedcore.reason"], tags["fedcore.phase"]) == ("tracked", "Completed", "Succeeded")
+    assert (tags["fedcore.job"], tags["fedcore.reason"], tags["fedcore.phase"]) == (
+        "tracked",
+        "Completed",
+        "Succeeded",
+    )
     assert (run / "params" / "rounds").read_text() == "3"
     assert "status: 3" in (run / "meta.yaml").read_text()  # FINISHED
 
@@ -160,14 +192,43 @@ def test_one_that_raises_is_counted_logged_once_and_turned_off(folder):
 
 
 def run(folder, *arguments, **environment):
-    command = [sys.executable, "-P", "-m", "fedcore.cli.main", "run", "job.yaml", "--json", "-q", "--no-report", *arguments]
-    kept = {key: value for key, value in os.environ.items() if not key.startswith(("FEDCORE_", "MLFLOW_"))}
-    return warm.run(command, cwd=folder, env=kept | environment, capture_output=True, text=True, timeout=HANG_SECONDS)
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "fedcore.cli.main",
+        "run",
+        "job.yaml",
+        "--json",
+        "-q",
+        "--no-report",
+        *arguments,
+    ]
+    kept = {
+        key: value
+        for key, value in os.environ.items()
+        if not key.startswith(("FEDCORE_", "MLFLOW_"))
+    }
+    return warm.run(
+        command,
+        cwd=folder,
+        env=kept | environment,
+        capture_output=True,
+        text=True,
+        timeout=HANG_SECONDS,
+    )
 
 
 @pytest.mark.slow
 def test_one_that_blocks_for_ever_fails_no_run(folder):
-    done = run(folder, "--run-dir", "blocked", "--tracker", "own_trackers:Blocks", PYTHONPATH=import_path(folder))
+    done = run(
+        folder,
+        "--run-dir",
+        "blocked",
+        "--tracker",
+        "own_trackers:Blocks",
+        PYTHONPATH=import_path(folder),
+    )
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["reason"] == "Completed"
     log = (folder / "blocked" / "logs" / "coordinator.log").read_text()
@@ -176,7 +237,9 @@ def test_one_that_blocks_for_ever_fails_no_run(folder):
 
 @pytest.mark.slow
 def test_a_resumed_run_goes_on_in_the_same_mlflow_run(tmp_path):
-    """In a process of its own: MLflow keeps global state, and warns of what this project does not do."""
+    """In a process of its own: MLflow keeps global state, and warns of what this project does not
+    do.
+    """
     code = f"""
 import pathlib
 from fedcore.runs.trackers import RunInfo
@@ -187,13 +250,26 @@ for resume in (0, 1):
     tracker.on_run_start(RunInfo("mnist", "r1", resume, {{"rounds": 2}}, pathlib.Path({str(tmp_path)!r})))
     tracker.log_round({{"round": resume + 1, "accuracy": 0.5, "loss": None, "outcome": "full", "a/f1@5": 1.0}})
 tracker.on_run_end({{"phase": "Failed", "reason": "QuorumLost", "message": "too few"}})
-"""
-    environment = {**os.environ, "MLFLOW_TRACKING_URI": f"file:{tmp_path}/mlruns", "MLFLOW_ALLOW_FILE_STORE": "true"}
-    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
+"""  # noqa: E501
+    environment = {
+        **os.environ,
+        "MLFLOW_TRACKING_URI": f"file:{tmp_path}/mlruns",
+        "MLFLOW_ALLOW_FILE_STORE": "true",
+    }
+    done = subprocess.run(
+        [sys.executable, "-c", code],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=HANG_SECONDS,
+    )
     assert done.returncode == 0, done.stderr
     renamed, metric = sorted((tmp_path / "mlruns").glob("*/*/metrics/*"))
     assert (renamed.name, metric.name) == ("a_f1_5", "accuracy"), "MLflow refuses some names"
-    assert [line.split()[1:] for line in metric.read_text().splitlines()] == [["0.5", "1"], ["0.5", "2"]]
+    assert [line.split()[1:] for line in metric.read_text().splitlines()] == [
+        ["0.5", "1"],
+        ["0.5", "2"],
+    ]
     assert "status: 4" in (metric.parents[1] / "meta.yaml").read_text()  # FAILED
 
 
@@ -202,8 +278,15 @@ tracker.on_run_end({{"phase": "Failed", "reason": "QuorumLost", "message": "too 
     ("variables", "flags", "said"),
     [
         pytest.param({}, ["--tracker", "wandb"], 'unknown tracker "wandb"', id="flag"),
-        pytest.param({"FEDCORE_TRACKERS": "tensorboard,nothing"}, [], 'unknown tracker "nothing"', id="variable"),
-        pytest.param({}, ["--tracker", "mlflow"], "MLFLOW_TRACKING_URI is not set", id="no server named"),
+        pytest.param(
+            {"FEDCORE_TRACKERS": "tensorboard,nothing"},
+            [],
+            'unknown tracker "nothing"',
+            id="variable",
+        ),
+        pytest.param(
+            {}, ["--tracker", "mlflow"], "MLFLOW_TRACKING_URI is not set", id="no server named"
+        ),
     ],
 )
 def test_run_refuses_before_it_starts(folder, variables, flags, said):
@@ -223,10 +306,16 @@ def test_failures_are_in_the_metrics(tmp_path, monkeypatch):
         url = f"http://127.0.0.1:{coordinator.metrics_port}/metrics"
         deadline = time.monotonic() + HANG_SECONDS
         found = None
-        while found != "1.0" and time.monotonic() < deadline:  # its thread makes the call when it comes to it
+        # Its thread makes the call when it comes to it.
+        while found != "1.0" and time.monotonic() < deadline:
             text = urllib.request.urlopen(url, timeout=10).read().decode()
             found = re.search(
-                r'^fedcore_tracker_errors_total{federatedjob="tracked",tracker="own_trackers:Raises"} (.*)$', text, re.MULTILINE
+                (
+                    r'^fedcore_tracker_errors_total{federatedjob="tracked",tracker="own_trackers:Raises"} '  # noqa: E501
+                    r"(.*)$"
+                ),
+                text,
+                re.MULTILINE,
             )[1]
         assert found == "1.0"
     finally:
@@ -269,6 +358,8 @@ def test_the_coordinator_refuses_before_it_starts(folder):
         "127.0.0.1",
     ]
     environment = {**os.environ, "FEDCORE_TRACKERS": "nothing"}
-    done = warm.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
+    done = warm.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=HANG_SECONDS
+    )
     assert done.returncode == 2
     assert 'error: --tracker (or FEDCORE_TRACKERS): unknown tracker "nothing"' in done.stderr

@@ -68,7 +68,13 @@ def test_every_call_arrives_in_order():
     recorder = Recorder()
     trackers = Trackers({"one": lambda: recorder})
     tell(trackers)
-    assert recorder.calls == [("start", "r1"), ("round", 1), ("round", 2), ("round", 3), ("end", "Completed")]
+    assert recorder.calls == [
+        ("start", "r1"),
+        ("round", 1),
+        ("round", 2),
+        ("round", 3),
+        ("end", "Completed"),
+    ]
     assert trackers.errors == {"one": 0}
 
 
@@ -85,7 +91,12 @@ def test_a_call_that_raises_is_counted_and_the_next_one_is_made(capfd):
     tell(trackers)
     assert trackers.errors == {"one": 1, "two": 0}
     assert recorder.calls == other.calls
-    assert capfd.readouterr().err.count('tracker_failed tracker=one error="ConnectionError: the server is down"') == 1
+    assert (
+        capfd.readouterr().err.count(
+            'tracker_failed tracker=one error="ConnectionError: the server is down"'
+        )
+        == 1
+    )
 
 
 def test_five_failures_in_a_row_turn_it_off_and_are_said_once(capfd):
@@ -100,16 +111,25 @@ def test_five_failures_in_a_row_turn_it_off_and_are_said_once(capfd):
 
 def test_credentials_in_an_error_are_not_logged(capfd):
     def fail(method, argument):
-        raise ConnectionError("API request to https://me:p4ss@lab:5000/api failed; see //lab/help and a@b")
+        raise ConnectionError(
+            "API request to https://me:p4ss@lab:5000/api failed; see //lab/help and a@b"
+        )
 
     tell(Trackers({"one": lambda: Recorder(fail)}))
     said = capfd.readouterr().err
-    assert "ConnectionError: API request to https://lab:5000/api failed; see //lab/help and a@b" in said
+    assert (
+        "ConnectionError: API request to https://lab:5000/api failed; see //lab/help and a@b"
+        in said
+    )
     assert "p4ss" not in said
 
 
 def test_failures_that_are_not_in_a_row_do_not():
-    recorder = Recorder(lambda method, number: raising("round")(method, number) if method == "round" and number % 2 else None)
+    recorder = Recorder(
+        lambda method, number: (
+            raising("round")(method, number) if method == "round" and number % 2 else None
+        )
+    )
     trackers = Trackers({"one": lambda: recorder})
     tell(trackers, rounds=20)
     assert trackers.errors == {"one": 10}
@@ -118,10 +138,21 @@ def test_failures_that_are_not_in_a_row_do_not():
 
 def test_a_start_that_fails_is_tried_again_before_the_next_call():
     failures = iter([True, True, False])
-    recorder = Recorder(lambda method, argument: raising("start")(method, argument) if method == "start" and next(failures) else None)
+    recorder = Recorder(
+        lambda method, argument: (
+            raising("start")(method, argument) if method == "start" and next(failures) else None
+        )
+    )
     trackers = Trackers({"one": lambda: recorder})
     tell(trackers)
-    assert [method for method, _ in recorder.calls] == ["start", "start", "start", "round", "round", "end"]
+    assert [method for method, _ in recorder.calls] == [
+        "start",
+        "start",
+        "start",
+        "round",
+        "round",
+        "end",
+    ]
     assert recorder.calls[3] == ("round", 2)
     assert trackers.errors == {"one": 2}
 

@@ -31,9 +31,17 @@ def test_own_ones_are_found(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "said"),
     [
-        pytest.param("wandb", 'unknown tracker "wandb"; choose tensorboard, mlflow or your own MODULE:CLASS', id="unknown"),
+        pytest.param(
+            "wandb",
+            'unknown tracker "wandb"; choose tensorboard, mlflow or your own MODULE:CLASS',
+            id="unknown",
+        ),
         pytest.param("mlflow", "mlflow: MLFLOW_TRACKING_URI is not set", id="no server"),
-        pytest.param("nowhere:Mine", "nowhere:Mine: cannot be imported: No module named 'nowhere'", id="no module"),
+        pytest.param(
+            "nowhere:Mine",
+            "nowhere:Mine: cannot be imported: No module named 'nowhere'",
+            id="no module",
+        ),
         pytest.param("json:Mine", "has no attribute 'Mine'", id="no class"),
         pytest.param("string:digits", "digits is str, not a class", id="no class but something"),
     ],
@@ -48,5 +56,7 @@ def test_what_cannot_work_is_refused(name, said, monkeypatch):
 @pytest.mark.parametrize(("name", "needs"), [("tensorboard", "tensorboardX"), ("mlflow", "mlflow")])
 def test_a_missing_extra_is_refused(name, needs, monkeypatch):
     monkeypatch.setattr(registry, "find_spec", lambda module: None if module == needs else object())
-    with pytest.raises(TrackerError, match=f"{name}: {needs} is not installed; run `pip install {needs.lower()}"):
+    with pytest.raises(
+        TrackerError, match=f"{name}: {needs} is not installed; run `pip install {needs.lower()}"
+    ):
         find_trackers([name])

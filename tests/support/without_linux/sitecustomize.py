@@ -13,14 +13,20 @@ import sys
 import time
 
 _MISSING = {
-    os: "fdatasync sched_getaffinity sched_setaffinity pidfd_ memfd_ eventfd O_TMPFILE O_PATH O_NOATIME posix_fa pipe2 splice waitid "
-    "copy_file_range getxattr setxattr listxattr getresuid unshare",
+    os: (
+        "fdatasync sched_getaffinity sched_setaffinity pidfd_ memfd_ eventfd O_TMPFILE O_PATH "
+        "O_NOATIME posix_fa pipe2 splice waitid copy_file_range getxattr setxattr listxattr "
+        "getresuid unshare"
+    ),
     fcntl: "F_SETLEASE F_GETLEASE F_SETPIPE_SZ F_GETPIPE_SZ F_NOTIFY F_ADD_SEALS",
     mmap: "MAP_POPULATE MADV_HUGEPAGE MADV_DONTFORK",
     resource: "prlimit RUSAGE_THREAD",
     select: "epoll EPOLL",
     signal: "pidfd_ sigtimedwait sigwaitinfo SIGRTM SIGPWR",
-    socket: "SO_PEERCRED SO_PASSCRED TCP_CORK TCP_QUICKACK TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_INFO MSG_MORE SOCK_CLOEXEC SOCK_NONBLOCK",
+    socket: (
+        "SO_PEERCRED SO_PASSCRED TCP_CORK TCP_QUICKACK TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_INFO "
+        "MSG_MORE SOCK_CLOEXEC SOCK_NONBLOCK"
+    ),
     time: "CLOCK_BOOTTIME",
 }
 """The starts of the names, by module."""
@@ -35,9 +41,12 @@ os.environ["FEDCORE_FORK"] = "0"
 
 
 def _refuse(event, arguments):
-    if event in {"open", "os.listdir", "os.scandir"} and str(arguments[0]).startswith(("/proc/", "/sys/", "/dev/full")):
+    if event in {"open", "os.listdir", "os.scandir"} and str(arguments[0]).startswith(
+        ("/proc/", "/sys/", "/dev/full")
+    ):
         frame = sys._getframe()
-        while frame is not None and not frame.f_globals.get("__name__", "").startswith("psutil"):  # which has other means on macOS
+        # Which has other means on macOS.
+        while frame is not None and not frame.f_globals.get("__name__", "").startswith("psutil"):
             frame = frame.f_back
         if frame is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])

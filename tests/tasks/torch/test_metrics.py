@@ -23,8 +23,21 @@ DATA = LOGITS, LABELS.float()
 AUC = roc_auc_score(LABELS, LOGITS)
 
 
-def make(given, data=DATA, loss=functional.binary_cross_entropy_with_logits, batch_size=7, kind=TorchTask, **more):
-    options = {"module": nn.Identity, "optimizer": None, "train_data": None, "eval_data": data, "eval_batch_size": batch_size}
+def make(
+    given,
+    data=DATA,
+    loss=functional.binary_cross_entropy_with_logits,
+    batch_size=7,
+    kind=TorchTask,
+    **more,
+):
+    options = {
+        "module": nn.Identity,
+        "optimizer": None,
+        "train_data": None,
+        "eval_data": data,
+        "eval_batch_size": batch_size,
+    }
     return kind(**options, loss=loss, metrics=given, **more)
 
 
@@ -34,9 +47,17 @@ def make(given, data=DATA, loss=functional.binary_cross_entropy_with_logits, bat
     [
         (["roc_auc", "f1"], "roc_auc", True),
         ({"auc": metrics.roc_auc}, "auc", True),
-        ({"auc": lambda output, target: metrics.roc_auc(target, output, from_logits=True)}, "auc", True),
+        (
+            {"auc": lambda output, target: metrics.roc_auc(target, output, from_logits=True)},
+            "auc",
+            True,
+        ),
         (lambda output, target: {"auc": roc_auc_score(target, output)}, "auc", False),
-        (lambda output, target: {"auc": metrics.roc_auc(target, output, from_logits=True)}, "auc", True),
+        (
+            lambda output, target: {"auc": metrics.roc_auc(target, output, from_logits=True)},
+            "auc",
+            True,
+        ),
         (torchmetrics.AUROC("binary"), "BinaryAUROC", False),
         (torchmetrics.MetricCollection({"auc": torchmetrics.AUROC("binary")}), "auc", False),
     ],
@@ -65,7 +86,12 @@ def test_a_number_for_each_batch_is_refused():
 
 
 def test_an_absent_class_is_no_auc_of_zero():
-    assert make({"auc": torchmetrics.AUROC("binary")}, (LOGITS, 0 * LABELS.float())).evaluate({}).metrics["auc"] is None
+    assert (
+        make({"auc": torchmetrics.AUROC("binary")}, (LOGITS, 0 * LABELS.float()))
+        .evaluate({})
+        .metrics["auc"]
+        is None
+    )
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 100])
@@ -79,20 +105,28 @@ def test_loss_and_perplexity_are_weighted_by_tokens(batch_size):
 
 def test_a_function_gets_padded_batches_and_the_mean_of_scalars():
     def collate(texts):
-        return nn.utils.rnn.pad_sequence([torch.tensor(text) for text in texts], batch_first=True, padding_value=-100)
+        return nn.utils.rnn.pad_sequence(
+            [torch.tensor(text) for text in texts], batch_first=True, padding_value=-100
+        )
 
     def forward(_module, batch):
-        return OrderedDict(loss=batch[:, 0].double().mean(), logits=batch.float()), {"labels": batch}
+        return OrderedDict(loss=batch[:, 0].double().mean(), logits=batch.float()), {
+            "labels": batch
+        }
 
     def function(output, target):
         assert target["labels"].tolist() == [[1, -100, -100], [2, 3, -100], [6, 7, 8]]
         return {"loss": output["loss"]}
 
-    assert make(function, [[1], [2, 3], [6, 7, 8]], None, 2, collate_fn=collate, forward=forward).evaluate({}).metrics == {"loss": 3.0}
+    assert make(
+        function, [[1], [2, 3], [6, 7, 8]], None, 2, collate_fn=collate, forward=forward
+    ).evaluate({}).metrics == {"loss": 3.0}
 
 
 def test_a_private_task_gives_means_and_the_scores_of_the_auc_for_each_record():
-    values = make(["roc_auc", "accuracy", "f1"], (LOGITS[:20], LABELS[:20].float()), kind=PrivateTorchTask).evaluate_records({})
+    values = make(
+        ["roc_auc", "accuracy", "f1"], (LOGITS[:20], LABELS[:20].float()), kind=PrivateTorchTask
+    ).evaluate_records({})
     assert values.keys() == {"roc_auc", "accuracy", "loss"}
     np.testing.assert_array_equal(values["roc_auc"], np.column_stack([LABELS[:20], LOGITS[:20]]))
 
@@ -100,24 +134,43 @@ def test_a_private_task_gives_means_and_the_scores_of_the_auc_for_each_record():
 def test_values_that_are_not_numbers_are_left_out_with_a_warning(capsys):
     odd = {"none": None, "text": "0.5", "vector": torch.ones(2), "": 1.0}
     good = {"tensor": torch.tensor([0.5]), "flag": np.True_}
-    assert read_evaluation(Evaluated(3, odd | good))[1:4] == ({"tensor": 0.5, "flag": 1.0}, None, {})
+    assert read_evaluation(Evaluated(3, odd | good))[1:4] == (
+        {"tensor": 0.5, "flag": 1.0},
+        None,
+        {},
+    )
     assert capsys.readouterr().err.count("metric_dropped") == len(odd)
 
 
 def test_values_that_are_not_finite_have_failed():
     failed = {"diverged": metrics.mean([np.inf]), "inf": torch.tensor(np.inf), "nan": np.nan}
-    evaluation = read_evaluation(Evaluated(3, failed | {"one class": metrics.roc_auc([0], [0.1], from_logits=True)}))
-    assert (evaluation.failed, evaluation.metrics, [*evaluation.statistics]) == (tuple(failed), {}, ["one class"])
+    evaluation = read_evaluation(
+        Evaluated(3, failed | {"one class": metrics.roc_auc([0], [0.1], from_logits=True)})
+    )
+    assert (evaluation.failed, evaluation.metrics, [*evaluation.statistics]) == (
+        tuple(failed),
+        {},
+        ["one class"],
+    )
 
 
 @pytest.mark.parametrize("given", [None, ["accuracy", "f1"]])
 @pytest.mark.parametrize("ignored", [255, 0, -100])
-@pytest.mark.parametrize("wrap", [nn.CrossEntropyLoss, partial(partial, functional.cross_entropy)], ids=["module", "partial"])
+@pytest.mark.parametrize(
+    "wrap",
+    [nn.CrossEntropyLoss, partial(partial, functional.cross_entropy)],
+    ids=["module", "partial"],
+)
 def test_labels_that_the_loss_ignores_count_for_nothing(given, ignored, wrap):
-    scores, labels = torch.randn(20, 3, generator=torch.Generator().manual_seed(0)), torch.arange(20) % 2 + 1
+    scores, labels = (
+        torch.randn(20, 3, generator=torch.Generator().manual_seed(0)),
+        torch.arange(20) % 2 + 1,
+    )
     expected = make(given, (scores[9:], labels[9:]), nn.CrossEntropyLoss()).evaluate({}).metrics
     labels[:9] = ignored
-    assert make(given, (scores, labels), wrap(ignore_index=ignored)).evaluate({}).metrics == pytest.approx(expected)
+    assert make(given, (scores, labels), wrap(ignore_index=ignored)).evaluate(
+        {}
+    ).metrics == pytest.approx(expected)
     assert "accuracy" in expected
 
 
@@ -129,6 +182,9 @@ def test_labels_that_the_loss_ignores_count_for_nothing(given, ignored, wrap):
     ],
 )
 def test_a_prediction_of_nan_is_never_right(scores, labels, loss):
-    assert read_evaluation(make(None, (scores, labels), loss).evaluate({})).failed == ("accuracy", "loss")
+    assert read_evaluation(make(None, (scores, labels), loss).evaluate({})).failed == (
+        "accuracy",
+        "loss",
+    )
     private = make(None, (scores, labels), loss, kind=PrivateTorchTask).evaluate_records({})
     assert (list(private["accuracy"]), private["loss"][1]) == ([1, -np.inf], np.inf)

@@ -1,4 +1,6 @@
-"""`PrivateTorchTask`: one record changes a step by at most the clip, whatever the model and the loss."""
+"""`PrivateTorchTask`: one record changes a step by at most the clip, whatever the model and the
+loss.
+"""
 
 import numpy as np
 import pytest
@@ -9,7 +11,15 @@ from torch import nn
 from torch.nn import functional
 
 from fedcore.privacy.noise import add_noise
-from fedcore.tasks import Context, PrivateSteps, PrivateTorchTask, TorchTask, Work, from_state, to_state
+from fedcore.tasks import (
+    Context,
+    PrivateSteps,
+    PrivateTorchTask,
+    TorchTask,
+    Work,
+    from_state,
+    to_state,
+)
 from fedcore.tasks.errors import NotPrivateError
 from fedcore.tasks.task import creating_task
 from support.noise import RecordedNoise
@@ -79,7 +89,13 @@ class Unreadable(list):
 
 
 def make(module=network, data=(INPUTS, LABELS), loss=functional.cross_entropy, **more):
-    return PrivateTorchTask(module=module, optimizer=lambda p: torch.optim.SGD(p, lr=1), loss=loss, train_data=data, **more)
+    return PrivateTorchTask(
+        module=module,
+        optimizer=lambda p: torch.optim.SGD(p, lr=1),
+        loss=loss,
+        train_data=data,
+        **more,
+    )
 
 
 def flat(weights):
@@ -93,7 +109,15 @@ def unrounded(total, _clip, _noise):
 def step(task, *, rate=1.0, noise=0.0, mechanism=unrounded, patients=None):
     """Return the sum of the clipped gradients, as one step reveals it."""
     base = task.initial_weights(0)
-    trained = task.train(base, Work(1, 0, 1, private=PrivateSteps(task.samples(), 4, rate, 1, CLIP, noise, mechanism, patients)))
+    trained = task.train(
+        base,
+        Work(
+            1,
+            0,
+            1,
+            private=PrivateSteps(task.samples(), 4, rate, 1, CLIP, noise, mechanism, patients),
+        ),
+    )
     assert trained.loss is None
     return 4 * (flat(base) - flat(trained.weights))
 
@@ -101,14 +125,23 @@ def step(task, *, rate=1.0, noise=0.0, mechanism=unrounded, patients=None):
 @pytest.mark.filterwarnings("ignore:Full backward hook")
 @pytest.mark.parametrize(
     "more",
-    [{}, {"data": list(zip(INPUTS, LABELS, strict=True))}, {"collate_fn": torch.utils.data.default_collate}],
+    [
+        {},
+        {"data": list(zip(INPUTS, LABELS, strict=True))},
+        {"collate_fn": torch.utils.data.default_collate},
+    ],
     ids=["tensors", "dataset", "one by one"],
 )
 def test_a_step_is_that_of_opacus(more):
     task, module = make(**more), network()
     base = task.initial_weights(0)
     to_state(module, base)
-    optimizer = DPOptimizer(torch.optim.SGD(module.parameters(), lr=1), noise_multiplier=0, max_grad_norm=CLIP, expected_batch_size=4)
+    optimizer = DPOptimizer(
+        torch.optim.SGD(module.parameters(), lr=1),
+        noise_multiplier=0,
+        max_grad_norm=CLIP,
+        expected_batch_size=4,
+    )
     functional.cross_entropy(GradSampleModule(module)(INPUTS), LABELS).backward()
     optimizer.step()
     assert step(task) == pytest.approx(4 * (flat(base) - flat(from_state(module))), abs=1e-4)
@@ -117,7 +150,9 @@ def test_a_step_is_that_of_opacus(more):
 @pytest.mark.parametrize(
     "more",
     [
-        pytest.param({"loss": nn.CrossEntropyLoss(torch.tensor([1.0, 1000.0]))}, id="class weights"),
+        pytest.param(
+            {"loss": nn.CrossEntropyLoss(torch.tensor([1.0, 1000.0]))}, id="class weights"
+        ),
         pytest.param({"module": lambda: Centring(4, 2)}, id="mixes records"),
         pytest.param({"module": Branching}, id="branches"),
         pytest.param({"module": Reading}, id="recurrent"),
@@ -125,21 +160,29 @@ def test_a_step_is_that_of_opacus(more):
 )
 def test_one_record_changes_a_step_by_at_most_the_clip(more):
     inputs = torch.cat([INPUTS[:-1], torch.full((1, 4), 7.0)])
-    with_it, without = (step(make(data=(inputs[:size], LABELS[:size]), **more)) for size in (21, 20))
+    with_it, without = (
+        step(make(data=(inputs[:size], LABELS[:size]), **more)) for size in (21, 20)
+    )
     assert 0 < np.linalg.norm(with_it - without) <= CLIP + 1e-4
 
 
 def test_a_record_with_a_missing_value_does_not_show():
     inputs = torch.cat([INPUTS[:-1], torch.full((1, 4), torch.nan)])
-    assert step(make(data=(inputs, LABELS))) == pytest.approx(step(make(data=(INPUTS[:-1], LABELS[:-1]))), abs=1e-4)
+    assert step(make(data=(inputs, LABELS))) == pytest.approx(
+        step(make(data=(INPUTS[:-1], LABELS[:-1]))), abs=1e-4
+    )
 
 
 @pytest.mark.parametrize("broken", [0, 3])
-@pytest.mark.parametrize("more", [{}, {"collate_fn": torch.utils.data.default_collate}], ids=["together", "one by one"])
+@pytest.mark.parametrize(
+    "more", [{}, {"collate_fn": torch.utils.data.default_collate}], ids=["together", "one by one"]
+)
 def test_a_record_that_makes_the_loss_raise_does_not_show(broken, more):
     labels, others = LABELS.clone(), torch.arange(21) != broken
     labels[broken] = 7
-    assert step(make(data=(INPUTS, labels), **more)) == pytest.approx(step(make(data=(INPUTS[others], LABELS[others]))), abs=1e-4)
+    assert step(make(data=(INPUTS, labels), **more)) == pytest.approx(
+        step(make(data=(INPUTS[others], LABELS[others]))), abs=1e-4
+    )
 
 
 def clipped_sum(task):
@@ -151,14 +194,19 @@ def clipped_sum(task):
 
 @pytest.mark.parametrize("place", [0, 3], ids=["in the trial run", "in a microbatch"])
 def test_a_record_that_raises_does_not_decide_whether_others_are_skipped(place):
-    """The gradients of the other records overflow float32, so a loop would skip them, and ghost clipping does not."""
+    """The gradients of the other records overflow float32, so a loop would skip them, and ghost
+    clipping does not.
+    """
     inputs, labels = 1e24 * INPUTS[:6], LABELS[:6].clone()
     labels[place] = 7
 
     def loss(output, target):
         return functional.mse_loss(output, torch.eye(4)[target])
 
-    with_it, without = (clipped_sum(make(lambda: nn.Linear(4, 4), (inputs[own], labels[own]), loss)) for own in (..., labels != 7))
+    with_it, without = (
+        clipped_sum(make(lambda: nn.Linear(4, 4), (inputs[own], labels[own]), loss))
+        for own in (..., labels != 7)
+    )
     assert with_it - without == pytest.approx([0] * 20 + [CLIP], abs=1e-5)
 
 
@@ -194,7 +242,14 @@ def test_an_index_cannot_reach_another_record(name, index):
 
     data = torch.tensor([[0, 1], [index, 1], [1, 3]]), LABELS[:3]
     together, one_by_one = (
-        clipped_sum(make(lambda: Lookup(4, 4), data, lambda output, _target: output.sin().sum(), collate_fn=collate))
+        clipped_sum(
+            make(
+                lambda: Lookup(4, 4),
+                data,
+                lambda output, _target: output.sin().sum(),
+                collate_fn=collate,
+            )
+        )
         for collate in (None, torch.utils.data.default_collate)
     )
     assert together == pytest.approx(one_by_one, abs=1e-5)
@@ -202,17 +257,34 @@ def test_an_index_cannot_reach_another_record(name, index):
 
 @pytest.mark.parametrize(
     ("usual", "odd"),
-    [(torch.tensor(3, dtype=torch.uint8), torch.tensor(3)), (np.uint8(3), np.float32(3)), (True, 1), (3, 3.0)],
+    [
+        (torch.tensor(3, dtype=torch.uint8), torch.tensor(3)),
+        (np.uint8(3), np.float32(3)),
+        (True, 1),
+        (3, 3.0),
+    ],
     ids=["tensors", "numpy", "bool", "int"],
 )
 def test_the_dtype_of_one_record_does_not_change_the_others(usual, odd):
     def forward(module, batch):
         inputs, named, labels = batch
-        return module(inputs * (1 + named["value"].element_size() * (1 + named["value"].is_floating_point()))), labels
+        return module(
+            inputs * (1 + named["value"].element_size() * (1 + named["value"].is_floating_point()))
+        ), labels
 
-    data = [(torch.eye(4)[row], {"value": odd if row == 1 else usual}, LABELS[row]) for row in range(3)]
+    data = [
+        (torch.eye(4)[row], {"value": odd if row == 1 else usual}, LABELS[row]) for row in range(3)
+    ]
     together, one_by_one = (
-        clipped_sum(make(lambda: nn.Linear(4, 4), data, nn.CrossEntropyLoss(), forward=forward, collate_fn=collate))
+        clipped_sum(
+            make(
+                lambda: nn.Linear(4, 4),
+                data,
+                nn.CrossEntropyLoss(),
+                forward=forward,
+                collate_fn=collate,
+            )
+        )
         for collate in (None, torch.utils.data.default_collate)
     )
     assert together == pytest.approx(one_by_one, abs=1e-5)
@@ -234,7 +306,10 @@ def test_vmap_is_tried_once_on_a_model_that_it_does_not_support(module):
 @pytest.mark.filterwarnings("ignore:.*fork")
 @pytest.mark.parametrize("loader_workers", [0, 1])
 def test_a_record_that_cannot_be_loaded_does_not_show(loader_workers):
-    task, others = make(data=Unreadable(zip(INPUTS, LABELS, strict=True)), loader_workers=loader_workers), torch.arange(21) != 3
+    task, others = (
+        make(data=Unreadable(zip(INPUTS, LABELS, strict=True)), loader_workers=loader_workers),
+        torch.arange(21) != 3,
+    )
     assert step(task) == pytest.approx(step(make(data=(INPUTS[others], LABELS[others]))), abs=1e-4)
 
 
@@ -245,19 +320,30 @@ def test_a_loss_that_always_raises_fails_the_round():
 
 def test_a_patient_with_300_rows_changes_a_step_by_at_most_the_clip():
     rows = np.array([*range(20), *[20] * 300])
-    with_it, without = (step(make(data=(INPUTS[own], LABELS[own])), patients=own) for own in (rows, rows[:20]))
+    with_it, without = (
+        step(make(data=(INPUTS[own], LABELS[own])), patients=own) for own in (rows, rows[:20])
+    )
     assert np.linalg.norm(with_it - without) == pytest.approx(CLIP, abs=1e-4)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64], ids=str)
+@pytest.mark.parametrize(
+    "dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64], ids=str
+)
 def test_noisy_sums_lie_on_the_lattice_and_have_the_noise_that_is_charged(dtype):
     def train(multiplier):
-        noise, task = RecordedNoise(), make(lambda: nn.Linear(4, 80_000, dtype=dtype), (INPUTS[:3].to(dtype), LABELS[:3]))
+        noise, task = (
+            RecordedNoise(),
+            make(lambda: nn.Linear(4, 80_000, dtype=dtype), (INPUTS[:3].to(dtype), LABELS[:3])),
+        )
         zeros = {name: np.zeros_like(array) for name, array in task.initial_weights(0).items()}
-        trained = task.train(zeros, Work(1, 0, 1, private=PrivateSteps(3, 4, 1.0, 1, CLIP, multiplier, noise)))
+        trained = task.train(
+            zeros, Work(1, 0, 1, private=PrivateSteps(3, 4, 1.0, 1, CLIP, multiplier, noise))
+        )
         stored = torch.from_numpy(-noise.result[:-1] / 4).to(dtype)
-        assert np.array_equal(flat(trained.weights), stored.double().numpy()), "the weights depend on more than the noisy sum"
+        assert np.array_equal(flat(trained.weights), stored.double().numpy()), (
+            "the weights depend on more than the noisy sum"
+        )
         return noise
 
     train(1.5).check(1.5)
@@ -267,7 +353,11 @@ def test_noisy_sums_lie_on_the_lattice_and_have_the_noise_that_is_charged(dtype)
 @pytest.mark.parametrize("values", [2**20, pytest.param(2**26, marks=pytest.mark.long)])
 def test_the_gradient_of_a_large_model_is_clipped_exactly(values):
     noise = RecordedNoise()
-    task = make(lambda: nn.Linear(values, 1, bias=False), (torch.full((1, values), 0.1),), lambda output, _target: output.sum())
+    task = make(
+        lambda: nn.Linear(values, 1, bias=False),
+        (torch.full((1, values), 0.1),),
+        lambda output, _target: output.sum(),
+    )
     step(task, mechanism=noise)
     assert np.linalg.norm(noise.total) == pytest.approx(CLIP, rel=1e-8)
 
@@ -307,7 +397,9 @@ def test_a_buffer_that_follows_the_data_is_not_sent(kind, tmp_path):
     assert not list(tmp_path.iterdir()), "a restart would go on with it"
 
 
-@pytest.mark.parametrize("more", [{}, {"collate_fn": torch.utils.data.default_collate}], ids=["together", "one by one"])
+@pytest.mark.parametrize(
+    "more", [{}, {"collate_fn": torch.utils.data.default_collate}], ids=["together", "one by one"]
+)
 def test_a_parameter_that_is_initialized_from_the_first_batch_is_not_sent(more):
     with pytest.raises(NotPrivateError, match="changes tensors without noise: bias"):
         step(make(lambda: Initializing(4, 2), **more))
@@ -320,22 +412,36 @@ def test_an_evaluation_may_not_change_a_tensor_either():
 
 
 def test_the_metrics_of_the_records_average_to_those_of_the_rest_if_one_raises():
-    task, rest = make(eval_data=(INPUTS, torch.tensor([7, *LABELS[1:]]))), make(eval_data=(INPUTS[1:], LABELS[1:]))
+    task, rest = (
+        make(eval_data=(INPUTS, torch.tensor([7, *LABELS[1:]]))),
+        make(eval_data=(INPUTS[1:], LABELS[1:])),
+    )
     weights = task.initial_weights(0)
     values = task.evaluate_records(weights)
     assert np.isnan([own[0] for own in values.values()]).all()
-    assert {name: own[1:].mean() for name, own in values.items()} == pytest.approx(rest.evaluate(weights).metrics)
+    assert {name: own[1:].mean() for name, own in values.items()} == pytest.approx(
+        rest.evaluate(weights).metrics
+    )
 
 
 def test_a_plain_task_refuses_private_steps_instead_of_training_without_noise():
-    task = TorchTask(module=network, optimizer=torch.optim.Adam, loss=functional.cross_entropy, train_data=(INPUTS, LABELS))
+    task = TorchTask(
+        module=network,
+        optimizer=torch.optim.Adam,
+        loss=functional.cross_entropy,
+        train_data=(INPUTS, LABELS),
+    )
     with pytest.raises(NotPrivateError, match="use PrivateTorchTask"):
         step(task)
 
 
 def test_a_kept_optimizer_state_has_only_the_noisy_gradients():
     options = {"module": network, "loss": functional.cross_entropy, "train_data": (INPUTS, LABELS)}
-    task = PrivateTorchTask(optimizer=lambda p: torch.optim.SGD(p, lr=1, momentum=0.5), keep_optimizer_state=True, **options)
+    task = PrivateTorchTask(
+        optimizer=lambda p: torch.optim.SGD(p, lr=1, momentum=0.5),
+        keep_optimizer_state=True,
+        **options,
+    )
     first = step(task, noise=1.0, mechanism=add_noise)
     assert np.abs(first).max() > 1
     assert step(task, mechanism=lambda total, *_: 0 * total) == pytest.approx(first / 2, abs=1e-4)
@@ -353,12 +459,23 @@ def test_batches_are_drawn_as_they_are_needed_and_each_step_gets_its_own(loader_
             return total
 
         task = make(data=data, loader_workers=loader_workers)
-        steps = PrivateSteps(21, 1, 0.05, 20, CLIP, 0.0, mechanism, source=lambda count: draws.append(count) or random.bytes(count))
+        steps = PrivateSteps(
+            21,
+            1,
+            0.05,
+            20,
+            CLIP,
+            0.0,
+            mechanism,
+            source=lambda count: draws.append(count) or random.bytes(count),
+        )
         task.train(task.initial_weights(0), Work(1, 0, 1, private=steps))
         assert sums[0][0] < len(draws) / 2
         return np.array([total for _, total in sums])
 
     found = train(list(zip(INPUTS, LABELS, strict=True)))
-    batches = PrivateSteps(21, 1, 0.05, 20, CLIP, 0.0, unrounded, source=np.random.default_rng(0).bytes)
+    batches = PrivateSteps(
+        21, 1, 0.05, 20, CLIP, 0.0, unrounded, source=np.random.default_rng(0).bytes
+    )
     assert found.any(1).tolist() == [len(batch) > 0 for batch in batches]
     assert found == pytest.approx(train((INPUTS, LABELS)), abs=1e-5)

@@ -20,7 +20,9 @@ def statistics(layer):
 
 def network():
     """Return a frozen base with a BatchNorm, and a trained head with another."""
-    base = nn.Sequential(nn.Linear(200, 200, bias=False), nn.BatchNorm1d(200, affine=False)).requires_grad_(requires_grad=False)
+    base = nn.Sequential(
+        nn.Linear(200, 200, bias=False), nn.BatchNorm1d(200, affine=False)
+    ).requires_grad_(requires_grad=False)
     return nn.Sequential(base, nn.Linear(200, 2, bias=False), nn.BatchNorm1d(2, affine=False))
 
 
@@ -50,7 +52,12 @@ def test_a_quantized_weight_in_a_buffer_is_frozen():
         pytest.param(lambda layer: layer.weight[0, 1].add_(1), id="one value"),
         pytest.param(lambda layer: layer.weight.data.mul_(0.5), id="unrecorded"),
         pytest.param(lambda layer: layer.weight.requires_grad_().data[0, 1].add_(1), id="unfrozen"),
-        pytest.param(lambda layer: setattr(layer, "weight", nn.Parameter(layer.weight + 1, requires_grad=False)), id="replaced"),
+        pytest.param(
+            lambda layer: setattr(
+                layer, "weight", nn.Parameter(layer.weight + 1, requires_grad=False)
+            ),
+            id="replaced",
+        ),
     ],
 )
 def test_a_frozen_tensor_that_changes_is_named(change):
@@ -65,7 +72,9 @@ def test_a_frozen_tensor_that_changes_is_named(change):
 
 def test_scales_that_only_the_state_dict_shows_are_frozen_and_checked():
     module, scales = network(), [1.0]
-    module[0].register_state_dict_post_hook(lambda _module, state, prefix, _: state.update({f"{prefix}scales": torch.tensor(scales)}))
+    module[0].register_state_dict_post_hook(
+        lambda _module, state, prefix, _: state.update({f"{prefix}scales": torch.tensor(scales)})
+    )
     frozen = FrozenTensors(module, TensorSharing(module, "trainable").frozen)
     frozen.check()
     scales[0] = 2.0
@@ -75,7 +84,11 @@ def test_scales_that_only_the_state_dict_shows_are_frozen_and_checked():
 
 def test_a_check_reads_only_a_sample(monkeypatch):
     frozen, read, hash_tensors = FrozenTensors(network(), ["0.0.weight"]), [], sharing.hash_tensors
-    monkeypatch.setattr(sharing, "hash_tensors", lambda tensors: read.extend(tensors.values()) or hash_tensors(tensors))
+    monkeypatch.setattr(
+        sharing,
+        "hash_tensors",
+        lambda tensors: read.extend(tensors.values()) or hash_tensors(tensors),
+    )
     frozen.check()
     assert 2048 <= sum(tensor.numel() for tensor in read) <= 8192
 
@@ -86,7 +99,14 @@ def test_a_task_fails_if_its_training_changes_a_frozen_tensor():
         return module(batch[0]), batch[1]
 
     data = torch.randn(4, 200), torch.randn(4, 2)
-    task = TorchTask(module=network, optimizer=torch.optim.SGD, loss=nn.MSELoss(), train_data=data, forward=forward, share="trainable")
+    task = TorchTask(
+        module=network,
+        optimizer=torch.optim.SGD,
+        loss=nn.MSELoss(),
+        train_data=data,
+        forward=forward,
+        share="trainable",
+    )
     with pytest.raises(TaskSetupError, match=r"0\.1\.running_mean"):
         task.train(task.initial_weights(0), Work(1, 0, 1))
 
@@ -112,7 +132,9 @@ def test_the_state_of_a_script_has_its_personal_tensors_and_what_it_has_unfrozen
 def test_a_frozen_parameter_in_an_optimizer_is_clipped_like_a_trained_one():
     module = network()
     assert wrap_model(module, None, []).roles["0.0.weight"] == "constant"
-    assert "0.0.weight" not in wrap_model(module, None, [torch.optim.SGD(module.parameters())]).roles
+    assert (
+        "0.0.weight" not in wrap_model(module, None, [torch.optim.SGD(module.parameters())]).roles
+    )
 
 
 def test_only_a_pytorch_model_can_be_shared_in_part():

@@ -16,7 +16,9 @@ pytestmark = pytest.mark.torch
 
 
 def net():
-    return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Dropout(0.5), nn.Linear(8, 3))
+    return nn.Sequential(
+        nn.Linear(4, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Dropout(0.5), nn.Linear(8, 3)
+    )
 
 
 def sgd(parameters):
@@ -42,7 +44,14 @@ class Items(torch.utils.data.Dataset):
 
 
 def make(**changes):
-    given = {"module": net, "optimizer": sgd, "loss": functional.cross_entropy, "train_data": data, "eval_data": data(30), "batch_size": 8}
+    given = {
+        "module": net,
+        "optimizer": sgd,
+        "loss": functional.cross_entropy,
+        "train_data": data,
+        "eval_data": data(30),
+        "batch_size": 8,
+    }
     return TorchTask(device="cpu", **{**given, **changes})
 
 
@@ -60,7 +69,11 @@ def test_training_is_deterministic_whatever_came_before():
     used.train(fresh.initial_weights(3), work(seed=8))
     used.evaluate(weights)
     assert raw(used.initial_weights(3)) == raw(weights)
-    one, same, other = fresh.train(weights, work(seed=5)), used.train(weights, work(seed=5)), fresh.train(weights, work(seed=6))
+    one, same, other = (
+        fresh.train(weights, work(seed=5)),
+        used.train(weights, work(seed=5)),
+        fresh.train(weights, work(seed=6)),
+    )
     assert raw(one.weights) == raw(same.weights) != raw(other.weights)
     assert one.loss == same.loss
 
@@ -168,7 +181,9 @@ def test_roles_are_those_of_parameters_and_buffers():
         return model
 
     task = TorchTask(module=module, optimizer=None, loss=None, train_data=None)
-    assert {"0.weight", "1.weight", "1.bias"} == task.initial_weights(0).keys() - task.roles().keys()
+    assert {"0.weight", "1.weight", "1.bias"} == task.initial_weights(
+        0
+    ).keys() - task.roles().keys()
     assert task.roles() == {
         "0.bias": "constant",
         "1.running_mean": "statistic",
@@ -182,13 +197,16 @@ def test_proximal_term_keeps_the_weights_near_the_base():
         task = make(proximal_mu=mu)
         base = task.initial_weights(3)
         new = task.train(base, work(epochs=5)).weights
-        return sum(float(((new[name] - base[name]) ** 2).sum()) for name in ("0.weight", "4.weight"))
+        return sum(
+            float(((new[name] - base[name]) ** 2).sum()) for name in ("0.weight", "4.weight")
+        )
 
     assert distance(5.0) < distance(0.5) < distance(0.0)
 
 
 def test_proximal_gradient_is_mu_times_the_distance_to_the_base():
-    # One weight, no data term: w' = w - lr * mu * (w - base) after the first step moved it by lr * 1.
+    # One weight, no data term: w' = w - lr * mu * (w - base) after the first step moved it by lr *
+    # 1.
     def one():
         return nn.Linear(1, 1, bias=False)
 
@@ -217,8 +235,12 @@ def test_classifier_has_accuracy_and_loss():
     module.eval()
     inputs, targets = data(30)
     assert measured.samples == task.eval_samples() == 30
-    assert measured.metrics["accuracy"] == pytest.approx((module(inputs).argmax(1) == targets).float().mean().item())
-    assert measured.metrics["loss"] == pytest.approx(functional.cross_entropy(module(inputs), targets).item(), rel=1e-5)
+    assert measured.metrics["accuracy"] == pytest.approx(
+        (module(inputs).argmax(1) == targets).float().mean().item()
+    )
+    assert measured.metrics["loss"] == pytest.approx(
+        functional.cross_entropy(module(inputs), targets).item(), rel=1e-5
+    )
 
 
 def test_regression_has_the_loss_or_custom_metrics():
@@ -235,7 +257,9 @@ def test_regression_has_the_loss_or_custom_metrics():
     weights = task.initial_weights(0)
     module = nn.Linear(4, 1)
     to_state(module, weights)
-    assert task.evaluate(weights).metrics == {"error": pytest.approx((module(inputs) - inputs[:, :1]).abs().mean().item(), rel=1e-5)}
+    assert task.evaluate(weights).metrics == {
+        "error": pytest.approx((module(inputs) - inputs[:, :1]).abs().mean().item(), rel=1e-5)
+    }
 
 
 def test_evaluate_without_held_out_data_has_no_samples():
@@ -266,7 +290,9 @@ def test_number_of_threads_comes_from_the_environment(monkeypatch):
 
 
 class Classifier(nn.Module):
-    """A frozen embedding with dropout, an adapter and a head; takes token ids of any length and computes its own loss, by names."""
+    """A frozen embedding with dropout, an adapter and a head; takes token ids of any length and
+    computes its own loss, by names.
+    """
 
     def __init__(self):
         super().__init__()
@@ -282,16 +308,28 @@ class Classifier(nn.Module):
 
 def sentences(samples=16):
     random = np.random.RandomState(0)
-    return [{"ids": random.randint(1, 20, 1 + index % 5), "labels": index % 2} for index in range(samples)]
+    return [
+        {"ids": random.randint(1, 20, 1 + index % 5), "labels": index % 2}
+        for index in range(samples)
+    ]
 
 
 def pad(samples):
-    ids = nn.utils.rnn.pad_sequence([torch.as_tensor(sample["ids"]) for sample in samples], batch_first=True)
+    ids = nn.utils.rnn.pad_sequence(
+        [torch.as_tensor(sample["ids"]) for sample in samples], batch_first=True
+    )
     return {"ids": ids, "labels": torch.tensor([sample["labels"] for sample in samples])}
 
 
 def make_classifier(**changes):
-    given = {"module": Classifier, "loss": None, "train_data": sentences, "eval_data": sentences(), "collate_fn": pad, "share": "trainable"}
+    given = {
+        "module": Classifier,
+        "loss": None,
+        "train_data": sentences,
+        "eval_data": sentences(),
+        "collate_fn": pad,
+        "share": "trainable",
+    }
     return make(**{**given, **changes})
 
 
@@ -320,21 +358,32 @@ def test_share_chooses_the_tensors_that_are_sent(share, names):
 
 
 def test_share_that_fits_nothing_or_other_weights_is_an_error():
-    with pytest.raises(ValueError, match=r"fits none of the module's tensors: adapter.bias, adapter.weight"):
+    with pytest.raises(
+        ValueError, match=r"fits none of the module's tensors: adapter.bias, adapter.weight"
+    ):
         make_classifier(share="encoder.*").initial_weights(0)
     task = make_classifier(share="head.*")
     with pytest.raises(ValueError, match=r"missing: head.weight; not shared: adapter.bias"):
-        task.train({"head.bias": np.zeros(2, np.float32), "adapter.bias": np.zeros(6, np.float32)}, work())
+        task.train(
+            {"head.bias": np.zeros(2, np.float32), "adapter.bias": np.zeros(6, np.float32)}, work()
+        )
 
 
 def with_context(tmp_path, create, seed=7, state=None):
-    with creating_task(Context(index=0, replicas=2, seed=seed, state_dir=tmp_path, state={} if state is None else state)):
+    with creating_task(
+        Context(
+            index=0, replicas=2, seed=seed, state_dir=tmp_path, state={} if state is None else state
+        )
+    ):
         return create()
 
 
 def test_personal_layers_follow_the_client_state(tmp_path):
     state = {}
-    first, second = (with_context(tmp_path, lambda: make_classifier(share="adapter.*"), state=state) for _ in range(2))
+    first, second = (
+        with_context(tmp_path, lambda: make_classifier(share="adapter.*"), state=state)
+        for _ in range(2)
+    )
     untrained = with_context(tmp_path, lambda: make_classifier(share="adapter.*"))
     trained = first.train(first.initial_weights(3), work(epochs=5)).weights
     assert second.evaluate(trained) == first.evaluate(trained) != untrained.evaluate(trained)
@@ -367,9 +416,13 @@ def test_tasks_share_no_module(tmp_path):
 def test_from_state_carries_the_roles():
     module = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     module[0].bias.requires_grad_(requires_grad=False)
-    statistics = dict.fromkeys(("1.running_mean", "1.running_var", "1.num_batches_tracked"), "statistic")
+    statistics = dict.fromkeys(
+        ("1.running_mean", "1.running_var", "1.num_batches_tracked"), "statistic"
+    )
     assert from_state(module).roles == {"0.bias": "constant", **statistics}
-    assert from_state(module.requires_grad_(requires_grad=False)).roles == statistics, "its parameters are updated by hand"
+    assert from_state(module.requires_grad_(requires_grad=False)).roles == statistics, (
+        "its parameters are updated by hand"
+    )
 
 
 def test_fingerprint_is_that_of_frozen_tensors_that_are_not_sent(tmp_path):
@@ -403,15 +456,33 @@ def test_tied_tensors_need_only_one_of_their_names():
     assert torch.equal(module[1].weight, torch.eye(4))
     task = make(module=tied)
     weights = task.initial_weights(0)
-    both, one = task.train(weights, work()).weights, task.train({"1.weight": weights["1.weight"]}, work()).weights
+    both, one = (
+        task.train(weights, work()).weights,
+        task.train({"1.weight": weights["1.weight"]}, work()).weights,
+    )
     assert raw(both) == raw({"0.weight": one["1.weight"], "1.weight": one["1.weight"]})
 
 
 def descend(**changes):
-    """Return the weight after a step with gradient 1 for each of 4 samples, from 0 with learning rate 1."""
-    given = {"module": lambda: nn.Linear(1, 1, bias=False), "loss": lambda output, _target: output.mean(), "batch_size": 1}
-    task = make(**given, optimizer=lambda p: torch.optim.SGD(p, lr=1.0), train_data=(torch.ones(4, 1), torch.zeros(4)), **changes)
-    return task.train({"weight": np.zeros((1, 1), np.float32)}, Work(epochs=1, seed=1, round=3)).weights["weight"].item()
+    """Return the weight after a step with gradient 1 for each of 4 samples, from 0 with learning
+    rate 1.
+    """
+    given = {
+        "module": lambda: nn.Linear(1, 1, bias=False),
+        "loss": lambda output, _target: output.mean(),
+        "batch_size": 1,
+    }
+    task = make(
+        **given,
+        optimizer=lambda p: torch.optim.SGD(p, lr=1.0),
+        train_data=(torch.ones(4, 1), torch.zeros(4)),
+        **changes,
+    )
+    return (
+        task.train({"weight": np.zeros((1, 1), np.float32)}, Work(epochs=1, seed=1, round=3))
+        .weights["weight"]
+        .item()
+    )
 
 
 def test_schedule_gets_the_rounds_and_clipping_bounds_the_gradient():
@@ -441,7 +512,9 @@ def test_the_first_evaluation_draws_the_same_numbers_as_later_ones():
         eval_data=(torch.ones(1, 1), torch.ones(1)),
     )
     weights = task.initial_weights(0)
-    assert task.evaluate(weights).metrics["loss"] == task.evaluate(weights).metrics["loss"], "a restart would change the metrics"
+    assert task.evaluate(weights).metrics["loss"] == task.evaluate(weights).metrics["loss"], (
+        "a restart would change the metrics"
+    )
 
 
 CLASSES = torch.tensor([[0.9, 0.1, 0.0], [0.2, 0.1, 0.7], [0.3, 0.6, 0.1], [0.1, 0.5, 0.4]])
@@ -450,9 +523,23 @@ CLASSES = torch.tensor([[0.9, 0.1, 0.0], [0.2, 0.1, 0.7], [0.3, 0.6, 0.1], [0.1,
 @pytest.mark.parametrize(
     ("output", "target", "loss", "accuracy"),
     [
-        pytest.param(CLASSES, torch.tensor([0, 2, 1, 0]), functional.cross_entropy, 0.75, id="classes"),
-        pytest.param(CLASSES, torch.tensor([[0], [2], [1], [0]]), lambda o, t: functional.cross_entropy(o, t[:, 0]), 0.75, id="column"),
-        pytest.param(CLASSES[None].mT, torch.tensor([[0, 2, 1, 0]]), functional.cross_entropy, 0.75, id="positions, classes on axis 1"),
+        pytest.param(
+            CLASSES, torch.tensor([0, 2, 1, 0]), functional.cross_entropy, 0.75, id="classes"
+        ),
+        pytest.param(
+            CLASSES,
+            torch.tensor([[0], [2], [1], [0]]),
+            lambda o, t: functional.cross_entropy(o, t[:, 0]),
+            0.75,
+            id="column",
+        ),
+        pytest.param(
+            CLASSES[None].mT,
+            torch.tensor([[0, 2, 1, 0]]),
+            functional.cross_entropy,
+            0.75,
+            id="positions, classes on axis 1",
+        ),
         pytest.param(
             CLASSES[None],
             torch.tensor([[0, 2, 1, 0]]),
@@ -468,25 +555,46 @@ CLASSES = torch.tensor([[0.9, 0.1, 0.0], [0.2, 0.1, 0.7], [0.3, 0.6, 0.1], [0.1,
             id="one score as a logit",
         ),
         pytest.param(
-            torch.tensor([0.9, 0.4, 0.2, 0.1]), torch.tensor([1.0, 1, 0, 0]), functional.binary_cross_entropy, 0.75, id="one probability"
+            torch.tensor([0.9, 0.4, 0.2, 0.1]),
+            torch.tensor([1.0, 1, 0, 0]),
+            functional.binary_cross_entropy,
+            0.75,
+            id="one probability",
         ),
         pytest.param(
-            CLASSES[:, 0], torch.tensor([1, 0, 0, 0]), lambda o, t: (o - t).square().mean(), None, id="one score, unknown meaning"
+            CLASSES[:, 0],
+            torch.tensor([1, 0, 0, 0]),
+            lambda o, t: (o - t).square().mean(),
+            None,
+            id="one score, unknown meaning",
         ),
-        pytest.param(CLASSES, torch.tensor([0, 2, 1, 9]), lambda o, t: functional.cross_entropy(o, t, ignore_index=9), None, id="no class"),
+        pytest.param(
+            CLASSES,
+            torch.tensor([0, 2, 1, 9]),
+            lambda o, t: functional.cross_entropy(o, t, ignore_index=9),
+            None,
+            id="no class",
+        ),
         pytest.param(CLASSES, CLASSES, functional.mse_loss, None, id="regression"),
     ],
 )
 def test_accuracy_is_right_or_missing(output, target, loss, accuracy):
     task = make(module=nn.Identity, loss=loss, eval_data=(output, target), batch_size=4)
-    assert task.evaluate({}).metrics.get("accuracy") == (accuracy if accuracy is None else pytest.approx(accuracy))
+    assert task.evaluate({}).metrics.get("accuracy") == (
+        accuracy if accuracy is None else pytest.approx(accuracy)
+    )
 
 
 def test_weights_of_classes_follow_the_device():
     weights = torch.ones(3)
-    for loss in (nn.CrossEntropyLoss(weight=weights), partial(functional.cross_entropy, weight=weights)):
+    for loss in (
+        nn.CrossEntropyLoss(weight=weights),
+        partial(functional.cross_entropy, weight=weights),
+    ):
         moved = make(loss=loss)._loss
-        assert moved(CLASSES, torch.tensor([0, 2, 1, 0])) == functional.cross_entropy(CLASSES, torch.tensor([0, 2, 1, 0]))
+        assert moved(CLASSES, torch.tensor([0, 2, 1, 0])) == functional.cross_entropy(
+            CLASSES, torch.tensor([0, 2, 1, 0])
+        )
 
 
 def test_a_module_that_follows_the_loading_of_its_weights_is_told():
@@ -494,11 +602,19 @@ def test_a_module_that_follows_the_loading_of_its_weights_is_told():
 
     def module():
         inner = nn.Linear(1, 1)
-        inner.register_load_state_dict_post_hook(lambda part, _keys: loaded.append(part.bias.item()))
+        inner.register_load_state_dict_post_hook(
+            lambda part, _keys: loaded.append(part.bias.item())
+        )
         return nn.Sequential(inner)
 
     data = torch.ones(2, 1), torch.ones(2, 1)
-    task = TorchTask(module=module, optimizer=torch.optim.Adam, loss=nn.MSELoss(), train_data=data, eval_data=data)
+    task = TorchTask(
+        module=module,
+        optimizer=torch.optim.Adam,
+        loss=nn.MSELoss(),
+        train_data=data,
+        eval_data=data,
+    )
     task.evaluate({"0.weight": np.float32([[1]]), "0.bias": np.float32([7])})
     assert loaded == [7]
 
@@ -510,7 +626,9 @@ class Counting(torch.optim.SGD):
         for group in self.param_groups:
             group["steps"] = group.get("steps", 0) + 1
             for parameter in group["params"]:
-                self.state[parameter]["norm"] = self.state[parameter].get("norm", 0.0) + float(parameter.grad.norm())
+                self.state[parameter]["norm"] = self.state[parameter].get("norm", 0.0) + float(
+                    parameter.grad.norm()
+                )
                 parameter.data -= parameter.grad / (group["steps"] + self.state[parameter]["norm"])
 
 
@@ -523,7 +641,9 @@ class Counting(torch.optim.SGD):
         (Counting, torch.float32),
     ],
 )
-def test_rounds_that_keep_the_optimizer_state_equal_one_long_training_although_the_worker_restarts(optimizer, dtype):
+def test_rounds_that_keep_the_optimizer_state_equal_one_long_training_although_the_worker_restarts(
+    optimizer, dtype
+):
     def module():
         return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3)).to(dtype)
 
@@ -542,7 +662,12 @@ def test_rounds_that_keep_the_optimizer_state_equal_one_long_training_although_t
         weights, stored = {name: array.copy() for name, array in initial.items()}, {}
         for seed in range(3):
             with creating_task(context := Context(0, 1, 0, state=stored)):
-                task = make(module=module, optimizer=optimizer, train_data=(inputs, targets), keep_optimizer_state=keep)
+                task = make(
+                    module=module,
+                    optimizer=optimizer,
+                    train_data=(inputs, targets),
+                    keep_optimizer_state=keep,
+                )
             weights = task.train(weights, work(seed=seed)).weights
             stored = WeightsFile.encode(context.state).copy().tensors() if keep else {}
         return raw(weights)
@@ -550,8 +675,12 @@ def test_rounds_that_keep_the_optimizer_state_equal_one_long_training_although_t
     assert train(keep=True) == raw(from_state(expected)) != train(keep=False)
 
 
-@pytest.mark.parametrize(("dtype", "tolerance"), [(torch.bfloat16, 0.03), (torch.float16, 0.3)], ids=str)
-def test_small_steps_in_half_precision_add_up_as_in_float32_although_the_worker_restarts(dtype, tolerance):
+@pytest.mark.parametrize(
+    ("dtype", "tolerance"), [(torch.bfloat16, 0.03), (torch.float16, 0.3)], ids=str
+)
+def test_small_steps_in_half_precision_add_up_as_in_float32_although_the_worker_restarts(
+    dtype, tolerance
+):
     initial = make(module=lambda: nn.Linear(4, 3).to(dtype)).initial_weights(3)
 
     def change(dtype, weights):
@@ -564,12 +693,16 @@ def test_small_steps_in_half_precision_add_up_as_in_float32_although_the_worker_
                     train_data=(data()[0].to(dtype), data()[1]),
                     keep_optimizer_state=True,
                 )
-            trained = task.train({name: array.copy() for name, array in weights.items()}, work(epochs=4, seed=seed)).weights
+            trained = task.train(
+                {name: array.copy() for name, array in weights.items()}, work(epochs=4, seed=seed)
+            ).weights
             assert trained["weight"].dtype == weights["weight"].dtype
             weights, stored = trained, WeightsFile.encode(context.state).copy().tensors()
         return weights["weight"].astype(np.float32) - initial["weight"]
 
-    expected = change(torch.float32, {name: array.astype(np.float32) for name, array in initial.items()})
+    expected = change(
+        torch.float32, {name: array.astype(np.float32) for name, array in initial.items()}
+    )
     # The global model of a float16 module is float16, so it is rounded once per round.
     assert np.linalg.norm(change(dtype, initial) - expected) < tolerance * np.linalg.norm(expected)
 
@@ -580,5 +713,7 @@ def test_an_optimizer_state_that_cannot_be_kept_is_refused():
             self.state[self.param_groups[0]["params"][0]]["history"] = [1.0]
 
     task = make(optimizer=History, keep_optimizer_state=True)
-    with pytest.raises(ValueError, match="only tensors and numbers, but History has 'history' of type list"):
+    with pytest.raises(
+        ValueError, match="only tensors and numbers, but History has 'history' of type list"
+    ):
         task.train(task.initial_weights(0), work())

@@ -20,9 +20,17 @@ class MedianWithMomentum(FedAvg):
 
     def aggregate_train(self, server_round, replies):
         models = [reply.content["arrays"].to_numpy_ndarrays() for reply in replies]
-        steps = [np.median(arrays, axis=0) - old for old, *arrays in zip(self.model, *models, strict=True)]
-        self.velocity = [self.momentum * velocity + step for velocity, step in zip(self.velocity, steps, strict=True)]
-        return ArrayRecord([old + velocity for old, velocity in zip(self.model, self.velocity, strict=True)]), None
+        steps = [
+            np.median(arrays, axis=0) - old
+            for old, *arrays in zip(self.model, *models, strict=True)
+        ]
+        self.velocity = [
+            self.momentum * velocity + step
+            for velocity, step in zip(self.velocity, steps, strict=True)
+        ]
+        return ArrayRecord(
+            [old + velocity for old, velocity in zip(self.model, self.velocity, strict=True)]
+        ), None
 
 
 def evaluate_centrally(server_round, arrays):

@@ -9,7 +9,9 @@ app = ClientApp()
 @app.train()
 def train(message, context):
     (x, y), _ = task.load_data(context.node_config["partition-id"])
-    model = task.train(message.content["arrays"].to_numpy_ndarrays(), x, y, message.content["config"]["lr"])
+    model = task.train(
+        message.content["arrays"].to_numpy_ndarrays(), x, y, message.content["config"]["lr"]
+    )
     metrics = MetricRecord({"train_loss": task.test(model, x, y)[0], "num-examples": len(y)})
     return Message(RecordDict({"arrays": ArrayRecord(model), "metrics": metrics}), reply_to=message)
 
@@ -18,4 +20,9 @@ def train(message, context):
 def evaluate(message, context):
     _, (x, y) = task.load_data(context.node_config["partition-id"])
     loss, accuracy = task.test(message.content["arrays"].to_numpy_ndarrays(), x, y)
-    return Message(RecordDict({"metrics": MetricRecord({"loss": loss, "accuracy": accuracy, "num-examples": len(y)})}), reply_to=message)
+    return Message(
+        RecordDict(
+            {"metrics": MetricRecord({"loss": loss, "accuracy": accuracy, "num-examples": len(y)})}
+        ),
+        reply_to=message,
+    )

@@ -11,7 +11,9 @@ app = ServerApp()
 @app.main()
 def main(grid, context):
     config = context.run_config
-    strategy = FedAvg(fraction_train=config["fraction-train"], fraction_evaluate=config["fraction-evaluate"])
+    strategy = FedAvg(
+        fraction_train=config["fraction-train"], fraction_evaluate=config["fraction-evaluate"]
+    )
     result = strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(task.initial_model()),

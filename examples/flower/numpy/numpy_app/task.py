@@ -7,7 +7,9 @@ FEATURES = 10
 
 def load_data(partition):
     generator = np.random.default_rng(partition)
-    x = generator.normal(generator.normal(0, 0.3, FEATURES), size=(200 + 50 * (partition % 4), FEATURES))
+    x = generator.normal(
+        generator.normal(0, 0.3, FEATURES), size=(200 + 50 * (partition % 4), FEATURES)
+    )
     y = generator.logistic(x @ np.linspace(-2, 2, FEATURES)) > 0
     return (x[100:], y[100:]), (x[:100], y[:100])
 
@@ -20,7 +22,10 @@ def train(model, x, y, learning_rate):
     weights, bias = model
     for _ in range(5):
         error = 1 / (1 + np.exp(-x @ weights - bias)) - y
-        weights, bias = weights - learning_rate * x.T @ error / len(y), bias - learning_rate * error.mean()
+        weights, bias = (
+            weights - learning_rate * x.T @ error / len(y),
+            bias - learning_rate * error.mean(),
+        )
     return [weights, bias]
 
 

@@ -10,7 +10,9 @@ app = ClientApp()
 def prepare(message, context):
     model = task.create_model()
     model.load_state_dict(message.content["arrays"].to_torch_state_dict())
-    return model, *task.load_data(context.node_config["partition-id"], context.node_config["num-partitions"])
+    return model, *task.load_data(
+        context.node_config["partition-id"], context.node_config["num-partitions"]
+    )
 
 
 @app.train()
@@ -20,7 +22,10 @@ def train(message, context):
     torch.manual_seed(1000 * config["server-round"] + context.node_config["partition-id"])
     loss = task.train(model, dataset, config["lr"], context.run_config["batch-size"])
     metrics = MetricRecord({"train_loss": loss, "num-examples": len(dataset)})
-    return Message(RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics}), reply_to=message)
+    return Message(
+        RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics}),
+        reply_to=message,
+    )
 
 
 @app.evaluate()

@@ -7,12 +7,17 @@ from torch.utils.data import DataLoader, TensorDataset
 
 
 def create_model():
-    return nn.Sequential(nn.Conv2d(1, 8, 3), nn.BatchNorm2d(8), nn.ReLU(), nn.Flatten(), nn.Linear(288, 10))
+    return nn.Sequential(
+        nn.Conv2d(1, 8, 3), nn.BatchNorm2d(8), nn.ReLU(), nn.Flatten(), nn.Linear(288, 10)
+    )
 
 
 def load_data(partition, partitions):
     x, y = load_digits(return_X_y=True)
-    x, y = torch.tensor(x[partition::partitions] / 16).float().view(-1, 1, 8, 8), torch.tensor(y[partition::partitions])
+    x, y = (
+        torch.tensor(x[partition::partitions] / 16).float().view(-1, 1, 8, 8),
+        torch.tensor(y[partition::partitions]),
+    )
     held_out = 80 + 20 * partition
     return TensorDataset(x[held_out:], y[held_out:]), TensorDataset(x[:held_out], y[:held_out])
 

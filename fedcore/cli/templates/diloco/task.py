@@ -1,6 +1,7 @@
 """DiLoCo: many local steps of AdamW, then one outer step with Nesterov momentum.
 
-Douillard et al., 2023, arXiv:2311.08105, algorithm 1. Each worker keeps AdamW's moments from round to round.
+Douillard et al., 2023, arXiv:2311.08105, algorithm 1. Each worker keeps AdamW's moments from round
+to round.
 """
 
 import numpy as np
@@ -15,9 +16,13 @@ OUTER_RATE, MOMENTUM = 0.7, 0.9
 
 class DiLoCo(Strategy):
     def start(self, weights):
-        # Buffers, such as the statistics of BatchNorm, have a role. They get no momentum, and are only averaged.
+        # Buffers, such as the statistics of BatchNorm, have a role. They get no momentum, and are
+        # only averaged.
         trained = [name for name in weights if name not in self.context.roles]
-        return {"weights": weights, "momentum": {name: np.zeros_like(weights[name]) for name in trained}}
+        return {
+            "weights": weights,
+            "momentum": {name: np.zeros_like(weights[name]) for name in trained},
+        }
 
     def request(self, state, round):
         return Request("train", state["weights"])
@@ -27,7 +32,9 @@ class DiLoCo(Strategy):
         for name in momentum:
             gradient = state["weights"][name] - replies[name]
             momentum[name] = MOMENTUM * momentum[name] + gradient
-            weights[name] = state["weights"][name] - OUTER_RATE * (gradient + MOMENTUM * momentum[name])
+            weights[name] = state["weights"][name] - OUTER_RATE * (
+                gradient + MOMENTUM * momentum[name]
+            )
         return {"weights": weights, "momentum": momentum}
 
 
@@ -37,7 +44,9 @@ def network():
 
 
 def task(context):
-    """Predict the next token, which here is the sum of the last two modulo 11. Load your own data instead."""
+    """Predict the next token, which here is the sum of the last two modulo 11. Load your own data
+    instead.
+    """
     x = torch.randint(11, (800, 2), generator=torch.Generator().manual_seed(context.index))
     y = x.sum(1) % 11
     return TorchTask(

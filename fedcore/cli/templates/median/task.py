@@ -1,7 +1,7 @@
 """The coordinate-wise median, which a minority of bad clients cannot pull away.
 
-Yin, Chen, Ramchandran and Bartlett, ICML 2018, arXiv:1803.01498. The server needs each client's model, so a job with this strategy cannot
-use secure aggregation or simulated clients.
+Yin, Chen, Ramchandran and Bartlett, ICML 2018, arXiv:1803.01498. The server needs each client's
+model, so a job with this strategy cannot use secure aggregation or simulated clients.
 """
 
 import numpy as np
@@ -14,10 +14,14 @@ class Median(Strategy):
     needs_each_reply = True
 
     def request(self, state, round):
-        return Request("train", state, reduce="each")  # the replies are stacked along a new first axis
+        # The replies are stacked along a new first axis.
+        return Request("train", state, reduce="each")
 
     def update(self, state, replies):
-        return {name: np.median(stacked, axis=0).astype(stacked.dtype) for name, stacked in replies.items()}
+        return {
+            name: np.median(stacked, axis=0).astype(stacked.dtype)
+            for name, stacked in replies.items()
+        }
 
 
 class Linear:
@@ -26,7 +30,9 @@ class Linear:
     def __init__(self, context):
         random = np.random.default_rng(context.index)
         self.x = random.standard_normal((200, 3))
-        self.y = (self.x @ [1, -2, 3] + random.normal(0, 0.1, 200)) * (1000 if context.index == 0 else 1)
+        self.y = (self.x @ [1, -2, 3] + random.normal(0, 0.1, 200)) * (
+            1000 if context.index == 0 else 1
+        )
 
     def samples(self):
         return len(self.y)

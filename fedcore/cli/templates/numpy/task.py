@@ -1,6 +1,7 @@
 """Fit a line to points with numpy: a complete task written by hand.
 
-PyTorch needs less code: return `fedcore.tasks.TorchTask(module=..., optimizer=..., loss=..., train_data=...)` from `task`.
+PyTorch needs less code: return `fedcore.tasks.TorchTask(module=..., optimizer=..., loss=...,
+train_data=...)` from `task`.
 """
 
 import numpy as np
@@ -18,7 +19,8 @@ def task(context):
 
 class Line:
     def __init__(self, context, rate):
-        # The worker's own data: read it from context.data_dir (FEDCORE_DATA), or take shard context.index of context.replicas.
+        # The worker's own data: read it from context.data_dir (FEDCORE_DATA), or take shard
+        # context.index of context.replicas.
         random = np.random.RandomState([context.seed, context.index])
         x = random.uniform(-1, 1, 250).astype(np.float32)
         y = 3 * x - 2 + 0.1 * random.standard_normal(250).astype(np.float32)

@@ -1,7 +1,9 @@
-"""Personal layers: all sites share the lower layers of a network, and each keeps the last one for itself.
+"""Personal layers: all sites share the lower layers of a network, and each keeps the last one for
+itself.
 
-The sites have similar features but different targets: they may use different units, or treat different patients. The last layer stays
-with the worker, survives restarts, and is not part of model.safetensors.
+The sites have similar features but different targets: they may use different units, or treat
+different patients. The last layer stays with the worker, survives restarts, and is not part of
+model.safetensors.
 """
 
 import torch

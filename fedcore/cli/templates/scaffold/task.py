@@ -1,6 +1,7 @@
 """SCAFFOLD: control variates keep clients with unequal data from drifting apart.
 
-Karimireddy et al., ICML 2020, arXiv:1910.06378, algorithm 1 with option II. Clients are weighted by their samples.
+Karimireddy et al., ICML 2020, arXiv:1910.06378, algorithm 1 with option II. Clients are weighted by
+their samples.
 """
 
 import numpy as np
@@ -11,20 +12,31 @@ from fedcore.tasks import Trained
 
 class Scaffold(Strategy):
     def start(self, weights):
-        # The server's control variate is the weighted mean of those of all clients that have taken part: total / samples.
+        # The server's control variate is the weighted mean of those of all clients that have taken
+        # part: total / samples.
         return {"w": weights["w"], "total": np.zeros_like(weights["w"]), "samples": 0.0}
 
     def request(self, state, round):
         control = state["total"] / max(state["samples"], 1)
-        return Request("train", {"w": state["w"]}, extra={"control": control}, reply={"w": state["w"], "change": control, "new": 0.0})
+        return Request(
+            "train",
+            {"w": state["w"]},
+            extra={"control": control},
+            reply={"w": state["w"], "change": control, "new": 0.0},
+        )
 
     def update(self, state, replies):
-        total, samples = state["total"] + replies.samples * replies["change"], state["samples"] + replies.samples * replies["new"]
+        total, samples = (
+            state["total"] + replies.samples * replies["change"],
+            state["samples"] + replies.samples * replies["new"],
+        )
         return {"w": replies["w"], "total": total, "samples": samples}
 
 
 class Logistic:
-    """Logistic regression with a ridge penalty. Each client has other features, and another relation to the label."""
+    """Logistic regression with a ridge penalty. Each client has other features, and another
+    relation to the label.
+    """
 
     def __init__(self, context):
         random = np.random.default_rng(context.index)

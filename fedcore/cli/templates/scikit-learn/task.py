@@ -1,7 +1,8 @@
-"""A scikit-learn pipeline: a scaler that is fitted to the data of all sites, and a linear classifier.
+"""A scikit-learn pipeline: a scaler that is fitted to the data of all sites, and a linear
+classifier.
 
-The strategy is a chain. Two rounds give the mean and the variance of each column in the pooled data, and federated averaging then trains
-the classifier.
+The strategy is a chain. Two rounds give the mean and the variance of each column in the pooled
+data, and federated averaging then trains the classifier.
 """
 
 import numpy as np
@@ -15,32 +16,49 @@ from fedcore.tasks import Batches, Evaluated, Trained, client_method
 
 
 def pipeline(weights):
-    """Return the scikit-learn pipeline. For the final model, pass `safetensors.numpy.load_file("model.safetensors")`."""
+    """Return the scikit-learn pipeline. For the final model, pass
+    `safetensors.numpy.load_file("model.safetensors")`.
+    """
     mean, deviation = weights["mean"], np.sqrt(weights["variance"])
     scaler = StandardScaler().fit([mean - deviation, mean + deviation])
     classifier = SGDClassifier(loss="log_loss", learning_rate="constant", eta0=0.01, shuffle=False)
-    classifier.coef_, classifier.intercept_, classifier.classes_ = weights["coef"], weights["intercept"], np.arange(2)
+    classifier.coef_, classifier.intercept_, classifier.classes_ = (
+        weights["coef"],
+        weights["intercept"],
+        np.arange(2),
+    )
     return make_pipeline(scaler, classifier)
 
 
 def data(context):
     """Return this site's table and the class of each row; load your own here."""
     x, y = load_breast_cancer(return_X_y=True)
-    rows = np.array_split(x[:, 0].argsort(kind="stable"), context.replicas)[context.index]  # non-IID: sites get tumors of different sizes
+    # non-IID: sites get tumors of different sizes
+    rows = np.array_split(x[:, 0].argsort(kind="stable"), context.replicas)[context.index]
     return x[rows], y[rows]
 
 
 class Classifier:
     def __init__(self, x, y):
         validation = np.arange(len(y)) % 5 == 4
-        self.x, self.y, self.validation_x, self.validation_y = x[~validation], y[~validation], x[validation], y[validation]
+        self.x, self.y, self.validation_x, self.validation_y = (
+            x[~validation],
+            y[~validation],
+            x[validation],
+            y[validation],
+        )
 
     def samples(self):
         return len(self.y)
 
     def initial_weights(self, seed):
         columns = self.x.shape[1]
-        return {"mean": np.zeros(columns), "variance": np.ones(columns), "coef": np.zeros((1, columns)), "intercept": np.zeros(1)}
+        return {
+            "mean": np.zeros(columns),
+            "variance": np.ones(columns),
+            "coef": np.zeros((1, columns)),
+            "intercept": np.zeros(1),
+        }
 
     @client_method
     def mean(self, weights, work):
@@ -52,19 +70,28 @@ class Classifier:
 
     def train(self, weights, work):
         scaler, classifier = pipeline(weights)
-        x, batches = scaler.transform(self.x), Batches(self.samples(), batch_size=50, epochs=work.epochs, seed=work.seed)
+        x, batches = (
+            scaler.transform(self.x),
+            Batches(self.samples(), batch_size=50, epochs=work.epochs, seed=work.seed),
+        )
         for done, indices in enumerate(batches, 1):
             classifier.partial_fit(x[indices], self.y[indices])
             work.report(done / len(batches))
             if work.superseded():
                 break
-        return Trained({**weights, "coef": classifier.coef_, "intercept": classifier.intercept_}, self.samples())
+        return Trained(
+            {**weights, "coef": classifier.coef_, "intercept": classifier.intercept_},
+            self.samples(),
+        )
 
     def eval_samples(self):
         return len(self.validation_y)
 
     def evaluate(self, weights):
-        return Evaluated(self.eval_samples(), {"accuracy": pipeline(weights).score(self.validation_x, self.validation_y)})
+        return Evaluated(
+            self.eval_samples(),
+            {"accuracy": pipeline(weights).score(self.validation_x, self.validation_y)},
+        )
 
 
 def task(context):
@@ -74,7 +101,8 @@ def task(context):
 class FitScaler(Strategy):
     def request(self, state, round):
         method = "mean" if round == 1 else "variance"
-        return Request(method, state, reply={method: state[method]}, partial=False)  # averaged over all sites, weighted by samples
+        # Averaged over all sites, weighted by samples.
+        return Request(method, state, reply={method: state[method]}, partial=False)
 
     def update(self, state, replies):
         state.update(replies)

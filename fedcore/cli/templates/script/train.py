@@ -36,7 +36,8 @@ def evaluate():
     return {"samples": samples, "loss": loss / samples, "accuracy": correct / samples}
 
 
-# Alone, this is range(args.epochs). In a job, the sites' models are averaged between rounds, and evaluate() is called on the result.
+# Alone, this is range(args.epochs). In a job, the sites' models are averaged between rounds, and
+# evaluate() is called on the result.
 for _epoch in fedcore.epochs(args.epochs, model, optimizer, train, evaluate=evaluate):
     model.train()
     for inputs, targets in train:

@@ -1,4 +1,6 @@
-"""Segmentation of images that differ in size: a small U-Net, and batches that are padded to their largest image."""
+"""Segmentation of images that differ in size: a small U-Net, and batches that are padded to their
+largest image.
+"""
 
 import torch
 from torch import nn
@@ -10,28 +12,47 @@ PADDING = -100  # a label that cross_entropy ignores
 
 
 def layers(inputs, outputs):
-    return nn.Sequential(nn.Conv2d(inputs, outputs, 3, padding=1), nn.ReLU(), nn.Conv2d(outputs, outputs, 3, padding=1), nn.ReLU())
+    return nn.Sequential(
+        nn.Conv2d(inputs, outputs, 3, padding=1),
+        nn.ReLU(),
+        nn.Conv2d(outputs, outputs, 3, padding=1),
+        nn.ReLU(),
+    )
 
 
 class UNet(nn.Module):
     def __init__(self, width=8):
         super().__init__()
-        self.down, self.deep, self.up = layers(1, width), layers(width, 2 * width), layers(3 * width, width)
+        self.down, self.deep, self.up = (
+            layers(1, width),
+            layers(width, 2 * width),
+            layers(3 * width, width),
+        )
         self.classes = nn.Conv2d(width, 2, 1)
 
     def forward(self, images):
         fine = self.down(images)
         deep = self.deep(functional.max_pool2d(fine, 2))
-        return self.classes(self.up(torch.cat([fine, functional.interpolate(deep, size=fine.shape[2:])], dim=1)))
+        return self.classes(
+            self.up(torch.cat([fine, functional.interpolate(deep, size=fine.shape[2:])], dim=1))
+        )
 
 
 def image(random, brightness):
-    """Return a noisy image with an ellipse, and the class of each pixel; load your own images and masks here."""
+    """Return a noisy image with an ellipse, and the class of each pixel; load your own images and
+    masks here.
+    """
     height, width = torch.randint(20, 41, (2,), generator=random).tolist()
-    rows, columns = torch.meshgrid(torch.linspace(-1, 1, height), torch.linspace(-1, 1, width), indexing="ij")
-    x, y, a, b = (torch.rand(4, generator=random) * 0.5 + torch.tensor([-0.25, -0.25, 0.3, 0.3])).tolist()
+    rows, columns = torch.meshgrid(
+        torch.linspace(-1, 1, height), torch.linspace(-1, 1, width), indexing="ij"
+    )
+    x, y, a, b = (
+        torch.rand(4, generator=random) * 0.5 + torch.tensor([-0.25, -0.25, 0.3, 0.3])
+    ).tolist()
     mask = ((columns - x) / a) ** 2 + ((rows - y) / b) ** 2 < 1
-    return (brightness * mask + 0.5 * torch.randn(height, width, generator=random))[None], mask.long()
+    return (brightness * mask + 0.5 * torch.randn(height, width, generator=random))[
+        None
+    ], mask.long()
 
 
 def pad(samples):

@@ -1,10 +1,11 @@
-"""Statistics without a model: counts, mean, spread, median and a survival curve, equal to those of the pooled data.
+"""Statistics without a model: counts, mean, spread, median and a survival curve, equal to those of
+the pooled data.
 
-Each worker sends sums, and the strategy computes the rest from their totals. Store measurements as integers, such as years or tenths of
-a unit.
+Each worker sends sums, and the strategy computes the rest from their totals. Store measurements as
+integers, such as years or tenths of a unit.
 
-The totals are exact, so a count of 1 in them is one patient. Use wider bins for real data, or the built-in job in
-docs/guides/statistics.md, which suppresses small counts.
+The totals are exact, so a count of 1 in them is one patient. Use wider bins for real data, or the
+built-in job in docs/guides/statistics.md, which suppresses small counts.
 """
 
 import numpy as np
@@ -42,7 +43,11 @@ class Site:
 
 class Statistics(Strategy):
     def request(self, state, round):
-        reply = {"ages": np.zeros(AGES + 1, int), "deaths": np.zeros(MONTHS + 1, int), "observed": np.zeros(MONTHS + 1, int)}
+        reply = {
+            "ages": np.zeros(AGES + 1, int),
+            "deaths": np.zeros(MONTHS + 1, int),
+            "observed": np.zeros(MONTHS + 1, int),
+        }
         return Request("counts", reply=reply, reduce="sum")
 
     def update(self, state, totals):
@@ -50,7 +55,8 @@ class Statistics(Strategy):
         mean = np.average(values, weights=counts)
         middle = np.searchsorted(counts.cumsum(), [(counts.sum() + 1) // 2, counts.sum() // 2 + 1])
         at_risk = totals["observed"][::-1].cumsum()[::-1]
-        survival = np.cumprod(1 - totals["deaths"] / np.maximum(at_risk, 1))  # Kaplan-Meier estimator
+        # Kaplan-Meier estimator.
+        survival = np.cumprod(1 - totals["deaths"] / np.maximum(at_risk, 1))
         self.context.metrics.update(
             patients=counts.sum(),
             mean_age=mean,
@@ -58,7 +64,9 @@ class Statistics(Strategy):
             median_age=middle.mean(),
             **{f"survival_{month}_months": survival[month] for month in range(12, MONTHS + 1, 12)},
         )
-        self.context.files["survival.csv"] = "month,survival\n" + "".join(f"{month},{share}\n" for month, share in enumerate(survival))
+        self.context.files["survival.csv"] = "month,survival\n" + "".join(
+            f"{month},{share}\n" for month, share in enumerate(survival)
+        )
         return Done(dict(totals), evaluate=False)
 
 

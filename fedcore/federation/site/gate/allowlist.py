@@ -1,4 +1,6 @@
-"""The fields that a site sends in the clear. Any other field stays at the site until it is listed here.
+"""The fields that a site sends in the clear.
+
+Any other field stays at the site until it is listed here.
 
 Before you list one, make sure that it does not depend on the records; tests/fuzzing checks that.
 """
@@ -20,34 +22,80 @@ if TYPE_CHECKING:
 
 _Message = TypeVar("_Message", bound=BaseModel)
 
-_IDENTITY = {"protocol", "name", "index", "attempt", "instance", "client", "token", "sum_format", "stalled"}
+_IDENTITY = {
+    "protocol",
+    "name",
+    "index",
+    "attempt",
+    "instance",
+    "client",
+    "token",
+    "sum_format",
+    "stalled",
+}
 _COUNTS = {"samples", "eval_samples"}
-HELLO = frozenset({*_IDENTITY, *_COUNTS, "samples_unknown", "eval_samples_unknown", "whole_epochs", "tasks", "fingerprint", "private"})
+HELLO = frozenset(
+    {
+        *_IDENTITY,
+        *_COUNTS,
+        "samples_unknown",
+        "eval_samples_unknown",
+        "whole_epochs",
+        "tasks",
+        "fingerprint",
+        "private",
+    }
+)
 
 _FAILURES = {"declined", "rejection", "baseline_problem"}
-MASKED_REPORT = frozenset({"base", *_COUNTS, *_FAILURES, "seconds", "epsilon", "has_state", "lost_state", "scores", "sum"})
+MASKED_REPORT = frozenset(
+    {"base", *_COUNTS, *_FAILURES, "seconds", "epsilon", "has_state", "lost_state", "scores", "sum"}
+)
 """With secure aggregation. ``scores`` is empty unless the policy reveals the site's comparison."""
 _EVALUATION = {"metrics", "statistics", "intervals", "failed_metrics"}
 PLAIN_REPORT = MASKED_REPORT | {*_EVALUATION, "train_loss", "train_metrics", "train_failed_metrics"}
 """Without it. Only the metrics that the policy names are in these fields."""
 
 _KEYS = {"offer", "encrypted_shares", "shares_signature", "signature", "shares", "complaints"}
-SUM_ANSWER = frozenset({*_KEYS, "cohort", "members", "coarse", "unable", "metric_weights", "metrics", "statistics", "exponents"})
-"""``metrics`` and ``statistics`` are masked, and ``exponents`` are the largest among all members."""
+SUM_ANSWER = frozenset(
+    {
+        *_KEYS,
+        "cohort",
+        "members",
+        "coarse",
+        "unable",
+        "metric_weights",
+        "metrics",
+        "statistics",
+        "exponents",
+    }
+)
+"""``metrics`` and ``statistics`` are masked, and ``exponents`` are the largest among all
+members."""
 
 SITE_REPORT = frozenset({"version", "states", "notes", "refused", "code"})
 
 
 def only(message: _Message, fields: Collection[str]) -> _Message:
     """Return a copy of a message in which all other fields have their defaults."""
-    return type(message)(**{name: getattr(message, name) for name in message.model_fields_set if name in fields})
+    return type(message)(
+        **{name: getattr(message, name) for name in message.model_fields_set if name in fields}
+    )
 
 
 def without_free_text(report: UpdateReport) -> UpdateReport:
     """Return a report whose free text is replaced by fixed sentences."""
-    declined = report.declined if report.declined in {"", BUDGET_SPENT, PublicCause.POLICY} else str(PublicCause.FAILED)
+    declined = (
+        report.declined
+        if report.declined in {"", BUDGET_SPENT, PublicCause.POLICY}
+        else str(PublicCause.FAILED)
+    )
     if report.declined.startswith(DECLINED):
         declined = f"{DECLINED}; the reason is in its own log"
     return report.model_copy(
-        update={"declined": declined, "detail": "", "baseline_problem": report.baseline_problem and str(PublicCause.FAILED)}
+        update={
+            "declined": declined,
+            "detail": "",
+            "baseline_problem": report.baseline_problem and str(PublicCause.FAILED),
+        }
     )

@@ -1,4 +1,7 @@
-"""Download the final model of a job that has ended. A request holds only the site's token, the worker's slot and a part's number."""
+"""Download the final model of a job that has ended.
+
+A request holds only the site's token, the worker's slot and a part's number.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,13 @@ import math
 from typing import TYPE_CHECKING
 
 import xxhash
-from tenacity import Retrying, retry_if_exception, stop_after_delay, stop_when_event_set, wait_exponential
+from tenacity import (
+    Retrying,
+    retry_if_exception,
+    stop_after_delay,
+    stop_when_event_set,
+    wait_exponential,
+)
 from tenacity.nap import sleep_using_event
 
 from fedcore.client.errors import WorkerExitError
@@ -24,8 +33,12 @@ if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
 
 
-def download_final_model(options: WorkerOptions, stopping: Event) -> tuple[final_model.FinishTerms, bytearray]:
-    """Return the terms of a site's worker and the model's file, after verifying both. Outages are retried until ``stopping`` is set.
+def download_final_model(
+    options: WorkerOptions, stopping: Event
+) -> tuple[final_model.FinishTerms, bytearray]:
+    """Return the terms of a site's worker and the model's file, after verifying both.
+
+    Outages are retried until ``stopping`` is set.
 
     Raises
     ------
@@ -51,27 +64,40 @@ def download_final_model(options: WorkerOptions, stopping: Event) -> tuple[final
     except (TransientError, HttpStatusError) as error:
         if stopping.is_set():
             raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop")) from error
-        raise WorkerExitError(ExitStatus(ExitReason.UNREACHABLE, f"no answer from {options.coordinator}: {error}")) from error
+        raise WorkerExitError(
+            ExitStatus(ExitReason.UNREACHABLE, f"no answer from {options.coordinator}: {error}")
+        ) from error
     except ValueError as error:
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from None
     finally:
         client.disconnect()
     if xxhash.xxh3_128_hexdigest(file) != terms.base.id:
-        message = "the final model does not match its checksum; ask the organizer to restore it from a backup"
+        message = (
+            "the final model does not match its checksum; ask the organizer to restore it from a "
+            "backup"
+        )
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
     return terms, file
 
 
-def _download_part(client: HttpClient, options: WorkerOptions, part: int) -> tuple[final_model.FinishTerms, bytes]:
+def _download_part(
+    client: HttpClient, options: WorkerOptions, part: int
+) -> tuple[final_model.FinishTerms, bytes]:
     assert options.site_key is not None
     assert options.index is not None
     token = prove_identity(client, options.site_key, options.site, 0, 0, options.coordinator_key)
-    answer = client.call("fedcore.model", (token, options.index, part), max_bytes=2 * final_model.PART_BYTES + 2**20)  # as base64
+    # As base64.
+    answer = client.call(
+        "fedcore.model", (token, options.index, part), max_bytes=2 * final_model.PART_BYTES + 2**20
+    )
     return final_model.read_part(options.coordinator_key, token, options.index, part, answer)
 
 
 def _is_outage(error: BaseException) -> bool:
-    """Return whether a call may succeed later. A gateway answers with its own errors while the coordinator starts."""
+    """Return whether a call may succeed later.
+
+    A gateway answers with its own errors while the coordinator starts.
+    """
     if isinstance(error, RpcFaultError):
         return error.code == FaultCode.BUSY
     return isinstance(error, TransientError | HttpStatusError)

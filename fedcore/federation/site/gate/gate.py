@@ -1,4 +1,8 @@
-"""A worker's gate. `Gate` is that of a worker without a policy, and `PolicyGate` adds everything that a site has approved."""
+"""A worker's gate.
+
+`Gate` is that of a worker without a policy, and `PolicyGate` adds everything that a site has
+approved.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,13 @@ from fedcore.client.lifecycle import Contribution
 from fedcore.client.protection import Protection
 from fedcore.federation.site.approved_files import read_approved_files, record_outputs
 from fedcore.federation.site.gate import allowlist
-from fedcore.federation.site.gate.audit import AUDIT, SMALL_BYTES, describe_arrays, describe_bytes, write_audit
+from fedcore.federation.site.gate.audit import (
+    AUDIT,
+    SMALL_BYTES,
+    describe_arrays,
+    describe_bytes,
+    write_audit,
+)
 from fedcore.federation.site.gate.requests import RequestRecord, Ticket
 from fedcore.federation.site.policy import REFUSED, MethodLimits, read_policy
 from fedcore.metrics.pooling import without_histograms
@@ -35,15 +45,19 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import Hello, ModelScore, TaskOrder, Welcome
 
 MAX_FAILURES = 3
-"""Each failure can tell the organizer something about the records, so after this many a person has to look."""
+"""Each failure can tell the organizer something about the records, so after this many a person has
+to look."""
 _TOO_FEW_SAMPLES = "it has fewer samples than its dataset requires"
-"""Unlike `REFUSED`, this is not the coordinator's fault, so the job does not need to be approved again."""
+"""Unlike `REFUSED`, this is not the coordinator's fault, so the job does not need to be approved
+again."""
 _EVALUATION, _BASELINE = "(evaluation)", "(baseline)"
 """Keys that no method can have as its name."""
 
 
 class Gate:
-    """Admits the coordinator's requests, and clears the worker's messages. The methods are in the order in which a worker calls them.
+    """Admits the coordinator's requests, and clears the worker's messages.
+
+    The methods are in the order in which a worker calls them.
 
     Without a policy, every request is admitted. Any method may raise `WorkerExitError`.
     """
@@ -60,7 +74,9 @@ class Gate:
         """Refuse the job's code before it is imported."""
 
     def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
-        """Refuse the job's terms before the task is created, or return the terms and options with which to create it."""
+        """Refuse the job's terms before the task is created, or return the terms and options with
+        which to create it.
+        """
         self._run = welcome.run_id
         return welcome, self._options
 
@@ -75,10 +91,17 @@ class Gate:
     def check_run(self, welcome: Welcome) -> None:
         """Stop a worker with a policy if another run has started at the same address."""
         if self._options.policy is not None and welcome.run_id != self._run:
-            raise WorkerExitError(ExitStatus(ExitReason.LEFT, "the coordinator has started a different run"))
+            raise WorkerExitError(
+                ExitStatus(ExitReason.LEFT, "the coordinator has started a different run")
+            )
 
-    def admit(self, order: TaskOrder, model: memoryview | None, request: RequestFile | None) -> tuple[TaskOrder, Contribution | None]:
-        """Book a request before the task runs. Return the order to carry out, and the answer if there is one already."""
+    def admit(
+        self, order: TaskOrder, model: memoryview | None, request: RequestFile | None
+    ) -> tuple[TaskOrder, Contribution | None]:
+        """Book a request before the task runs.
+
+        Return the order to carry out, and the answer if there is one already.
+        """
         del model, request
         return order, None
 
@@ -87,17 +110,25 @@ class Gate:
         return samples
 
     def weight(self, samples: int) -> int:
-        """Return the weight of the admitted request's update, for which the task has reported this many samples."""
+        """Return the weight of the admitted request's update, for which the task has reported this
+        many samples.
+        """
         return samples
 
     def settle(self, order: TaskOrder, answer: Contribution) -> Contribution:  # noqa: ARG002 - for the subclass
-        """Take the task's answer to the admitted request, and return the answer that may be sent."""
+        """Take the task's answer to the admitted request, and return the answer that may
+        be sent.
+        """
         return answer
 
     def clear_hello(self, hello: Hello) -> Hello:
         """Return the registration to send."""
         is_secret = hello.stalled and self._options.has_demands
-        return hello.model_copy(update={"stalled": "its task made no progress for too long"}) if is_secret else hello
+        return (
+            hello.model_copy(update={"stalled": "its task made no progress for too long"})
+            if is_secret
+            else hello
+        )
 
     def clear_progress(self, done: float) -> float:
         """Return the fraction of the work that a heartbeat reports."""
@@ -108,14 +139,19 @@ class Gate:
         report = answer.report
         if self._options.has_demands:
             if report.detail:
-                log_event("update_invalid", at="warning", reason=report.rejection, detail=report.detail)
+                log_event(
+                    "update_invalid", at="warning", reason=report.rejection, detail=report.detail
+                )
             report = allowlist.without_free_text(report)
         report = self._select_metrics(report)
         if not self._protection.hides_metrics:
             return report
         report = self._protection.take_metrics(report)
-        report = report.model_copy(update={"sum": report.sum and allowlist.only(report.sum, allowlist.SUM_ANSWER)})
-        return allowlist.only(report, allowlist.MASKED_REPORT | {"detail"})  # which is empty unless the worker trusts the coordinator
+        report = report.model_copy(
+            update={"sum": report.sum and allowlist.only(report.sum, allowlist.SUM_ANSWER)}
+        )
+        # Which is empty unless the worker trusts the coordinator.
+        return allowlist.only(report, allowlist.MASKED_REPORT | {"detail"})
 
     def clear_exit(self, status: ExitStatus) -> str:
         """Return what the coordinator is told about the worker's exit."""
@@ -142,7 +178,7 @@ class PolicyGate(Gate):
         self._has_run_task = False
         self._last_sum: object = None
 
-    # -- the job ---------------------------------------------------------------------------------------------------------------------------
+    # -- the job -----------------------------------------------------------------------------------
 
     def check_code(self) -> None:
         """Read the policy, and refuse a job or code that it does not name."""
@@ -162,8 +198,11 @@ class PolicyGate(Gate):
         if rule.approved is not None and rule.approved.from_hub:
             self.code_sha256 = rule.code_sha256 or ""
             return
-        if rule.approved is None:  # otherwise `fedcore site run` has listed them, and both must get the same checksum
-            own_files += [value for name, value in options if isinstance(value, Path) and name != "job_dir"]
+        # Otherwise `fedcore site run` has listed them, and both must get the same checksum.
+        if rule.approved is None:
+            own_files += [
+                value for name, value in options if isinstance(value, Path) and name != "job_dir"
+            ]
         try:
             files = read_approved_files(options.entrypoint, options.job_dir, own_files)
         except ValueError as error:
@@ -180,9 +219,14 @@ class PolicyGate(Gate):
             options = grant.apply(super().admit_job(welcome)[1])
         except ValueError as error:
             raise self._refusal(str(error)) from None
-        for index in (welcome.index, *([] if welcome.evaluator is None else [welcome.replicas + welcome.evaluator])):
+        for index in (
+            welcome.index,
+            *([] if welcome.evaluator is None else [welcome.replicas + welcome.evaluator]),
+        ):
             if options.index not in {None, index}:  # it selects the task's share of the data
-                raise self._refusal(f"the task would get the index {index}, but this is slot {options.index}")
+                raise self._refusal(
+                    f"the task would get the index {index}, but this is slot {options.index}"
+                )
         self._log(
             "joined",
             dataset=grant.name,
@@ -197,53 +241,107 @@ class PolicyGate(Gate):
         super().open(protection)
         self._record = RequestRecord(self._state_dir / f".{self._options.display_name}.requests")
         counts = self._counts = self._record.counts
-        counts.approved_failures = max(counts.approved_failures, min(self._options.approve_failures, counts.failures))
-        terms = [self._grant.name, {name: value for name, value in self._welcome.terms.items() if name != "run_id"}]
-        if counts.shown.get("terms") != _digest(terms):  # an earlier answer may lack a protection that applies now
+        counts.approved_failures = max(
+            counts.approved_failures, min(self._options.approve_failures, counts.failures)
+        )
+        terms = [
+            self._grant.name,
+            {name: value for name, value in self._welcome.terms.items() if name != "run_id"},
+        ]
+        # An earlier answer may lack a protection that applies now.
+        if counts.shown.get("terms") != _digest(terms):
             counts.latest = {kind: Ticket(ticket.number) for kind, ticket in counts.latest.items()}
         self._count_change("terms", terms, "the job's terms have changed")
-        self._count_change("replicas", self._welcome.replicas, "the job's number of workers has changed")
+        self._count_change(
+            "replicas", self._welcome.replicas, "the job's number of workers has changed"
+        )
 
     def limit_abilities(self, abilities: Abilities) -> Abilities:
         """Round the sample counts, and refuse to take part with too few."""
-        is_known = not (abilities.samples_unknown if abilities.samples else abilities.eval_samples_unknown)
-        if is_known and (samples := abilities.samples or abilities.eval_samples) < (needed := self._grant.min_samples("train")):
-            raise self._refusal(f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed to take part", _TOO_FEW_SAMPLES)
-        self._registered = replace(abilities, samples=self.rounded(abilities.samples), eval_samples=self.rounded(abilities.eval_samples))
-        self._count_change("samples", [self._registered.samples, self._registered.eval_samples], "the sample counts have changed")
+        is_known = not (
+            abilities.samples_unknown if abilities.samples else abilities.eval_samples_unknown
+        )
+        if is_known and (samples := abilities.samples or abilities.eval_samples) < (
+            needed := self._grant.min_samples("train")
+        ):
+            raise self._refusal(
+                (
+                    f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed to "
+                    "take part"
+                ),
+                _TOO_FEW_SAMPLES,
+            )
+        self._registered = replace(
+            abilities,
+            samples=self.rounded(abilities.samples),
+            eval_samples=self.rounded(abilities.eval_samples),
+        )
+        self._count_change(
+            "samples",
+            [self._registered.samples, self._registered.eval_samples],
+            "the sample counts have changed",
+        )
         return self._registered
 
-    # -- requests --------------------------------------------------------------------------------------------------------------------------
+    # -- requests ----------------------------------------------------------------------------------
 
-    def admit(self, order: TaskOrder, model: memoryview | None, request: RequestFile | None) -> tuple[TaskOrder, Contribution | None]:
-        """Refuse a request that exceeds the approval, and book any other durably. A repeated request gets the stored answer."""
+    def admit(
+        self, order: TaskOrder, model: memoryview | None, request: RequestFile | None
+    ) -> tuple[TaskOrder, Contribution | None]:
+        """Refuse a request that exceeds the approval, and book any other durably.
+
+        A repeated request gets the stored answer.
+        """
         kind, asked = order.kind, describe_bytes(model)
-        self._method = "" if kind is not TaskKind.TRAIN else "train" if request is None else request.call.method
+        self._method = (
+            ""
+            if kind is not TaskKind.TRAIN
+            else "train"
+            if request is None
+            else request.call.method
+        )
         self._refuse(self._grant.check_request(order, request, asked.get("bytes", 0)))
-        number = {TaskKind.INIT: 0, TaskKind.FINISH: self._rule.limits.rounds}.get(kind, order.round)
+        number = {TaskKind.INIT: 0, TaskKind.FINISH: self._rule.limits.rounds}.get(
+            kind, order.round
+        )
         self._ticket = Ticket(number, asked.get("sha256") or f"{order.seed} {order.layout_only}")
         is_repeated = self._ticket == self._counts.latest.get(kind) and kind is not TaskKind.FINISH
         stored = self._record.recall(kind, self._key) if is_repeated else None
         if stored is None:
             order = self._book(order)
-        config = {} if request is None or len(json.dumps(request.call.config)) > SMALL_BYTES else {"config": request.call.config}
-        work = order.model_dump(mode="json", exclude_defaults=True, exclude={"kind", "round", "base", "sum"})
+        config = (
+            {}
+            if request is None or len(json.dumps(request.call.config)) > SMALL_BYTES
+            else {"config": request.call.config}
+        )
+        work = order.model_dump(
+            mode="json", exclude_defaults=True, exclude={"kind", "round", "base", "sum"}
+        )
         work |= {"method": self._method, **config} if self._method else {}
         details = {"repeated": True} if is_repeated else describe_arrays(model)
         self._log("asked", sync=False, kind=kind, round=order.round, **work, **asked, **details)
         if stored is None:
-            self._evaluates, self._has_run_task = kind is TaskKind.EVALUATE or (kind is TaskKind.TRAIN and order.evaluate), True
+            self._evaluates, self._has_run_task = (
+                kind is TaskKind.EVALUATE or (kind is TaskKind.TRAIN and order.evaluate),
+                True,
+            )
             return order, None
-        return order.model_copy(update={"work": order.work and order.work.model_copy(update={"epochs": stored[1]})}), stored[0]
+        return order.model_copy(
+            update={"work": order.work and order.work.model_copy(update={"epochs": stored[1]})}
+        ), stored[0]
 
     def _book(self, order: TaskOrder) -> TaskOrder:
         kind, ticket, counts = order.kind, self._ticket, self._counts
         if kind is not TaskKind.FINISH:
             self._check_failures()
-        if kind is TaskKind.INIT and counts.latest not in ({}, {kind: ticket}):  # the task could return the model that it has trained
+        # The task could return the model that it has trained.
+        if kind is TaskKind.INIT and counts.latest not in ({}, {kind: ticket}):
             raise self._refusal("a request for initial weights after another request")
         if kind is not TaskKind.FINISH and not counts.allows(kind, ticket):
-            first, rollbacks = order.round + (kind is TaskKind.EVALUATE), max(order.rollbacks or 0, counts.rollbacks + 1)
+            first, rollbacks = (
+                order.round + (kind is TaskKind.EVALUATE),
+                max(order.rollbacks or 0, counts.rollbacks + 1),
+            )
             if self._options.approve_rollback != f"{rollbacks}:{first}":
                 self._log("refused", problem=f"a second request to {kind} in round {order.round}")
                 raise WorkerExitError(needs_rollback(rollbacks, first))
@@ -251,34 +349,52 @@ class PolicyGate(Gate):
         if counts.is_new(kind, ticket):
             if (limit := self._rule.methods.get(self._method, MethodLimits()).calls) is not None:
                 if len(calls := counts.calls.setdefault(self._method, [])) >= limit:
-                    raise self._refusal(f"another call of {self._method}(), at most {count(limit, 'is', 'are')} allowed")
+                    raise self._refusal(
+                        f"another call of {self._method}(), at most {count(limit, 'is', 'are')} "
+                        "allowed"
+                    )
                 calls.append(order.round)
             counts.latest[kind] = ticket
         if kind is TaskKind.TRAIN and order.evaluate:
-            if counts.allows(TaskKind.EVALUATE, evaluation := ticket._replace(number=order.round - 1)):
+            if counts.allows(
+                TaskKind.EVALUATE, evaluation := ticket._replace(number=order.round - 1)
+            ):
                 counts.latest[TaskKind.EVALUATE] = evaluation
             else:
                 order = order.model_copy(update={"evaluate": False})
         if kind is TaskKind.FINISH and order.baseline is not None:
             attempts = counts.calls.setdefault(_BASELINE, [])
             # The duration of a canceled attempt can show whether the task fails on a chosen model.
-            if ticket != counts.latest[kind] or attempts.count(ticket.number) >= MAX_FAILURES or self._record.recall(kind, self._key):
-                log_event("baseline_skipped", at="warning", why="the policy allows one comparison for its number of rounds")
+            if (
+                ticket != counts.latest[kind]
+                or attempts.count(ticket.number) >= MAX_FAILURES
+                or self._record.recall(kind, self._key)
+            ):
+                log_event(
+                    "baseline_skipped",
+                    at="warning",
+                    why="the policy allows one comparison for its number of rounds",
+                )
                 order = order.model_copy(update={"baseline": None})
             else:
                 attempts.append(ticket.number)
-        if kind is not TaskKind.TRAIN and TaskKind.TRAIN in counts.latest:  # this may discard the client state of the stored update
+        # This may discard the client state of the stored update.
+        if kind is not TaskKind.TRAIN and TaskKind.TRAIN in counts.latest:
             counts.latest[TaskKind.TRAIN] = Ticket(counts.latest[TaskKind.TRAIN].number)
         self._record.save()
         return order
 
     @property
     def _key(self) -> str:
-        """Identifies an answer. One from before an approved rollback, or before the site changed its code or its counts, is obsolete."""
+        """Identifies an answer.
+
+        One from before an approved rollback, or before the site changed its code or its counts, is
+        obsolete.
+        """
         samples = self._registered.samples, self._registered.eval_samples
         return json.dumps([self._ticket, self._counts.rollbacks, self.code_sha256, samples])
 
-    # -- answers ---------------------------------------------------------------------------------------------------------------------------
+    # -- answers -----------------------------------------------------------------------------------
 
     def rounded(self, samples: int) -> int:
         """Round a sample count as the policy says, but never to zero."""
@@ -301,8 +417,17 @@ class PolicyGate(Gate):
         """Apply the thresholds, count a failure, and store the answer durably."""
         kind, own = order.kind, answer.report
         file = answer.weights or answer.body
-        self._log("answered", sync=False, kind=kind, round=order.round, report=_dump(own), **describe_bytes(file), **describe_arrays(file))
-        if kind is TaskKind.FINISH:  # the site keeps each model that it is handed, but reports only on the first
+        self._log(
+            "answered",
+            sync=False,
+            kind=kind,
+            round=order.round,
+            report=_dump(own),
+            **describe_bytes(file),
+            **describe_arrays(file),
+        )
+        # The site keeps each model that it is handed, but reports only on the first.
+        if kind is TaskKind.FINISH:
             if self._ticket != self._counts.latest[kind]:
                 return Contribution(UpdateReport(base=own.base, samples=self._registered.samples))
             if (stored := self._record.recall(kind, self._key)) is not None:
@@ -316,7 +441,8 @@ class PolicyGate(Gate):
                 failure = problem
         if failure:
             self._count_failure(failure)
-        if kind is not TaskKind.FINISH and answer.report.declined:  # not stored, so that the site can correct its data
+        # Not stored, so that the site can correct its data.
+        if kind is not TaskKind.FINISH and answer.report.declined:
             return Contribution(UpdateReport(base=own.base, declined=answer.report.declined))
         answer = replace(answer, report=self._apply_thresholds(own))
         self._record.save()
@@ -329,7 +455,10 @@ class PolicyGate(Gate):
             return f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed"
         if (weight := self.weight(samples)) != self.rounded(samples):
             if self._method != "train":  # the strategy relies on this weight
-                return f"{self._method}() reported {count(samples, 'sample')} instead of {weight}; return other counts as arrays"
+                return (
+                    f"{self._method}() reported {count(samples, 'sample')} instead of {weight}; "
+                    "return other counts as arrays"
+                )
             log_event("samples_replaced", at="warning", reported=samples, sent=weight)
         return ""
 
@@ -340,21 +469,31 @@ class PolicyGate(Gate):
             "samples": self.weight(report.samples) if self._method else self._registered.samples,
             "eval_samples": self._count(_EVALUATION, report.eval_samples) if self._evaluates else 0,
             "scores": tuple(
-                one.model_copy(update={"samples": self._count(_EVALUATION, one.samples)}) for one in report.scores if one.samples >= needed
+                one.model_copy(update={"samples": self._count(_EVALUATION, one.samples)})
+                for one in report.scores
+                if one.samples >= needed
             ),
         }
         if report.eval_samples < needed or not self._evaluates:
             changes |= {"metrics": {}, "statistics": {}, "intervals": {}, "failed_metrics": ()}
             if report.metrics or report.statistics:
-                log_event("metrics_withheld", why=f"there are fewer than {needed} validation samples (minCount)")
+                log_event(
+                    "metrics_withheld",
+                    why=f"there are fewer than {needed} validation samples (minCount)",
+                )
         if report.samples < needed:
             changes |= {"train_loss": None, "train_metrics": {}, "train_failed_metrics": ()}
         return report.model_copy(update=changes)
 
     def _check_failures(self) -> None:
         if (failures := self._counts.failures) - self._counts.approved_failures >= MAX_FAILURES:
-            message = f"{PublicCause.FAILURES}; read the audit log, then start this worker with --approve-failures {failures}"
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.FAILURES))
+            message = (
+                f"{PublicCause.FAILURES}; read the audit log, then start this worker with "
+                f"--approve-failures {failures}"
+            )
+            raise WorkerExitError(
+                ExitStatus(ExitReason.INVALID, message, cause=PublicCause.FAILURES)
+            )
 
     def _count_change(self, subject: str, value: object, problem: str) -> None:
         """Count it as a failure if something that no mask hides differs from last time."""
@@ -370,16 +509,21 @@ class PolicyGate(Gate):
         self._record.save()
         self._log("failed", problem=problem, failures=self._counts.failures)
 
-    # -- messages --------------------------------------------------------------------------------------------------------------------------
+    # -- messages ----------------------------------------------------------------------------------
 
     def clear_hello(self, hello: Hello) -> Hello:
         """Return the listed fields of a registration, and record them."""
         hello = allowlist.only(super().clear_hello(hello), allowlist.HELLO)
-        self._log("registered", **hello.model_dump(mode="json", exclude_defaults=True, exclude={"token", "index"}))
+        self._log(
+            "registered",
+            **hello.model_dump(mode="json", exclude_defaults=True, exclude={"token", "index"}),
+        )
         return hello
 
     def clear_progress(self, done: float) -> float:
-        """Report only that of a training, in tenths, because the exact fraction shows the number of batches."""
+        """Report only that of a training, in tenths, because the exact fraction shows the number of
+        batches.
+        """
         return round(done, 1) if self._method else 0.0
 
     def clear_report(self, order: TaskOrder, answer: Contribution) -> UpdateReport:
@@ -389,26 +533,54 @@ class PolicyGate(Gate):
             self._log_sum(order, report)
             return report
         if report.sum is not None and report.sum.offer is not None and not self._registered.private:
-            kind, names = f"{self._method} {bool(report.eval_samples)}", [*report.sum.metric_weights, report.has_state]
-            self._count_change(kind, names, "different metrics than before are missing or not finite")
+            kind, names = (
+                f"{self._method} {bool(report.eval_samples)}",
+                [*report.sum.metric_weights, report.has_state],
+            )
+            self._count_change(
+                kind, names, "different metrics than before are missing or not finite"
+            )
         is_update = order.kind not in {TaskKind.EVALUATE, TaskKind.FINISH} and not report.declined
-        where = "round" if is_update else "declined_round" if order.kind is TaskKind.TRAIN else "version"
-        self._log("sent", **{where: order.round} | describe_bytes(answer.body), report=_dump(report))
+        where = (
+            "round"
+            if is_update
+            else "declined_round"
+            if order.kind is TaskKind.TRAIN
+            else "version"
+        )
+        self._log(
+            "sent", **{where: order.round} | describe_bytes(answer.body), report=_dump(report)
+        )
         return report
 
     def _log_sum(self, order: TaskOrder, report: UpdateReport) -> None:
-        """Record the members of the sums that a step of secure aggregation lets the coordinator unmask."""
+        """Record the members of the sums that a step of secure aggregation lets the coordinator
+        unmask.
+        """
         step, answer = order.sum, report.sum
         if step is None or answer is None:
             return
         if names := [*answer.metrics, *answer.statistics]:
-            self._log("summed", round=order.round, metrics={name: sorted(set(step.holders.get(name, ()))) for name in names})
-        if (answer.signature or answer.shares) and self._last_sum != (order.round, order.base, step.counted):
-            self._log("summed", round=order.round, members=self._protection.summed_with(step.counted))
+            self._log(
+                "summed",
+                round=order.round,
+                metrics={name: sorted(set(step.holders.get(name, ()))) for name in names},
+            )
+        if (answer.signature or answer.shares) and self._last_sum != (
+            order.round,
+            order.base,
+            step.counted,
+        ):
+            self._log(
+                "summed", round=order.round, members=self._protection.summed_with(step.counted)
+            )
             self._last_sum = order.round, order.base, step.counted
 
     def clear_exit(self, status: ExitStatus) -> str:
-        """Count an error of the task, and return a fixed sentence. A worker that cannot record its exit still reports it."""
+        """Count an error of the task, and return a fixed sentence.
+
+        A worker that cannot record its exit still reports it.
+        """
         reason = super().clear_exit(status)
         with suppress(WorkerExitError, OSError):
             if self._has_run_task and status.is_task_failure:
@@ -422,11 +594,15 @@ class PolicyGate(Gate):
         def listed(values: Mapping[str, Any]) -> dict[str, Any]:
             return {name: value for name, value in values.items() if name in reveal.metrics}
 
-        def unless_rounded(values: Mapping[str, Any]) -> dict[str, Any]:  # counts and intervals would undo the rounding of the samples
+        # Counts and intervals would undo the rounding of the samples.
+        def unless_rounded(values: Mapping[str, Any]) -> dict[str, Any]:
             return listed(values) if reveal.round_samples_to == 1 else {}
 
         def select(score: ModelScore) -> ModelScore:
-            intervals = {"intervals": unless_rounded(score.intervals), "differences": unless_rounded(score.differences)}
+            intervals = {
+                "intervals": unless_rounded(score.intervals),
+                "differences": unless_rounded(score.differences),
+            }
             return score.model_copy(update={"metrics": listed(score.metrics), **intervals})
 
         masked = self._protection.hides_metrics
@@ -434,17 +610,23 @@ class PolicyGate(Gate):
             report = without_histograms(report)
         selected = {
             "metrics": listed(report.metrics),
-            "statistics": listed(report.statistics) if masked else unless_rounded(report.statistics),
+            "statistics": listed(report.statistics)
+            if masked
+            else unless_rounded(report.statistics),
             "intervals": unless_rounded(report.intervals),
-            "failed_metrics": tuple(name for name in report.failed_metrics if name in reveal.metrics),
+            "failed_metrics": tuple(
+                name for name in report.failed_metrics if name in reveal.metrics
+            ),
             "train_loss": report.train_loss if "loss" in reveal.metrics else None,
             "train_metrics": listed(report.train_metrics),
-            "train_failed_metrics": tuple(name for name in report.train_failed_metrics if name in reveal.metrics),
+            "train_failed_metrics": tuple(
+                name for name in report.train_failed_metrics if name in reveal.metrics
+            ),
             "scores": tuple(select(one) for one in report.scores if reveal.comparison),
         }
         return report.model_copy(update=selected)
 
-    # -- the audit log ---------------------------------------------------------------------------------------------------------------------
+    # -- the audit log -----------------------------------------------------------------------------
 
     def _refuse(self, problems: list[str]) -> None:
         if problems:
@@ -452,12 +634,26 @@ class PolicyGate(Gate):
 
     def _refusal(self, problem: str, message: str = REFUSED) -> WorkerExitError:
         self._log("refused", problem=problem)
-        return WorkerExitError(ExitStatus(ExitReason.INVALID, message, detail=f"{problem}; see --policy", cause=PublicCause.POLICY))
+        return WorkerExitError(
+            ExitStatus(
+                ExitReason.INVALID,
+                message,
+                detail=f"{problem}; see --policy",
+                cause=PublicCause.POLICY,
+            )
+        )
 
     def _log(self, event: AuditEvent, **more: Any) -> None:
         options = self._options
         with self._auditing():
-            write_audit(self._audit, event, job=options.job, id=options.job_id or None, index=options.index, **more)
+            write_audit(
+                self._audit,
+                event,
+                job=options.job,
+                id=options.job_id or None,
+                index=options.index,
+                **more,
+            )
 
     @contextmanager
     def _auditing(self) -> Iterator[None]:
@@ -465,7 +661,9 @@ class PolicyGate(Gate):
             yield
         except OSError as error:
             message = f"cannot write to the audit log {self._audit}: {error.strerror}"
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.AUDIT_LOG)) from error
+            raise WorkerExitError(
+                ExitStatus(ExitReason.INVALID, message, cause=PublicCause.AUDIT_LOG)
+            ) from error
 
 
 def make_gate(options: WorkerOptions) -> Gate:

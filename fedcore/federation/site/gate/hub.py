@@ -1,4 +1,7 @@
-"""Poll a hub for the site's jobs, and download their files. This is all that ``fedcore site run`` itself sends."""
+"""Poll a hub for the site's jobs, and download their files.
+
+This is all that ``fedcore site run`` itself sends.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,15 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from fedcore._util.process.log import log_repeated
 from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
-from fedcore.federation.offers import DELIVERING, MAX_RESULTS_BYTES, QUEUED, Offer, SiteReport, read_offers, read_results
+from fedcore.federation.offers import (
+    DELIVERING,
+    MAX_RESULTS_BYTES,
+    QUEUED,
+    Offer,
+    SiteReport,
+    read_offers,
+    read_results,
+)
 from fedcore.federation.site.gate.allowlist import SITE_REPORT
 from fedcore.federation.site.identity import prove_identity
 from fedcore.protocol.errors import RpcFaultError
@@ -27,7 +38,8 @@ POLL_SECONDS = 5.0
 """Interval between polls of a hub."""
 _URGENT_SECONDS = 1.0
 _REFUSALS = 3
-"""A download is given up after this many refusals in a row. A single one may come from a server that has just restarted."""
+"""A download is given up after this many refusals in a row. A single one may come from a server
+that has just restarted."""
 _ERRORS = (TransientError, HttpStatusError, RpcFaultError, CaFileError, ValueError)
 
 
@@ -52,7 +64,8 @@ class HubWatcher(threading.Thread):
         self.report = SiteReport()
         self.wanted: Sequence[WantedFile] = ()
         self.downloaded: deque[tuple[WantedFile, bytes | None]] = deque()
-        """Archives that nobody has checked yet. None stands for one that the server refuses to give."""
+        """Archives that nobody has checked yet. None stands for one that the server refuses to
+        give."""
         self._refusals: Counter[tuple[str, str]] = Counter()
         self._reached: set[str] = set()
         self._news, self._has_report = threading.Event(), threading.Event()
@@ -61,14 +74,19 @@ class HubWatcher(threading.Thread):
 
     def update(self, report: SiteReport, wanted: Sequence[WantedFile]) -> None:
         """Set what to report and to download, and poll at once if there is anything new."""
-        is_new = report != self.report or {one[:2] for one in wanted} - {one[:2] for one in self.wanted}
+        is_new = report != self.report or {one[:2] for one in wanted} - {
+            one[:2] for one in self.wanted
+        }
         self.report, self.wanted = report, wanted
         self._has_report.set()
         if is_new:
             self._news.set()
 
     def has_reached(self, offer: Offer) -> bool:
-        """Return whether a job's coordinator has had a report. Only then will it keep the results for this site."""
+        """Return whether a job's coordinator has had a report.
+
+        Only then will it keep the results for this site.
+        """
         return offer.phase == DELIVERING or not offer.path or offer.uid in self._reached
 
     def run(self) -> None:
@@ -76,21 +94,29 @@ class HubWatcher(threading.Thread):
         self._has_report.wait()
         while True:
             self.poll()
-            self._news.wait(_URGENT_SECONDS if any(one.urgent for one in self.wanted) else POLL_SECONDS)
+            self._news.wait(
+                _URGENT_SECONDS if any(one.urgent for one in self.wanted) else POLL_SECONDS
+            )
             self._news.clear()
 
     def poll(self) -> None:
         """Exchange the report for the offers, and try each download once."""
         try:
             token = prove_identity(self._client, self._key, self._key.stem, 0, 0, self.hub.key)
-            answer = self._client.call("fedcore.jobs", (token, self._dump()), max_bytes=MAX_RESULTS_BYTES)
-            self.answer = (read_offers(self.hub.key, token, answer if isinstance(answer, dict) else {}), "")
+            answer = self._client.call(
+                "fedcore.jobs", (token, self._dump()), max_bytes=MAX_RESULTS_BYTES
+            )
+            self.answer = (
+                read_offers(self.hub.key, token, answer if isinstance(answer, dict) else {}),
+                "",
+            )
         except _ERRORS as error:
             self.answer = (None, str(error))
         for download in () if self.downloaded else self.wanted:
             self._download(download)
         for offer in self.answer[0] or ():
-            if offer.path and offer.phase != QUEUED:  # it may have a coordinator that is not the hub
+            # It may have a coordinator that is not the hub.
+            if offer.path and offer.phase != QUEUED:
                 with suppress(*_ERRORS):
                     self._call(offer, "", "fedcore.jobs", self._dump(offer.uid))
                     self._reached.add(offer.uid)
@@ -100,7 +126,11 @@ class HubWatcher(threading.Thread):
         refusals = self._refusals.pop(key, 0)
         try:
             token, answer = self._call(download.offer, HUB_PATH, f"fedcore.{download.kind}")
-            data = read_results(download.offer.coordinator_key, token, answer) if download.kind == "results" else answer
+            data = (
+                read_results(download.offer.coordinator_key, token, answer)
+                if download.kind == "results"
+                else answer
+            )
             self.downloaded.append((download, data if isinstance(data, bytes) else None))
         except _ERRORS as error:
             if isinstance(error, RpcFaultError) and error.code != FaultCode.BUSY:
@@ -108,19 +138,25 @@ class HubWatcher(threading.Thread):
                 if refusals + 1 >= _REFUSALS:
                     self.downloaded.append((download, None))
             if not download.urgent:
-                log_repeated("download_failed", download.job_id, file=download.kind, error=str(error)[:200])
+                log_repeated(
+                    "download_failed", download.job_id, file=download.kind, error=str(error)[:200]
+                )
 
     def _call(self, offer: Offer, path: str, method: str, *params: Any) -> tuple[str, Any]:
         """Call a method under a job's path. Return the token and the answer."""
         client = HttpClient(self.hub.url + offer.path + path, self._ca_file)
         try:
             token = prove_identity(client, self._key, self._key.stem, 0, 0, offer.coordinator_key)
-            return token, client.call(method, (token, *params), max_bytes=2 * MAX_RESULTS_BYTES)  # base64 adds a third
+            # base64 adds a third
+            return token, client.call(method, (token, *params), max_bytes=2 * MAX_RESULTS_BYTES)
         finally:
             client.disconnect()
 
     def _dump(self, uid: str | None = None) -> dict[str, Any]:
         """Return the listed fields of the report, for all jobs or for one."""
         fields = self.report.model_dump(by_alias=True, include=set(SITE_REPORT) - {"version"})
-        parts = {name: {key: value for key, value in by_job.items() if uid in {None, key}} for name, by_job in fields.items()}
+        parts = {
+            name: {key: value for key, value in by_job.items() if uid in {None, key}}
+            for name, by_job in fields.items()
+        }
         return {"version": build_version(), **parts}

@@ -1,7 +1,8 @@
 """A slot's durable record of what it has been asked, and its latest answers.
 
-Each round is trained once and each version is evaluated once, in increasing order. The approved number of rounds thus bounds the number
-of answers, whatever the coordinator says about runs and restarts.
+Each round is trained once and each version is evaluated once, in increasing order. The approved
+number of rounds thus bounds the number of answers, whatever the coordinator says about runs and
+restarts.
 """
 
 from __future__ import annotations
@@ -25,12 +26,16 @@ if TYPE_CHECKING:
 
 
 class Ticket(NamedTuple):
-    """Identifies a request of one kind. Epochs and seed are no part of it, so changing them gets no second answer."""
+    """Identifies a request of one kind.
+
+    Epochs and seed are no part of it, so changing them gets no second answer.
+    """
 
     number: int
     """The round that is trained, or the version that is evaluated."""
     digest: str = ""
-    """SHA-256 of the model, which includes a strategy's method and config. Empty if the request may not be repeated."""
+    """SHA-256 of the model, which includes a strategy's method and config. Empty if the request may
+    not be repeated."""
 
 
 class RequestCounts(BaseModel):
@@ -45,7 +50,8 @@ class RequestCounts(BaseModel):
     samples: dict[str, int] = {}
     """The first count that each method has reported, if none was known at registration."""
     shown: dict[str, str] = {}
-    """Hashes of what should not change in a job, such as the registered counts and the names of the masked metrics."""
+    """Hashes of what should not change in a job, such as the registered counts and the names of the
+    masked metrics."""
 
     def is_new(self, kind: TaskKind, ticket: Ticket) -> bool:
         """Return whether a request is later than all others of its kind."""
@@ -56,16 +62,27 @@ class RequestCounts(BaseModel):
         return self.is_new(kind, ticket) or ticket == self.latest[kind]
 
     def roll_back(self, first_round: int, rollbacks: int) -> None:
-        """Allow the rounds from ``first_round`` on once more, with their evaluations and the comparison at the end."""
-        for kind, last in ((TaskKind.TRAIN, first_round - 1), (TaskKind.EVALUATE, first_round - 2), (TaskKind.FINISH, 0)):
+        """Allow the rounds from ``first_round`` on once more, with their evaluations and the
+        comparison at the end.
+        """
+        for kind, last in (
+            (TaskKind.TRAIN, first_round - 1),
+            (TaskKind.EVALUATE, first_round - 2),
+            (TaskKind.FINISH, 0),
+        ):
             if kind in self.latest and self.latest[kind].number > last:
                 self.latest[kind] = Ticket(last)
-        self.calls = {method: [number for number in rounds if number < first_round] for method, rounds in self.calls.items()}
+        self.calls = {
+            method: [number for number in rounds if number < first_round]
+            for method, rounds in self.calls.items()
+        }
         self.rollbacks = rollbacks
 
 
 class RequestRecord:
-    """Keeps `RequestCounts` and the latest answer of each kind in a folder. The caller holds the lock of the slot.
+    """Keeps `RequestCounts` and the latest answer of each kind in a folder.
+
+    The caller holds the lock of the slot.
 
     Raises
     ------
@@ -77,7 +94,8 @@ class RequestRecord:
         self._folder, self._file = folder, folder / "counts.jsonl"
         self.counts = RequestCounts()
         content = self._file.read_bytes() if self._file.exists() else b""
-        if lines := content.split(b"\n")[:-1]:  # nothing was done on the basis of a line without an end
+        # Nothing was done on the basis of a line without an end.
+        if lines := content.split(b"\n")[:-1]:
             try:
                 self.counts = RequestCounts.model_validate(load_checked(lines[-1]))
             except ValueError:
@@ -89,22 +107,35 @@ class RequestRecord:
         sync_directory(folder.parent)
 
     def save(self) -> None:
-        """Make changes to the counts durable. Appending takes half as long as replacing the file."""
+        """Make changes to the counts durable.
+
+        Appending takes half as long as replacing the file.
+        """
         if (line := self._line()) != self._saved:
             append_durably(self._file, line)
             self._saved = line
 
     def store(self, kind: TaskKind, key: str, answer: Contribution, epochs: float) -> None:
-        """Store an answer durably, in place of the last one of its kind. An update that will be masked is stored without masks."""
+        """Store an answer durably, in place of the last one of its kind.
+
+        An update that will be masked is stored without masks.
+        """
         body = (answer.body if answer.sealed is None else answer.weights) or memoryview(b"")
         report = answer.report.model_dump(mode="json", exclude_defaults=True)
-        form = {"compression": answer.compression, "sealed": answer.sealed is not None, "body": checksum_buffer(body)}
+        form = {
+            "compression": answer.compression,
+            "sealed": answer.sealed is not None,
+            "body": checksum_buffer(body),
+        }
         head = dump_checked({"key": key, "epochs": epochs, "report": report, **form})
         write_atomically(self._folder / kind, chain([head, b"\n"], in_pieces(body)), mode=0o600)
         sync_directory(self._folder)
 
     def recall(self, kind: TaskKind, key: str) -> tuple[Contribution, float] | None:
-        """Return the answer that was stored with this key, and its epochs. One that was sealed has only ``weights``."""
+        """Return the answer that was stored with this key, and its epochs.
+
+        One that was sealed has only ``weights``.
+        """
         path = self._folder / kind
         if not path.exists():
             return None
@@ -118,13 +149,20 @@ class RequestRecord:
             body = memoryview(file.read())
         if checksum_buffer(body) != head["body"]:
             raise _damaged(path)
-        answer = Contribution(UpdateReport.model_validate(head["report"]), compression=head["compression"])
-        return replace(answer, weights=body) if head["sealed"] else replace(answer, body=body or None), head["epochs"]
+        answer = Contribution(
+            UpdateReport.model_validate(head["report"]), compression=head["compression"]
+        )
+        return replace(answer, weights=body) if head["sealed"] else replace(
+            answer, body=body or None
+        ), head["epochs"]
 
     def _line(self) -> str:
         return dump_checked(self.counts.model_dump(mode="json")).decode() + "\n"
 
 
 def _damaged(path: Path) -> WorkerExitError:
-    message = f"{path} is damaged; restore it, or delete it if the coordinator may repeat the requests that it recorded"
+    message = (
+        f"{path} is damaged; restore it, or delete it if the coordinator may repeat the requests "
+        "that it recorded"
+    )
     return WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.STATE))

@@ -1,6 +1,7 @@
 """Run one ``fit()`` of Lightning's ``Trainer`` for the epochs of a job."""
 
-# Lightning's callbacks can neither add an epoch nor repeat one, so this module replaces methods of the trainer's loops.
+# Lightning's callbacks can neither add an epoch nor repeat one, so this module replaces methods of
+# the trainer's loops.
 # ruff: noqa: SLF001
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ _REFUSED = {
 
 
 def federate(trainer: Any, package: str, share: Share | None) -> None:
-    """Make ``trainer.fit()`` take part in the job. ``package`` is ``lightning.pytorch`` or ``pytorch_lightning``."""
+    """Make ``trainer.fit()`` take part in the job.
+
+    ``package`` is ``lightning.pytorch`` or ``pytorch_lightning``.
+    """
     require("lightning", trainer.fit_loop, "on_iteration_done", "_data_fetcher", "_combined_loader")
     require("lightning", trainer._checkpoint_connector, "_parse_ckpt_path")
     callbacks = import_module(f"{package}.callbacks")
@@ -52,7 +56,8 @@ def federate(trainer: Any, package: str, share: Share | None) -> None:
     for checkpoint in trainer.checkpoint_callbacks:
         if getattr(checkpoint, "dirpath", None):
             checkpoint.dirpath = own_folder(checkpoint.dirpath)
-    for logger in trainer.loggers:  # they number their folders, and workers that start together would take the same number
+    # They number their folders, and workers that start together would take the same number.
+    for logger in trainer.loggers:
         for attribute in ("_root_dir", "_save_dir"):
             if getattr(logger, attribute, None):
                 setattr(logger, attribute, own_folder(getattr(logger, attribute)))
@@ -82,9 +87,13 @@ class _LightningEpochs:
             schedule=("max_epochs", trainer.max_epochs) if self._has_schedule() else None,
             evaluate=self._evaluate if trainer.enable_validation else None,
         )
-        trainer.callbacks.append(hooks := self._callbacks.LambdaCallback(on_train_batch_end=self._after_batch))
+        trainer.callbacks.append(
+            hooks := self._callbacks.LambdaCallback(on_train_batch_end=self._after_batch)
+        )
         for count, epoch in enumerate(self._training):
-            if count and not epoch:  # the first update did not count, and Lightning expects the iterator that it has made at the start
+            # The first update did not count, and Lightning expects the iterator that it has made at
+            # the start.
+            if count and not epoch:
                 with torch.random.fork_rng(devices=[]):
                     iter(fit._data_fetcher)
             self._run_epoch()
@@ -95,18 +104,42 @@ class _LightningEpochs:
     def _check(self) -> None:
         trainer = self._trainer
         refuse(trainer.ckpt_path, "ckpt_path", RESUMING)
-        refuse(trainer.fast_dev_run, "fast_dev_run", "it trains a single batch; use it without a job")
+        refuse(
+            trainer.fast_dev_run, "fast_dev_run", "it trains a single batch; use it without a job"
+        )
         refuse(
             trainer.max_steps != -1,
             "max_steps",
-            "the job decides how long to train; remove it, and set spec.rounds and spec.workload.epochs",
+            (
+                "the job decides how long to train; remove it, and set spec.rounds and "
+                "spec.workload.epochs"
+            ),
         )
-        refuse(trainer.min_steps or trainer.min_epochs, "min_steps or min_epochs", "the job decides how long to train; remove it")
+        refuse(
+            trainer.min_steps or trainer.min_epochs,
+            "min_steps or min_epochs",
+            "the job decides how long to train; remove it",
+        )
         refuse(trainer.num_training_batches == math.inf, "a dataloader without a length", NO_LENGTH)
-        refuse(not trainer.num_training_batches, "a dataloader without batches", "give each worker some training data")
-        refuse(trainer.reload_dataloaders_every_n_epochs, "reload_dataloaders_every_n_epochs", "the data must stay the same; remove it")
+        refuse(
+            not trainer.num_training_batches,
+            "a dataloader without batches",
+            "give each worker some training data",
+        )
+        refuse(
+            trainer.reload_dataloaders_every_n_epochs,
+            "reload_dataloaders_every_n_epochs",
+            "the data must stay the same; remove it",
+        )
         for name, advice in _REFUSED.items():
-            refuse(any(isinstance(callback, getattr(self._callbacks, name, ())) for callback in trainer.callbacks), name, advice)
+            refuse(
+                any(
+                    isinstance(callback, getattr(self._callbacks, name, ()))
+                    for callback in trainer.callbacks
+                ),
+                name,
+                advice,
+            )
 
     def _has_schedule(self) -> bool:
         return any(not config.reduce_on_plateau for config in self._trainer.lr_scheduler_configs)
@@ -114,9 +147,16 @@ class _LightningEpochs:
     def _kept(self) -> list[Any]:
         trainer, epoch = self._trainer, self._trainer.fit_loop.epoch_loop
         counters = [trainer.fit_loop.epoch_progress, epoch.batch_progress, epoch.scheduler_progress]
-        counters += [epoch.automatic_optimization.optim_progress, epoch.manual_optimization.optim_step_progress]
+        counters += [
+            epoch.automatic_optimization.optim_progress,
+            epoch.manual_optimization.optim_step_progress,
+        ]
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        callbacks = [callback for callback in trainer.callbacks if type(callback).state_dict is not self._callbacks.Callback.state_dict]
+        callbacks = [
+            callback
+            for callback in trainer.callbacks
+            if type(callback).state_dict is not self._callbacks.Callback.state_dict
+        ]
         return [*trainer.optimizers, *schedulers, trainer.precision_plugin, *callbacks, *counters]
 
     def _run_epoch(self) -> None:
@@ -129,13 +169,20 @@ class _LightningEpochs:
         refuse(trainer.should_stop, "a callback that stops training", EARLY_STOPPING)
         self._training.log(loss=float(self._loss) / self._losses if self._losses else None)
 
-    def _after_batch(self, trainer: Any, module: Any, outputs: Any, _batch: Any, index: int) -> None:
+    def _after_batch(
+        self, trainer: Any, module: Any, outputs: Any, _batch: Any, index: int
+    ) -> None:
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         if loss is not None:
             # Lightning has divided it, to accumulate the gradients.
-            self._loss += loss.detach().float() * (trainer.accumulate_grad_batches if module.automatic_optimization else 1)
+            self._loss += loss.detach().float() * (
+                trainer.accumulate_grad_batches if module.automatic_optimization else 1
+            )
             self._losses += 1
-        if not self._training.report((index + 1) / trainer.num_training_batches) and not trainer.fit_loop._should_accumulate():
+        if (
+            not self._training.report((index + 1) / trainer.num_training_batches)
+            and not trainer.fit_loop._should_accumulate()
+        ):
             trainer.fit_loop._data_fetcher.done = True
 
     def _evaluate(self) -> Evaluated:
@@ -147,23 +194,37 @@ class _LightningEpochs:
         with patch.object(trainer, "callbacks", callbacks), patch.object(trainer, "_loggers", []):
             results = validation.run()
         trainer.training = True
-        loaders = zip(validation._combined_loader.flattened, validation.max_batches, strict=True) if results else ()
+        loaders = (
+            zip(validation._combined_loader.flattened, validation.max_batches, strict=True)
+            if results
+            else ()
+        )
         counts = [loader_samples(loader, batches) or 0 for loader, batches in loaders if batches]
-        # There is one result for each loader. What is logged at the end of the epoch appears in all of them.
+        # There is one result for each loader. What is logged at the end of the epoch appears in all
+        # of them.
         occurrences = Counter(name for result in results for name in result)
-        metrics: dict[str, Any] = {name: float(value) for result in results for name, value in result.items()}
+        metrics: dict[str, Any] = {
+            name: float(value) for result in results for name, value in result.items()
+        }
         if len(results) == len(counts):
             for result, count in zip(results, counts, strict=True):
                 own = {name: metrics[name] for name in result if occurrences[name] == 1}
                 metrics |= weighted(own, count) if len(validation.max_batches) > 1 else {}
-        return Evaluated(sum(counts), {_without_prefix(name): value for name, value in metrics.items()})
+        return Evaluated(
+            sum(counts), {_without_prefix(name): value for name, value in metrics.items()}
+        )
 
 
 def _keep_global_model(trainer: Any) -> None:
-    """Make ``test()``, ``validate()`` and ``predict()`` use the global model. Without a model, they would load the best checkpoint."""
+    """Make ``test()``, ``validate()`` and ``predict()`` use the global model.
+
+    Without a model, they would load the best checkpoint.
+    """
     connector = trainer._checkpoint_connector
     parse = connector._parse_ckpt_path
-    folders = tuple(str(one.dirpath) for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", None))
+    folders = tuple(
+        str(one.dirpath) for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", None)
+    )
 
     def parse_path(state_fn: Any, ckpt_path: Any, **options: Any) -> Any:
         is_local = ckpt_path in ("best", "last") or str(ckpt_path).startswith(folders)
@@ -174,5 +235,7 @@ def _keep_global_model(trainer: Any) -> None:
 
 
 def _without_prefix(name: str) -> str:
-    """Return the name under which a job reports a metric: ``loss`` for ``val_loss`` or ``val/loss``."""
+    """Return the name under which a job reports a metric: ``loss`` for ``val_loss`` or
+    ``val/loss``.
+    """
     return re.sub(r"\W+", "_", re.sub(r"^val(id|idation)?[_/]", "", name))

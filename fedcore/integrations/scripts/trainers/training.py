@@ -1,4 +1,6 @@
-"""What the trainers of all frameworks share: the epochs of a job, the length of a schedule, and the wording of refusals."""
+"""What the trainers of all frameworks share: the epochs of a job, the length of a schedule, and the
+wording of refusals.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +21,15 @@ if TYPE_CHECKING:
     from fedcore.tasks.torch.sharing import Share
 
 EARLY_STOPPING = "one worker cannot end a job; remove it, and use spec.evaluation.patience"
-RESUMING = "a job keeps the state of its workers itself; remove it, and use spec.task.initialWeights to start from a model"
+RESUMING = (
+    "a job keeps the state of its workers itself; remove it, and use spec.task.initialWeights to "
+    "start from a model"
+)
 NO_LENGTH = "a job counts samples and epochs; use data with a length"
-ONE_PROCESS = "fedcore.federate supports one process for each worker; use one device, or a loop over fedcore.epochs"
+ONE_PROCESS = (
+    "fedcore.federate supports one process for each worker; use one device, or a loop over "
+    "fedcore.epochs"
+)
 
 
 def refuse(condition: object, option: str, advice: str) -> None:
@@ -31,10 +39,13 @@ def refuse(condition: object, option: str, advice: str) -> None:
 
 
 def require(package: str, owner: Any, *attributes: str) -> None:
-    """Raise `TaskSetupError` if the installed version of a package lacks attributes that are not public."""
+    """Raise `TaskSetupError` if the installed version of a package lacks attributes that are not
+    public.
+    """
     if missing := [name for name in attributes if not hasattr(owner, name)]:
         raise TaskSetupError(
-            f"fedcore.federate does not support this version of {package}, which has no {missing[0]}; see docs/reference/scripts.md"
+            f"fedcore.federate does not support this version of {package}, which has no "
+            f"{missing[0]}; see docs/reference/scripts.md"
         )
 
 
@@ -42,22 +53,35 @@ def job_epochs() -> float:
     """Return the job's rounds times its maximum number of epochs per round."""
     job = current_job()
     if job is None or job.epochs is None:
-        raise TaskSetupError("fedcore.federate needs the length of the job, which the coordinator has not sent")
+        raise TaskSetupError(
+            "fedcore.federate needs the length of the job, which the coordinator has not sent"
+        )
     return job.epochs
 
 
 def own_folder(folder: str) -> str:
-    """Return a subfolder for this worker if the job has several, which may share a disk. A baseline gets a folder of its own."""
+    """Return a subfolder for this worker if the job has several, which may share a disk.
+
+    A baseline gets a folder of its own.
+    """
     job = current_job()
     if job is not None and job.writable:
         return job.writable[0] + "/output" + os.path.abspath(folder)  # noqa: PTH100 - as below
-    return folder if job is None or (job.index, job.replicas) == (0, 1) else os.path.join(folder, f"worker-{job.index}")  # noqa: PTH118 - may be a URL
+    return (
+        folder
+        if job is None or (job.index, job.replicas) == (0, 1)
+        else os.path.join(folder, f"worker-{job.index}")  # noqa: PTH118 - may be a URL
+    )
 
 
 def weighted(metrics: Mapping[str, Any], samples: int) -> dict[str, Any]:
-    """Return the metrics of one of several validation sets, so that they are pooled by that set's own number of samples."""
+    """Return the metrics of one of several validation sets, so that they are pooled by that set's
+    own number of samples.
+    """
     return {
-        name: ratio(value * samples, samples) if isinstance(value, float) and math.isfinite(value) else value
+        name: ratio(value * samples, samples)
+        if isinstance(value, float) and math.isfinite(value)
+        else value
         for name, value in metrics.items()
     }
 
@@ -70,11 +94,13 @@ class Training(Loop):
     model : object
         Its weights are sent, and replaced by the global model.
     kept : sequence
-        Objects with ``state_dict`` and ``load_state_dict``, and ``DataLoader`` objects. They become client state.
+        Objects with ``state_dict`` and ``load_state_dict``, and ``DataLoader`` objects. They become
+        client state.
     samples : int
         Number of training samples.
     schedule : (str, float) or None
-        The option that gives the length of the learning rate schedule, and that length in epochs. None: any number of epochs will do.
+        The option that gives the length of the learning rate schedule, and that length in epochs.
+        None: any number of epochs will do.
     evaluate : callable () -> Evaluated, or None
     share : Share or None
         Which tensors of a PyTorch model are sent.
@@ -101,7 +127,9 @@ class Training(Loop):
         self._schedule = schedule
         self._check_schedule(job_epochs(), TaskRefusedError)
         kept = with_schedules(kept, None if schedule is None else schedule[1])
-        super().__init__(model, *kept, samples=samples, evaluate=evaluate, share=share, whole_epochs=whole_epochs)
+        super().__init__(
+            model, *kept, samples=samples, evaluate=evaluate, share=share, whole_epochs=whole_epochs
+        )
 
     def __iter__(self) -> Iterator[int]:
         for epoch in super().__iter__():
@@ -113,6 +141,7 @@ class Training(Loop):
         if self._schedule is not None and 0 <= self._schedule[1] < epochs - ROUNDING:
             option, length = self._schedule
             raise error(
-                f"the job has {count(epochs, 'epoch')}, but the learning rate schedule covers only {length:g}; "
-                f"set {option} to {math.ceil(epochs - ROUNDING)} and make the schedule as long, or reduce spec.rounds"
+                f"the job has {count(epochs, 'epoch')}, but the learning rate schedule covers "
+                f"only {length:g}; set {option} to {math.ceil(epochs - ROUNDING)} and make the "
+                "schedule as long, or reduce spec.rounds"
             )

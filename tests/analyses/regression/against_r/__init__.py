@@ -1,1 +1,4 @@
-"""Compare regressions with R. ``python -m tests.analyses.regression.against_r`` rewrites figures.json, the sample that needs no R."""
+"""Compare regressions with R.
+
+``python -m tests.analyses.regression.against_r`` rewrites figures.json, the sample that needs no R.
+"""

@@ -13,4 +13,6 @@ with tempfile.TemporaryDirectory() as folder:
     figures = ask_r(program, {seed: draw_case(seed) for seed in SAMPLE}, Path(folder))
 for case in figures.values():
     case.update({name: case[name][::10] for name in ("row", "fitted") if name in case})
-FIGURES.write_text("{\n" + ",\n".join(f'"{seed}": {json.dumps(case)}' for seed, case in figures.items()) + "\n}\n")
+FIGURES.write_text(
+    "{\n" + ",\n".join(f'"{seed}": {json.dumps(case)}' for seed, case in figures.items()) + "\n}\n"
+)

@@ -9,21 +9,46 @@ SAMPLE = range(20)
 """The seeds in figures.json."""
 _OUTCOMES = {
     "linear": ["level", "log1p(days)", "I(level + 2 * sick)"],
-    "logistic": ["sick", 'status == "died"', 'status %in% c("died", "moved")', "sick == 1 | visits > 3"],
+    "logistic": [
+        "sick",
+        'status == "died"',
+        'status %in% c("died", "moved")',
+        "sick == 1 | visits > 3",
+    ],
     "poisson": ["visits"],
-    "cox": ['Surv(exit - entry, status == "died")', 'Surv(left - admitted, status != "alive")', "Surv(days, sick)"],
+    "cox": [
+        'Surv(exit - entry, status == "died")',
+        'Surv(left - admitted, status != "alive")',
+        "Surv(days, sick)",
+    ],
     "kaplan-meier": ['Surv(exit - entry, status == "died")', "Surv(left - admitted, sick)"],
 }
-_NUMBERS = [["x", "I(x ^ 2)", "I(x * (x > 0))"], ["log(years)", "sqrt(years)"], ['I((admitted - "2020-01-01") / 365)']]
+_NUMBERS = [
+    ["x", "I(x ^ 2)", "I(x * (x > 0))"],
+    ["log(years)", "sqrt(years)"],
+    ['I((admitted - "2020-01-01") / 365)'],
+]
 _FACTORS = [
     ["ward", 'I(ward %in% c("burns", "medical"))', 'I(ward != "surgical")'],
     ["C(dose)", "I(dose == 0.1)", "I(dose > 0.1)", "I(dose %in% c(0.1, 2))"],
     ["C(stage)", 'I(stage == "9")', 'I(!stage %in% c("2", "10"))'],
     ["smokes", "I(!smokes)", "I(smokes == TRUE)"],
-    ["I(age >= 65)", "I(age > 50 & age <= 66)", "I(age < 55 | age > 60 & !x > 0)", 'I(admitted >= "2021-01-01")'],
+    [
+        "I(age >= 65)",
+        "I(age > 50 & age <= 66)",
+        "I(age < 55 | age > 60 & !x > 0)",
+        'I(admitted >= "2021-01-01")',
+    ],
 ]
 _HIERARCHICAL = ["{0}", "{0} + {1} + {2}", "{0} * {1}", "{0} * {1} + {2}", "({0} + {1} + {2}) ^ 2"]
-_IRREGULAR = ["{0} + {0}:{1}", "{0}:{1}", "{0}:{1} + {0}:{2}", "{0} * {1} - {0} + {2}", "0 + {0} + {1}", "0 + {0}:{1} + {2}"]
+_IRREGULAR = [
+    "{0} + {0}:{1}",
+    "{0}:{1}",
+    "{0}:{1} + {0}:{2}",
+    "{0} * {1} - {0} + {2}",
+    "0 + {0} + {1}",
+    "0 + {0}:{1} + {2}",
+]
 _SUBSETS = ["age >= 52", 'admitted < "2021-07-01" & years > 0.8', "x > -0.2 | years > 2"]
 
 
@@ -48,14 +73,24 @@ def draw_case(seed):
     outcome, shape = pick(_OUTCOMES[model]), pick(_HIERARCHICAL + _IRREGULAR)
     if model == "kaplan-meier":
         terms = pick(pick(_FACTORS))
-        parameters |= {"binWidth": "0.1", "maxTime": "6"} if "exit" in outcome else {"binWidth": "1", "maxTime": "60"}
+        parameters |= (
+            {"binWidth": "0.1", "maxTime": "6"}
+            if "exit" in outcome
+            else {"binWidth": "1", "maxTime": "60"}
+        )
     else:
         variables = _NUMBERS + _FACTORS
-        terms = shape.format(*(pick(variables[index]) for index in random.permutation(len(variables))))
-        terms = terms.removeprefix("0 + ") + pick(["", " + strata(sex)"]) if model == "cox" else terms
+        terms = shape.format(
+            *(pick(variables[index]) for index in random.permutation(len(variables)))
+        )
+        terms = (
+            terms.removeprefix("0 + ") + pick(["", " + strata(sex)"]) if model == "cox" else terms
+        )
         terms += pick(["", "", " + offset(log(years))"])
         parameters |= {"standardErrors": pick(["model", "robust", "clustered"]), "person": "id"}
-    parameters |= {"formula": f"{outcome} ~ {terms}"} | ({"subset": pick(_SUBSETS)} if random.rand() < 0.25 else {})
+    parameters |= {"formula": f"{outcome} ~ {terms}"} | (
+        {"subset": pick(_SUBSETS)} if random.rand() < 0.25 else {}
+    )
     pooled = _draw_table(random)
     storage = [
         [pl.col("dose"), pl.col("dose").cast(pl.Float32)],
@@ -75,17 +110,51 @@ def _draw_table(random):
     sizes = [*random.randint(20, 120, random.randint(1, 4)), random.randint(150, 250)]
     site = np.repeat(range(len(sizes)), sizes)
     size = len(site)
-    x, age, years = random.normal(site / 4).round(3), random.randint(40, 81, size), random.uniform(0.5, 3, size).round(2)
-    ward = np.where((site > 0) & (random.rand(size) < 0.3), "burns", random.choice(["medical", "surgical"], size))
+    x, age, years = (
+        random.normal(site / 4).round(3),
+        random.randint(40, 81, size),
+        random.uniform(0.5, 3, size).round(2),
+    )
+    ward = np.where(
+        (site > 0) & (random.rand(size) < 0.3),
+        "burns",
+        random.choice(["medical", "surgical"], size),
+    )
     score = 0.3 * x + 0.02 * (age - 60) + 0.4 * (ward == "medical") - 0.3
-    days, entry = random.exponential(12 / np.exp(score)).astype(int).clip(max=60), random.randint(400, 800, size)
+    days, entry = (
+        random.exponential(12 / np.exp(score)).astype(int).clip(max=60),
+        random.randint(400, 800, size),
+    )
     admitted = np.datetime64("2020-01-01") + random.randint(0, 730, size)
-    columns = {"site": site, "id": 1000 * site + random.randint(0, 90, size), "x": x, "age": age, "years": years, "ward": ward}
-    columns |= {"days": days, "entry": entry / 10, "exit": (entry + days) / 10, "admitted": admitted, "left": admitted + days}
-    choices = {"dose": [0.1, 0.3, 2], "stage": [2, 9, 10], "smokes": [False, True], "sex": ["f", "m"]}
+    columns = {
+        "site": site,
+        "id": 1000 * site + random.randint(0, 90, size),
+        "x": x,
+        "age": age,
+        "years": years,
+        "ward": ward,
+    }
+    columns |= {
+        "days": days,
+        "entry": entry / 10,
+        "exit": (entry + days) / 10,
+        "admitted": admitted,
+        "left": admitted + days,
+    }
+    choices = {
+        "dose": [0.1, 0.3, 2],
+        "stage": [2, 9, 10],
+        "smokes": [False, True],
+        "sex": ["f", "m"],
+    }
     columns |= {name: random.choice(values, size) for name, values in choices.items()}
     columns["status"] = random.choice(["alive", "died", "moved"], size, p=[0.35, 0.5, 0.15])
-    columns |= {"level": random.normal(score).round(3), "visits": random.poisson(np.exp(score) * years)}
+    columns |= {
+        "level": random.normal(score).round(3),
+        "visits": random.poisson(np.exp(score) * years),
+    }
     columns["sick"] = (random.logistic(size=size) < score).astype(int)
     incomplete = ("x", "age", "ward", "dose", "smokes", "status", "left", "level")
-    return pl.DataFrame(columns).with_columns(pl.when(pl.Series(random.rand(size) > 0.03)).then(name) for name in incomplete)
+    return pl.DataFrame(columns).with_columns(
+        pl.when(pl.Series(random.rand(size) > 0.03)).then(name) for name in incomplete
+    )

@@ -30,10 +30,15 @@ def ask_r(program, cases, folder):
     """Return R's figures for cases by name."""
     listed = {}
     for name, case in cases.items():
-        case.pooled.with_columns(pl.col(pl.Boolean).cast(pl.String).str.to_uppercase()).write_csv(folder / f"{name}.csv")
+        case.pooled.with_columns(pl.col(pl.Boolean).cast(pl.String).str.to_uppercase()).write_csv(
+            folder / f"{name}.csv"
+        )
         formula = case.parameters["formula"].replace("C(", "factor(")
         formula = re.sub(r'(\w+) - ("[\d-]+")', r"as.numeric(\1 - as.Date(\2))", formula)
-        listed[name] = case.parameters | {"formula": formula, "is_hierarchical": case.is_hierarchical}
+        listed[name] = case.parameters | {
+            "formula": formula,
+            "is_hierarchical": case.is_hierarchical,
+        }
     (folder / "cases.json").write_text(json.dumps(listed))
     subprocess.run([program, FIGURES.with_name("reference.R")], cwd=folder, check=True)
     return json.loads((folder / "figures.json").read_text())
@@ -48,25 +53,59 @@ def fit_case(case):
 
 def compare(case, weights, files, expected):
     """Assert that all of R's figures are matched within 1e-6, and return the largest difference."""
-    tables = {Path(name).stem: pl.read_csv(text, infer_schema_length=None) for name, text in files.items() if name.endswith(".csv")}
+    tables = {
+        Path(name).stem: pl.read_csv(text, infer_schema_length=None)
+        for name, text in files.items()
+        if name.endswith(".csv")
+    }
     if "survival" in tables:
         steps = tables["survival"].filter(pl.col("events") > 0)
-        found = {"at_risk": steps["at_risk"], "survival": steps["survival"], "log_rank": tables["log_rank_test"]["chi_squared"]}
-        found["medians"] = tables["groups"].select(pl.col("^median.*$").cast(float)).to_numpy().T.ravel()
+        found = {
+            "at_risk": steps["at_risk"],
+            "survival": steps["survival"],
+            "log_rank": tables["log_rank_test"]["chi_squared"],
+        }
+        found["medians"] = (
+            tables["groups"].select(pl.col("^median.*$").cast(float)).to_numpy().T.ravel()
+        )
     else:
-        description, facts = json.loads(weights["description"].tobytes()), dict(tables["fit"].rows())
+        description, facts = (
+            json.loads(weights["description"].tobytes()),
+            dict(tables["fit"].rows()),
+        )
         # A row outside the subset may have a category that the model does not know.
-        fitted = np.concatenate([predict(description, weights["coefficients"], table, allow_unknown=True) for table in case.sites])
-        found = {"row": expected["row"], "fitted": fitted[expected["row"]], "likelihood": facts["log-likelihood"]}
+        fitted = np.concatenate(
+            [
+                predict(description, weights["coefficients"], table, allow_unknown=True)
+                for table in case.sites
+            ]
+        )
+        found = {
+            "row": expected["row"],
+            "fitted": fitted[expected["row"]],
+            "likelihood": facts["log-likelihood"],
+        }
         found["dispersion"] = facts.get("dispersion")
         if description["model"] == "cox":  # only differences are defined
             found["fitted"] = np.log(found["fitted"] / found["fitted"][0]) + expected["fitted"][0]
-        places = {"std_error": ("coefficients", 2), "joint": ("joint_tests", 1), "zph": ("proportional_hazards", 1)}
-        places |= {"zph_p": ("proportional_hazards", 3)} | {name: ("heterogeneity", name) for name in ("q", "i_squared", "tau_squared")}
-        found |= {name: tables[table][:, column].sort() for name, (table, column) in places.items() if name in expected}
+        places = {
+            "std_error": ("coefficients", 2),
+            "joint": ("joint_tests", 1),
+            "zph": ("proportional_hazards", 1),
+        }
+        places |= {"zph_p": ("proportional_hazards", 3)} | {
+            name: ("heterogeneity", name) for name in ("q", "i_squared", "tau_squared")
+        }
+        found |= {
+            name: tables[table][:, column].sort()
+            for name, (table, column) in places.items()
+            if name in expected
+        }
     largest = 0.0
     for name, values in expected.items():
         ours, theirs = np.array(found[name], float), np.array(values, float)
-        np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-6, err_msg=f"{name} of {case.parameters}")
+        np.testing.assert_allclose(
+            ours, theirs, rtol=0, atol=1e-6, err_msg=f"{name} of {case.parameters}"
+        )
         largest = max(largest, np.nan_to_num(np.abs(ours - theirs)).max())
     return largest
