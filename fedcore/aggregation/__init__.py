@@ -7,8 +7,8 @@ caller provides the threads.
 `tensors` reads and validates safetensors files, `codecs` compresses updates, and `clipping` limits
 their norm.
 
-Read `algorithms` first, the interface that the coordinator uses, and then `exact_mean`. It computes
-in these units:
+Read `interface` first, which is what the coordinator uses, and then `exact_mean`. It computes in
+these units:
 
 - block: 64 consecutive values of one tensor, whose sums share a unit (`dtypes`)
 - plane: additional 64-bit integers for the blocks whose sums need more bits (`exact_sum`)

@@ -25,7 +25,7 @@ from fedcore.aggregation.tensors.errors import (
     UpdateRefusedError,
 )
 from fedcore.aggregation.tensors.kernels import kernels
-from fedcore.aggregation.tensors.model_file import PartialSum
+from fedcore.aggregation.tensors.model_file import PartialSumFile
 from fedcore.protocol.messages import MAX_SAMPLES
 
 if TYPE_CHECKING:
@@ -233,10 +233,10 @@ class ExactMean:
 
     def _merge(self, given: Sequence[UpdateFile]) -> tuple[UpdateFile, ...]:
         """Check the updates, merge those that are partial sums, and return the others."""
-        updates = tuple(update for update in given if not isinstance(update, PartialSum))
+        updates = tuple(update for update in given if not isinstance(update, PartialSumFile))
         self._check(updates)
         for update in given:
-            if isinstance(update, PartialSum):
+            if isinstance(update, PartialSumFile):
                 merge_partial_sum(self, update)
         return updates
 

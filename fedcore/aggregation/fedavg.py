@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.tensors.model_file import (
     BaseVersion,
+    SafetensorsWriter,
     StoredFile,
     UpdateFile,
-    VersionWriter,
     Write,
 )
 from fedcore.protocol.capabilities import Option
@@ -23,9 +23,9 @@ from fedcore.protocol.capabilities import Option
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from fedcore.aggregation.algorithms import RoundAggregation
     from fedcore.aggregation.exact_mean import Mean
-    from fedcore.aggregation.tensors.validation import Checked
+    from fedcore.aggregation.interface import RoundAggregation
+    from fedcore.aggregation.tensors.model_file import CheckedLayout
 
 
 class WeightedMean:
@@ -83,10 +83,10 @@ class _MeanRound:
 
     def finish(
         self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()
-    ) -> Checked:
+    ) -> CheckedLayout:
         del write_state
         pieces = self._mean.pieces(*last)
-        writer = VersionWriter(self._base.layout, write)
+        writer = SafetensorsWriter(self._base.layout, write)
         for piece in pieces:
             writer.append(piece.index, piece.raw)
         return writer.finish()

@@ -15,7 +15,7 @@ from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT
 
 if TYPE_CHECKING:
     from fedcore.aggregation.tensors.dtypes import Exponents
-    from fedcore.aggregation.tensors.validation import Checked
+    from fedcore.aggregation.tensors.model_file import CheckedLayout
 
 
 _SAMPLES_BITS = 20
@@ -43,11 +43,11 @@ class MemoryBudget:
 
     Parameters
     ----------
-    base : Checked
+    base : CheckedLayout
         The global model from which the workers train.
     """
 
-    def __init__(self, base: Checked) -> None:
+    def __init__(self, base: CheckedLayout) -> None:
         self._layout = base.layout
         exponents = self._joined(base)
         self._base = self._all = np.where(exponents[1] == -NO_EXPONENT, _ANY, exponents)
@@ -63,11 +63,11 @@ class MemoryBudget:
         self._limit, self._total = (
             max(_MIN_BYTES, int(sums * share)) for share in (_SHARE_OF_ONE, _SHARE_OF_ALL)
         )
-        self._judged: tuple[Checked, Exponents] | None = None
+        self._judged: tuple[CheckedLayout, Exponents] | None = None
         """Cache for `add`: the update that `refusal` checked last, and the exponent range of all
         updates including it."""
 
-    def refusal(self, update: Checked) -> str | None:
+    def refusal(self, update: CheckedLayout) -> str | None:
         """Return why an update does not fit in the budget, or None."""
         exponents = self._joined(update)
         union = _union(self._all, exponents)
@@ -90,7 +90,7 @@ class MemoryBudget:
             f"MB more; allowed: {self._limit / 1e6:.0f} MB. Has training diverged?"
         )
 
-    def add(self, update: Checked) -> None:
+    def add(self, update: CheckedLayout) -> None:
         """Count an update that was accepted."""
         judged, self._judged = self._judged, None
         self._all = (
@@ -99,7 +99,7 @@ class MemoryBudget:
             else _union(self._all, self._joined(update))
         )
 
-    def _joined(self, checked: Checked) -> Exponents:
+    def _joined(self, checked: CheckedLayout) -> Exponents:
         """Return the exponents of all blocks, in the order of the global model."""
         indices = checked.layout.indices
         parts = [checked.exponents[indices[tensor.name]] for tensor in self._layout.tensors]

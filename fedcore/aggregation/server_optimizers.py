@@ -24,7 +24,7 @@ from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.fedavg import WeightedMean
 from fedcore.aggregation.tensors.dtypes import DTYPES, dtype_of
 from fedcore.aggregation.tensors.errors import InvalidResultError
-from fedcore.aggregation.tensors.model_file import VersionWriter
+from fedcore.aggregation.tensors.model_file import SafetensorsWriter
 from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
 from fedcore.aggregation.tensors.update import is_trained
 
@@ -34,8 +34,13 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.aggregation.exact_mean import Mean, MeanPiece
-    from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile, Write
-    from fedcore.aggregation.tensors.validation import Checked
+    from fedcore.aggregation.tensors.model_file import (
+        BaseVersion,
+        CheckedLayout,
+        StoredFile,
+        UpdateFile,
+        Write,
+    )
 
 
 Step: TypeAlias = "Callable[[NDArray[Any], NDArray[Any], Mapping[str, float]], NDArray[Any]]"
@@ -198,7 +203,7 @@ class _OptimizerRound:
 
     def finish(
         self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()
-    ) -> Checked:
+    ) -> CheckedLayout:
         assert write_state is not None, "the algorithm keeps a state"
         pieces = self._mean.pieces(*last)
         trained = [
@@ -219,7 +224,10 @@ class _OptimizerRound:
             for tensor in (self._base.layout.tensors[index] for index in trained)
         )
         positions = {index: position for position, index in enumerate(trained)}
-        version, state = VersionWriter(self._base.layout, write), VersionWriter(layout, write_state)
+        version, state = (
+            SafetensorsWriter(self._base.layout, write),
+            SafetensorsWriter(layout, write_state),
+        )
         for piece in pieces:
             if piece.index in positions:
                 state.append(

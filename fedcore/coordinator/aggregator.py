@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.files.fingerprint import hash_file
 from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.codecs.codec import PLAIN
-from fedcore.aggregation.codecs.partial_sums import PartialSums
+from fedcore.aggregation.codecs.partial_sums import PartialSumCodec
 from fedcore.aggregation.codecs.quantization import StepRounder
 from fedcore.aggregation.codecs.registry import make_codec
 from fedcore.aggregation.exact_mean import Workspace
@@ -29,13 +29,14 @@ from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.similarity import Comparison, compare_updates
 from fedcore.aggregation.tensors.model_file import (
     BaseVersion,
+    CheckedLayout,
     StoredFile,
     UpdateFile,
     memory_reader,
 )
 from fedcore.aggregation.tensors.request import REQUEST, RequestFile
 from fedcore.aggregation.tensors.update import ModelBytes
-from fedcore.aggregation.tensors.validation import Checked, assume_zeros, check_file
+from fedcore.aggregation.tensors.validation import assume_zeros, check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.storage.checkpoints import wait_all
 from fedcore.privacy.secure_aggregation.encoding import SecureCodec
@@ -46,12 +47,11 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.aggregation.algorithms import RoundAggregation
     from fedcore.aggregation.codecs.codec import Codec
     from fedcore.aggregation.exact_mean import Mean
-    from fedcore.aggregation.tensors.model_file import Write
+    from fedcore.aggregation.interface import RoundAggregation
+    from fedcore.aggregation.tensors.model_file import ReadAt, Write
     from fedcore.aggregation.tensors.safetensors_header import Layout
-    from fedcore.aggregation.tensors.validation import ReadAt
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Upload
@@ -320,7 +320,7 @@ class Aggregator:
             return file
         # Exact sums need the exponents of the new values.
         checked = check_file(file.readinto_at, body.nbytes, any_values=True)
-        assert isinstance(checked, Checked)
+        assert isinstance(checked, CheckedLayout)
         return replace(file, checked=checked)
 
     def close(
@@ -426,8 +426,8 @@ class Aggregator:
         return partial(wait_all, [self._lanes.submit(call) for call in calls])
 
     def _write_rounded(
-        self, version: int, layout: Layout, finish: Callable[[Write], Checked], write: Write
-    ) -> Checked:
+        self, version: int, layout: Layout, finish: Callable[[Write], CheckedLayout], write: Write
+    ) -> CheckedLayout:
         """Quantize the new global model that ``finish`` writes with this layout, and store its
         delta.
         """
@@ -493,7 +493,7 @@ class Aggregator:
         assert aggregation is not None
         assert base is not None
 
-        def write_body(write: Write, write_state: Write) -> Checked:
+        def write_body(write: Write, write_state: Write) -> CheckedLayout:
             nonlocal summed
             finish = partial(
                 aggregation.finish,
@@ -527,14 +527,14 @@ def _blank_reply(request: RequestFile) -> BaseVersion:
         if has_values
         else assume_zeros(request.reply_layout)
     )
-    assert isinstance(checked, Checked)
+    assert isinstance(checked, CheckedLayout)
     return BaseVersion(checked, memory_reader(body), memory=body)
 
 
 def _codec_of_job(spec: Spec) -> Codec:
     if spec.encoding is not None:
         return SecureCodec(spec.encoding)
-    return make_codec(spec.compression) if spec.simulation is None else PartialSums()
+    return make_codec(spec.compression) if spec.simulation is None else PartialSumCodec()
 
 
 def _map(stored: StoredVersion) -> ModelBytes:

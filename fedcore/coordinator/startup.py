@@ -12,14 +12,14 @@ from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.fingerprint import hash_file
-from fedcore.aggregation.tensors.model_file import StoredFile, has_half_precision, write_widened
-from fedcore.aggregation.tensors.validation import (
-    PIECE_BYTES,
-    Checked,
-    Rejected,
-    check_file,
+from fedcore.aggregation.tensors.model_file import (
+    CheckedLayout,
+    StoredFile,
+    has_half_precision,
     read_exactly,
+    write_widened,
 )
+from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, check_file
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.spool import SpoolFile, Upload
 from fedcore.privacy.client_level.curator import Curator
@@ -116,7 +116,7 @@ def copy_with_layout(source: Upload, layout: Layout, copy: Upload) -> Upload:
         read_exactly(source.file.readinto_at, offset, piece)
         copy.file.write(piece)
     checked = check_file(copy.file.readinto_at, layout.file_bytes, any_values=True)
-    assert isinstance(checked, Checked)
+    assert isinstance(checked, CheckedLayout)
     return replace(copy, checked=checked, size_bytes=layout.file_bytes)
 
 

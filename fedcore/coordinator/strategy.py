@@ -23,15 +23,9 @@ from fedcore._util.process.memory import keep_freed_memory
 from fedcore._util.text import first_names
 from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import WeightsFormatError
-from fedcore.aggregation.tensors.model_file import memory_reader
+from fedcore.aggregation.tensors.model_file import CheckedLayout, memory_reader, read_exactly
 from fedcore.aggregation.tensors.request import RequestFile
-from fedcore.aggregation.tensors.validation import (
-    PIECE_BYTES,
-    Checked,
-    assume_zeros,
-    check_file,
-    read_exactly,
-)
+from fedcore.aggregation.tensors.validation import PIECE_BYTES, assume_zeros, check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
 from fedcore.coordinator.errors import StrategyFailedError
@@ -278,7 +272,7 @@ class StrategyAggregator(Aggregator):
                 if request is None
                 else _check_request(request)
             )
-            if not (isinstance(checked, Checked) and all(map(FILE_NAME.fullmatch, results))):
+            if not (isinstance(checked, CheckedLayout) and all(map(FILE_NAME.fullmatch, results))):
                 raise ValueError(getattr(checked, "detail", "invalid file name"))  # noqa: TRY301 - one message for all cases
         except (KeyError, TypeError, ValueError, WeightsFormatError) as error:
             raise StrategyFailedError(f"its answer cannot be stored: {error}") from None
@@ -291,7 +285,7 @@ class StrategyAggregator(Aggregator):
         if results:
             sync_directory(self._results)
 
-        def write_body(write: Write, write_state: Write) -> Checked:
+        def write_body(write: Write, write_state: Write) -> CheckedLayout:
             # The first model and a renewed request have no base, and the result of Done is not
             # rounded: workers download these in full.
             if (
@@ -342,7 +336,7 @@ class StrategyAggregator(Aggregator):
             )
 
 
-def _check_request(request: RequestFile) -> Checked:
+def _check_request(request: RequestFile) -> CheckedLayout:
     for tensor in request.file.layout.tensors:
         if (
             tensor.dtype == "BOOL"
@@ -352,7 +346,9 @@ def _check_request(request: RequestFile) -> Checked:
     return assume_zeros(request.file.layout)
 
 
-def _write_model(checked: Checked, header: memoryview, model: memoryview, write: Write) -> Checked:
+def _write_model(
+    checked: CheckedLayout, header: memoryview, model: memoryview, write: Write
+) -> CheckedLayout:
     """Write ``header`` and then the tensors of the file ``model``, in pieces, so that syncing
     overlaps with writing.
     """

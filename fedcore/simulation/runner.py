@@ -26,9 +26,14 @@ from fedcore.aggregation.exact_mean import ExactMean, Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.partial_sum import write_partial_sum
 from fedcore.aggregation.tensors.errors import WeightsFormatError
-from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile, memory_reader
+from fedcore.aggregation.tensors.model_file import (
+    BaseVersion,
+    CheckedLayout,
+    UpdateFile,
+    memory_reader,
+)
 from fedcore.aggregation.tensors.update import ModelBytes
-from fedcore.aggregation.tensors.validation import Checked, Rejected, check_file
+from fedcore.aggregation.tensors.validation import Rejected, check_file
 from fedcore.client.activity import Abilities, Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
@@ -419,7 +424,7 @@ class _PartialSum:
             )
             if norm > limit:
                 checked = check_file(memory_reader(body), len(body), any_values=True)
-                assert isinstance(checked, Checked)
+                assert isinstance(checked, CheckedLayout)
         self._accepted.append(
             UpdateFile(checked, memory_reader(body), f"client-{index}", samples, index, memory=body)
         )

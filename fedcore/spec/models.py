@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
     from pydantic.config import JsonDict
 
-    from fedcore.aggregation.algorithms import Algorithm
+    from fedcore.aggregation.interface import Algorithm
     from fedcore.protocol.messages import Compression
 
 

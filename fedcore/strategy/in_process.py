@@ -7,9 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.aggregation.exact_mean import ExactMean
 from fedcore.aggregation.tensors.errors import WeightsMismatchError
-from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile, memory_reader
+from fedcore.aggregation.tensors.model_file import (
+    BaseVersion,
+    CheckedLayout,
+    UpdateFile,
+    memory_reader,
+)
 from fedcore.aggregation.tensors.request import RequestFile, model_tensors
-from fedcore.aggregation.tensors.validation import Checked, check_file
+from fedcore.aggregation.tensors.validation import check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.metrics import read_training
 from fedcore.metrics.pooling import combine
@@ -165,9 +170,9 @@ def run_in_process(
 def _aggregate(
     blank: WeightsFile, replies: Sequence[WeightsFile], samples: Sequence[int]
 ) -> WeightsFile:
-    def checked(file: WeightsFile) -> Checked:
+    def checked(file: WeightsFile) -> CheckedLayout:
         result = check_file(memory_reader(file.body), len(file.body))
-        if not isinstance(result, Checked):
+        if not isinstance(result, CheckedLayout):
             raise WeightsMismatchError(f"a reply would be rejected: {result.detail}")
         return result
 

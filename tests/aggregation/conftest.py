@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from fedcore.aggregation.algorithms import ALGORITHMS
-from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
-from fedcore.aggregation.tensors.validation import Checked, check_file
+from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout, UpdateFile
+from fedcore.aggregation.tensors.validation import check_file
 
 CODES = {
     "float32": "F32",
@@ -50,7 +50,7 @@ def read_at(data):
 
 def checked(data, base=None, **options):
     result = check_file(read_at(data), len(data), base, **options)
-    assert isinstance(result, Checked), result
+    assert isinstance(result, CheckedLayout), result
     return result
 
 

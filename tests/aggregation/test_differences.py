@@ -12,8 +12,9 @@ from hypothesis import strategies as st
 from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.similarity import compare_updates
 from fedcore.aggregation.tensors.dtypes import DTYPES
+from fedcore.aggregation.tensors.model_file import CheckedLayout
 from fedcore.aggregation.tensors.update import ModelBytes
-from fedcore.aggregation.tensors.validation import Checked, UpdateValidator
+from fedcore.aggregation.tensors.validation import UpdateValidator
 
 ROLES = {"fedcore.roles": '{"variance": "statistic"}'}
 
@@ -98,7 +99,7 @@ def test_a_clipped_update_passes_max_norm_of_the_same_size(files, code, seed, si
     base, update = (files.pack({"w": row}, codes={"w": code}) for row in bits)
     validator = UpdateValidator(files.base_of(base), size_bytes=len(update), max_norm=limit)
     validator.feed(clip(files, base, update, limit)[1])
-    assert isinstance(validator.finish(), Checked)
+    assert isinstance(validator.finish(), CheckedLayout)
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])

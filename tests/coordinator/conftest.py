@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import save
 
-from fedcore.aggregation.tensors.model_file import BaseVersion
-from fedcore.aggregation.tensors.validation import Checked, check_file
+from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout
+from fedcore.aggregation.tensors.validation import check_file
 from fedcore.coordinator.storage.spool import Spool, Upload
 
 
@@ -26,7 +26,7 @@ def read_at(data):
 
 def checked(data):
     result = check_file(read_at(data), len(data))
-    assert isinstance(result, Checked), result
+    assert isinstance(result, CheckedLayout), result
     return result
 
 

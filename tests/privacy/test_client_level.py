@@ -15,7 +15,7 @@ from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.tensors.errors import InvalidResultError, UpdateRefusedError
 from fedcore.aggregation.tensors.model_file import (
     BaseVersion,
-    PartialSum,
+    PartialSumFile,
     UpdateFile,
     memory_reader,
 )
@@ -112,11 +112,11 @@ def test_sums_of_several_processes_equal_one_sum_and_have_one_size():
     for part in (updates[3:], [], updates[:3]):
         own = ClippedSum(base_of(base), 1.0)
         own.add(*map(update_of, part))
-        merged.add(PartialSum(*stored(own.encode()), "worker", 1, 0))
+        merged.add(PartialSumFile(*stored(own.encode()), "worker", 1, 0))
         sizes.add(len(own.encode()))
     assert (bytes(merged.encode()), len(sizes)) == (bytes(whole.encode()), 1)
     with pytest.raises(UpdateRefusedError, match="not a sum of clipped deltas"):
-        merged.add(PartialSum(*stored(WeightsFile.encode(base).body), "worker", 1, 0))
+        merged.add(PartialSumFile(*stored(WeightsFile.encode(base).body), "worker", 1, 0))
 
 
 @pytest.mark.parametrize(

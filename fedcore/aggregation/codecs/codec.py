@@ -14,10 +14,10 @@ from fedcore.protocol.capabilities import Capability, Option
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from fedcore.aggregation.tensors.model_file import BaseVersion
+    from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.aggregation.tensors.update import Update
-    from fedcore.aggregation.tensors.validation import Checked, Rejected
+    from fedcore.aggregation.tensors.validation import Rejected
 
 
 class Decoder(Protocol):
@@ -33,7 +33,7 @@ class Validator(Protocol):
     def feed(self, piece: memoryview | bytes) -> Rejected | None:
         """Check the next bytes, and return the first problem so far."""
 
-    def finish(self) -> Checked | Rejected:
+    def finish(self) -> CheckedLayout | Rejected:
         """Return the result for the complete upload."""
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.aggregation.codecs.codec import Codec
-from fedcore.aggregation.tensors.model_file import PartialSum
+from fedcore.aggregation.tensors.model_file import PartialSumFile
 from fedcore.aggregation.tensors.validation import UpdateValidator
 
 if TYPE_CHECKING:
@@ -19,14 +19,14 @@ _MAX_GROWTH = 1024
 stops endless uploads."""
 
 
-class PartialSums(Codec):
+class PartialSumCodec(Codec):
     """The coordinator's side.
 
     The worker has already validated and transformed each client's update.
     """
 
     additive = True
-    stored_as = PartialSum
+    stored_as = PartialSumFile
 
     def size(self, layout: Layout) -> int:
         """Return an upper bound, because the size depends on the values."""

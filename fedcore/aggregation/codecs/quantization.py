@@ -30,7 +30,7 @@ from fedcore._util.files.scratch import ScratchBuffer, note_read
 from fedcore.aggregation.codecs.codec import Codec
 from fedcore.aggregation.tensors.dtypes import DTYPES, dtype_of, view_values
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, InvalidResultError
-from fedcore.aggregation.tensors.model_file import VersionWriter
+from fedcore.aggregation.tensors.model_file import SafetensorsWriter
 from fedcore.aggregation.tensors.safetensors_header import Layout, header_size
 from fedcore.aggregation.tensors.update import is_trained
 
@@ -40,9 +40,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.aggregation.tensors.dtypes import Dtype, Raw
-    from fedcore.aggregation.tensors.model_file import BaseVersion, Write
+    from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout, Write
     from fedcore.aggregation.tensors.update import Update
-    from fedcore.aggregation.tensors.validation import Checked
     from fedcore.protocol.messages import Compression
 
 SCALED_VALUES = 1024
@@ -280,7 +279,7 @@ class StepRounder:
     ) -> None:
         self._base = base
         self._kind = kind
-        self._version = VersionWriter(layout, write_version)
+        self._version = SafetensorsWriter(layout, write_version)
         self._layout = self._version.layout
         self._write_step = write_step
         self._header_left = self._layout.header_bytes
@@ -319,7 +318,7 @@ class StepRounder:
             self._version.append(piece.index, new)
             self._next = next(self._pieces, None)
 
-    def finish(self) -> Checked:
+    def finish(self) -> CheckedLayout:
         """Return the result that validating the quantized model would give."""
         return self._version.finish()
 

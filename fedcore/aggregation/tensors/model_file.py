@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
+from fedcore._util.text import count
 from fedcore.aggregation.tensors.dtypes import dtype_of
 from fedcore.aggregation.tensors.errors import (
     InvalidHeaderError,
@@ -14,14 +15,16 @@ from fedcore.aggregation.tensors.errors import (
     UpdateRefusedError,
 )
 from fedcore.aggregation.tensors.safetensors_header import Layout
-from fedcore.aggregation.tensors.validation import Checked, ReadAt, read_exactly
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fedcore.aggregation.tensors.dtypes import Raw
+    from fedcore.aggregation.tensors.dtypes import Exponents, Raw
 
 
+ReadAt: TypeAlias = "Callable[[int, memoryview], int]"
+"""``read_at(offset, buffer)`` reads a file's bytes from ``offset`` into ``buffer`` and returns how
+many it read, like `os.preadv`."""
 Write: TypeAlias = "Callable[[memoryview], None]"
 """Writes the next bytes of a file. The buffer is reused after the call returns."""
 
@@ -40,13 +43,48 @@ def memory_reader(body: memoryview) -> ReadAt:
     return read_at
 
 
+def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
+    """Fill ``buffer`` with the bytes of a file, beginning at ``offset``.
+
+    Raises
+    ------
+    EOFError
+        The file ends before the buffer is full.
+    """
+    while len(buffer):
+        size = read_at(offset, buffer)
+        if size <= 0:
+            raise EOFError(
+                f"the file ends at byte {offset}, {count(len(buffer), 'byte')} too early"
+            )
+        offset += size
+        buffer = buffer[size:]
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedLayout:
+    """The result of validating a file: it has the right length, and all its values are finite,
+    except for constants.
+
+    Attributes
+    ----------
+    layout : Layout
+        Tensors of the file.
+    exponents : tuple of ndarray
+        See `Exponents`; one array for each tensor of ``layout.tensors``.
+    """
+
+    layout: Layout
+    exponents: tuple[Exponents, ...] = field(compare=False)
+
+
 @dataclass(frozen=True)
 class StoredFile:
     """A checked safetensors file.
 
     Attributes
     ----------
-    checked : Checked
+    checked : CheckedLayout
         Its tensors.
     readinto_at : callable
         Reads its bytes, see `ReadAt`.
@@ -54,7 +92,7 @@ class StoredFile:
         All its bytes, if they are in memory.
     """
 
-    checked: Checked
+    checked: CheckedLayout
     readinto_at: ReadAt
     memory: memoryview | None = field(default=None, kw_only=True)
 
@@ -128,17 +166,17 @@ class UpdateFile(StoredFile):
 
 
 @dataclass(frozen=True)
-class PartialSum(UpdateFile):
+class PartialSumFile(UpdateFile):
     """The exact sum of several updates, see `fedcore.aggregation.partial_sum`.
 
     Its own ``samples`` and ``index`` are not used.
     """
 
 
-class VersionWriter:
+class SafetensorsWriter:
     """Writes a global model: the header, then the values piece by piece.
 
-    It also computes the `Checked` result that validating the file would give, so the file need not
+    It also computes the `CheckedLayout` that validating the file would give, so the file need not
     be read again.
 
     Parameters
@@ -180,9 +218,9 @@ class VersionWriter:
         self._index, self._start = index, self._start + raw.size
         self._write(raw.view(np.uint8).data)
 
-    def finish(self) -> Checked:
+    def finish(self) -> CheckedLayout:
         """Return the result that validating the file would give."""
-        return Checked(self.layout, self._exponents)
+        return CheckedLayout(self.layout, self._exponents)
 
 
 _HALF_PRECISION = frozenset({"F16", "BF16"})
@@ -193,7 +231,7 @@ def has_half_precision(layout: Layout) -> bool:
     return any(tensor.dtype in _HALF_PRECISION for tensor in layout.tensors)
 
 
-def write_widened(source: StoredFile, write: Write) -> Checked:
+def write_widened(source: StoredFile, write: Write) -> CheckedLayout:
     """Copy a model with its half-precision tensors as float32, and return the result that
     validating the copy would give.
     """
@@ -202,7 +240,7 @@ def write_widened(source: StoredFile, write: Write) -> Checked:
         replace(tensor, dtype="F32") if tensor.dtype in _HALF_PRECISION else tensor
         for tensor in layout.tensors
     ]
-    writer = VersionWriter(layout.replaced(tensors), write)
+    writer = SafetensorsWriter(layout.replaced(tensors), write)
     for index, (old, new) in enumerate(zip(layout.tensors, tensors, strict=True)):
         dtype, wide = dtype_of(old), dtype_of(new)
         for start in range(0, old.values, _PIECE_VALUES):

@@ -7,14 +7,14 @@ The same pass finds the exponents of each block of values, which the exact sums 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeAlias
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore._util.text import count
 from fedcore.aggregation.tensors.dtypes import NO_EXPONENT, DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, UnsupportedTensorError
+from fedcore.aggregation.tensors.model_file import CheckedLayout, read_exactly
 from fedcore.aggregation.tensors.roles import TensorRole
 from fedcore.aggregation.tensors.safetensors_header import (
     MAX_HEADER_BYTES,
@@ -25,10 +25,8 @@ from fedcore.aggregation.tensors.safetensors_header import (
 from fedcore.protocol.reasons import Rejection
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from fedcore.aggregation.tensors.dtypes import Dtype, Exponents, Raw
-    from fedcore.aggregation.tensors.model_file import BaseVersion
+    from fedcore.aggregation.tensors.model_file import BaseVersion, ReadAt
 
 
 PIECE_BYTES = 256 * 1024
@@ -38,10 +36,6 @@ LONG_PIECE_BYTES = 4 * PIECE_BYTES
 """Chunk size when the whole body is in memory. It does not fit in the CPU cache anyway, so fewer
 calls are better."""
 
-ReadAt: TypeAlias = "Callable[[int, memoryview], int]"
-"""``read_at(offset, buffer)`` reads a file's bytes from ``offset`` into ``buffer`` and returns how
-many it read, like `os.preadv`."""
-
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
@@ -49,23 +43,6 @@ class Rejected:
 
     reason: Rejection
     detail: str
-
-
-@dataclass(frozen=True, slots=True)
-class Checked:
-    """The result of validating a file: it has the right length, and all its values are finite,
-    except for constants.
-
-    Attributes
-    ----------
-    layout : Layout
-        Tensors of the file.
-    exponents : tuple of ndarray
-        See `Exponents`; one array for each tensor of ``layout.tensors``.
-    """
-
-    layout: Layout
-    exponents: tuple[Exponents, ...] = field(compare=False)
 
 
 MAX_GROWTH_BITS = 100
@@ -148,7 +125,7 @@ class UpdateValidator:
             self._feed_data(view)
         return self._rejected
 
-    def finish(self) -> Checked | Rejected:
+    def finish(self) -> CheckedLayout | Rejected:
         """Return the result for the complete file."""
         if self._rejected is not None:
             return self._rejected
@@ -171,7 +148,7 @@ class UpdateValidator:
                     f"{self._max_norm:g}"
                 ),
             )
-        return Checked(self._layout, self._exponents)
+        return CheckedLayout(self._layout, self._exponents)
 
     def _feed_header(self, view: memoryview) -> memoryview:
         """Collect the header, parse it when it is complete, and return the bytes after it."""
@@ -352,37 +329,19 @@ class UpdateValidator:
         )
 
 
-def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
-    """Fill ``buffer`` with the bytes of a file, beginning at ``offset``.
-
-    Raises
-    ------
-    EOFError
-        The file ends before the buffer is full.
-    """
-    while len(buffer):
-        size = read_at(offset, buffer)
-        if size <= 0:
-            raise EOFError(
-                f"the file ends at byte {offset}, {count(len(buffer), 'byte')} too early"
-            )
-        offset += size
-        buffer = buffer[size:]
-
-
-def assume_zeros(layout: Layout) -> Checked:
+def assume_zeros(layout: Layout) -> CheckedLayout:
     """Return what `check_file` finds in a file of zeros.
 
     That also serves for a file whose values are never summed.
     """
-    return Checked(
+    return CheckedLayout(
         layout, tuple(dtype_of(tensor).exponents(tensor.values) for tensor in layout.tensors)
     )
 
 
 def check_file(
     read_at: ReadAt, size_bytes: int, base: BaseVersion | None = None, *, any_values: bool = False
-) -> Checked | Rejected:
+) -> CheckedLayout | Rejected:
     """Check a complete file, such as a version after a restart or the initial weights; see
     `UpdateValidator`.
     """

@@ -28,8 +28,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
-    from fedcore.aggregation.tensors.model_file import Write
-    from fedcore.aggregation.tensors.validation import Checked
+    from fedcore.aggregation.tensors.model_file import CheckedLayout, Write
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
     from fedcore.coordinator.storage.checkpoints import StoredVersion, WriteBody
@@ -218,7 +217,7 @@ class _CommittedCheckpoints(CheckpointStore):
         """Write a version, upload its weights meanwhile, and commit it."""
         upload = self._copy.begin_upload()
 
-        def write_and_upload(write: Write, write_state: Write) -> Checked:
+        def write_and_upload(write: Write, write_state: Write) -> CheckedLayout:
             def write_both(piece: memoryview) -> None:
                 write(piece)
                 with self._committing():

@@ -31,8 +31,9 @@ import xxhash
 
 from fedcore._util.files.checksums import checksum_file, dump_checked
 from fedcore._util.files.sync import link_or_copy, sync_data, sync_directory, sync_file
+from fedcore.aggregation.tensors.model_file import CheckedLayout
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
-from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file
+from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, check_file
 from fedcore.coordinator.errors import StartupError
 from fedcore.protocol.run_files import RETAINED
 from fedcore.protocol.strategy import NOTES
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.model_file import StoredFile, Write
 
 
-WriteBody: TypeAlias = "Callable[[Write, Write], Checked]"
+WriteBody: TypeAlias = "Callable[[Write, Write], CheckedLayout]"
 """A function that takes two writers, one for the model and one for the algorithm's state, if any.
 It returns the model's checked layout."""
 
@@ -68,10 +69,10 @@ class StoredVersion:
     base: str
     """XXH3 of the file, 128 bits in hex."""
     size_bytes: int
-    checked: Checked
+    checked: CheckedLayout
     state: Mapping[str, Any]
     """Content of the JSON file."""
-    optimizer: Checked | None = None
+    optimizer: CheckedLayout | None = None
     """Tensors of the algorithm's state; None if it has none."""
 
     @property
@@ -336,7 +337,7 @@ class CheckpointStore:
     def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any]) -> StoredVersion:
         """Copy a checked file as version 0, byte for byte."""
 
-        def copy(write: Write, _write_optimizer: Write) -> Checked:
+        def copy(write: Write, _write_optimizer: Write) -> CheckedLayout:
             buffer = memoryview(bytearray(PIECE_BYTES))
             offset = 0
             while offset < size_bytes:
@@ -479,7 +480,7 @@ def _check_schema(state_path: Path) -> None:
         )
 
 
-def _load_file(path: Path, checksum: str) -> Checked:
+def _load_file(path: Path, checksum: str) -> CheckedLayout:
     """Read the tensors of a file. Raise ValueError if it is damaged."""
     if checksum_file(path) != checksum:
         raise ValueError(f"{path} does not match its checksum")
@@ -488,7 +489,7 @@ def _load_file(path: Path, checksum: str) -> Checked:
         return _check(file.fileno(), f"{path} is not valid", any_values=True)
 
 
-def _check(descriptor: int, problem: str, *, any_values: bool = False) -> Checked:
+def _check(descriptor: int, problem: str, *, any_values: bool = False) -> CheckedLayout:
     size = os.fstat(descriptor).st_size
     checked = check_file(
         lambda offset, buffer: os.preadv(descriptor, [buffer], offset), size, any_values=any_values
@@ -498,7 +499,7 @@ def _check(descriptor: int, problem: str, *, any_values: bool = False) -> Checke
     return checked
 
 
-def _check_state(descriptor: int, *, is_strategy: bool) -> Checked:
+def _check_state(descriptor: int, *, is_strategy: bool) -> CheckedLayout:
     """Check the state of an optimizer.
 
     That of a strategy may have any values, and is never summed, so only its header is read.
@@ -511,7 +512,7 @@ def _check_state(descriptor: int, *, is_strategy: bool) -> Checked:
     )
     if layout.file_bytes != os.fstat(descriptor).st_size:
         raise ValueError(f"{problem}: its length does not match its header")
-    return Checked(layout, ())
+    return CheckedLayout(layout, ())
 
 
 def _write_all(descriptor: int, piece: memoryview) -> None:

@@ -24,8 +24,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.aggregation.codecs.codec import Codec
-    from fedcore.aggregation.tensors.model_file import BaseVersion
-    from fedcore.aggregation.tensors.validation import Checked
+    from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout
     from fedcore.protocol.messages import UpdateReport
 
 
@@ -199,7 +198,7 @@ class IncomingUpload:
         """The digest of the bytes so far; empty unless the upload is resumable."""
         return "" if self._hash is None else self._hash.hexdigest()
 
-    def finish(self) -> Checked | Rejected:
+    def finish(self) -> CheckedLayout | Rejected:
         """Return the result of the checks on the whole body."""
         checked = self._validator.finish()
         if isinstance(checked, Rejected):
@@ -215,7 +214,7 @@ class Upload:
     session: str
     round: int
     file: Spooled
-    checked: Checked
+    checked: CheckedLayout
     size_bytes: int
     received_at: float
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedcore.aggregation.tensors.dtypes import dtype_of
 from fedcore.aggregation.tensors.errors import InvalidResultError, UpdateRefusedError
-from fedcore.aggregation.tensors.model_file import PartialSum
+from fedcore.aggregation.tensors.model_file import PartialSumFile
 from fedcore.aggregation.tensors.roles import TensorRole
 from fedcore.aggregation.tensors.update import is_trained, trained_chunks
 from fedcore.aggregation.tensors.weights_file import WeightsFile
@@ -100,7 +100,7 @@ class ClippedSum:
             An update or a sum does not match the global model.
         """
         for update in updates:
-            if isinstance(update, PartialSum):
+            if isinstance(update, PartialSumFile):
                 self._merge(update)
             else:
                 self._add(update)
@@ -134,7 +134,7 @@ class ClippedSum:
             self._total[position : position + chunk[2]] += (delta(chunk) * factor).astype(np.int64)
             position += chunk[2]
 
-    def _merge(self, partial: PartialSum) -> None:
+    def _merge(self, partial: PartialSumFile) -> None:
         tensors = partial.checked.layout.tensors
         if [(tensor.name, tensor.dtype, tensor.shape) for tensor in tensors] != [
             (_NAME, "I64", (self.size,))

@@ -22,8 +22,9 @@ from fedcore._util.files.scratch import ScratchBuffer
 from fedcore.aggregation.codecs.codec import Codec, SealedUpdate
 from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.kernels import kernels
+from fedcore.aggregation.tensors.model_file import CheckedLayout
 from fedcore.aggregation.tensors.update import CHUNK_VALUES, is_trained
-from fedcore.aggregation.tensors.validation import MAX_GROWTH_BITS, Checked, Rejected
+from fedcore.aggregation.tensors.validation import MAX_GROWTH_BITS, Rejected
 from fedcore.privacy.secure_aggregation.ring import DIGIT_BITS, DIGIT_MASK, pack, pack_digits
 from fedcore.protocol.cohort import NO_CHANGE
 from fedcore.protocol.reasons import Rejection
@@ -294,13 +295,15 @@ class _LengthValidator:
             f"{expected}"
         )
         self._result = (
-            Checked(layout, ()) if size_bytes == expected else Rejected(Rejection.LENGTH, detail)
+            CheckedLayout(layout, ())
+            if size_bytes == expected
+            else Rejected(Rejection.LENGTH, detail)
         )
 
     def feed(self, piece: memoryview | bytes) -> Rejected | None:  # noqa: ARG002 - the signature of `Validator`
         return self._result if isinstance(self._result, Rejected) else None
 
-    def finish(self) -> Checked | Rejected:
+    def finish(self) -> CheckedLayout | Rejected:
         return self._result
 
 

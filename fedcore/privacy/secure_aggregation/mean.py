@@ -15,8 +15,12 @@ from fedcore.aggregation.similarity import compare_updates
 from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import InvalidResultError, NoUpdatesError
 from fedcore.aggregation.tensors.kernels import kernels
-from fedcore.aggregation.tensors.model_file import UpdateFile, VersionWriter, memory_reader
-from fedcore.aggregation.tensors.validation import read_exactly
+from fedcore.aggregation.tensors.model_file import (
+    SafetensorsWriter,
+    UpdateFile,
+    memory_reader,
+    read_exactly,
+)
 from fedcore.privacy.secure_aggregation.encoding import (
     CHUNK_WORDS,
     COUNTER_BITS,
@@ -36,8 +40,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.exact_mean import Workspace
     from fedcore.aggregation.similarity import Comparison
     from fedcore.aggregation.tensors.dtypes import Dtype, Raw
-    from fedcore.aggregation.tensors.model_file import BaseVersion
-    from fedcore.aggregation.tensors.validation import ReadAt
+    from fedcore.aggregation.tensors.model_file import BaseVersion, ReadAt
     from fedcore.privacy.secure_aggregation.encoding import UploadSection
     from fedcore.privacy.secure_aggregation.masks import Masks
     from fedcore.privacy.secure_aggregation.ring import Words
@@ -222,7 +225,7 @@ class MaskedMean:
         means = []
         for group in sorted(self._sums):
             body = bytearray()
-            writer = VersionWriter(self._base.layout, body.extend)
+            writer = SafetensorsWriter(self._base.layout, body.extend)
             for piece in self._pieces([group]):
                 writer.append(piece.index, piece.raw)
             samples = sum(samples for _, samples in self._updates_of([group]))

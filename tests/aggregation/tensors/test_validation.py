@@ -9,9 +9,10 @@ import safetensors.numpy
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fedcore.aggregation.tensors.model_file import CheckedLayout
 from fedcore.aggregation.tensors.roles import ROLES_KEY
 from fedcore.aggregation.tensors.safetensors_header import header_size
-from fedcore.aggregation.tensors.validation import Checked, Rejected, UpdateValidator, check_file
+from fedcore.aggregation.tensors.validation import Rejected, UpdateValidator, check_file
 from fedcore.protocol.reasons import Rejection
 
 TENSORS = {
@@ -56,7 +57,7 @@ def reason(result):
 
 
 def exponents(result):
-    assert isinstance(result, Checked), result
+    assert isinstance(result, CheckedLayout), result
     return [each.tolist() for each in result.exponents]
 
 
@@ -101,9 +102,9 @@ def test_exponents_across_many_pieces(files):
 
 def test_order_of_tensors_may_differ_from_the_base(files):
     shuffled = dict(reversed(TENSORS.items()))
-    assert isinstance(run(files.pack(shuffled), base=files.base(TENSORS)), Checked)
+    assert isinstance(run(files.pack(shuffled), base=files.base(TENSORS)), CheckedLayout)
     library = safetensors.numpy.save(TENSORS, {"format": "np"})
-    assert isinstance(run(library, base=files.base(TENSORS)), Checked)
+    assert isinstance(run(library, base=files.base(TENSORS)), CheckedLayout)
 
 
 @pytest.mark.parametrize("code", ["F32", "F16", "BF16", "F64"])
@@ -126,7 +127,7 @@ def test_non_finite_values_of_each_dtype(files, code, sign, mantissa):
         == "tensor 'w' has NaN or infinity at flat index 1"
     )
     values[1] = (1 << (size - 1)) | (largest - 1)
-    assert isinstance(run(files.pack({"w": values}, codes={"w": code})), Checked)
+    assert isinstance(run(files.pack({"w": values}, codes={"w": code})), CheckedLayout)
 
 
 def test_exponents_of_bfloat16(files):
@@ -167,7 +168,7 @@ def test_other_data_is_an_invalid_header(data):
 
 def test_header_much_longer_than_that_of_the_base_is_refused_by_its_length(files):
     data = files.pack(TENSORS, metadata={"padding": "x" * 100_000})
-    assert isinstance(run(data), Checked)
+    assert isinstance(run(data), CheckedLayout)
     assert UpdateValidator(files.base(TENSORS)).feed(data[:8]).reason is Rejection.HEADER
 
 
@@ -211,7 +212,7 @@ def test_check_file_raises_an_error_if_the_file_is_too_short(files):
 
 @given(st.binary(max_size=100), st.lists(st.integers(0, 30), max_size=10))
 def test_random_bytes_are_rejected_or_checked(data, sizes):
-    assert isinstance(run(data, sizes), Rejected | Checked)
+    assert isinstance(run(data, sizes), Rejected | CheckedLayout)
 
 
 def test_bool_has_only_two_values(files):
@@ -233,7 +234,7 @@ def test_bool_has_only_two_values(files):
 def test_first_weights_may_have_constants_that_are_not_finite(files, value, roles, taken):
     metadata = None if roles is None else {ROLES_KEY: json.dumps(roles)}
     result = run(files.pack({"w": np.array([1, value]), "other": np.zeros(2)}, metadata=metadata))
-    assert isinstance(result, Checked) if taken else reason(result) is Rejection.NON_FINITE
+    assert isinstance(result, CheckedLayout) if taken else reason(result) is Rejection.NON_FINITE
 
 
 @pytest.mark.parametrize(
@@ -244,7 +245,7 @@ def test_update_is_not_finite_only_where_its_base_is_the_same(files, values, tak
     check = UpdateValidator(base, max_norm=1.0)
     check.feed(files.pack({"w": np.array(values, np.float32), "n": np.zeros(3, np.int8)}))
     result = check.finish()
-    assert isinstance(result, Checked) if taken else reason(result) is Rejection.NON_FINITE
+    assert isinstance(result, CheckedLayout) if taken else reason(result) is Rejection.NON_FINITE
 
 
 @pytest.mark.parametrize(("limit", "taken"), [(5.0, True), (4.99, False)])
@@ -266,7 +267,7 @@ def test_norm_is_that_of_the_difference_in_trained_tensors(files, limit, taken):
     check.feed(files.pack(moved))
     result = check.finish()
     assert (
-        isinstance(result, Checked)
+        isinstance(result, CheckedLayout)
         if taken
         else result
         == Rejected(
@@ -292,7 +293,7 @@ def test_value_far_beyond_its_base_is_refused(files, value, role, max_norm, take
     check = UpdateValidator(base, max_norm=max_norm)
     check.feed(files.pack({"w": np.full(100, value, np.float32), "v": np.ones(1)}))
     result = check.finish()
-    assert isinstance(result, Checked) if taken else reason(result) is Rejection.OUT_OF_RANGE
+    assert isinstance(result, CheckedLayout) if taken else reason(result) is Rejection.OUT_OF_RANGE
 
 
 @pytest.mark.parametrize(
@@ -311,4 +312,4 @@ def test_a_reply_to_concatenate_may_differ_only_in_length(files, tensor, problem
     validator = UpdateValidator(files.base({"x": np.zeros((1, 2), np.float32)}), any_length=True)
     validator.feed(files.pack({"x": tensor}))
     result = validator.finish()
-    assert isinstance(result, Checked) if problem is None else problem in result.detail
+    assert isinstance(result, CheckedLayout) if problem is None else problem in result.detail
