@@ -345,11 +345,7 @@ class TaskRunner:
         seconds = time.monotonic() - began
         if not activity.superseded.is_set():
             with self._user_code(action):
-                file.overwrite(
-                    trained.weights,
-                    any_length=request is not None and request.call.any_length,
-                    method=method,
-                )
+                file.overwrite(trained.weights, method=method)
         return trained, _report(order, evaluated, seconds=seconds)
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:

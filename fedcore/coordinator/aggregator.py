@@ -162,7 +162,7 @@ class Aggregator:
             if request is None
             else _blank_reply(request)
         )
-        self.any_length = request is not None and request.call.any_length
+        self.any_length = self.base.layout.any_length
         self._keeps_updates = self._algorithm.keeps_updates or (
             request is not None and not request.call.is_additive
         )
@@ -528,7 +528,8 @@ def _blank_reply(request: RequestFile) -> BaseVersion:
         else assume_zeros(request.reply_layout)
     )
     assert isinstance(checked, CheckedLayout)
-    return BaseVersion(checked, memory_reader(body), memory=body)
+    layout = replace(checked.layout, any_length=request.reply_layout.any_length)
+    return BaseVersion(replace(checked, layout=layout), memory_reader(body), memory=body)
 
 
 def _codec_of_job(spec: Spec) -> Codec:

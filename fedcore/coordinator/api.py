@@ -437,7 +437,6 @@ class Api:
             length,
             sum64=sum64,
             max_norm=spec.aggregation.max_norm,
-            any_length=runtime.aggregator.any_length,
             codec=codec,
             identity=identity if identity.digest else None,
         )

@@ -404,7 +404,7 @@ class _PartialSum:
             return contribution.report.detail or contribution.report.declined
         if (decoder := codec.decoder(self._base)) is not None:
             body = memoryview(bytearray().join(decoder.feed(body)))
-        validator = codec.validator(self._base, len(body), self._sums.max_norm, any_length=False)
+        validator = codec.validator(self._base, len(body), self._sums.max_norm)
         validator.feed(body)
         checked = validator.finish()
         if isinstance(checked, Rejected):

@@ -135,11 +135,7 @@ def run_in_process(
                 tasks[index], step.notes.method, weights, work, tasks[index].samples()
             )
             replies.append(blank.copy())
-            replies[-1].overwrite(
-                trained.weights,
-                any_length=request is not None and request.call.any_length,
-                method=step.notes.method,
-            )
+            replies[-1].overwrite(trained.weights, method=step.notes.method)
             results.append(read_training(trained))
         samples = [one.samples for one in results]
         order = replace(
@@ -155,11 +151,7 @@ def run_in_process(
             metrics=combine(results).values_or_nan,
             client_metrics=tuple(one.values_or_nan for one in results),
         )
-        aggregate = (
-            blank
-            if request is not None and request.call.any_length
-            else _aggregate(blank, replies, samples)
-        )
+        aggregate = blank if blank.layout.any_length else _aggregate(blank, replies, samples)
         step = take_step(strategy, order, step.version, step.state, [aggregate, *replies])
         files, metrics[number] = files | step.files, step.notes.metrics
     return InProcessRun(

@@ -71,9 +71,7 @@ def secure(
     keys = {index: bytes([index]) * 32 for index in range(len(updates) - dropouts)}
     for index, key in keys.items():
         body = spoil(sealed[index].mask(agreed[index % groups], Masks([key])))
-        checked = (
-            SecureCodec(encoding).validator(stored, len(body), None, any_length=False).finish()
-        )
+        checked = SecureCodec(encoding).validator(stored, len(body), None).finish()
         first.add(
             UpdateFile(checked, files.read_at(body), f"worker-{index}", updates[index][1], index)
         )
@@ -330,9 +328,7 @@ def test_a_worker_rejects_what_the_coordinator_cannot_check(
 
 
 def test_an_upload_of_another_length_is_refused(files):
-    validator = SecureCodec(SCALED).validator(
-        files.base({"w": np.zeros(7, np.float32)}), 34, None, any_length=False
-    )
+    validator = SecureCodec(SCALED).validator(files.base({"w": np.zeros(7, np.float32)}), 34, None)
     assert validator.feed(b"").reason is Rejection.LENGTH
     assert (
         validator.finish().detail

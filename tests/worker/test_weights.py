@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import safetensors.numpy
@@ -73,8 +75,9 @@ def test_the_length_may_differ_if_the_algorithm_joins():
     file = WeightsFile.encode(
         {"codes": np.zeros((0, 2), np.int16), "x": np.ones(3)}, {"codes": "statistic"}
     )
+    file = WeightsFile(bytearray(file.body), replace(file.layout, any_length=True))
     weights = file.tensors()
-    file.overwrite({"codes": np.array([[1, 2], [3, 4]]), "x": weights["x"][:1]}, any_length=True)
+    file.overwrite({"codes": np.array([[1, 2], [3, 4]]), "x": weights["x"][:1]})
     again = WeightsFile(bytearray(file.body))
     assert (again.tensors()["codes"].dtype, again.tensors()["codes"].tolist()) == (
         np.int16,
@@ -87,7 +90,7 @@ def test_the_length_may_differ_if_the_algorithm_joins():
     )
     for other in (np.zeros((2, 3), np.int16), np.zeros(2, np.int16)):
         with pytest.raises(WeightsMismatchError, match=r"was given int16 \[2, 2\]"):
-            file.overwrite({"codes": other, "x": weights["x"]}, any_length=True)
+            file.overwrite({"codes": other, "x": weights["x"]})
 
 
 def test_roles_are_in_the_metadata():

@@ -92,14 +92,12 @@ class Codec:
         return None
 
     def validator(
-        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None, *, any_length: bool
+        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None
     ) -> Validator:
         """Return a validator for one stored upload of ``size_bytes``; see `UpdateValidator` for the
         parameters.
         """
-        return UpdateValidator(
-            base, size_bytes=size_bytes, max_norm=max_norm, any_length=any_length
-        )
+        return UpdateValidator(base, size_bytes=size_bytes, max_norm=max_norm)
 
 
 PLAIN = Codec()

@@ -33,11 +33,11 @@ class PartialSumCodec(Codec):
         return _MAX_GROWTH * layout.file_bytes + 2**24
 
     def validator(
-        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None, *, any_length: bool
+        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None
     ) -> UpdateValidator:
         """Check only the file's format.
 
         Its tensors differ from those of the model, and are checked when they are merged.
         """
-        del base, max_norm, any_length
+        del base, max_norm
         return UpdateValidator(size_bytes=size_bytes)

@@ -65,11 +65,6 @@ class Call(BaseModel):
         """Whether the coordinator needs only sums of the replies."""
         return self.reductions <= ADDITIVE
 
-    @property
-    def any_length(self) -> bool:
-        """Whether the first axis of a reply's arrays may have another length."""
-        return "concat" in self.reductions
-
 
 @dataclass(frozen=True, slots=True)
 class RequestFile:
@@ -106,7 +101,8 @@ class RequestFile:
             name: role for name, role in (file.layout.roles or {}).items() if name in call.reply
         }
         roles |= {name: TensorRole.SUM for name, one in call.reply.items() if one.reduce == "sum"}
-        layout = Layout((), 0, 0, roles or None).replaced(tensors, names=call.reply)
+        empty = Layout((), 0, 0, roles or None, any_length="concat" in call.reductions)
+        layout = empty.replaced(tensors, names=call.reply)
         if layout.data_bytes > MAX_REPLY_BYTES:
             raise WeightsFormatError(
                 f"the strategy's request asks for a reply of {layout.data_bytes} bytes"

@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -102,6 +102,9 @@ class Layout:
     names : tuple of str
         Tensor names in the order of the JSON header, which is the order in which the task created
         them.
+    any_length : bool
+        Whether a file may have another length of each tensor's first axis and still match. That is
+        so for replies that a strategy concatenates. It is not stored in the header.
     """
 
     tensors: tuple[Tensor, ...]
@@ -109,6 +112,7 @@ class Layout:
     data_bytes: int
     roles: Roles | None = None
     names: tuple[str, ...] = ()
+    any_length: bool = field(default=False, compare=False)
 
     @classmethod
     def from_header(cls, header: bytes | bytearray | memoryview) -> Layout:
@@ -170,7 +174,7 @@ class Layout:
         listed = dict.fromkeys(
             name for name in (self.names if names is None else names) if name in present
         )
-        layout = Layout(tuple(placed), 0, end, self.roles, tuple(listed | present))
+        layout = Layout(tuple(placed), 0, end, self.roles, tuple(listed | present), self.any_length)
         return replace(layout, header_bytes=len(layout.encode()))
 
     @cached_property
@@ -218,12 +222,11 @@ class Layout:
         text += b" " * (-len(text) % 8)
         return len(text).to_bytes(PREFIX_BYTES, "little") + text
 
-    def differs_from(self, base: Layout, *, any_length: bool = False) -> str | None:
+    def differs_from(self, base: Layout) -> str | None:
         """Return the first difference in names, dtypes or shapes, or None.
 
-        The order of the tensors does not matter.
-
-        With ``any_length``, the length of the first axis is ignored too.
+        The order of the tensors does not matter, nor does the length of the first axis if ``base``
+        allows any.
         """
         if self.tensors == base.tensors:
             return None
@@ -233,11 +236,11 @@ class Layout:
             own = self.tensor(tensor.name)
             wanted = (
                 replace(tensor, shape=own.shape[:1] + tensor.shape[1:])
-                if any_length and own.shape and tensor.shape
+                if base.any_length and own.shape and tensor.shape
                 else tensor
             )
             if (own.dtype, own.shape) != (wanted.dtype, wanted.shape):
-                but = ", with any length of the first axis" if any_length else ""
+                but = ", with any length of the first axis" if base.any_length else ""
                 return (
                     f"tensor {_quote(tensor.name)} is {_shorten(str(own))}, expected "
                     f"{_shorten(str(tensor))} as in the global model{but}"

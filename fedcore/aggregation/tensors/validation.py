@@ -68,10 +68,8 @@ class UpdateValidator:
         Maximum L2 norm of the delta from the global model, over all trained tensors. By default, a
         value is rejected only if it is 2**100 times larger than both 1 and every value of its
         tensor in the global model.
-    any_length : bool
-        Accept any length of the first axis, and any values.
     any_values : bool
-        Accept infinity and NaN everywhere.
+        Accept infinity and NaN everywhere. This is implied if the base allows any length.
     """
 
     def __init__(
@@ -80,13 +78,11 @@ class UpdateValidator:
         *,
         size_bytes: int | None = None,
         max_norm: float | None = None,
-        any_length: bool = False,
         any_values: bool = False,
     ) -> None:
         self._base = base
-        self._any_length = any_length
         # Concatenated values stay separate, so one worker's NaN harms no other.
-        self._any_values = any_values or any_length
+        self._any_values = any_values or (base is not None and base.layout.any_length)
         self._size_bytes = size_bytes
         self._max_norm = None if base is None else max_norm
         self._squares = 0.0
@@ -177,11 +173,7 @@ class UpdateValidator:
         if self._size_bytes not in {None, layout.file_bytes}:
             self._rejected = self._wrong_length(self._size_bytes or 0, layout)
             return
-        difference = (
-            None
-            if self._base is None
-            else layout.differs_from(self._base.layout, any_length=self._any_length)
-        )
+        difference = None if self._base is None else layout.differs_from(self._base.layout)
         if difference is None:
             try:
                 self._dtypes = [dtype_of(tensor) for tensor in layout.tensors]

@@ -213,12 +213,10 @@ class WeightsFile:
         """Return one array, with the shape and dtype that it has in `tensors`."""
         return self._array(self._layout.tensor(name))
 
-    def overwrite(
-        self, weights: Weights, *, any_length: bool = False, method: str = "train"
-    ) -> None:
+    def overwrite(self, weights: Weights, *, method: str = "train") -> None:
         """Write these values to the file's tensors.
 
-        With ``any_length``, the first axis of each may differ in length from before.
+        If the layout allows any length, the first axis of each may differ from before.
 
         ``method`` names the task's method that returned them, for errors.
 
@@ -235,7 +233,7 @@ class WeightsFile:
         ):
             return  # trained in place
         given = {name: np.asarray(value) for name, value in weights.items()}
-        self._check_match(given, method, any_length=any_length)
+        self._check_match(given, method)
         if any(given[tensor.name].shape != tensor.shape for tensor in self._layout.tensors):
             self._layout = self._layout.replaced(
                 replace(tensor, shape=given[tensor.name].shape) for tensor in self._layout.tensors
@@ -262,7 +260,7 @@ class WeightsFile:
                 # `_check_match` has checked the dtypes
                 np.copyto(targets[name], value, casting="unsafe")
 
-    def _check_match(self, given: dict[str, Array], method: str, *, any_length: bool) -> None:
+    def _check_match(self, given: dict[str, Array], method: str) -> None:
         expected = {tensor.name: tensor for tensor in self._layout.tensors}
         source, verb = (
             ("it was given", "was given")
@@ -282,7 +280,7 @@ class WeightsFile:
             )
         for name, tensor in expected.items():
             dtype = DTYPES["F32" if tensor.dtype == "BF16" else tensor.dtype].numpy
-            value, free = given[name], int(any_length)
+            value, free = given[name], int(self._layout.any_length)
             fits = value.ndim == len(tensor.shape) and value.shape[free:] == tensor.shape[free:]
             if not fits or not np.can_cast(value.dtype, dtype, "same_kind"):
                 returned, wanted = (

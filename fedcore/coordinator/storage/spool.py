@@ -124,7 +124,7 @@ class IncomingUpload:
         The worker's report, if it was sent with the body.
     sum64 : str
         Checksum of the body, if it was sent.
-    max_norm, any_length
+    max_norm : float, optional
         See `UpdateValidator`.
     codec : Codec
         How the body is encoded.
@@ -152,7 +152,6 @@ class IncomingUpload:
         sum64: str = "",
         max_norm: float | None = None,
         *,
-        any_length: bool = False,
         codec: Codec = PLAIN,
         identity: UploadIdentity | None = None,
     ) -> None:
@@ -170,7 +169,7 @@ class IncomingUpload:
         if base is not None and self._decoder is not None and size_bytes == codec.size(base.layout):
             # That of the decoded file, which is what is validated.
             size_bytes = base.layout.file_bytes
-        self._validator = codec.validator(base, size_bytes, max_norm, any_length=any_length)
+        self._validator = codec.validator(base, size_bytes, max_norm)
 
     def write(self, piece: memoryview) -> None:
         """Check and store a piece.

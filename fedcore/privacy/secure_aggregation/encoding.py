@@ -388,10 +388,10 @@ class SecureCodec(Codec):
         return UploadFormat(layout, self._encoding).size_bytes
 
     def validator(
-        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None, *, any_length: bool
+        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None
     ) -> _LengthValidator:
         """Return a validator of the length. The worker has checked the values."""
-        del max_norm, any_length
+        del max_norm
         assert base is not None, "initial weights are not encoded"
         return _LengthValidator(base.layout, self.size(base.layout), size_bytes)
 

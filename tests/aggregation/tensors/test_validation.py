@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -309,7 +310,9 @@ def test_value_far_beyond_its_base_is_refused(files, value, role, max_norm, take
     ],
 )
 def test_a_reply_to_concatenate_may_differ_only_in_length(files, tensor, problem):
-    validator = UpdateValidator(files.base({"x": np.zeros((1, 2), np.float32)}), any_length=True)
+    base = files.base({"x": np.zeros((1, 2), np.float32)})
+    layout = replace(base.layout, any_length=True)
+    validator = UpdateValidator(replace(base, checked=replace(base.checked, layout=layout)))
     validator.feed(files.pack({"x": tensor}))
     result = validator.finish()
     assert isinstance(result, CheckedLayout) if problem is None else problem in result.detail
