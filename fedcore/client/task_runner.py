@@ -24,8 +24,8 @@ from fedcore.client.metrics import has_one_row_per_person, read_evaluation, read
 from fedcore.client.state_dir import seed_secret
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
+from fedcore.protocol.causes import Decline
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
-from fedcore.protocol.strategy import DECLINED
 from fedcore.tasks.errors import (
     DeclinedError,
     InvalidParameterError,
@@ -339,7 +339,7 @@ class TaskRunner:
                     "declined", at="warning", round=order.round, method=method, reason=str(error)
                 )
                 return None, _report(
-                    order, None, samples=0, declined=f"{DECLINED}: {error}"[:MAX_REASON_CHARS]
+                    order, None, samples=0, declined=Decline.permanent(str(error)).text
                 )
         slowdown.wait()
         seconds = time.monotonic() - began

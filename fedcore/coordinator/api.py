@@ -25,6 +25,7 @@ from fedcore.engine import messages as msg
 from fedcore.federation.offers import SiteReport
 from fedcore.protocol.auth.keys import SITE, Challenger
 from fedcore.protocol.auth.tokens import read_token
+from fedcore.protocol.causes import Departure
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
     COMPRESSION_HEADER,
@@ -186,8 +187,9 @@ class Api:
             case "fedcore.weights", [str(session), int(version)]:
                 return self._inline_weights(session, version)
             case "fedcore.leave", [str(session), str(reason)]:
+                departure = Departure.from_wire(reason[:512])
                 return await self._ask(
-                    lambda ticket: msg.LeaveJob(session, ticket, reason[:512]), waiting
+                    lambda ticket: msg.LeaveJob(session, ticket, departure), waiting
                 )
             case "fedcore.status", [str(session)]:
                 self._require(session)
@@ -612,7 +614,7 @@ class Api:
         received_at = None if upload is None else upload.received_at
         arguments = (round_number, report, size, rejection, detail, received_at)
         reply = await self._runtime.call(
-            lambda ticket: msg.SubmitUpdate(session, ticket, *arguments), waiting
+            lambda ticket: msg.SubmitUpdate.from_report(session, ticket, *arguments), waiting
         )
         if isinstance(reply, msg.Fault):
             raise RpcFaultError(reply.code, reply.message)

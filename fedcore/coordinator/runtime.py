@@ -269,7 +269,7 @@ class Runtime:
                 upload = self.uploads.by_id(upload_id)
                 assert upload is not None
                 self.aggregator.merge(upload, worker, samples, index)
-            case msg.HoldSum(state):
+            case msg.PersistSum(state):
                 self._background(self._hold({**state, "code": self._code}))
             case msg.ResumeSum(updates):
                 self.aggregator.resume_sum(updates)
@@ -294,7 +294,7 @@ class Runtime:
                         )
                     )
                 )
-            case msg.WriteVersion(version, checkpoint, opening):
+            case msg.AggregateRound(version, checkpoint, opening):
                 self._background(
                     self._write(
                         self.aggregator.close(
@@ -352,10 +352,10 @@ class Runtime:
         except (OSError, AccountingError) as error:
             self._write_failed(error)
         except (InvalidResultError, UnmaskingError) as error:
-            self.handle(msg.VersionFailed(str(error), EndReason.NON_RETRYABLE_EXIT))
+            self.handle(msg.CommitFailed(str(error), EndReason.NON_RETRYABLE_EXIT))
         except StrategyFailedError as error:
             self.handle(
-                msg.VersionFailed(str(error)[:_MAX_MESSAGE_CHARS], EndReason.STRATEGY_FAILED)
+                msg.CommitFailed(str(error)[:_MAX_MESSAGE_CHARS], EndReason.STRATEGY_FAILED)
             )
         except Exception as error:  # noqa: BLE001 - as in `handle`
             self._break(error)
@@ -370,7 +370,7 @@ class Runtime:
         except Exception as error:  # noqa: BLE001 - as in `handle`
             self._break(error)
         else:
-            self.handle(msg.SumHeld())
+            self.handle(msg.SumIsDurable())
 
     def _release(self, upload: Upload) -> None:
         # The user's file, which is not part of the spool.
@@ -381,7 +381,7 @@ class Runtime:
 
     def _write_failed(self, error: Exception) -> None:
         self.spool.make_room()
-        self.handle(msg.VersionFailed(str(error)))
+        self.handle(msg.CommitFailed(str(error)))
 
     def _with_run(self, checkpoint: Mapping[str, Any]) -> dict[str, Any]:
         return {
@@ -402,7 +402,7 @@ class Runtime:
                 self._record(written.precision_lost)
         seconds = written.aggregation_s, written.checkpoint_s, written.fsync_s
         self.handle(
-            msg.VersionWritten(
+            msg.ModelCommitted(
                 stored.version,
                 stored.base,
                 stored.size_bytes,

@@ -28,6 +28,7 @@ from fedcore.engine.startup import Startup
 from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage, rounded
 from fedcore.engine.training import TrainingRounds
 from fedcore.metrics.pooling import find_problem
+from fedcore.protocol.causes import Departure, DepartureCause
 from fedcore.protocol.events import CheckpointWritten, RunFinished, TaskSuperseded
 from fedcore.protocol.messages import HeartbeatReply, SubmitReply, TaskKind, TaskOrder
 from fedcore.protocol.reasons import EXIT_CODE, SUCCESSES, EndReason, Phase, Rejection, Result
@@ -110,11 +111,11 @@ class Dispatcher:
                 self._leave(event, now)
             case msg.ReportSite():
                 self.sessions.note_site(event)
-            case msg.VersionWritten():
+            case msg.ModelCommitted():
                 self._written(event)
-            case msg.SumHeld():
+            case msg.SumIsDurable():
                 self.protocol.on_stored()
-            case msg.VersionFailed():
+            case msg.CommitFailed():
                 self._end(EndRequest(event.reason, event.message), now)
             case msg.GiveUpWorker():
                 state.given_up[event.index] = event
@@ -223,7 +224,7 @@ class Dispatcher:
             self._serve(worker, now)
         return True
 
-    def _written(self, event: msg.VersionWritten) -> None:
+    def _written(self, event: msg.ModelCommitted) -> None:
         state = self._state
         if state.stage is Stage.ENDED:
             return
@@ -532,19 +533,19 @@ class Dispatcher:
         worker = self.sessions.caller(event.session, now, event.ticket)
         if worker is None:
             return
-        self.sessions.remove(worker, event.reason, now)
+        self.sessions.remove(worker, event.departure.to_wire(), now)
         self._state.answer(event.ticket, msg.Empty())
         # Never give up on a site: its operator may repair it at any time.
         if worker.index in self._state.spec.workers.site_slots:
             return
-        match event.reason.partition(": "):
-            case ("invalid", ": ", text):  # a retry would fail too
-                message = f"{worker.name} cannot take part: {text}"
+        match event.departure:
+            case Departure(DepartureCause.INVALID, [_, *_]):  # a retry would fail too
+                message = f"{worker.name} cannot take part: {event.departure.detail}"
                 self._state.given_up[worker.index] = msg.GiveUpWorker(
                     worker.index, message, EndReason.NON_RETRYABLE_EXIT
                 )
-            case ("crashed", ": ", text) if worker.trains:
-                self._note_failure(worker, Failure.of_task(text))
+            case Departure(DepartureCause.CRASHED, [_, *_]) if worker.trains:
+                self._note_failure(worker, Failure.of_task(event.departure.detail))
 
     def _note_failure(self, worker: Worker, failure: Failure) -> None:
         """End the job if so many workers have failed in the same way that it cannot succeed."""

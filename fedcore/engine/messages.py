@@ -18,6 +18,7 @@ from fedcore.protocol.reasons import EndReason
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from fedcore.protocol.causes import Departure
     from fedcore.protocol.events import Event
     from fedcore.protocol.messages import (
         FaultCode,
@@ -116,6 +117,11 @@ class SubmitUpdate:
     detail: str = ""
     received_at: float | None = None
 
+    @classmethod
+    def from_report(cls, *arguments: Any) -> SubmitUpdate:
+        """Return the input for a report from the wire."""
+        return cls(*arguments)
+
 
 @dataclass(frozen=True, slots=True)
 class LeaveJob:
@@ -123,7 +129,7 @@ class LeaveJob:
 
     session: str
     ticket: int
-    reason: str
+    departure: Departure
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,8 +142,8 @@ class ReportSite:
 
 
 @dataclass(frozen=True, slots=True)
-class VersionWritten:
-    """A checkpoint is on disk, after `WriteVersion`, `AdoptInitial` or `RenewRequest`."""
+class ModelCommitted:
+    """A checkpoint is on disk, after `AggregateRound`, `AdoptInitial` or `RenewRequest`."""
 
     version: int
     base: str
@@ -152,12 +158,12 @@ class VersionWritten:
 
 
 @dataclass(frozen=True, slots=True)
-class SumHeld:
-    """The sum of the open round is on disk, after `HoldSum`."""
+class SumIsDurable:
+    """The sum of the open round is on disk, after `PersistSum`."""
 
 
 @dataclass(frozen=True, slots=True)
-class VersionFailed:
+class CommitFailed:
     """The run directory cannot be written, or the updates yield no valid global model."""
 
     message: str
@@ -213,9 +219,9 @@ DispatcherInput: TypeAlias = (
     | SubmitUpdate
     | LeaveJob
     | ReportSite
-    | VersionWritten
-    | SumHeld
-    | VersionFailed
+    | ModelCommitted
+    | SumIsDurable
+    | CommitFailed
     | GiveUpWorker
     | ReviveWorker
     | Tick
@@ -269,10 +275,10 @@ class Merge:
 
 
 @dataclass(frozen=True, slots=True)
-class HoldSum:
+class PersistSum:
     """Store the open round's masked sum, with the state needed to unmask it after a restart.
 
-    `SumHeld` or `VersionFailed` follows.
+    `SumIsDurable` or `CommitFailed` follows.
     """
 
     state: Mapping[str, Any]
@@ -280,7 +286,7 @@ class HoldSum:
 
 @dataclass(frozen=True, slots=True)
 class ResumeSum:
-    """Continue the open round with the sum that `HoldSum` stored before a restart."""
+    """Continue the open round with the sum that `PersistSum` stored before a restart."""
 
     updates: list[tuple[int, str, int]]
     """Index, name and number of samples of each worker in the sum."""
@@ -300,7 +306,7 @@ class DiscardUpload:
 
 @dataclass(frozen=True, slots=True)
 class AdoptInitial:
-    """Store an upload as version 0. `VersionWritten` or `VersionFailed` follows.
+    """Store an upload as version 0. `ModelCommitted` or `CommitFailed` follows.
 
     With ``task.initialWeights`` the values come from that file, and only roles and tensor order
     from the upload, if there is one.
@@ -314,17 +320,17 @@ class AdoptInitial:
 class RenewRequest:
     """Ask the strategy for its latest request again, and replace the current version.
 
-    `VersionWritten` or `VersionFailed` follows.
+    `ModelCommitted` or `CommitFailed` follows.
     """
 
     checkpoint: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class WriteVersion:
+class AggregateRound:
     """Aggregate the updates and save the new global model with the job's state.
 
-    `VersionWritten` or `VersionFailed` follows.
+    `ModelCommitted` or `CommitFailed` follows.
 
     ``checkpoint["closed"]`` holds the events to record once the model is on disk, so that a crash
     in between cannot lose them.
@@ -352,7 +358,7 @@ class Shutdown:
 
 
 Effect: TypeAlias = (
-    "Answer | Merge | HoldSum | ResumeSum | ForgetUpdates | DiscardUpload | AdoptInitial | "
-    "RenewRequest | WriteVersion | Event | JobEnd | Shutdown"
+    "Answer | Merge | PersistSum | ResumeSum | ForgetUpdates | DiscardUpload | AdoptInitial | "
+    "RenewRequest | AggregateRound | Event | JobEnd | Shutdown"
 )
 """An `Event` is written to events.jsonl."""

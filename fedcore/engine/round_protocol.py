@@ -29,7 +29,7 @@ class Aggregate(NamedTuple):
 
     outcome: Outcome
     opening: Any = None
-    """What the aggregator needs to decode the sum, see `WriteVersion`."""
+    """What the aggregator needs to decode the sum, see `AggregateRound`."""
 
 
 class RoundProtocol(Feature, ABC):
@@ -128,7 +128,7 @@ class RoundProtocol(Feature, ABC):
         return None
 
     def on_stored(self) -> None:
-        """Continue the exchange now that its sum is on disk (`SumHeld`)."""
+        """Continue the exchange now that its sum is on disk (`SumIsDurable`)."""
 
     def resume(self, now: float) -> bool:
         """Continue an exchange that a restart has interrupted, and return whether there was one."""

@@ -410,7 +410,7 @@ class TrainingRounds:
         state.closed = current
         closing = [[event.event, event.fields()] for event in self._closing_events]
         state.emit(
-            msg.WriteVersion(
+            msg.AggregateRound(
                 current.number,
                 {**self._checkpoint(current.number), "closed": closing},
                 aggregate.opening,

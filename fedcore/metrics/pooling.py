@@ -16,7 +16,7 @@ from fedcore.protocol.messages import MAX_METRICS
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from fedcore.protocol.messages import UpdateReport
+    from fedcore.protocol.messages import ReportContent
 
 LOSS = "loss"
 
@@ -40,7 +40,7 @@ class ClientMetrics(NamedTuple):
     """The confidence intervals of values that have no statistic."""
 
     @classmethod
-    def of_evaluation(cls, report: UpdateReport) -> ClientMetrics:
+    def of_evaluation(cls, report: ReportContent) -> ClientMetrics:
         """Return the evaluation in a report."""
         parts = dict(report.metrics), dict(report.metric_samples), dict(report.statistics)
         return cls(
@@ -52,7 +52,7 @@ class ClientMetrics(NamedTuple):
         )
 
     @classmethod
-    def of_training(cls, report: UpdateReport) -> ClientMetrics:
+    def of_training(cls, report: ReportContent) -> ClientMetrics:
         """Return the training loss and the other training metrics of a report."""
         loss = {} if report.train_loss is None else {LOSS: report.train_loss}
         loss_samples = {LOSS: report.loss_samples} if report.loss_samples else {}
@@ -197,7 +197,7 @@ def combine(given: Iterable[ClientMetrics]) -> ClientMetrics:
     )
 
 
-def without_histograms(report: UpdateReport) -> UpdateReport:
+def without_histograms(report: ReportContent) -> ReportContent:
     """Return a report that has confidence intervals in place of its histograms of scores.
 
     A suppressed value gets none.
@@ -237,7 +237,7 @@ def find_partial(
     }
 
 
-def find_problem(report: UpdateReport) -> str:
+def find_problem(report: ReportContent) -> str:
     """Return why the metrics of a report cannot be accepted, or an empty string."""
     names = (
         {*report.metrics, *report.statistics, *report.failed_metrics},

@@ -590,12 +590,9 @@ class ModelScore(Message):
     one."""
 
 
-class UpdateReport(Message):
-    """Parameter of ``fedcore.submit``: an update, or the result of an evaluate or finish task.
-
-    The weights of an update are named by ``upload``, or sent inline as the struct's member
-    ``weights``. With ``declined``, the worker skips the round, or could not finish, and gives the
-    reason.
+class ReportContent(Message):
+    """What a worker has counted and measured: the part of an `UpdateReport` that every kind of
+    report may have.
     """
 
     base: str
@@ -661,8 +658,19 @@ class UpdateReport(Message):
     lost_state: bool = False
     """Whether the worker had lost the client state that the order refers to, and used its initial
     state instead."""
+
+
+class UpdateReport(ReportContent):
+    """Parameter of ``fedcore.submit``: an update, or the result of an evaluate or finish task.
+
+    The fields below determine the kind of the report; see `fedcore.engine.report_kinds`.
+    """
+
     upload: str = ""
+    """Id of the uploaded weights, unless they are sent inline as the struct's member
+    ``weights``."""
     declined: str = Field("", max_length=MAX_REASON_CHARS)
+    """Why the worker skips the round, or could not finish; see `fedcore.protocol.causes`."""
     rejection: Rejection | None = None
     """With secure aggregation: the check that the update has failed at the worker, which then sends
     no weights."""

@@ -14,9 +14,6 @@ resulting `RoundNotes` under the second.
 """
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,99}")
 """Names of result files."""
-DECLINED = "declined"
-"""Prefix of a worker's reason for declining if the task itself refused the request, so that asking
-again would not help."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,6 +42,7 @@ from fedcore.client.state import StateStore
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
 from fedcore.privacy.task_runner import runner_class
+from fedcore.protocol.causes import Decline
 from fedcore.protocol.messages import (
     BUDGET_SPENT,
     MAX_REASON_CHARS,
@@ -50,7 +51,6 @@ from fedcore.protocol.messages import (
     UpdateReport,
 )
 from fedcore.protocol.seeds import task_seed
-from fedcore.protocol.strategy import DECLINED
 from fedcore.simulation.batching import Batching
 from fedcore.tasks.task import temporary_state_dir
 
@@ -189,7 +189,8 @@ class SimulatedClients:
                         client=index,
                         reason=problem,
                     )
-                    problems[index] = problem
+                    decline = Decline.of(contribution.report)
+                    problems[index] = problem if decline is None else decline.detail
                     StateStore(self._folder / f"client-{index}").discard_after(order.round - 1)
                 del contribution  # its view would keep the buffer from being reused
             partial.add_accepted()
@@ -229,14 +230,9 @@ class SimulatedClients:
                 add_group()
         add_group()
         if problems and request is not None and request.call.needs_all:
-            listed = "; ".join(
-                f"client {index}: {problem.removeprefix(f'{DECLINED}: ')}"
-                for index, problem in problems.items()
-            )
+            listed = "; ".join(f"client {index}: {problem}" for index, problem in problems.items())
             return Contribution(
-                _combine(order, []).model_copy(
-                    update={"declined": f"{DECLINED}: {listed}"[:MAX_REASON_CHARS]}
-                )
+                _combine(order, []).model_copy(update={"declined": Decline.permanent(listed).text})
             )
         empty = len(self._empty.intersection(sampled))
         counts = {

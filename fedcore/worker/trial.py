@@ -23,9 +23,10 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
 from fedcore.privacy.client_level.clipped_sum import check_tensors
 from fedcore.privacy.task_runner import PrivateTaskRunner, runner_class
+from fedcore.protocol.causes import is_permanently_declined
 from fedcore.protocol.messages import Base, TaskKind, TaskOrder, Welcome, WorkOrder
 from fedcore.protocol.seeds import init_seed, task_seed
-from fedcore.protocol.strategy import DECLINED, StepOrder
+from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.server import explain, load_strategy
 from fedcore.strategy.step import take_step
 from fedcore.tasks.errors import describe_error
@@ -174,7 +175,7 @@ def train_briefly(
     )
     began = time.monotonic()
     report = runner.train(order, file, Activity(1), request)
-    if report.declined.startswith(DECLINED):
+    if is_permanently_declined(report):
         sys.exit(f"error: worker 0 has {report.declined}")
     # A job would skip the record.
     if isinstance(runner, PrivateTaskRunner) and runner.record_error is not None:

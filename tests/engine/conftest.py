@@ -85,15 +85,15 @@ class Bottle:
                     self.versions[0] = dict(checkpoint)
                     if self.writes:
                         self.written(0)
-                case msg.WriteVersion(version, checkpoint):
+                case msg.AggregateRound(version, checkpoint):
                     self.versions[version] = dict(checkpoint)
                     if self.writes:
                         self.written(version)
-                case msg.HoldSum():
-                    self.send(msg.SumHeld())
+                case msg.PersistSum():
+                    self.send(msg.SumIsDurable())
 
     def written(self, version):
-        self.send(msg.VersionWritten(version, f"base{version}", 1000, sha256=f"{version:064x}"))
+        self.send(msg.ModelCommitted(version, f"base{version}", 1000, sha256=f"{version:064x}"))
 
     def wait(self, seconds):
         """Let time pass, with a tick at each deadline."""
@@ -166,7 +166,7 @@ class Bottle:
             base=base, samples=samples, upload=f"u{index}.{round_number}", seconds=seconds, **report
         )
         return self.reply(
-            lambda ticket: msg.SubmitUpdate(
+            lambda ticket: msg.SubmitUpdate.from_report(
                 f"s{index}.{attempt}", ticket, round_number, body, 1000, rejection
             )
         )
@@ -174,13 +174,17 @@ class Bottle:
     def measure(self, index, version, attempt=1, samples=10, **metrics):
         body = UpdateReport(base=f"base{version}", eval_samples=samples, metrics=metrics)
         return self.reply(
-            lambda ticket: msg.SubmitUpdate(f"s{index}.{attempt}", ticket, version, body)
+            lambda ticket: msg.SubmitUpdate.from_report(
+                f"s{index}.{attempt}", ticket, version, body
+            )
         )
 
     def finish(self, index, version, attempt=1, declined=""):
         body = UpdateReport(base=f"base{version}", declined=declined)
         return self.reply(
-            lambda ticket: msg.SubmitUpdate(f"s{index}.{attempt}", ticket, version, body)
+            lambda ticket: msg.SubmitUpdate.from_report(
+                f"s{index}.{attempt}", ticket, version, body
+            )
         )
 
     def begin(self, workers=None, kinds=ALL_KINDS):

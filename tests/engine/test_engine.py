@@ -6,6 +6,7 @@ import pytest
 
 from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
+from fedcore.protocol.causes import Departure
 from fedcore.protocol.messages import FaultCode, Hello, TaskKind, UpdateReport
 from fedcore.protocol.reasons import EndReason, Phase, Rejection
 
@@ -232,7 +233,11 @@ def test_rejected_update_is_retried_once_and_then_not_waited_for(bottle):
 
 
 def fail(job, index, error, attempt=1):
-    job.call(lambda ticket: msg.LeaveJob(f"s{index}.{attempt}", ticket, f"crashed: {error}"))
+    job.call(
+        lambda ticket: msg.LeaveJob(
+            f"s{index}.{attempt}", ticket, Departure.from_wire(f"crashed: {error}")
+        )
+    )
 
 
 def test_task_that_fails_alike_everywhere_ends_the_job_by_its_cause(bottle):
@@ -285,7 +290,7 @@ def test_round_is_not_full_if_a_worker_that_was_asked_is_lost(bottle):
     job = bottle(3, quorum={"percent": 60})
     job.begin()
     job.submit(0, 1)
-    job.call(lambda ticket: msg.LeaveJob("s2.1", ticket, "left"))
+    job.call(lambda ticket: msg.LeaveJob("s2.1", ticket, Departure.from_wire("left")))
     job.submit(1, 1)
     assert job.events("round_closed")[0]["outcome"] == "quorum"
 
@@ -393,7 +398,7 @@ def test_run_finished_is_the_last_word(bottle):
     for index in (0, 1):
         job.submit(index, 1)
         job.measure(index, 1, accuracy=0.9)
-    job.call(lambda ticket: msg.LeaveJob("s0.1", ticket, "stopped"))
+    job.call(lambda ticket: msg.LeaveJob("s0.1", ticket, Departure.from_wire("stopped")))
     job.wait(60)
     assert job.records[-1].event == "run_finished"
 
@@ -429,7 +434,7 @@ def test_failed_write_ends_the_job_with_the_systems_words(bottle):
     job.written(0)
     job.ask(0)
     job.submit(0, 1)
-    job.send(msg.VersionFailed("[Errno 28] No space left on device"))
+    job.send(msg.CommitFailed("[Errno 28] No space left on device"))
     assert job.engine.end.reason is EndReason.CHECKPOINT_FAILED
     assert "No space left" in job.engine.end.message
 
@@ -629,7 +634,7 @@ def test_newcomer_in_a_lost_workers_slot_keeps_it(bottle):
         assert arrive(job, "a", attempt=3, index=0).code is FaultCode.REPLACED
         assert arrive(job, "a", attempt=2, index=0).code is FaultCode.REPLACED
         body = UpdateReport(base="base0", samples=100, upload="u", seconds=1.0)
-        job.reply(lambda ticket: msg.SubmitUpdate("again", ticket, 1, body, 1000))  # noqa: B023 - called at once
+        job.reply(lambda ticket: msg.SubmitUpdate.from_report("again", ticket, 1, body, 1000))  # noqa: B023 - called at once
         saved = EngineState.model_validate(
             json.loads(json.dumps({**job.versions[1], "base": "base1", "size_bytes": 1000}))
         )

@@ -8,6 +8,7 @@ from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.final_tasks import RETURN_SECONDS
 from fedcore.engine.state import Stage
+from fedcore.protocol.causes import Departure
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import EndReason, Phase
 
@@ -80,7 +81,7 @@ def test_the_wait_for_a_live_worker_ends_at_the_round_timeout(measured):
 def test_a_worker_that_is_restarted_meanwhile_finishes_in_its_next_attempt(measured, says_so):
     measured.finish(0, 1)
     if says_so:
-        measured.call(lambda ticket: msg.LeaveJob("s1.1", ticket, "left"))
+        measured.call(lambda ticket: msg.LeaveJob("s1.1", ticket, Departure.from_wire("left")))
     stay(measured, 40, 0)
     measured.register(1, attempt=2, kinds=FINISHING)
     assert measured.task(1, attempt=2).kind is TaskKind.FINISH
@@ -91,7 +92,7 @@ def test_a_worker_that_is_restarted_meanwhile_finishes_in_its_next_attempt(measu
 
 def test_a_worker_that_does_not_come_back_is_named(measured):
     measured.finish(0, 1)
-    measured.call(lambda ticket: msg.LeaveJob("s1.1", ticket, "left"))
+    measured.call(lambda ticket: msg.LeaveJob("s1.1", ticket, Departure.from_wire("left")))
     stay(measured, RETURN_SECONDS - 5, 0)
     assert measured.engine.end is None
     stay(measured, 5, 0)
@@ -106,7 +107,7 @@ def test_a_worker_that_was_lost_before_the_others_finish_comes_back_in_time(bott
     job.begin(kinds=FINISHING)
     for index in (0, 1):
         job.submit(index, 1)
-    job.call(lambda ticket: msg.LeaveJob("s1.1", ticket, "left"))
+    job.call(lambda ticket: msg.LeaveJob("s1.1", ticket, Departure.from_wire("left")))
     job.measure(0, 1)
     assert job.task(0).kind is TaskKind.FINISH, "nobody waits for its evaluation"
     job.finish(0, 1)
@@ -146,7 +147,7 @@ def test_nobody_waits_if_no_task_has_the_method(bottle):
     job.begin()
     for index in (0, 1):
         job.submit(index, 1)
-    job.call(lambda ticket: msg.LeaveJob("s1.1", ticket, "left"))
+    job.call(lambda ticket: msg.LeaveJob("s1.1", ticket, Departure.from_wire("left")))
     job.measure(0, 1)
     assert job.engine.end.reason is EndReason.COMPLETED
     assert not job.events("finish_failed")
@@ -161,7 +162,7 @@ def test_a_supervisor_that_ends_the_job_meanwhile_does_not_make_it_fail(measured
 
 def test_a_worker_that_is_not_restarted_any_more_is_not_awaited(measured):
     measured.finish(0, 1)
-    measured.call(lambda ticket: msg.LeaveJob("s1.1", ticket, "left"))
+    measured.call(lambda ticket: msg.LeaveJob("s1.1", ticket, Departure.from_wire("left")))
     measured.send(msg.GiveUpWorker(1, "exit code 1", EndReason.QUORUM_UNREACHABLE))
     assert measured.engine.end.reason is EndReason.COMPLETED
 

@@ -15,6 +15,7 @@ from fedcore.engine.state import Stage
 from fedcore.privacy.secure_aggregation.errors import InvalidSharesError
 from fedcore.privacy.secure_aggregation.rounds import HeldSum, SecureRounds
 from fedcore.protocol.auth.keys import sign
+from fedcore.protocol.causes import Departure
 from fedcore.protocol.cohort import hash_share
 from fedcore.protocol.events import UpdateReceived, VersionEvaluated
 from fedcore.protocol.messages import FaultCode, SumAnswer, SumStep, TaskKind, UpdateReport
@@ -71,7 +72,7 @@ class Masked:
             base="" if engine.version is None else f"base{engine.version}", samples=100, sum=answer
         )
         return self.bottle.reply(
-            lambda ticket: msg.SubmitUpdate(
+            lambda ticket: msg.SubmitUpdate.from_report(
                 f"s{index}.{attempt}", ticket, engine.current_round, report
             )
         )
@@ -167,7 +168,7 @@ class Masked:
 
     def assert_opened(self, counted, version=1):
         (write,) = [
-            effect for effect in self.bottle.effects if isinstance(effect, msg.WriteVersion)
+            effect for effect in self.bottle.effects if isinstance(effect, msg.AggregateRound)
         ]
         assert (write.version, write.opening.counted) == (version, tuple(counted))
         total = np.sum([self.sums[index] for index in counted], axis=0, dtype=np.uint64)
@@ -221,7 +222,7 @@ def test_round_ends_with_the_sum_of_all_updates(job):
 def test_member_lost_before_its_encrypted_shares(job):
     """The others make new keys, and train no more than that."""
     job.work_until(SumStep.SHARE, range(5))
-    job.bottle.reply(lambda ticket: msg.LeaveJob("s4.1", ticket, "left"))
+    job.bottle.reply(lambda ticket: msg.LeaveJob("s4.1", ticket, Departure.from_wire("left")))
     assert job.bottle.engine.stage is Stage.OPEN
     finish(job, range(4))
     job.assert_opened(range(4))
@@ -311,7 +312,7 @@ def test_coordinator_restarted_when_members_may_have_agreed(job):
     for index in (0, 1, 2, 4):
         job.work(index)
     job.work(0)
-    held = next(effect.state for effect in job.bottle.effects if isinstance(effect, msg.HoldSum))
+    held = next(effect.state for effect in job.bottle.effects if isinstance(effect, msg.PersistSum))
     saved = EngineState(**job.bottle.versions[0], base="base0", size_bytes=1000, sha256=f"{0:064x}")
     job.bottle = job.make_bottle(
         **job.spec, saved=saved, held=HeldSum.model_validate_json(json.dumps(held))
@@ -490,7 +491,11 @@ def test_a_member_that_is_unable_twice_is_not_asked_again(job):
 
 def leave(job, indexes):
     for index in indexes:
-        job.bottle.reply(lambda ticket, index=index: msg.LeaveJob(f"s{index}.1", ticket, "left"))
+        job.bottle.reply(
+            lambda ticket, index=index: msg.LeaveJob(
+                f"s{index}.1", ticket, Departure.from_wire("left")
+            )
+        )
 
 
 @pytest.mark.slow

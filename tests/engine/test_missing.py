@@ -3,6 +3,7 @@
 import pytest
 
 from fedcore.engine import messages as msg
+from fedcore.protocol.causes import Departure
 from fedcore.protocol.reasons import EndReason, Rejection
 
 KEY = "ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw="
@@ -20,7 +21,7 @@ def missing(job):
 
 
 def leave(job, index, reason):
-    job.call(lambda ticket: msg.LeaveJob(f"s{index}.1", ticket, reason))
+    job.call(lambda ticket: msg.LeaveJob(f"s{index}.1", ticket, Departure.from_wire(reason)))
 
 
 @pytest.mark.parametrize(

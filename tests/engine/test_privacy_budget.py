@@ -5,6 +5,7 @@ import pytest
 from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
 from fedcore.privacy.rounds import PrivateRounds
+from fedcore.protocol.causes import Departure
 from fedcore.protocol.messages import BUDGET_SPENT, UpdateReport
 
 
@@ -22,7 +23,9 @@ def train(job, number, workers=range(4)):
 
 def decline(job, index, number):
     report = UpdateReport(base=f"base{number - 1}", declined=BUDGET_SPENT)
-    return job.reply(lambda ticket: msg.SubmitUpdate(f"s{index}.1", ticket, number, report))
+    return job.reply(
+        lambda ticket: msg.SubmitUpdate.from_report(f"s{index}.1", ticket, number, report)
+    )
 
 
 def test_rounds_go_on_while_a_quorum_has_budget(job):
@@ -76,7 +79,7 @@ def test_a_budget_that_went_into_a_broken_task_is_no_success(job, crashes, reaso
         for _ in range(crashes):
             job.call(
                 lambda ticket, index=index: msg.LeaveJob(
-                    f"s{index}.1", ticket, "crashed: ValueError at task.py:3"
+                    f"s{index}.1", ticket, Departure.from_wire("crashed: ValueError at task.py:3")
                 )
             )
             job.register(index, private=True)
@@ -112,7 +115,7 @@ def test_a_worker_that_stays_away_does_not_keep_a_job_without_budget_running(bot
     job = bottle(privacy={"epsilon": 3}, quorum={"percent": 75, "roundTimeoutSeconds": 10})
     job.begin()
     train(job, 1)
-    job.call(lambda ticket: msg.LeaveJob("s3.1", ticket, "left"))
+    job.call(lambda ticket: msg.LeaveJob("s3.1", ticket, Departure.from_wire("left")))
     train(job, 2, (1, 2))
     decline(job, 0, 2)
     assert job.engine.round_open, "worker 3 may return"

@@ -22,6 +22,7 @@ from fedcore.coordinator.assembly import build_engine
 from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.state import Stage
+from fedcore.protocol.causes import Departure
 from fedcore.protocol.events import (
     QuorumLost,
     QuorumRegained,
@@ -96,7 +97,7 @@ class Rounds(RuleBasedStateMachine):
         self.lost_before = 0.0
         self.closed: list[int] = []
         self.ends: list[msg.JobEnd] = []
-        self.pending: msg.WriteVersion | msg.AdoptInitial | None = None
+        self.pending: msg.AggregateRound | msg.AdoptInitial | None = None
         self.checkpoints: dict[int, dict] = {}
         self.shut = False
         self.resized = False
@@ -194,7 +195,7 @@ class Rounds(RuleBasedStateMachine):
                     self.samples[self.engine.current_round] = (
                         self.samples.get(self.engine.current_round, 0) + samples
                     )
-                case msg.WriteVersion(version, checkpoint):
+                case msg.AggregateRound(version, checkpoint):
                     assert self.pending is None
                     assert version == len(self.closed) + 1
                     closing = [
@@ -323,7 +324,15 @@ class Rounds(RuleBasedStateMachine):
             )
             if self.engine.stage in AFTER_THE_LAST_ROUND:
                 report = report.model_copy(update={"upload": ""})
-            self._call(lambda ticket: msg.SubmitUpdate(worker.session, ticket, number, report, 100))  # noqa: B023 - called at once
+            self._call(
+                lambda ticket: msg.SubmitUpdate.from_report(
+                    worker.session,
+                    ticket,
+                    number,
+                    report,  # noqa: B023 - called at once
+                    100,
+                )
+            )
 
     @precondition(lambda self: self.engine.members.live_count > 0)
     @rule(survivors=st.sets(INDEXES, max_size=4))
@@ -378,7 +387,7 @@ class Rounds(RuleBasedStateMachine):
         )
         self._call(lambda ticket: msg.OfferUpload(f"{index}.{attempt}", ticket, number, base, 100))
         self._call(
-            lambda ticket: msg.SubmitUpdate(
+            lambda ticket: msg.SubmitUpdate.from_report(
                 f"{index}.{attempt}", ticket, number, report, 100, rejection
             )
         )
@@ -387,7 +396,7 @@ class Rounds(RuleBasedStateMachine):
     def measure(self, index, attempt):
         report = UpdateReport(base=self.base, metrics={"accuracy": 0.5}, eval_samples=4)
         self._call(
-            lambda ticket: msg.SubmitUpdate(
+            lambda ticket: msg.SubmitUpdate.from_report(
                 f"{index}.{attempt}", ticket, self.engine.version or 0, report
             )
         )
@@ -395,17 +404,21 @@ class Rounds(RuleBasedStateMachine):
     @rule(index=INDEXES, attempt=ATTEMPTS, really=RARELY)
     def leave(self, index, attempt, really):
         if really:
-            self._call(lambda ticket: msg.LeaveJob(f"{index}.{attempt}", ticket, "drained"))
+            self._call(
+                lambda ticket: msg.LeaveJob(
+                    f"{index}.{attempt}", ticket, Departure.from_wire("drained")
+                )
+            )
 
     @precondition(lambda self: self.pending is not None)
     @rule(works=st.sampled_from([True] * 39 + [False]))
     def disk_answers(self, works):
-        version = self.pending.version if isinstance(self.pending, msg.WriteVersion) else 0
+        version = self.pending.version if isinstance(self.pending, msg.AggregateRound) else 0
         self.pending = None
         self._send(
-            msg.VersionWritten(version, f"base{version}", 100)
+            msg.ModelCommitted(version, f"base{version}", 100)
             if works
-            else msg.VersionFailed("no space left")
+            else msg.CommitFailed("no space left")
         )
 
     def _change(self, quorum=None, replicas=None, **fields):

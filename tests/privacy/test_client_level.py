@@ -255,7 +255,7 @@ def test_a_sum_that_was_ordered_before_a_restart_does_not_count(tmp_path):
 
     def submit():
         effects = engine.handle(
-            msg.SubmitUpdate(
+            msg.SubmitUpdate.from_report(
                 "session", 2, 1, UpdateReport(base="base", upload="sum", samples=9, clients=3)
             ),
             0.0,

@@ -12,7 +12,7 @@ from fedcore.engine.feature import Feature
 from fedcore.engine.round import Answered
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.reasons import EndReason
-from fedcore.protocol.strategy import DECLINED, NOTES, ORDER, RoundNotes
+from fedcore.protocol.strategy import NOTES, ORDER, RoundNotes
 from fedcore.spec.quorum import sample_size
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ class StrategyRounds(Feature):
         refused = {
             index: one.reason
             for index, one in answers.items()
-            if one.answered is Answered.DECLINED and one.reason.startswith(DECLINED)
+            if one.answered is Answered.DECLINED and one.reason.startswith("declined")
         }
         if state.needed is not None:
             rejected = (

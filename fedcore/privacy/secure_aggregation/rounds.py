@@ -459,7 +459,7 @@ class SecureRounds(RoundProtocol):
             updates=list(filter(None, updates)),
             rollbacks=self._rollbacks,
         )
-        self.state.emit(msg.HoldSum(held.model_dump(mode="json")))
+        self.state.emit(msg.PersistSum(held.model_dump(mode="json")))
 
     def on_stored(self) -> None:
         """Ask the members to agree on the sum, now that a restart cannot lose it."""

@@ -22,6 +22,7 @@ from fedcore.coordinator.storage.spool import Spool
 from fedcore.engine import messages as msg
 from fedcore.engine.state import GlobalModel
 from fedcore.privacy.rounds import PrivateRounds
+from fedcore.protocol.causes import Departure
 from fedcore.protocol.messages import Hello, TaskKind
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, SUMMARY
@@ -94,7 +95,7 @@ def test_worker_that_leaves_or_is_scaled_away_has_no_series():
     job = Job()
     for index in range(3):
         job.register(index, now=0.0)
-    job.engine.handle(msg.LeaveJob("worker-0.1", 99, "done"), 1.0)
+    job.engine.handle(msg.LeaveJob("worker-0.1", 99, Departure.from_wire("done")), 1.0)
     job.engine.handle(msg.ChangeSpec(spec(replicas=2)), 1.0)
     assert set(job.read(now=1.0)[0]) == {"worker-1"}
 
@@ -177,7 +178,7 @@ def end_by(service, reason):
             service.engine.state.model = GlobalModel(service.engine.spec.rounds, "", 0)
             service.start(None, None)
         case EndReason.CHECKPOINT_FAILED:
-            service.handle(msg.VersionFailed("no space left on device"))
+            service.handle(msg.CommitFailed("no space left on device"))
         case EndReason.INTERNAL_ERROR:
             service.carry_out([msg.Merge("no such upload", "w", 1, 0)])
         case _:

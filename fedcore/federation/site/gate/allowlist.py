@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, TypeVar
 from pydantic import BaseModel
 
 from fedcore.client.exit_status import PublicCause
+from fedcore.protocol.causes import REDACTED_PERMANENT_DECLINE, is_permanently_declined
 from fedcore.protocol.messages import BUDGET_SPENT
-from fedcore.protocol.strategy import DECLINED
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -90,8 +90,8 @@ def without_free_text(report: UpdateReport) -> UpdateReport:
         if report.declined in {"", BUDGET_SPENT, PublicCause.POLICY}
         else str(PublicCause.FAILED)
     )
-    if report.declined.startswith(DECLINED):
-        declined = f"{DECLINED}; the reason is in its own log"
+    if is_permanently_declined(report):
+        declined = REDACTED_PERMANENT_DECLINE
     return report.model_copy(
         update={
             "declined": declined,

@@ -33,8 +33,8 @@ from fedcore.federation.site.gate.audit import (
 from fedcore.federation.site.gate.requests import RequestRecord, Ticket
 from fedcore.federation.site.policy import REFUSED, MethodLimits, read_policy
 from fedcore.metrics.pooling import without_histograms
+from fedcore.protocol.causes import Departure, DepartureCause, is_permanently_declined
 from fedcore.protocol.messages import TaskKind, UpdateReport
-from fedcore.protocol.strategy import DECLINED
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -156,7 +156,9 @@ class Gate:
     def clear_exit(self, status: ExitStatus) -> str:
         """Return what the coordinator is told about the worker's exit."""
         message = status.fixed_message if self._options.has_demands else status.message
-        return "left" if status.reason is ExitReason.LEFT else f"{status.reason}: {message}"
+        if status.reason is ExitReason.LEFT:
+            return Departure(DepartureCause.LEFT).to_wire()
+        return Departure.with_detail(status.reason, message).to_wire()
 
     def _select_metrics(self, report: UpdateReport) -> UpdateReport:
         masked = self._protection.hides_metrics
@@ -432,7 +434,7 @@ class PolicyGate(Gate):
                 return Contribution(UpdateReport(base=own.base, samples=self._registered.samples))
             if (stored := self._record.recall(kind, self._key)) is not None:
                 return stored[0]
-        failure = own.rejection or (own.declined if own.declined.startswith(DECLINED) else "")
+        failure = own.rejection or (own.declined if is_permanently_declined(own) else "")
         if self._method and not own.declined:
             self._refuse(self._rule.check_reply(self._method, _data_bytes(answer.weights)))
             if problem := self._check_samples(own.samples):
