@@ -2,8 +2,9 @@
 
 
 class StrategyError(Exception):
-    """Raise this in a strategy to end the job with a message for the user, such as that a fit does
-    not converge.
+    """Raise this in a strategy to end the job with a message for the user.
+
+    An example is a fit that does not converge.
     """
 
 

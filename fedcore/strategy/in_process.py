@@ -27,6 +27,7 @@ from fedcore.tasks.task import Work
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from fedcore.strategy.step import StepResult
     from fedcore.strategy.strategy import Strategy, StrategyContext
     from fedcore.tasks.task import Weights
 
@@ -106,83 +107,108 @@ def run_in_process(
     >>> run_in_process(MeanAge, [Site([30.0, 40.0]), Site([80.0])]).weights
     {'mean': array([50.])}
     """
-    methods = tuple(list_methods(tasks[0]))
     order = StepOrder(
-        "", dict(parameters or {}), dict(task_parameters or {}), methods, seed, rounds, len(tasks)
+        entrypoint="",
+        parameters=dict(parameters or {}),
+        task_parameters=dict(task_parameters or {}),
+        methods=tuple(list_methods(tasks[0])),
+        seed=seed,
+        rounds=rounds,
+        client_count=len(tasks),
     )
-    initial = (
-        tasks[0].initial_weights(init_seed(seed)) if hasattr(tasks[0], "initial_weights") else None
-    )
-    roles = tasks[0].roles() if initial and hasattr(tasks[0], "roles") else None
-    step = take_step(strategy, order, WeightsFile.encode(initial, roles) if initial else None)
-    files, metrics = dict(step.files), {0: step.notes.metrics}
+    step = take_step(strategy, order, _initial_version(tasks[0], seed))
+    files = dict(step.files)
+    metrics = {0: step.notes.metrics}
     while step.notes.done is None and order.round < rounds:
-        number, request = order.round + 1, RequestFile.read(step.version)
-        blank = step.version if request is None else request.blank_reply()
-        indexes, replies, results = tuple(step.notes.clients or range(len(tasks))), [], []
-        for index in indexes:
-            weights, extra = (
-                (blank.copy().tensors(), {}) if request is None else request.arguments()
-            )
-            work = Work(
-                epochs,
-                task_seed(seed, index, number),
-                number,
-                extra=extra,
-                config={} if request is None else request.call.config,
-            )
-            trained = call_method(
-                tasks[index], step.notes.method, weights, work, tasks[index].samples()
-            )
-            replies.append(blank.copy())
-            replies[-1].overwrite(trained.weights, method=step.notes.method)
-            results.append(read_training(trained))
-        samples = [one.samples for one in results]
-        order = replace(
-            order,
-            round=number,
-            samples=sum(samples),
-            count=len(indexes),
-            clients=indexes,
-            client_samples=tuple(samples),
-        )
-        order = replace(
-            order,
-            metrics=combine(results).values_or_nan,
-            client_metrics=tuple(one.values_or_nan for one in results),
-        )
-        aggregate = blank if blank.layout.any_length else _aggregate(blank, replies, samples)
-        step = take_step(strategy, order, step.version, step.state, [aggregate, *replies])
-        files, metrics[number] = files | step.files, step.notes.metrics
-    return InProcessRun(
-        model_tensors(step.version.tensors()), order.round, step.notes.done or "", files, metrics
+        order, replies = _run_round(tasks, order, step, epochs)
+        step = take_step(strategy, order, step.version, step.state, replies)
+        files |= step.files
+        metrics[order.round] = step.notes.metrics
+    weights = model_tensors(step.version.tensors())
+    return InProcessRun(weights, order.round, step.notes.done or "", files, metrics)
+
+
+def _initial_version(task: Any, seed: int) -> WeightsFile | None:
+    """Return the file of a task's initial weights, or None if it has none."""
+    if not hasattr(task, "initial_weights"):
+        return None
+    weights = task.initial_weights(init_seed(seed))
+    if not weights:
+        return None
+    roles = task.roles() if hasattr(task, "roles") else None
+    return WeightsFile.encode(weights, roles)
+
+
+def _run_round(
+    tasks: Sequence[Any], order: StepOrder, step: StepResult, epochs: float
+) -> tuple[StepOrder, list[WeightsFile]]:
+    """Let the tasks answer the request of ``step``, which was taken for ``order``.
+
+    Return the order for the next step, and its replies: the aggregate, then that of each client.
+    """
+    round_number = order.round + 1
+    method = step.notes.method
+    clients = tuple(step.notes.clients or range(len(tasks)))
+    # A version without a request asks for plain training, whose reply looks like the model.
+    request = RequestFile.read(step.version)
+    blank_reply = step.version if request is None else request.blank_reply()
+    config = {} if request is None else request.call.config
+
+    replies = []
+    reports = []
+    for index in clients:
+        # Each client gets its own copy of the arrays, because it may modify them.
+        extra: Weights = {}
+        if request is None:
+            weights = blank_reply.copy().tensors()
+        else:
+            weights, extra = request.arguments()
+        seed = task_seed(order.seed, index, round_number)
+        work = Work(epochs, seed, round_number, extra=extra, config=config)
+        trained = call_method(tasks[index], method, weights, work, tasks[index].samples())
+        reply = blank_reply.copy()
+        reply.overwrite(trained.weights, method=method)
+        replies.append(reply)
+        reports.append(read_training(trained))
+
+    samples = [report.samples for report in reports]
+    next_order = replace(
+        order,
+        round=round_number,
+        samples=sum(samples),
+        count=len(clients),
+        clients=clients,
+        client_samples=tuple(samples),
+        metrics=combine(reports).values_or_nan,
+        client_metrics=tuple(report.values_or_nan for report in reports),
     )
+    if blank_reply.layout.any_length:
+        aggregate = blank_reply  # such replies cannot be added; the step concatenates them
+    else:
+        aggregate = _aggregate(blank_reply, replies, samples)
+    return next_order, [aggregate, *replies]
 
 
 def _aggregate(
-    blank: WeightsFile, replies: Sequence[WeightsFile], samples: Sequence[int]
+    blank_reply: WeightsFile, replies: Sequence[WeightsFile], samples: Sequence[int]
 ) -> WeightsFile:
-    def checked(file: WeightsFile) -> CheckedLayout:
-        result = check_file(memory_reader(file.body), len(file.body))
-        if not isinstance(result, CheckedLayout):
-            raise WeightsMismatchError(f"a reply would be rejected: {result.detail}")
-        return result
-
-    mean, result = (
-        ExactMean(BaseVersion(checked(blank), memory_reader(blank.body), memory=blank.body)),
-        bytearray(blank.layout.encode()),
+    """Add up the replies with the coordinator's exact arithmetic."""
+    base = BaseVersion(
+        _check_reply(blank_reply), memory_reader(blank_reply.body), memory=blank_reply.body
     )
-    for index, (file, weight) in enumerate(zip(replies, samples, strict=True)):
-        mean.add(
-            UpdateFile(
-                checked(file),
-                memory_reader(file.body),
-                f"client-{index}",
-                weight,
-                index,
-                memory=file.body,
-            )
-        )
+    mean = ExactMean(base)
+    for index, (reply, weight) in enumerate(zip(replies, samples, strict=True)):
+        reader = memory_reader(reply.body)
+        name = f"client-{index}"
+        mean.add(UpdateFile(_check_reply(reply), reader, name, weight, index, memory=reply.body))
+    content = bytearray(blank_reply.layout.encode())
     for piece in mean.pieces():
-        result += piece.raw.tobytes()
-    return WeightsFile(result)
+        content += piece.raw.tobytes()
+    return WeightsFile(content)
+
+
+def _check_reply(reply: WeightsFile) -> CheckedLayout:
+    result = check_file(memory_reader(reply.body), len(reply.body))
+    if not isinstance(result, CheckedLayout):
+        raise WeightsMismatchError(f"a reply would be rejected: {result.detail}")
+    return result

@@ -1,9 +1,9 @@
-"""Strategies that others build on."""
+"""`FedAvg` and `chain`: the strategies that others build on."""
 
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count
 from fedcore.strategy.errors import StrategyError
@@ -60,9 +60,10 @@ def chain(*stages: Callable[[StrategyContext], Strategy]) -> Callable[[StrategyC
 
 
 class Chain(Strategy):
-    """What `chain` creates.
+    """Runs strategies in sequence. `chain` creates it.
 
-    Its state has the position of the current stage, and the round and state of that stage.
+    Its state is a dict: ``stage`` is the position of the current stage, and ``round`` and ``state``
+    are those of that stage.
     """
 
     def __init__(
@@ -70,33 +71,32 @@ class Chain(Strategy):
     ) -> None:
         super().__init__(context)
         self._stages = [stage(context) for stage in stages]
-        self.called: dict[str, Any] = {}
-        """The stages' methods that were called last, as ``request`` and ``update``. An error names
-        them rather than those of the chain."""
+        self.last_called: dict[str, Any] = {}
+        """The methods of stages that have made the latest ``request`` and the latest ``update`` of
+        the state. An error names them rather than the methods of the chain."""
         self.needs_each_reply = any(stage.needs_each_reply for stage in self._stages)  # type: ignore[misc]  # it depends on the stages
 
     def start(self, weights: Weights) -> Any:
         """Start the first stage from arrays of any shape and dtype."""
-        return self._continue(0, 1, self._call("update", self._stages[0].start, weights))
+        stage_state = self._call("update", self._stages[0].start, weights)
+        return self._next_state(position=0, round_number=1, stage_state=stage_state)
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Return the request of the current stage."""
-        return cast(
-            "Request",
-            self._call(
-                "request", self._stages[state["stage"]].request, state["state"], state["round"]
-            ),
-        )
+        stage = self._stages[state["stage"]]
+        request: Request = self._call("request", stage.request, state["state"], state["round"])
+        return request
 
     def update(self, state: Any, replies: Replies) -> Any:
         """Update the current stage, and start the next one if it is done."""
-        result = self._call("update", self._stages[state["stage"]].update, state["state"], replies)
-        return self._continue(state["stage"], state["round"] + 1, result)
+        stage = self._stages[state["stage"]]
+        stage_state = self._call("update", stage.update, state["state"], replies)
+        return self._next_state(state["stage"], state["round"] + 1, stage_state)
 
     def finish(self, state: Any) -> Done | None:
         """Finish the last stage, or fail in an earlier one."""
         stage: Strategy = self._stages[state["stage"]]
-        done = stage.finish(state["state"])
+        done = stage.finish(state["state"])  # first, because it may raise a more specific error
         if stage is not self._stages[-1]:
             raise StrategyError(
                 f"{type(stage).__name__} was not done after "
@@ -105,15 +105,18 @@ class Chain(Strategy):
         return done
 
     def _call(self, role: str, method: Callable[..., Any], *arguments: Any) -> Any:
-        self.called[role] = method
+        self.last_called[role] = method
         return method(*arguments)
 
-    def _continue(self, position: int, round_number: int, state: Any) -> Any:
-        while isinstance(state, Done) and position + 1 < len(self._stages):
-            position, round_number = position + 1, 1
-            state = self._call("update", self._stages[position].start, dict(state.weights))
-        return (
-            state
-            if state is None or isinstance(state, Done)
-            else {"stage": position, "round": round_number, "state": state}
-        )
+    def _next_state(self, position: int, round_number: int, stage_state: Any) -> Any:
+        """Return the state of the chain, given what the stage at ``position`` has returned."""
+        # A stage may be done as soon as it starts, so this can pass several stages.
+        while isinstance(stage_state, Done) and position + 1 < len(self._stages):
+            position += 1
+            round_number = 1
+            weights = dict(stage_state.weights)
+            stage_state = self._call("update", self._stages[position].start, weights)
+        # None is a mistake of the stage, which the step reports.
+        if stage_state is None or isinstance(stage_state, Done):
+            return stage_state
+        return {"stage": position, "round": round_number, "state": stage_state}

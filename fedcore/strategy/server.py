@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from fedcore.strategy.strategy import Strategy, StrategyContext
 
 Frame: TypeAlias = "tuple[dict[str, Any], list[memoryview]]"
+Submit: TypeAlias = "Callable[[Mapping[str, Any], Sequence[bytearray], Any], Future[Frame]]"
+"""Hands the head and the files of a message, and a spare buffer, to the main thread."""
 
 _ORDER = TypeAdapter(StepOrder)
 _POLL_SECONDS = 0.5
@@ -64,29 +66,23 @@ def answer(
 ) -> Frame:
     """Take the step that a message orders, and return the answer.
 
-    If the strategy fails, the answer has only an ``error``.
+    ``files`` has the version, the state and the replies, as far as they exist. The answer has the
+    next version, the next state and the result files. If the strategy fails, it has only an
+    ``error``.
     """
     order = _ORDER.validate_python(head)
     try:
-        given = [WeightsFile(file) for file in files]
-        version, state = (given[position] if position < len(given) else None for position in (0, 1))
-        result = take_step(
-            load_strategy(order.entrypoint, job_dir),
-            order,
-            version,
-            state,
-            given[2:],
-            data_dir,
-            spare,
-        )
+        remaining = map(WeightsFile, files)
+        version = next(remaining, None)
+        state = next(remaining, None)
+        replies = list(remaining)
+        strategy = load_strategy(order.entrypoint, job_dir)
+        step = take_step(strategy, order, version, state, replies, data_dir, spare)
     except BaseException as error:  # noqa: BLE001 - user code may even exit
         return {"error": explain(error, order)}, []
-    results = [memoryview(content) for content in result.files.values()]
-    return {"notes": asdict(result.notes), "results": list(result.files)}, [
-        result.version.body,
-        result.state.body,
-        *results,
-    ]
+    answer_head = {"notes": asdict(step.notes), "results": list(step.files)}
+    results = [memoryview(content) for content in step.files.values()]
+    return answer_head, [step.version.body, step.state.body, *results]
 
 
 def explain(error: BaseException, order: StepOrder) -> str:
@@ -95,31 +91,35 @@ def explain(error: BaseException, order: StepOrder) -> str:
     The traceback of an unexpected error is logged.
     """
     if isinstance(error, StrategyMistakeError):
-        code = getattr(
-            getattr(error.method, "__init__", None)
-            if isinstance(error.method, type)
-            else error.method,
-            "__code__",
-            None,
-        )
-        return (
-            str(error)
-            if code is None
-            else f"{Path(code.co_filename).name}:{code.co_firstlineno} in {code.co_name}: {error}"
-        )
+        return _explain_mistake(error)
     if isinstance(error, InvalidParameterError) and error.name in order.parameters:
         return str(error).replace("spec.task.", "spec.strategy.", 1)
     if isinstance(error, StrategyError | EntrypointError | InvalidParameterError):
         return str(error)
     log_failure("strategy_failed", error)
-    return f"{describe_error(error)}: {error}".removesuffix(": ")
+    if not str(error):
+        return describe_error(error)
+    return f"{describe_error(error)}: {error}"
+
+
+def _explain_mistake(error: StrategyMistakeError) -> str:
+    """Return the error's message, preceded by the location of the method that is at fault."""
+    method = error.method
+    if isinstance(method, type):
+        method = getattr(method, "__init__", None)
+    code = getattr(method, "__code__", None)
+    if code is None:
+        return str(error)
+    return f"{Path(code.co_filename).name}:{code.co_firstlineno} in {code.co_name}: {error}"
 
 
 def serve(
     entrypoint: str, address: Path | int, job_dir: Path | None, data_dir: Path | None
 ) -> NoReturn:
-    """Answer coordinators on a Unix socket with this path, or one coordinator on a connected socket
-    with this descriptor.
+    """Answer the messages of coordinators.
+
+    ``address`` is the path of a Unix socket to listen on, or the descriptor of a socket that is
+    already connected to the only coordinator.
     """
     calls: SimpleQueue[tuple[Future[Frame], Callable[[], Frame]]] = SimpleQueue()
 
@@ -142,10 +142,11 @@ def serve(
         except Empty:
             continue
         future.set_result(call())
-        del future, call
+        del future, call  # they hold the files of this step
 
 
-def _accept(address: Path | int, submit: Callable[..., Future[Frame]]) -> NoReturn:
+def _accept(address: Path | int, submit: Submit) -> NoReturn:
+    """Serve one connection after the other. This is the socket's thread."""
     try:
         if isinstance(address, int):
             _converse(socket.socket(fileno=address), submit)
@@ -157,39 +158,55 @@ def _accept(address: Path | int, submit: Callable[..., Future[Frame]]) -> NoRetu
         address.chmod(0o666)
         listener.listen()
         while True:
-            _converse(listener.accept()[0], submit)
+            connection, _ = listener.accept()
+            _converse(connection, submit)
     except Exception as error:  # noqa: BLE001 - the main thread would wait forever
         log_failure("strategy_unreachable", error)
         _exit(1)
 
 
-def _converse(connection: socket.socket, submit: Callable[..., Future[Frame]]) -> None:
+def _converse(connection: socket.socket, submit: Submit) -> None:
+    """Answer the messages of one coordinator, until it disconnects."""
     with connection, suppress(ConnectionError):
         files: list[bytearray] = []
-        sent: object = None
+        spare: object = None
         while True:
             head, files = receive_frame(connection, files)
-            future, limit = submit(head, files, sent), head["timeout_seconds"]
-            deadline = time.monotonic() + limit
-            while not wait([future], _POLL_SECONDS).done:
-                # The coordinator has gone, and only an exit stops user code.
-                if select.select([connection], [], [], 0)[0]:
-                    _exit(1)
-                if time.monotonic() > deadline:
-                    with suppress(ConnectionError):
-                        send_frame(connection, {"error": _describe_hang(limit)})
-                    _exit(1)
+            future = submit(head, files, spare)
+            _wait_for_step(future, connection, head["timeout_seconds"])
             send_frame(connection, *future.result())
-            # The memory of the version, for the next one.
-            sent = next((file.obj for file in future.result()[1]), None)
+            spare = _memory_of_version(future.result())
+
+
+def _wait_for_step(future: Future[Frame], connection: socket.socket, timeout: float) -> None:
+    """Wait for the main thread's answer, or end the process if it is no longer needed or too late.
+
+    Only an exit can stop the user's code.
+    """
+    deadline = time.monotonic() + timeout
+    while not wait([future], _POLL_SECONDS).done:
+        # The coordinator sends nothing while it waits, so a readable socket has been closed.
+        readable, _, _ = select.select([connection], [], [], 0)
+        if readable:
+            _exit(1)
+        if time.monotonic() > deadline:
+            with suppress(ConnectionError):
+                send_frame(connection, {"error": _describe_hang(timeout)})
+            _exit(1)
+
+
+def _memory_of_version(sent: Frame) -> object:
+    """Return the buffer of the version in an answer, so that the next version can reuse it."""
+    _, files = sent
+    return files[0].obj if files else None
 
 
 def _describe_hang(seconds: float) -> str:
-    stack = traceback.extract_stack(sys._current_frames()[threading.main_thread().ident or 0])  # noqa: SLF001 - the documented way
-    frame = locate_frame(stack)
-    where = (
-        "" if frame is None else f" at {Path(frame.filename).name}:{frame.lineno} in {frame.name}"
-    )
+    main_frame = sys._current_frames()[threading.main_thread().ident or 0]  # noqa: SLF001 - the documented way
+    frame = locate_frame(traceback.extract_stack(main_frame))
+    where = ""
+    if frame is not None:
+        where = f" at {Path(frame.filename).name}:{frame.lineno} in {frame.name}"
     return f"still running{where} after {seconds:g} s (strategy.timeoutSeconds)"
 
 

@@ -1,5 +1,12 @@
-"""Store a strategy's state as a safetensors file: its arrays as tensors, and everything else as
-JSON in one more tensor.
+"""Store a strategy's state as a safetensors file.
+
+Its arrays become tensors. Everything else becomes a JSON tree in one more tensor. In that tree,
+None, numbers and strings stand for themselves, and any other value is ``{KIND: CONTENT}``:
+
+- ``array`` and ``scalar``: the name of a tensor in the file
+- ``model``: the name of a tensor in the global model
+- ``list`` and ``tuple``: the items
+- ``dict``: pairs of key and value
 """
 
 from __future__ import annotations
@@ -19,9 +26,11 @@ from fedcore.strategy.errors import StrategyError, StrategyMistakeError
 if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
-_TREE, _ORIGINAL = "tree", "original"
-"""Tensors with the state's JSON, and with that from before ``request`` if the two differ. The
-second is null if that state is lost."""
+_TREE = "tree"
+"""Name of the tensor with the state's JSON tree."""
+_ORIGINAL = "original"
+"""Name of the tensor with the tree from before ``request``, if that has modified the state. The
+tree is null if the earlier state is lost."""
 _DTYPES = {dtype.numpy for code, dtype in DTYPES.items() if code != "BF16"}
 
 
@@ -32,9 +41,12 @@ class StateSnapshot:
     """
 
     def __init__(self, state: Any) -> None:
-        self.state, self._checksum = None, b""
+        self.state: Any = None
+        self._checksum = b""
         with suppress(RecursionError):  # `encode_state` reports it
-            self.state, self._checksum = _copy_containers(state), _checksum(state)
+            copy = _copy_containers(state)
+            self._checksum = _checksum(state)
+            self.state = copy
 
     def matches(self, state: Any) -> bool:
         """Return whether a state has the values that the snapshot had when it was taken."""
@@ -54,16 +66,13 @@ def encode_state(state: Any, model: Weights, snapshot: StateSnapshot | None = No
     StrategyMistakeError
         The state has something that cannot be stored.
     """
-    shared = {id(array): name for name, array in model.items()}
+    model_names = {id(array): name for name, array in model.items()}
     arrays: Weights = {}
-
     try:
-        trees = {_TREE: _encode(dict(shared), arrays, state, "state")}
+        # `_encode` uses up the model's names, and the original state needs them too.
+        trees = {_TREE: _encode(dict(model_names), arrays, state, "state")}
         if snapshot is not None and not snapshot.matches(state):
-            trees[_ORIGINAL] = None
-            with suppress(StrategyMistakeError):
-                if snapshot.matches(snapshot.state):
-                    trees[_ORIGINAL] = _encode(shared, arrays, snapshot.state, "state")
+            trees[_ORIGINAL] = _encode_original(model_names, arrays, snapshot)
         texts = {
             name: np.frombuffer(json.dumps(tree).encode(), np.uint8) for name, tree in trees.items()
         }
@@ -80,7 +89,6 @@ def decode_state(file: WeightsFile, model: Weights) -> Any:
     ``model``.
     """
     arrays = file.tensors()
-
     return _decode(arrays, model, json.loads(arrays[_TREE].tobytes()))
 
 
@@ -110,71 +118,89 @@ def decode_original_state(file: WeightsFile, model: Weights) -> Any:
 
 
 def _copy_containers(value: Any) -> Any:
+    """Copy nested dicts, lists and tuples, but not the arrays in them."""
     if isinstance(value, dict):
         return {key: _copy_containers(item) for key, item in value.items()}
-    return type(value)(map(_copy_containers, value)) if type(value) in {list, tuple} else value
+    if type(value) in {list, tuple}:
+        return type(value)(map(_copy_containers, value))
+    return value
 
 
 def _checksum(value: Any) -> bytes:
     if isinstance(value, np.ndarray) and value.dtype in _DTYPES:
-        return (
-            xxhash.xxh3_128_digest(np.ascontiguousarray(value).data)
-            + repr((value.dtype.str, value.shape)).encode()
-        )
+        digest = xxhash.xxh3_128_digest(np.ascontiguousarray(value).data)
+        return digest + repr((value.dtype.str, value.shape)).encode()
     if isinstance(value, dict):
-        return b"dict" + _checksum([*value, *value.values()])
+        return b"dict" + _checksum([*value.keys(), *value.values()])
     if type(value) in {list, tuple}:
         return xxhash.xxh3_128_digest(b",".join(map(_checksum, value)))
     return repr(value).encode()
 
 
-def _encode(shared: dict[int, str], arrays: Weights, value: Any, path: str) -> Any:
-    encode = partial(_encode, shared, arrays)
+def _encode_original(model_names: dict[int, str], arrays: Weights, snapshot: StateSnapshot) -> Any:
+    """Return the JSON tree of the state from before ``request``, or None if that state is lost."""
+    # The snapshot shares its arrays with the state, so ``request`` may have changed them too.
+    if not snapshot.matches(snapshot.state):
+        return None
+    try:
+        return _encode(model_names, arrays, snapshot.state, "state")
+    except StrategyMistakeError:
+        return None
+
+
+def _encode(model_names: dict[int, str], arrays: Weights, value: Any, path: str) -> Any:
+    """Return the JSON tree of a value, and add the value's arrays to ``arrays``.
+
+    ``model_names`` has the names of the model's arrays by their ``id``. ``path`` says where the
+    value is in the state, for errors.
+    """
+    encode = partial(_encode, model_names, arrays)
     if isinstance(value, np.ndarray | np.generic) and not isinstance(value, str):
-        if id(value) in shared:
-            # Only once, so that no two arrays of the state share memory.
-            return {"model": shared.pop(id(value))}
+        if id(value) in model_names:
+            # Only once, so that no two arrays of the decoded state share memory.
+            return {"model": model_names.pop(id(value))}
         if value.dtype not in _DTYPES:
             raise StrategyMistakeError(
                 f"{path} has the dtype {value.dtype}, which cannot be stored; use a list, or an "
                 "array of numbers"
             )
-        arrays[name := str(len(arrays))] = np.asarray(value)
-        return {"array" if isinstance(value, np.ndarray) else "scalar": name}
+        name = str(len(arrays))
+        arrays[name] = np.asarray(value)
+        kind = "array" if isinstance(value, np.ndarray) else "scalar"
+        return {kind: name}
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, dict):
-        return {
-            "dict": [
-                [encode(key, f"a key of {path}"), encode(item, f"{path}[{key!r}]")]
-                for key, item in value.items()
-            ]
-        }
+        pairs = [
+            [encode(key, f"a key of {path}"), encode(item, f"{path}[{key!r}]")]
+            for key, item in value.items()
+        ]
+        return {"dict": pairs}
     if type(value) in {list, tuple}:
-        return {
-            type(value).__name__: [
-                encode(item, f"{path}[{index}]") for index, item in enumerate(value)
-            ]
-        }
-    advice = "use dicts, lists and tuples of numpy arrays, numbers, strings and None"
+        items = [encode(item, f"{path}[{index}]") for index, item in enumerate(value)]
+        return {type(value).__name__: items}
     raise StrategyMistakeError(
-        f"{path} is a {type(value).__name__}, which cannot be stored; {advice}"
+        f"{path} is a {type(value).__name__}, which cannot be stored; use dicts, lists and tuples "
+        "of numpy arrays, numbers, strings and None"
     )
 
 
 def _decode(arrays: Weights, model: Weights, node: Any) -> Any:
-    decode = partial(_decode, arrays, model)
+    """Return the value that a JSON tree from `_encode` stands for."""
     if not isinstance(node, dict):
         return node
+    decode = partial(_decode, arrays, model)
     [(kind, content)] = node.items()
-    if kind in {"array", "scalar", "model"}:
-        return (
-            model[content]
-            if kind == "model"
-            else arrays[content]
-            if kind == "array"
-            else arrays[content][()]
-        )
-    if kind == "dict":
-        return {decode(key): decode(item) for key, item in content}
-    return (list if kind == "list" else tuple)(map(decode, content))
+    match kind:
+        case "model":
+            return model[content]
+        case "array":
+            return arrays[content]
+        case "scalar":
+            return arrays[content][()]  # numpy's scalar, instead of an array without axes
+        case "dict":
+            return {decode(key): decode(item) for key, item in content}
+        case "list":
+            return list(map(decode, content))
+        case _:
+            return tuple(map(decode, content))
