@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from fedcore.spec.loading import Draft
 
 _ENTRYPOINT = ("spec", "task", "entrypoint")
-_PARAMETERS = "spec.task.parameters."
 _FUNDAMENTAL = frozenset({"apiVersion", "kind", ".".join(_ENTRYPOINT)})
 """If one of these fields is invalid, the entrypoint is not imported."""
 _INVALID = 2
@@ -162,7 +161,7 @@ def check_draft_and_entrypoint(
                     location.source,
                     location.line,
                     "spec.strategy",
-                    wrong.removeprefix("spec.strategy."),
+                    wrong.describe(within="strategy"),
                 )
             )
     if problems:
@@ -208,9 +207,7 @@ def _task_problems(
     if wrong is None:
         return []
     path: tuple[str, ...] = _ENTRYPOINT
-    message = wrong
-    if wrong.startswith(_PARAMETERS):
-        name, _, message = wrong.removeprefix(_PARAMETERS).partition(": ")
-        path = ("spec", "task", "parameters", name)
+    if wrong.parameter is not None:
+        path = ("spec", "task", "parameters", wrong.parameter)
     location = draft.location(path)
-    return [Problem(location.source, location.line, ".".join(path), message)]
+    return [Problem(location.source, location.line, ".".join(path), wrong.message)]

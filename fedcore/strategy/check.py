@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import json
 import sys
-from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.errors import StrategyError, StrategyMistakeError
-from fedcore.strategy.server import explain, load_strategy
+from fedcore.strategy.server import explain, load_strategy, parameter_problem
 from fedcore.strategy.step import create_strategy
-from fedcore.tasks.entrypoint_check import CONTEXT, OK, RESULT, run_check
-from fedcore.tasks.errors import EntrypointError, InvalidParameterError
+from fedcore.tasks.entrypoint_check import CONTEXT, run_check, write_result
+from fedcore.tasks.errors import EntrypointError, EntrypointProblem, InvalidParameterError
 
 if TYPE_CHECKING:
     from fedcore._util.process.launcher import Launcher
@@ -22,31 +21,28 @@ if TYPE_CHECKING:
 
 def check_strategy(
     order: StepOrder, search_dir: Path | None, launcher: Launcher | None = None
-) -> str | None:
+) -> EntrypointProblem | None:
     """Import and create a strategy, and return what is wrong with it, or None."""
-    return run_check(
-        __name__, order.entrypoint, search_dir, json.dumps(asdict(order)).encode(), launcher
-    )
+    encoded_order = json.dumps(asdict(order)).encode()
+    return run_check(__name__, order.entrypoint, search_dir, encoded_order, launcher)
 
 
 def main() -> None:
     """Run the check, and write its result to the folder in the first argument."""
     folder, entrypoint, search_dir = sys.argv[1:]
-    order, result = StepOrder(**json.loads((Path(folder) / CONTEXT).read_bytes())), OK
-    # The constructor may need data that is not on this machine; the run reports such errors.
-    with suppress(Exception):
-        try:
-            create_strategy(
-                load_strategy(entrypoint, Path(search_dir) if search_dir else None), order, None
-            )
-        except (
-            EntrypointError,
-            InvalidParameterError,
-            StrategyError,
-            StrategyMistakeError,
-        ) as error:
-            result = explain(error, order)
-    (Path(folder) / RESULT).write_text(result, "utf-8")
+    order = StepOrder(**json.loads(Path(folder, CONTEXT).read_bytes()))
+    job_dir = Path(search_dir) if search_dir else None
+    problem = None
+    try:
+        create_strategy(load_strategy(entrypoint, job_dir), order, data_dir=None)
+    except InvalidParameterError as error:
+        problem = parameter_problem(error, order)
+    except (EntrypointError, StrategyError, StrategyMistakeError) as error:
+        problem = EntrypointProblem(explain(error, order))
+    except Exception:  # noqa: BLE001 - user code
+        # The constructor may need data that is not on this machine; the run reports such errors.
+        problem = None
+    write_result(Path(folder), problem)
 
 
 if __name__ == "__main__":

@@ -106,7 +106,7 @@ def encode_request(
 
 
 def encode_final_model(
-    done: Done, order: StepOrder, previous: WeightsFile | None, spare: bytearray | None
+    done: Done, previous: WeightsFile | None, spare: bytearray | None
 ) -> NextVersion:
     """Encode a strategy's result. Arguments and errors are those of `encode_request`."""
     weights = _as_arrays(done.weights, "weights")

@@ -34,6 +34,7 @@ from fedcore.strategy.step import take_step
 from fedcore.tasks.entrypoint import load_entrypoint
 from fedcore.tasks.errors import (
     EntrypointError,
+    EntrypointProblem,
     InvalidParameterError,
     describe_error,
     locate_frame,
@@ -92,14 +93,21 @@ def explain(error: BaseException, order: StepOrder) -> str:
     """
     if isinstance(error, StrategyMistakeError):
         return _explain_mistake(error)
-    if isinstance(error, InvalidParameterError) and error.name in order.parameters:
-        return str(error).replace("spec.task.", "spec.strategy.", 1)
-    if isinstance(error, StrategyError | EntrypointError | InvalidParameterError):
+    if isinstance(error, InvalidParameterError):
+        return parameter_problem(error, order).describe()
+    if isinstance(error, StrategyError | EntrypointError):
         return str(error)
     log_failure("strategy_failed", error)
     if not str(error):
         return describe_error(error)
     return f"{describe_error(error)}: {error}"
+
+
+def parameter_problem(error: InvalidParameterError, order: StepOrder) -> EntrypointProblem:
+    """Attribute an invalid parameter to the strategy or to the task; a strategy may read both."""
+    if error.name in order.parameters:
+        return EntrypointProblem(error.explanation, error.name, section="strategy")
+    return EntrypointProblem(error.explanation, error.name, section="task")
 
 
 def _explain_mistake(error: StrategyMistakeError) -> str:

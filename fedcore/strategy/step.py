@@ -113,7 +113,7 @@ def take_step(
         state, method = _next_state(strategy, order, version, state_file, replies)
         if isinstance(state, Done):
             try:
-                final_model = encode_final_model(state, order, version, spare)
+                final_model = encode_final_model(state, version, spare)
                 return _collect_result(strategy.context, final_model, state=None, snapshot=None)
             except (StrategyMistakeError, WeightsMismatchError) as error:
                 raise StrategyMistakeError(str(error), method) from None

@@ -10,9 +10,10 @@ import os
 import signal
 import sys
 import tempfile
+from dataclasses import asdict, replace
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 from fedcore._util.process.launcher import (
     Command,
@@ -22,15 +23,18 @@ from fedcore._util.process.launcher import (
 )
 from fedcore._util.process.log import log_event
 from fedcore.tasks.entrypoint import CHECK, load_entrypoint
-from fedcore.tasks.errors import EntrypointError, InvalidParameterError
+from fedcore.tasks.errors import EntrypointError, EntrypointProblem, InvalidParameterError
 from fedcore.tasks.task import Context
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-OK, _AGAIN = "ok", "again"
-CONTEXT, RESULT, _OUTPUT = "context.json", "result", "output"
-_MAX_RESULT_BYTES = 8192
+CONTEXT = "context.json"
+_RESULT = "result.json"
+_OUTPUT = "output"
+_AGAIN: Final = "again"
+"""The result of a check that has to be repeated."""
+_MAX_MESSAGE_CHARS = 8192
 
 
 def check_entrypoint(
@@ -40,10 +44,8 @@ def check_entrypoint(
     *,
     context: Context | None = None,
     launcher: Launcher | None = None,
-) -> str | None:
+) -> EntrypointProblem | None:
     """Import an entrypoint, and return what is wrong with it, or None.
-
-    A problem with a parameter starts with its field: ``spec.task.parameters.NAME: ``.
 
     Parameters
     ----------
@@ -75,25 +77,36 @@ def run_check(
     context: bytes | None,
     launcher: Launcher | None,
     timeout: float = 60.0,
-) -> str | None:
+) -> EntrypointProblem | None:
     """Run the ``main`` of a module that works like the one here, and return the problem that it
     finds, or None.
     """
     launcher = launcher or Launcher()
-    result: str | None = _AGAIN
-    while result == _AGAIN:
+    while True:
         with tempfile.TemporaryDirectory(prefix="fedcore-check-") as folder:
             if context is not None:
                 (Path(folder) / CONTEXT).write_bytes(context)
             result = _check(launcher, module, entrypoint, search_dir, Path(folder), timeout)
-    if result is None:
-        log_event(
-            "entrypoint_not_checked",
-            at="warning",
-            entrypoint=entrypoint,
-            message=f"importing it takes longer than {timeout:g} s",
-        )
-    return None if result == OK else result
+        if not isinstance(result, str):  # `_AGAIN` is the only string
+            return result
+
+
+def write_result(folder: Path, problem: EntrypointProblem | None) -> None:
+    """Hand the result of a check to the process that has started it with `run_check`."""
+    fields = None
+    if problem is not None:
+        fields = asdict(replace(problem, message=problem.message[:_MAX_MESSAGE_CHARS]))
+    (folder / _RESULT).write_text(json.dumps(fields), "ascii")
+
+
+def _read_result(folder: Path) -> EntrypointProblem | Literal["again"] | None:
+    try:
+        content = json.loads((folder / _RESULT).read_bytes())
+    except ValueError:  # the time ran out, or the disk filled up, during the write
+        return None
+    if content == _AGAIN:
+        return _AGAIN
+    return None if content is None else EntrypointProblem(**content)
 
 
 def _check(
@@ -103,8 +116,8 @@ def _check(
     search_dir: Path | None,
     folder: Path,
     timeout: float,
-) -> str | None:
-    """Run `main` in a process, and return its result; None if it takes too long.
+) -> EntrypointProblem | Literal["again"] | None:
+    """Run `main` in a process, and return its result; None if all is well or it takes too long.
 
     The two processes exchange files in ``folder``.
     """
@@ -122,21 +135,29 @@ def _check(
     finally:
         child.send(signal.SIGKILL)
         child.wait()
-    if (folder / RESULT).exists():
-        return (folder / RESULT).read_bytes().decode(errors="replace")
+    if (folder / _RESULT).exists():
+        return _read_result(folder)
     if code is None:
+        log_event(
+            "entrypoint_not_checked",
+            at="warning",
+            entrypoint=entrypoint,
+            message=f"importing it takes longer than {timeout:g} s",
+        )
         return None
     last = (
         (folder / _OUTPUT).read_bytes().decode(errors="replace").strip().splitlines()
         or ["it printed nothing"]
     )[-1]
-    return f'cannot import "{entrypoint}": the process ended with exit code {code}: {last}'
+    return EntrypointProblem(
+        f'cannot import "{entrypoint}": the process ended with exit code {code}: {last}'
+    )
 
 
 def main() -> None:
     """Run the check, and write its result to the folder in the first argument."""
     folder, entrypoint, search_dir = sys.argv[1:]
-    context, result_file = Path(folder) / CONTEXT, Path(folder) / RESULT
+    context, result_file = Path(folder) / CONTEXT, Path(folder) / _RESULT
     module, shareable = entrypoint.partition(":")[0], shareable_libraries()
     if module in shareable and module.startswith("fedcore."):
         _share(module, result_file)
@@ -147,10 +168,12 @@ def main() -> None:
         check = getattr(create_task, CHECK, None)
         if context.exists() and check is not None:
             check(_decode(context.read_bytes(), Path(search_dir) if search_dir else None))
-        result = OK
-    except (EntrypointError, InvalidParameterError) as error:
-        result = str(error)
-    result_file.write_bytes(result.encode()[:_MAX_RESULT_BYTES])
+    except EntrypointError as error:
+        write_result(Path(folder), EntrypointProblem(str(error)))
+    except InvalidParameterError as error:
+        write_result(Path(folder), EntrypointProblem(error.explanation, error.name))
+    else:
+        write_result(Path(folder), None)
 
 
 def _stop_at_import(libraries: Sequence[str], result_file: Path) -> None:
@@ -180,7 +203,7 @@ def _stop_at_import(libraries: Sequence[str], result_file: Path) -> None:
 
 
 def _share(library: str, result_file: Path) -> NoReturn:
-    result_file.write_text(_AGAIN, "ascii")
+    result_file.write_text(json.dumps(_AGAIN), "ascii")
     share_with_later_processes(library)
     os._exit(0)
 

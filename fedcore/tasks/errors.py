@@ -17,7 +17,9 @@ from __future__ import annotations
 
 import sysconfig
 import traceback
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 
 class DeclinedError(Exception):
@@ -68,10 +70,27 @@ class InvalidParameterError(ValueError):
         self.name = name
         self.value = value
         self.allowed = allowed
-        super().__init__(
-            f"spec.task.parameters.{name}: {problem or f'{value!r} is not allowed'}; allowed: "
-            f"{allowed}"
-        )
+        problem = problem or f"{value!r} is not allowed"
+        self.explanation = f"{problem}; allowed: {allowed}"
+        super().__init__(f"spec.task.parameters.{name}: {self.explanation}")
+
+
+@dataclass(frozen=True, slots=True)
+class EntrypointProblem:
+    """What is wrong with the entrypoint of a task or a strategy, or with a parameter of it."""
+
+    message: str
+    parameter: str | None = None
+    section: Literal["task", "strategy"] = "task"
+    """The section of the spec that has the parameter."""
+
+    def describe(self, within: str | None = None) -> str:
+        """Return the message, after the parameter's path in the job or ``within`` a section."""
+        if self.parameter is None:
+            return self.message
+        if within == self.section:
+            return f"parameters.{self.parameter}: {self.message}"
+        return f"spec.{self.section}.parameters.{self.parameter}: {self.message}"
 
 
 class TaskSetupError(ValueError):

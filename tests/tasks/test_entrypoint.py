@@ -152,7 +152,7 @@ def test_check_entrypoint_does_not_import_the_module_here(folder):
 
 @pytest.mark.slow
 def test_check_entrypoint_returns_the_message(folder):
-    message = check_entrypoint("needs_task:task", folder)
+    message = check_entrypoint("needs_task:task", folder).message
     assert 'needs "no_such_library"' in message
     assert "needs_task.py:2" in message
 
@@ -164,7 +164,7 @@ def test_check_entrypoint_survives_a_crash_long_output_and_a_module_that_hangs(f
     )
     (folder / "chatter_task.py").write_text("print('ok' * 100_000)\ndef task(context): ...\n")
     (folder / "sleep_task.py").write_text("import threading\nthreading.Event().wait()\n")
-    assert "exit code 9: almost there" in check_entrypoint("crash_task:task", folder)
+    assert "exit code 9: almost there" in check_entrypoint("crash_task:task", folder).message
     assert check_entrypoint("chatter_task:task", folder) is None
     assert check_entrypoint("sleep_task:task", folder, timeout=0.5) is None
     assert "importing it takes longer than 0.5 s" in capsys.readouterr().err
@@ -192,7 +192,7 @@ def test_check_entrypoint_with_a_context_makes_the_tasks_own_check(folder):
     wrong = check_entrypoint(
         "checked_task:task", folder, context=replace(context, data_dir=Path("/data"))
     )
-    assert wrong == "spec.task.parameters.size: too big for /data; allowed: small"
+    assert wrong.describe() == "spec.task.parameters.size: too big for /data; allowed: small"
 
 
 @pytest.mark.parametrize("module", ["pytest", "numpy.linalg"])

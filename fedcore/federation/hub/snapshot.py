@@ -172,9 +172,9 @@ def _try_entrypoints(spec: Spec, project: Path) -> Iterator[tuple[str, str]]:
         Context(0, spec.clients, spec.seed, spec.task.parameters, None),
     )
     if entrypoint.startswith(ANALYSES) and (wrong := check_entrypoint(entrypoint, context=context)):
-        yield "task", wrong.removeprefix("spec.task.")
+        yield "task", wrong.describe(within="task")
     elif spec.strategy is not None and (wrong := check_strategy(spec.step_order, project, None)):
-        yield "strategy", wrong.removeprefix("spec.strategy.")
+        yield "strategy", wrong.describe(within="strategy")
 
 
 def _pin_start(source: Path, sha256: str | None, run_dir: Path) -> dict[str, str]:

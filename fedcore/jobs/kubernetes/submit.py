@@ -306,7 +306,7 @@ def _prepare_offer(draft: Draft, spec: Spec, folder: Path, archive: ProjectArchi
         # The extra `tables` may be only on the cluster.
         context = Context(0, spec.clients, spec.seed, spec.task.parameters, None)
         if wrong := check_entrypoint(entrypoint, context=context):
-            raise ProjectError(wrong)
+            raise ProjectError(wrong.describe())
     return for_sites
 
 
