@@ -17,7 +17,7 @@ from fedcore.reporting.disclosure import describe_disclosure
 from fedcore.spec.loading import InvalidJobError, Problem, check_draft, resolved_yaml
 from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.errors import EntrypointError
-from fedcore.tasks.project import find_script
+from fedcore.tasks.project_lookup import find_script
 from fedcore.tasks.task import Context
 
 if TYPE_CHECKING:

@@ -26,6 +26,7 @@ from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
+from fedcore.tasks.client_methods import call_method, list_methods
 from fedcore.tasks.errors import (
     DeclinedError,
     InvalidParameterError,
@@ -34,7 +35,6 @@ from fedcore.tasks.errors import (
     TaskSetupError,
     describe_error,
 )
-from fedcore.tasks.methods import call_method, list_methods
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.seeds import seeded
 from fedcore.tasks.task import Context, Work, creating_task

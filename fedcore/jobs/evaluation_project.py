@@ -26,7 +26,7 @@ from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import InvalidJobError, dump_yaml, load_job
 from fedcore.spec.models import Study
 from fedcore.tasks.disclosure import ANALYSES
-from fedcore.tasks.project import FLOWER_ENTRYPOINTS
+from fedcore.tasks.project_lookup import FLOWER_ENTRYPOINTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

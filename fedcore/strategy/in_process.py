@@ -21,7 +21,7 @@ from fedcore.metrics.pooling import combine
 from fedcore.protocol.seeds import init_seed, task_seed
 from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.step import take_step
-from fedcore.tasks.methods import call_method, list_methods
+from fedcore.tasks.client_methods import call_method, list_methods
 from fedcore.tasks.task import Work
 
 if TYPE_CHECKING:

@@ -53,6 +53,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from fedcore.tasks.batches import Batches
+from fedcore.tasks.client_methods import client_method
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import (
     DeclinedError,
@@ -61,7 +62,6 @@ from fedcore.tasks.errors import (
     TableError,
     TaskSetupError,
 )
-from fedcore.tasks.methods import client_method
 from fedcore.tasks.parameters import Parameters
 from fedcore.tasks.partition import (
     Partition,

@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from fedcore.tasks.errors import EntrypointError, locate_error
-from fedcore.tasks.project import find_project
+from fedcore.tasks.project_lookup import find_project
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -16,7 +16,7 @@ from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol import conflicts
 from fedcore.simulation.baselines.trainer import BaselineTrainer
 from fedcore.simulation.runner import SimulatedClients
-from fedcore.tasks.project import is_script
+from fedcore.tasks.project_lookup import is_script
 from fedcore.worker.contract import keep_contract
 
 if TYPE_CHECKING:

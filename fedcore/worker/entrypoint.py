@@ -9,7 +9,7 @@ from fedcore.client.exit_status import ExitReason, ExitStatus
 from fedcore.client.state_dir import seed_secret
 from fedcore.tasks.entrypoint import load_entrypoint
 from fedcore.tasks.errors import EntrypointError
-from fedcore.tasks.project import is_script
+from fedcore.tasks.project_lookup import is_script
 from fedcore.tasks.seeds import seeded
 
 if TYPE_CHECKING:

@@ -18,10 +18,10 @@ from fedcore.analyses.holdout import hold_out
 from fedcore.analyses.objectives import score_margins
 from fedcore.analyses.tables import as_categories, read_site_table
 from fedcore.analyses.tables.encoding import TableEncoding
+from fedcore.tasks.client_methods import client_method
 from fedcore.tasks.disclosure import discloses
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import DeclinedError, TableError, TaskRefusedError, TaskSetupError
-from fedcore.tasks.methods import client_method
 from fedcore.tasks.task import Evaluated
 
 if TYPE_CHECKING:

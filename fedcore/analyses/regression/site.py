@@ -17,8 +17,8 @@ from fedcore.analyses.regression.settings import read_settings
 from fedcore.analyses.regression.site_model import SiteModel
 from fedcore.analyses.statistics.releases import Release, ReleaseLog
 from fedcore.analyses.tables.categories import as_text
+from fedcore.tasks.client_methods import client_method
 from fedcore.tasks.errors import DeclinedError
-from fedcore.tasks.methods import client_method
 
 if TYPE_CHECKING:
     import polars as pl

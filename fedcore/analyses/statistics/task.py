@@ -18,10 +18,10 @@ from fedcore.analyses.statistics.releases import Release, ReleaseLog
 from fedcore.analyses.statistics.summary import summarize
 from fedcore.analyses.statistics.sums import to_sums
 from fedcore.analyses.tables import read_table
+from fedcore.tasks.client_methods import client_method
 from fedcore.tasks.disclosure import Disclosure, discloses
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import TaskSetupError
-from fedcore.tasks.methods import client_method
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

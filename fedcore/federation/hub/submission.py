@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import InvalidJobError, check_draft
-from fedcore.tasks.digest import hash_code
+from fedcore.tasks.code_digest import hash_code
 from fedcore.tasks.disclosure import ANALYSES
-from fedcore.tasks.project import has_entrypoint
+from fedcore.tasks.project_lookup import has_entrypoint
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence

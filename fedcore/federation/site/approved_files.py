@@ -22,7 +22,7 @@ from fedcore._util.files.lock import lock_file
 from fedcore._util.files.project import is_code, project_digest, walk_project
 from fedcore._util.files.sync import write_atomically
 from fedcore.aggregation.tensors.kernels import LIBRARY
-from fedcore.tasks.project import Project, distribution_paths, find_user_project
+from fedcore.tasks.project_lookup import Project, distribution_paths, find_user_project
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -68,7 +68,7 @@ def read_approved_files(
     Parameters
     ----------
     entrypoint, search_dir
-        As for `fedcore.tasks.project.find_user_project`.
+        As for `fedcore.tasks.project_lookup.find_user_project`.
     own_files : iterable of Path
         Files and folders of the site. They are not part of the project, except for code in them.
 

@@ -17,7 +17,7 @@ from fedcore.federation.site.policy import ApprovedTerms, WorkLimits
 from fedcore.federation.site.records import DataUse, Finding, Sharing
 from fedcore.spec.models import MAX_PARAMETER_CHARS
 from fedcore.tasks.disclosure import ANALYSES, is_built_in
-from fedcore.tasks.project import has_entrypoint
+from fedcore.tasks.project_lookup import has_entrypoint
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

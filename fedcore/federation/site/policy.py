@@ -32,7 +32,7 @@ from fedcore.protocol.messages import (
 )
 from fedcore.tasks.disclosure import Disclosure, find_disclosure
 from fedcore.tasks.errors import InvalidParameterError
-from fedcore.tasks.project import is_script
+from fedcore.tasks.project_lookup import is_script
 from fedcore.tasks.task import DatasetRules
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from fedcore._util.text import printable
 from fedcore.federation.code_reports import MAX_FILES, MAX_NAME_CHARS, code_digest
 from fedcore.federation.offers import MAX_REASON_CHARS, ExpectedCode
 from fedcore.federation.site.approved_files import describe_changes
-from fedcore.tasks.digest import hash_code
+from fedcore.tasks.code_digest import hash_code
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -28,8 +28,8 @@ DIFFERS = "its code differs from"
 def read_code(
     entrypoint: str, search_dir: Path | None = None, may_differ: Collection[str] = ()
 ) -> dict[str, str]:
-    """Return the result of `fedcore.tasks.digest.hash_code`, shortened to what a site may report to
-    the hub.
+    """Return the result of `fedcore.tasks.code_digest.hash_code`, shortened to what a site may
+    report to the hub.
     """
     digests = hash_code(entrypoint, search_dir, may_differ)
     listed = sorted(name for name in digests if len(name) <= MAX_NAME_CHARS and name.isprintable())[

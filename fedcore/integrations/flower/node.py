@@ -35,8 +35,8 @@ from fedcore.integrations.flower.records import (
 )
 from fedcore.protocol.messages import MAX_SAMPLES
 from fedcore.protocol.seeds import shuffled_indexes
+from fedcore.tasks.client_methods import client_method
 from fedcore.tasks.errors import DeclinedError, TaskSetupError
-from fedcore.tasks.methods import client_method
 from fedcore.tasks.task import Trained
 
 if TYPE_CHECKING:

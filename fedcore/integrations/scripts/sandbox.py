@@ -18,7 +18,7 @@ from fedcore._util.files.project import is_tool_folder
 from fedcore._util.process.landlock import landlock_version, restrict_writes
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.tasks.progress import report_progress
-from fedcore.tasks.project import Project
+from fedcore.tasks.project_lookup import Project
 from fedcore.tasks.task import temporary_state_dir
 
 if TYPE_CHECKING:

@@ -38,7 +38,7 @@ from fedcore.integrations.scripts.pickling import state_file
 from fedcore.integrations.scripts.sandbox import copy_project, writable_folders
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError, TaskSetupError
 from fedcore.tasks.progress import report_progress
-from fedcore.tasks.project import find_script
+from fedcore.tasks.project_lookup import find_script
 from fedcore.tasks.seeds import current_secret
 from fedcore.tasks.task import Context, Evaluated, Trained, Weights, Work
 
@@ -57,7 +57,7 @@ may go back to that one."""
 def load_script(path: str, search_dir: Path | None) -> Callable[[Context], ScriptTask]:
     """Return the entrypoint of a script.
 
-    Takes and raises what `fedcore.tasks.project.find_script` does.
+    Takes and raises what `fedcore.tasks.project_lookup.find_script` does.
     """
     folder = find_script(path, search_dir)
     return lambda context: ScriptTask(folder, path, context)

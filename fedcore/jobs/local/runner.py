@@ -57,7 +57,7 @@ from fedcore.supervision.supervisor import (
     TimePassed,
     WriteJobInput,
 )
-from fedcore.tasks.digest import hash_code
+from fedcore.tasks.code_digest import hash_code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

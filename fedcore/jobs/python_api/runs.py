@@ -58,7 +58,7 @@ from fedcore.spec.loading import (
     read_job,
 )
 from fedcore.supervision.processes import COMMAND
-from fedcore.tasks.digest import hash_code, hash_imported_code
+from fedcore.tasks.code_digest import hash_code, hash_imported_code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

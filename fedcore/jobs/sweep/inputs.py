@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.fingerprint import hash_file
-from fedcore.tasks.digest import hash_code
+from fedcore.tasks.code_digest import hash_code
 
 if TYPE_CHECKING:
     from fedcore.spec import FederatedJob

@@ -14,7 +14,7 @@ import yaml
 
 import fedcore.cli
 from fedcore.analyses.regression.site import RegressionTask
-from fedcore.tasks.methods import client_method
+from fedcore.tasks.client_methods import client_method
 from tests.reference.harness import Cluster, Killed, run_job
 from tests.reference.jobs import Faults, Scenario
 

@@ -22,7 +22,7 @@ from fedcore.federation.site.approved_files import (
     record_outputs,
 )
 from fedcore.federation.site.gate.gate import PolicyGate
-from fedcore.tasks.project import find_project
+from fedcore.tasks.project_lookup import find_project
 
 FILES = {
     "own_task.py": "import helper",

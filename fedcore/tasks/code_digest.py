@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.fingerprint import strict_fingerprint
 from fedcore._util.files.project import DIGEST_CHARS, walk_project
-from fedcore.tasks.project import (
+from fedcore.tasks.project_lookup import (
     FLOWER_ENTRYPOINTS,
     distribution_paths,
     find_project,
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
     from pathlib import Path
 
-    from fedcore.tasks.project import Project
+    from fedcore.tasks.project_lookup import Project
 
 _PARTS_OF_BUILT_IN_TASKS = {"fedcore/analyses/statistics/task": ("fedcore/analyses/statistics",)}
 """Code that belongs to a built-in task, but lies in other modules."""
@@ -53,7 +53,7 @@ def hash_code(
     Parameters
     ----------
     entrypoint, search_dir
-        As for `fedcore.tasks.project.find_project`.
+        As for `fedcore.tasks.project_lookup.find_project`.
     may_differ : collection of str
         Patterns of paths to leave out. The imports of those files are not followed.
 

@@ -6,8 +6,8 @@ import site
 
 import pytest
 
-from fedcore.tasks import digest
-from fedcore.tasks.digest import hash_code, hash_imported_code
+from fedcore.tasks import code_digest
+from fedcore.tasks.code_digest import hash_code, hash_imported_code
 
 FILES = {
     "own_task.py": "import numpy, fedcore, own_helper, own_data",
@@ -65,7 +65,7 @@ def test_an_edit_shows_exactly_if_the_file_is_imported(tmp_path, entrypoint, nam
 
 
 def test_folders_that_are_not_imported_are_not_listed(tmp_path, monkeypatch):
-    monkeypatch.setattr(digest, "walk_project", None)
+    monkeypatch.setattr(code_digest, "walk_project", None)
     assert hash_code("own_task:task", write(tmp_path, FILES))
 
 
