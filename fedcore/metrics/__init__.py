@@ -1,5 +1,7 @@
-"""Pooled metrics: each function returns a `Statistic`, which is added over batches and sites and
-turned into a value once.
+"""Metrics that equal those of the pooled data.
+
+Each function returns a `Statistic`, which is added over batches and sites and turned into a value
+once.
 
 The result equals the metric of all sites' predictions taken together. A mean of the sites' values
 does not, for AUC, F1, RMSE or R².
@@ -9,31 +11,28 @@ does not, for AUC, F1, RMSE or R².
 >>> (first + second).value()
 1.5
 
+Arguments are in scikit-learn's order, and may be arrays, lists or PyTorch tensors. A statistic
+*fails* if the predictions are not numbers. The job then has no value of that metric for this model,
+whatever other sites find.
+
 Return statistics from a task's ``evaluate``, or pass their names to `fedcore.tasks.TorchTask`. See
 docs/guides/evaluation.md.
 """
 
-from fedcore.metrics.builtin import (
-    accuracy,
-    average_precision,
+# Importing a family also registers its kinds of statistic, so none of these may become lazy.
+from fedcore.metrics.calibration_metrics import (
     brier_score,
     calibration,
     calibration_intercept,
     calibration_slope,
-    confusion_matrix,
-    dice,
-    f1,
-    mean,
-    perplexity,
-    precision,
-    r2,
-    ratio,
-    recall,
-    rmse,
-    roc_auc,
-    total,
 )
+from fedcore.metrics.classification import accuracy, confusion_matrix, f1, precision, recall
 from fedcore.metrics.errors import MetricInputError
+from fedcore.metrics.language_models import perplexity
+from fedcore.metrics.means import mean, ratio, total
+from fedcore.metrics.ranking import average_precision, roc_auc
+from fedcore.metrics.regression import r2, rmse
+from fedcore.metrics.segmentation import dice
 from fedcore.metrics.statistic import Statistic
 
 __all__ = [

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore.metrics.intervals import MIN_SAMPLES
-from fedcore.metrics.kinds import KINDS, MEANS, ONE, roc_area
-from fedcore.metrics.statistic import MAX_TERMS, SampleTerms, Statistic
+from fedcore.metrics.registry import KINDS, MEANS, ONE, SampleTerms
+from fedcore.metrics.statistic import MAX_TERMS, Statistic
 from fedcore.protocol.intervals import ConfidenceInterval, NoInterval
 
 if TYPE_CHECKING:
@@ -23,12 +23,16 @@ if TYPE_CHECKING:
 
     from numpy.typing import ArrayLike, NDArray
 
+    from fedcore.metrics.registry import Resampler
     from fedcore.protocol.intervals import Uncertainty
 
 RESAMPLES = 1000
 _MAX_UNDEFINED = 25
 """Resamples in which a metric may be undefined, for example because a class is absent."""
-_kept: ContextVar[dict[int, Mapping[str, Statistic]] | None] = ContextVar("kept", default=None)
+_evaluations: ContextVar[dict[int, Mapping[str, Statistic]] | None] = ContextVar(
+    "evaluations", default=None
+)
+"""The evaluations by client within `keeping_samples`, and None outside."""
 
 
 @contextmanager
@@ -38,34 +42,37 @@ def keeping_samples() -> Iterator[dict[int, Mapping[str, Statistic]]]:
     Yield a dict that receives each client's evaluation, by index.
     """
     evaluations: dict[int, Mapping[str, Statistic]] = {}
-    token = _kept.set(evaluations)
+    token = _evaluations.set(evaluations)
     try:
         yield evaluations
     finally:
-        _kept.reset(token)
+        _evaluations.reset(token)
 
 
 def keep_evaluation(client: int, statistics: Mapping[str, Statistic]) -> None:
     """Pass a client's evaluation to `keeping_samples`, if that is active."""
-    if (evaluations := _kept.get()) is not None:
+    evaluations = _evaluations.get()
+    if evaluations is not None:
         evaluations[client] = statistics
 
 
 def with_terms(
     statistic: Statistic,
-    terms: Callable[[], tuple[ArrayLike, ArrayLike]],
+    sample_terms: Callable[[], tuple[ArrayLike, ArrayLike]],
     targets: NDArray[Any] | None = None,
 ) -> Statistic:
-    """Attach the samples' terms within `keeping_samples`.
+    """Return the statistic with its samples' terms attached, if `keeping_samples` is active.
 
-    ``terms`` returns the integer indexes of entries and the floats added to them, which broadcast
-    to the shape (n, k).
+    ``sample_terms`` is called only then. It returns the integer indexes of entries and the floats
+    that each sample adds to them, which broadcast to the shape (n, k).
     """
-    if _kept.get() is None or not statistic.is_valid:
+    if _evaluations.get() is None or not statistic.is_valid:
         return statistic
-    indexes, values = np.broadcast_arrays(*terms())
-    own = SampleTerms(indexes, values, np.zeros(0) if targets is None else targets.flatten())
-    return replace(statistic, terms=(own,)) if indexes.size <= MAX_TERMS else statistic
+    indexes, values = np.broadcast_arrays(*sample_terms())
+    if indexes.size > MAX_TERMS:
+        return statistic
+    flat_targets = np.zeros(0) if targets is None else targets.flatten()
+    return replace(statistic, terms=(SampleTerms(indexes, values, flat_targets),))
 
 
 def paired_difference(first: Statistic, second: Statistic) -> Uncertainty:
@@ -81,60 +88,66 @@ def paired_difference(first: Statistic, second: Statistic) -> Uncertainty:
         return NoInterval.DEPENDENT
     if not (first.terms and second.terms):
         return NoInterval.UNPAIRED
-    ours, theirs = (
-        SampleTerms(*map(np.concatenate, zip(*one.terms, strict=True))) for one in (first, second)
-    )
-    samples = len(ours.indexes)
-    if samples != len(theirs.indexes) or not np.array_equal(ours.targets, theirs.targets):
+
+    # Both evaluations must have seen the same samples in the same order.
+    first_terms = _join_batches(first.terms)
+    second_terms = _join_batches(second.terms)
+    samples = len(first_terms.indexes)
+    has_same_targets = np.array_equal(first_terms.targets, second_terms.targets)
+    if samples != len(second_terms.indexes) or not has_same_targets:
         return NoInterval.UNPAIRED
     if samples < MIN_SAMPLES:
         return NoInterval.TOO_FEW
-    generator, value, other = (
-        np.random.default_rng(0),
-        _reweighted(first, ours),
-        _reweighted(second, theirs),
-    )
-    resamples = (
-        np.bincount(generator.integers(samples, size=samples), minlength=samples)
-        for _ in range(RESAMPLES)
-    )
-    differences = np.array([value(counts) - other(counts) for counts in resamples])
+
+    # Draw the samples with replacement, and evaluate both models on the same draws.
+    first_value = _make_resampler(first, first_terms)
+    second_value = _make_resampler(second, second_terms)
+    generator = np.random.default_rng(0)
+    differences = np.empty(RESAMPLES)
+    for resample in range(RESAMPLES):
+        draws = np.bincount(generator.integers(samples, size=samples), minlength=samples)
+        differences[resample] = first_value(draws) - second_value(draws)
+
     if np.isnan(differences).sum() > _MAX_UNDEFINED:
         return NoInterval.TOO_FEW
     low, high = np.nanquantile(differences, [0.025, 0.975]).tolist()
-    return (
-        ConfidenceInterval(low=low, high=high, method="paired bootstrap")
-        if low < high
-        else NoInterval.TOO_FEW
+    if low < high:
+        return ConfidenceInterval(low=low, high=high, method="paired bootstrap")
+    return NoInterval.TOO_FEW
+
+
+def _join_batches(batches: tuple[SampleTerms, ...]) -> SampleTerms:
+    return SampleTerms(
+        np.concatenate([batch.indexes for batch in batches]),
+        np.concatenate([batch.values for batch in batches]),
+        np.concatenate([batch.targets for batch in batches]),
     )
 
 
-def _reweighted(statistic: Statistic, terms: SampleTerms) -> Callable[[NDArray[np.intp]], float]:
-    """Return the metric as a function of how often each sample counts.
-
-    The most common metrics have a shortcut.
-    """
+def _make_resampler(statistic: Statistic, terms: SampleTerms) -> Resampler:
+    """Return the metric as a function of how often each sample is drawn."""
+    # The most common metrics have a shortcut.
     if statistic.kind in MEANS:
-        return lambda counts: float(counts @ terms.values[:, 0]) / len(counts)
-    if statistic.shape == "roc_auc/2":
-        bins, ranks = np.unique(-(terms.indexes[:, 0] // 2), return_inverse=True)
-        cells = terms.indexes[:, 0] % 2 * len(bins) + ranks
-        return lambda counts: roc_area(*np.bincount(cells, counts, 2 * len(bins)).reshape(2, -1))
+        return lambda draws: float(draws @ terms.values[:, 0]) / len(draws)
+    kind = KINDS[statistic.kind]
+    if kind.resampler is not None:
+        shortcut = kind.resampler(terms, statistic.classes)
+        if shortcut is not None:
+            return shortcut
+
+    # For all others, add up the drawn terms to a new statistic.
     indexes, positions = np.unique(terms.indexes.ravel(), return_inverse=True)
 
-    def value(counts: NDArray[np.intp]) -> float:
-        sums = np.bincount(positions, (terms.values * counts[:, None]).ravel())
-        used = sums.nonzero()
-        entries = (
-            [int(one * ONE) for one in sums[used].tolist()]
-            if KINDS[statistic.kind].is_real
-            else sums[used].astype(int).tolist()
-        )
-        found = Statistic(
-            statistic.kind,
-            statistic.classes,
-            dict(zip(indexes[used].tolist(), entries, strict=True)),
-        ).value()
-        return np.nan if found is None else found
+    def resampled_value(draws: NDArray[np.intp]) -> float:
+        drawn_terms = terms.values * draws[:, None]
+        sums = np.bincount(positions, weights=drawn_terms.ravel())
+        nonzero = sums.nonzero()
+        if kind.is_real:
+            values = [int(number * ONE) for number in sums[nonzero].tolist()]
+        else:
+            values = sums[nonzero].astype(int).tolist()
+        entries = dict(zip(indexes[nonzero].tolist(), values, strict=True))
+        value = Statistic(statistic.kind, statistic.classes, entries).value()
+        return np.nan if value is None else value
 
-    return value
+    return resampled_value

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from fedcore.metrics import recalibration
-from fedcore.metrics.kinds import CALIBRATION_BINS, find_score_bins, score_bins
+from fedcore.metrics.calibration_metrics import CALIBRATION_BINS, SUMS_PER_BIN
+from fedcore.metrics.ranking import find_score_bins, score_bins
 from fedcore.metrics.statistic import Statistic
 
 if TYPE_CHECKING:
@@ -23,11 +24,21 @@ if TYPE_CHECKING:
 
 BIN_COUNTS = (2, 4, 8, 16, 32, 64, 128)
 _SAMPLES_PER_BIN = 8
+_EDGE_TOLERANCE = 1e-9
+"""Makes a coarse edge match the fine edge that it equals, despite rounding."""
+
+
+class _Merging(NamedTuple):
+    """Which fine bins of a histogram are merged."""
+
+    entries_per_bin: int
+    fine_bins: int
+    starts: list[int]
+    """The first fine bin of each coarse bin."""
 
 
 def choose_bins(samples: Iterable[tuple[str, int]]) -> int:
-    """Return the number of bins for a sum, given the site and the validation samples of each
-    member.
+    """Return the number of bins for a sum, given each member's site and validation samples.
 
     The largest site counts only as much as the second largest, so one site cannot get finer bins by
     inventing a huge count.
@@ -35,35 +46,44 @@ def choose_bins(samples: Iterable[tuple[str, int]]) -> int:
     by_site: Counter[str] = Counter()
     for site, count in samples:
         by_site[site] += count
-    others = sorted(by_site.values())[:-1]
-    total = sum(others) + max(others, default=0)
-    return max(
-        (bins for bins in BIN_COUNTS if bins * _SAMPLES_PER_BIN <= total), default=BIN_COUNTS[0]
-    )
+    all_but_largest = sorted(by_site.values())[:-1]
+    second_largest = max(all_but_largest, default=0)
+    total = sum(all_but_largest) + second_largest
+    well_filled = [bins for bins in BIN_COUNTS if bins * _SAMPLES_PER_BIN <= total]
+    return max(well_filled, default=BIN_COUNTS[0])
 
 
 def coarsen(statistic: Statistic, bins: int) -> Statistic:
     """Merge a histogram of scores into at most this many bins per class.
 
-    It keeps its shape: each merged bin moves into its first part.
+    The statistic keeps its shape: the contents of a coarse bin move into its first fine bin.
     """
-    if statistic.kind == "calibration":
-        columns, size = 3, CALIBRATION_BINS
-        starts = list(
-            range(0, size, next(width for width in (1, 2, size) if size // width <= bins))
-        )
-    elif statistic.classes:
-        columns, size = 2, score_bins(statistic.classes)
-        starts = [0, *find_score_bins(recalibration.coarse_edges(bins), statistic.classes).tolist()]
-    else:  # the two sums after the histogram count as a bin of their own
-        columns, size = 3, recalibration.BINS + 1
-        starts = [
-            0,
-            *np.searchsorted(recalibration.EDGES, recalibration.coarse_edges(bins) + 1e-9).tolist(),
-            recalibration.BINS,
-        ]
+    entries_per_bin, fine_bins, starts = _plan_merging(statistic, bins)
     entries: Counter[int] = Counter()
     for index, value in statistic.entries.items():
-        fine = index // columns % size
-        entries[index - columns * (fine - starts[bisect_right(starts, fine) - 1])] += value
+        # The histograms of several classes follow one another.
+        fine_bin = (index // entries_per_bin) % fine_bins
+        start = starts[bisect_right(starts, fine_bin) - 1]
+        entries[index - entries_per_bin * (fine_bin - start)] += value
     return Statistic(statistic.kind, statistic.classes, dict(entries), statistic.dependent)
+
+
+def _plan_merging(statistic: Statistic, bins: int) -> _Merging:
+    # The calibration error: ten bins, five or one, so that coarser edges are among the finer ones.
+    if statistic.kind == "calibration":
+        width = min(
+            width for width in (1, 2, CALIBRATION_BINS) if CALIBRATION_BINS // width <= bins
+        )
+        return _Merging(SUMS_PER_BIN, CALIBRATION_BINS, list(range(0, CALIBRATION_BINS, width)))
+
+    # The AUC and the average precision: negatives and positives in each bin.
+    edges = recalibration.coarse_edges(bins)
+    if statistic.classes:
+        starts = find_score_bins(edges, statistic.classes).tolist()
+        return _Merging(2, score_bins(statistic.classes), [0, *starts])
+
+    # The calibration slope and intercept. The two sums after the histogram must stay where they
+    # are, so they count as one more bin, which is merged with no other.
+    starts = np.searchsorted(recalibration.EDGES, edges + _EDGE_TOLERANCE).tolist()
+    extra_bin = recalibration.BINS
+    return _Merging(recalibration.MOMENTS, extra_bin + 1, [0, *starts, extra_bin])

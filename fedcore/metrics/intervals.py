@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 MIN_SAMPLES = 10
 """Approximations are not trusted below this."""
 MIN_PER_CLASS = 5
+"""The same for the positives, and for the negatives."""
 _Z = 1.959963984540054
+"""The 97.5% quantile of the standard normal distribution."""
 
 
 def wald(estimate: float, error: float, method: IntervalMethod = "Wald") -> ConfidenceInterval:
@@ -41,14 +43,18 @@ def transform(
 
 
 def wilson(successes: float, trials: float) -> ConfidenceInterval:
-    """Return the score interval of a proportion, without continuity correction (Wilson, JASA 22,
-    1927).
+    """Return the score interval of a proportion (Wilson, JASA 22, 1927).
+
+    It has no continuity correction.
     """
+    center = successes + _Z**2 / 2
     error = math.sqrt(successes * (trials - successes) / trials + _Z**2 / 4)
-    return transform(
-        wald(successes + _Z**2 / 2, error, "Wilson"),
-        lambda count: min(max(count / (trials + _Z**2), 0), 1),
-    )
+
+    def to_proportion(count: float) -> float:
+        # Rounding may put a limit just outside of [0, 1].
+        return min(max(count / (trials + _Z**2), 0), 1)
+
+    return transform(wald(center, error, "Wilson"), to_proportion)
 
 
 def student(mean: float, error: float, samples: float) -> ConfidenceInterval:
@@ -56,29 +62,23 @@ def student(mean: float, error: float, samples: float) -> ConfidenceInterval:
 
     The quantile is formula 26.7.5 of Abramowitz and Stegun, since scipy is optional.
     """
-    terms = (
+    # The ratio of the t quantile to the normal one, as a series in 1 / degrees of freedom.
+    coefficients = (
         1,
         (_Z**2 + 1) / 4,
         (5 * _Z**4 + 16 * _Z**2 + 3) / 96,
         (3 * _Z**6 + 19 * _Z**4 + 17 * _Z**2 - 15) / 384,
     )
-    return wald(
-        mean,
-        error * sum(term / (samples - 1) ** power for power, term in enumerate(terms)),
-        "Student's t",
-    )
+    degrees = samples - 1
+    widening = sum(coefficient / degrees**power for power, coefficient in enumerate(coefficients))
+    return wald(mean, error * widening, "Student's t")
 
 
 def on_logit_scale(estimate: float, variance: float, method: IntervalMethod) -> ConfidenceInterval:
-    """Return an interval that is symmetric in the logit of the estimate, and so stays between 0 and
-    1.
-    """
-    logits = wald(
-        math.log(estimate / (1 - estimate)),
-        math.sqrt(variance) / (estimate * (1 - estimate)),
-        method,
-    )
-    return transform(logits, lambda logit: 1 / (1 + math.exp(-logit)))
+    """Return an interval that is symmetric in the estimate's logit, and so stays within (0, 1)."""
+    center = math.log(estimate / (1 - estimate))
+    error = math.sqrt(variance) / (estimate * (1 - estimate))  # by the delta method
+    return transform(wald(center, error, method), lambda logit: 1 / (1 + math.exp(-logit)))
 
 
 def delong(negatives: NDArray[np.float64], positives: NDArray[np.float64]) -> ConfidenceInterval:
@@ -86,11 +86,16 @@ def delong(negatives: NDArray[np.float64], positives: NDArray[np.float64]) -> Co
 
     The variance is that of DeLong, DeLong and Clarke-Pearson (Biometrics 44, 1988).
     """
-    of_negatives = (np.cumsum(positives) - positives / 2) / positives.sum()
-    of_positives = 1 - (np.cumsum(negatives) - negatives / 2) / negatives.sum()
-    area = float(negatives @ of_negatives / negatives.sum())
-    variance = sum(
-        float(counts @ (placements - area) ** 2 / (counts.sum() * (counts.sum() - 1)))
-        for counts, placements in ((negatives, of_negatives), (positives, of_positives))
-    )
+    # The placement of a sample is the fraction of the other class against which it is ranked
+    # correctly. Ties count half. The AUC is the mean placement of either class.
+    negative_placements = (np.cumsum(positives) - positives / 2) / positives.sum()
+    positive_placements = 1 - (np.cumsum(negatives) - negatives / 2) / negatives.sum()
+    area = float(negatives @ negative_placements / negatives.sum())
+
+    def variance_of_mean(counts: NDArray[np.float64], placements: NDArray[np.float64]) -> float:
+        samples = counts.sum()
+        return float(counts @ (placements - area) ** 2 / (samples * (samples - 1)))
+
+    variance = variance_of_mean(negatives, negative_placements)
+    variance += variance_of_mean(positives, positive_placements)
     return on_logit_scale(area, variance, "DeLong")

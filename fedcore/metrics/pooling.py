@@ -6,9 +6,11 @@ The coordinator and simulation processes both do it here.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedcore.metrics.kinds import KINDS
+from fedcore.metrics.errors import MetricInputError
+from fedcore.metrics.registry import KINDS
 from fedcore.metrics.statistic import MAX_ENTRIES, Statistic, add_statistics, reveals_scores
 from fedcore.protocol.intervals import NoInterval, Uncertainty
 from fedcore.protocol.messages import MAX_METRICS
@@ -42,55 +44,61 @@ class ClientMetrics(NamedTuple):
     @classmethod
     def of_evaluation(cls, report: ReportContent) -> ClientMetrics:
         """Return the evaluation in a report."""
-        parts = dict(report.metrics), dict(report.metric_samples), dict(report.statistics)
         return cls(
-            report.eval_samples,
-            *parts,
-            report.eval_clients,
-            report.failed_metrics,
-            dict(report.intervals) or None,
+            samples=report.eval_samples,
+            metrics=dict(report.metrics),
+            metric_samples=dict(report.metric_samples),
+            statistics=dict(report.statistics),
+            clients=report.eval_clients,
+            failed=report.failed_metrics,
+            intervals=dict(report.intervals) or None,
         )
 
     @classmethod
     def of_training(cls, report: ReportContent) -> ClientMetrics:
         """Return the training loss and the other training metrics of a report."""
-        loss = {} if report.train_loss is None else {LOSS: report.train_loss}
-        loss_samples = {LOSS: report.loss_samples} if report.loss_samples else {}
-        return cls(
-            report.samples,
-            report.train_metrics | loss,
-            report.train_metric_samples | loss_samples,
-            failed=report.train_failed_metrics,
-        )
+        metrics = dict(report.train_metrics)
+        if report.train_loss is not None:
+            metrics[LOSS] = report.train_loss
+        metric_samples = dict(report.train_metric_samples)
+        if report.loss_samples:
+            metric_samples[LOSS] = report.loss_samples
+        return cls(report.samples, metrics, metric_samples, failed=report.train_failed_metrics)
 
     @property
     def is_empty(self) -> bool:
         """Whether it has no samples, or nothing was measured."""
         return not (self.samples and (self.metrics or self.statistics or self.failed))
 
+    def samples_behind(self, name: str) -> int:
+        """Return the number of samples that one of ``metrics`` covers."""
+        samples = (self.metric_samples or {}).get(name, self.samples)
+        return min(samples, self.samples)
+
     def evaluation_fields(self) -> dict[str, Any]:
-        """Return the members of a report that has this evaluation."""
-        means = {
+        """Return the fields of a report that has this evaluation."""
+        return {
+            "eval_samples": self.samples,
             "metrics": self.metrics,
             "metric_samples": self.metric_samples or {},
             "failed_metrics": self.failed,
-        }
-        return {
-            "eval_samples": self.samples,
-            **means,
             "statistics": self.statistics or {},
             "eval_clients": self.clients,
         }
 
     def training_fields(self) -> dict[str, Any]:
-        """Return the members of a report that has these training metrics."""
-        metrics, samples = dict(self.metrics), dict(self.metric_samples or {})
-        loss = {"train_loss": metrics.pop(LOSS, None), "loss_samples": samples.pop(LOSS, None)}
+        """Return the fields of a report that has these training metrics."""
+        # In a report, the loss has fields of its own.
+        metrics = dict(self.metrics)
+        metric_samples = dict(self.metric_samples or {})
+        loss = metrics.pop(LOSS, None)
+        loss_samples = metric_samples.pop(LOSS, None)
         return {
             "samples": self.samples,
-            **loss,
+            "train_loss": loss,
+            "loss_samples": loss_samples,
             "train_metrics": metrics,
-            "train_metric_samples": samples,
+            "train_metric_samples": metric_samples,
             "train_failed_metrics": self.failed,
         }
 
@@ -105,38 +113,34 @@ class ClientMetrics(NamedTuple):
         """Return the 95% confidence interval of each of these metrics, or why it has none."""
         if noisy:
             return dict.fromkeys(names, NoInterval.NOISY)
-        texts, given = self.statistics or {}, self.intervals or {}
-        return {
-            name: Statistic.from_text(texts[name]).interval()
-            if name in texts
-            else given.get(name, NoInterval.ONLY_VALUE)
-            for name in names
-        }
+        return {name: self._find_interval(name) for name in names}
+
+    def _find_interval(self, name: str) -> Uncertainty:
+        if self.statistics and name in self.statistics:
+            return Statistic.from_text(self.statistics[name]).interval()
+        return (self.intervals or {}).get(name, NoInterval.ONLY_VALUE)
 
     def pool(self) -> PooledMetrics:
         """Turn each statistic into a value. Other metrics keep their means."""
-        statistics = {
-            name: Statistic.from_text(text) for name, text in (self.statistics or {}).items()
-        }
-        pooled = {
-            name: value
-            for name, statistic in statistics.items()
-            if (value := statistic.value()) is not None
-        }
-        means = {name: value for name, value in self.metrics.items() if name not in statistics}
-        details = {
-            name: detail
-            for name, statistic in statistics.items()
-            if (detail := statistic.detail()) is not None
-        }
-        resolution = {
-            name: bound(one.entries, one.classes)
-            for name, one in statistics.items()
-            if name in pooled and (bound := KINDS[one.kind].resolution)
-        }
-        return PooledMetrics(
-            dict(sorted((means | pooled).items())), sorted(pooled), details, resolution
-        )
+        texts = self.statistics or {}
+        pooled = {}
+        details = {}
+        resolution = {}
+        for name, text in texts.items():
+            statistic = Statistic.from_text(text)
+            value = statistic.value()
+            if value is not None:
+                pooled[name] = value
+                bound_error = KINDS[statistic.kind].resolution
+                if bound_error is not None:
+                    resolution[name] = bound_error(statistic.entries, statistic.classes)
+            detail = statistic.detail()
+            if detail is not None:
+                details[name] = detail
+
+        means = {name: value for name, value in self.metrics.items() if name not in texts}
+        values = dict(sorted((means | pooled).items()))
+        return PooledMetrics(values, sorted(pooled), details, resolution)
 
 
 class PooledMetrics(NamedTuple):
@@ -144,57 +148,81 @@ class PooledMetrics(NamedTuple):
 
     values: dict[str, float]
     pooled: list[str]
-    """Names of the values that come from statistics. The others are means of the clients'
-    values."""
+    """Names of the values that come from statistics. The others are means over the clients."""
     details: dict[str, dict[str, Any]]
     resolution: dict[str, float]
-    """For each AUC and average precision: an upper bound on the error that ties within bins
-    cause."""
+    """For each AUC and average precision: an upper bound on the error from ties within bins."""
 
 
-def combine(given: Iterable[ClientMetrics]) -> ClientMetrics:
-    """Add the statistics of several clients, and average their values, weighted by the samples
-    behind each.
+def combine(parts: Iterable[ClientMetrics]) -> ClientMetrics:
+    """Add the statistics of several clients, and average their values, weighted by samples.
 
-    A metric keeps its statistic only if all clients that report it have sent one of the same shape.
-    A metric that has failed at one client fails for all, because the others' value would flatter
-    the model. Pass the clients in a fixed order, so that rounding does not depend on the order of
-    arrival.
+    Pass the clients in a fixed order, so that rounding does not depend on the order of arrival.
     """
-    total = clients = 0
-    weights: dict[str, int] = {}
-    sums: dict[str, float] = {}
-    texts: dict[str, list[str]] = {}
-    only_value: set[str] = set()
-    failed: set[str] = set()
-    intervals: dict[str, Uncertainty] = {}
-    for one in given:
-        total, clients = total + one.samples, clients + one.clients
-        for name, value in one.metrics.items() if one.samples else ():
-            weight = min((one.metric_samples or {}).get(name, one.samples), one.samples)
-            if (
-                interval := NoInterval.MEAN_OF_SITES
-                if name in weights
-                else (one.intervals or {}).get(name)
-            ):
-                intervals[name] = interval
-            weights[name] = weights.get(name, 0) + weight
-            sums[name] = sums.get(name, 0.0) + weight * value
-        failed.update(one.failed if one.samples else ())
-        only_value |= one.metrics.keys() - (one.statistics or {}).keys()
-        for name, text in (one.statistics or {}).items():
-            texts.setdefault(name, []).append(text)
-    failed.update(name for name in sums if not math.isfinite(sums[name]))
+    parts = list(parts)
+    total_samples = sum(part.samples for part in parts)
+    with_samples = [part for part in parts if part.samples]
+
+    weights: dict[str, int] = defaultdict(int)
+    sums: dict[str, float] = defaultdict(float)
+    for part in with_samples:
+        for name, value in part.metrics.items():
+            weight = part.samples_behind(name)
+            weights[name] += weight
+            sums[name] += weight * value
+
+    # A metric that has failed at one client fails for all: the others' value would flatter the
+    # model. It also fails if its sum has overflowed.
+    failed = {name for name in sums if not math.isfinite(sums[name])}
+    for part in with_samples:
+        failed.update(part.failed)
+
     means = {name: sums[name] / weights[name] for name in sorted(sums.keys() - failed)}
-    statistics = {
-        name: add_statistics(map(Statistic.from_text, own)).to_text()
-        for name, own in sorted(texts.items())
-        if name not in only_value | failed and len({text.rpartition("/")[0] for text in own}) == 1
-    }
-    partial = {name: weights[name] for name in means if weights[name] < total}
     return ClientMetrics(
-        total, means, partial, statistics, clients, tuple(sorted(failed)), intervals or None
+        samples=total_samples,
+        metrics=means,
+        metric_samples={name: weights[name] for name in means if weights[name] < total_samples},
+        statistics=_combine_statistics(parts, failed),
+        clients=sum(part.clients for part in parts),
+        failed=tuple(sorted(failed)),
+        intervals=_combine_intervals(with_samples) or None,
     )
+
+
+def _combine_statistics(parts: list[ClientMetrics], failed: set[str]) -> dict[str, str]:
+    """Add the statistics of each metric for which all its clients have sent one of one shape."""
+    texts_by_name = defaultdict(list)
+    excluded = set(failed)
+    for part in parts:
+        statistics = part.statistics or {}
+        for name, text in statistics.items():
+            texts_by_name[name].append(text)
+        # A sum would leave out a client that has sent only a value.
+        excluded |= part.metrics.keys() - statistics.keys()
+
+    combined = {}
+    for name in sorted(texts_by_name.keys() - excluded):
+        try:
+            # One statistic is parsed at a time, because there may be thousands of histograms.
+            total = add_statistics(map(Statistic.from_text, texts_by_name[name]))
+        except MetricInputError:  # their shapes differ
+            continue
+        combined[name] = total.to_text()
+    return combined
+
+
+def _combine_intervals(parts: list[ClientMetrics]) -> dict[str, Uncertainty]:
+    """Keep the interval of a value that only one client has. A mean of several values has none."""
+    intervals: dict[str, Uncertainty] = {}
+    seen: set[str] = set()
+    for part in parts:
+        for name in part.metrics:
+            if name in seen:
+                intervals[name] = NoInterval.MEAN_OF_SITES
+            elif part.intervals and name in part.intervals:
+                intervals[name] = part.intervals[name]
+        seen.update(part.metrics)
+    return intervals
 
 
 def without_histograms(report: ReportContent) -> ReportContent:
@@ -202,51 +230,45 @@ def without_histograms(report: ReportContent) -> ReportContent:
 
     A suppressed value gets none.
     """
-    kept = {name: text for name, text in report.statistics.items() if not reveals_scores(text)}
-    names = [name for name in report.statistics if name in report.metrics and name not in kept]
-    return report.model_copy(
-        update={
-            "statistics": kept,
-            "intervals": ClientMetrics.of_evaluation(report).find_intervals(names),
-        }
-    )
+    harmless = {name: text for name, text in report.statistics.items() if not reveals_scores(text)}
+    replaced = [
+        name for name in report.statistics if name in report.metrics and name not in harmless
+    ]
+    intervals = ClientMetrics.of_evaluation(report).find_intervals(replaced)
+    return report.model_copy(update={"statistics": harmless, "intervals": intervals})
 
 
 def find_partial(
-    given: Collection[ClientMetrics], names: Iterable[str], pooled: Collection[str]
+    parts: Collection[ClientMetrics], names: Iterable[str], pooled: Collection[str]
 ) -> dict[str, int]:
     """Return the samples behind each of these metrics that does not cover all samples.
 
-    ``pooled`` names those from statistics.
+    ``pooled`` names the metrics that come from statistics.
     """
-
-    def covered(one: ClientMetrics, name: str) -> int:
-        if name in pooled:  # a statistic counts even where it has no value
-            return one.samples if name in (one.statistics or ()) else 0
-        return (
-            min((one.metric_samples or {}).get(name, one.samples), one.samples)
-            if name in one.metrics
-            else 0
-        )
-
-    total = sum(one.samples for one in given)
-    return {
-        name: samples
-        for name in names
-        if (samples := sum(covered(one, name) for one in given)) < total
-    }
+    total_samples = sum(part.samples for part in parts)
+    partial = {}
+    for name in names:
+        if name in pooled:
+            # A client's statistic counts even if it has no value by itself.
+            samples = sum(part.samples for part in parts if name in (part.statistics or ()))
+        else:
+            samples = sum(part.samples_behind(name) for part in parts if name in part.metrics)
+        if samples < total_samples:
+            partial[name] = samples
+    return partial
 
 
 def find_problem(report: ReportContent) -> str:
     """Return why the metrics of a report cannot be accepted, or an empty string."""
-    names = (
-        {*report.metrics, *report.statistics, *report.failed_metrics},
-        {*report.train_metrics, *report.train_failed_metrics},
-    )
-    if max(map(len, names)) > MAX_METRICS:
+    evaluation_names = {*report.metrics, *report.statistics, *report.failed_metrics}
+    training_names = {*report.train_metrics, *report.train_failed_metrics}
+    if len(evaluation_names) > MAX_METRICS or len(training_names) > MAX_METRICS:
         return f"more than {MAX_METRICS} metrics"
-    if not all(map(math.isfinite, (*report.metrics.values(), *report.train_metrics.values()))):
+
+    values = [*report.metrics.values(), *report.train_metrics.values()]
+    if not all(math.isfinite(value) for value in values):
         return "a metric is not finite"
+
     try:
         statistics = [Statistic.from_text(text) for text in report.statistics.values()]
     except ValueError:
@@ -256,6 +278,6 @@ def find_problem(report: ReportContent) -> str:
             f"the statistics have more than {MAX_ENTRIES} entries; report fewer histograms of "
             "scores"
         )
-    return (
-        "" if all(statistic.is_valid for statistic in statistics) else "a statistic is out of range"
-    )
+    if not all(statistic.is_valid for statistic in statistics):
+        return "a statistic is out of range"
+    return ""

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 import re
-from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from fractions import Fraction
+from typing import TYPE_CHECKING, Any, Self
+
+import numpy as np
 
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.intervals import MIN_PER_CLASS
-from fedcore.metrics.kinds import KINDS
+from fedcore.metrics.registry import FRACTION_BITS, KINDS, ONE, StatisticKind
 from fedcore.protocol.intervals import NoInterval
 
 if TYPE_CHECKING:
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from fedcore.metrics.kinds import Entries
+    from fedcore.metrics.registry import Entries, SampleTerms
     from fedcore.protocol.intervals import Uncertainty
 
 MAX_ENTRIES = 80_000
@@ -32,18 +34,7 @@ MAX_TERMS = 500_000
 bootstrap."""
 _HEADROOM_BITS = 7
 """An entry leaves room for its sign and for the sum of 64 such entries."""
-_SHAPE = re.compile(r"([a-z_0-9]{1,32})/([0-9]{1,4})")
-
-
-class SampleTerms(NamedTuple):
-    """What each sample of a batch adds to which entries: integer indexes and float values of shape
-    (n, k).
-    """
-
-    indexes: NDArray[Any]
-    values: NDArray[Any]
-    targets: NDArray[Any]
-    """Of shape (n,), or empty if unknown. They show whether two evaluations had the same order."""
+_SHAPE = re.compile(r"(?P<kind>[a-z_0-9]{1,32})/(?P<classes>[0-9]{1,4})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +70,9 @@ class Statistic:
 
         Raise `MetricInputError` if kind or classes differ.
         """
-        return add_statistics((self, other)) if isinstance(other, Statistic) else NotImplemented
+        if not isinstance(other, Statistic):
+            return NotImplemented
+        return add_statistics((self, other))
 
     def __radd__(self, other: int) -> Statistic:
         """Support ``sum``, which starts at 0."""
@@ -101,19 +94,20 @@ class Statistic:
             less support than ``min_support``.
         """
         kind = KINDS[self.kind]
-        if kind.value is None or (
-            min_support
-            and kind.support is not None
-            and kind.support(self.entries, self.classes) < min_support
-        ):
+        if kind.value is None:
             return None
-        with suppress(ArithmeticError, ValueError):
-            return value if math.isfinite(value := kind.value(self.entries, self.classes)) else None
-        return None
+        if min_support and self._has_less_support(min_support):
+            return None
+        try:
+            value = kind.value(self.entries, self.classes)
+        except (ArithmeticError, ValueError):
+            return None
+        return value if math.isfinite(value) else None
 
     def interval(self) -> Uncertainty:
-        """Compute the 95% confidence interval of the metric. docs/reference/evaluation.md lists the
-        methods.
+        """Compute the 95% confidence interval of the metric.
+
+        docs/reference/evaluation.md lists the methods.
 
         Returns
         -------
@@ -133,19 +127,27 @@ class Statistic:
             return kind.interval
         if self.dependent:
             return NoInterval.DEPENDENT
-        if kind.support is None or kind.support(self.entries, self.classes) >= MIN_PER_CLASS:
-            with suppress(ArithmeticError, ValueError):
-                return kind.interval(self.entries, self.classes)
-        return NoInterval.TOO_FEW
+        if self._has_less_support(MIN_PER_CLASS):
+            return NoInterval.TOO_FEW
+        try:
+            return kind.interval(self.entries, self.classes)
+        except (ArithmeticError, ValueError):
+            return NoInterval.TOO_FEW
+
+    def _has_less_support(self, minimum: int) -> bool:
+        """Return whether the value rests on fewer positives or negatives than ``minimum``."""
+        support = KINDS[self.kind].support
+        return support is not None and support(self.entries, self.classes) < minimum
 
     def detail(self) -> dict[str, Any] | None:
-        """Return the curve or the confusion matrix, as in the ``evaluated`` event; None if there is
-        none.
-        """
+        """Return the curve or the confusion matrix, as in the ``evaluated`` event, or None."""
         detail = KINDS[self.kind].detail
-        with suppress(ArithmeticError):
-            return None if detail is None else detail(self.entries, self.classes)
-        return None
+        if detail is None:
+            return None
+        try:
+            return detail(self.entries, self.classes)
+        except ArithmeticError:
+            return None
 
     @property
     def shape(self) -> str:
@@ -164,28 +166,34 @@ class Statistic:
     def sent_entries(self) -> Entries:
         """The entries in a message.
 
-        One more follows the last if the observations are dependent, so masks hide that as well.
+        Dependent observations are marked by one more entry, so that masks hide the mark as well.
         """
-        return {**self.entries, self.size: 1} if self.dependent else self.entries
+        if self.dependent:
+            return {**self.entries, self.size: 1}
+        return self.entries
 
     @property
     def is_valid(self) -> bool:
         """Whether it can be sent: it has not failed, and all entries are in range."""
+        if self.kind == FAILED.kind:
+            return False
         kind = KINDS[self.kind]
-        limit = 1 << 8 * kind.entry_bytes - _HEADROOM_BITS
-        lowest, size = -limit if kind.is_real else 0, self.size
-        return size > 0 and all(
-            0 <= index < size and lowest < value < limit for index, value in self.entries.items()
+        size = self.size
+        limit = 2 ** (8 * kind.entry_bytes - _HEADROOM_BITS)
+        lower_limit = -limit if kind.is_real else 0
+        return all(
+            0 <= index < size and lower_limit < value < limit
+            for index, value in self.entries.items()
         )
 
     def to_text(self) -> str:
-        """Return the form for messages: the shape, then the entries that are not zero, as in
-        ``f1/2/3:40,4:2``.
+        """Return the form for messages, such as ``f1/2/3:40,4:2``: the shape and nonzero entries.
 
         The entries are sorted, because the order in which they were added would reveal the order of
         the records.
         """
-        return f"{self.shape}/{','.join(f'{index}:{value}' for index, value in sorted(self.sent_entries.items()))}"  # noqa: E501
+        pairs = ",".join(f"{index}:{value}" for index, value in sorted(self.sent_entries.items()))
+        return f"{self.shape}/{pairs}"
 
     @classmethod
     def from_text(cls, text: str) -> Self:
@@ -206,58 +214,93 @@ class Statistic:
         ValueError
             The text is malformed, or names an unknown kind.
         """
-        shape, _, listed = text.rpartition("/")
-        match = _SHAPE.fullmatch(shape)
-        kind = None if match is None else KINDS.get(match[1])
-        if (
-            match is None
-            or kind is None
-            or not min(kind.max_classes, 2) <= int(match[2]) <= kind.max_classes
-        ):
-            raise ValueError("unknown kind of statistic, or invalid number of classes")
-        pairs = (pair.split(":") for pair in listed.split(",") if listed)
-        classes, entries = int(match[2]), {int(index): int(value) for index, value in pairs}
-        dependent = bool(entries.pop(kind.size(classes), 0))
-        return cls(match[1], classes, entries, dependent)
+        shape, _, pairs = text.rpartition("/")
+        kind, classes = _parse_shape(shape)
+        entries = {}
+        if pairs:
+            for pair in pairs.split(","):
+                index, value = pair.split(":")
+                entries[int(index)] = int(value)
+        # See `sent_entries` for the mark after the last entry.
+        dependence_mark = entries.pop(KINDS[kind].size(classes), 0)
+        return cls(kind, classes, entries, dependent=bool(dependence_mark))
 
 
 FAILED = Statistic("failed")
+"""Stands for predictions that are not numbers. Any sum that includes it has failed too."""
+KINDS[FAILED.kind] = StatisticKind(size=lambda _: 0, value=None)
+
+
+def _parse_shape(shape: str) -> tuple[str, int]:
+    """Return the kind and the number of classes in a text such as ``f1/2``."""
+    match = _SHAPE.fullmatch(shape)
+    if match is not None:
+        kind = match["kind"]
+        classes = int(match["classes"])
+        if kind in KINDS and KINDS[kind].supports(classes):
+            return kind, classes
+    raise ValueError("unknown kind of statistic, or invalid number of classes")
+
+
+def from_numbers(kind: str, *numbers: float | Fraction) -> Statistic:
+    """Return a statistic whose entries are these real numbers; `FAILED` if any is not finite."""
+    try:
+        entries = [_to_fixed_point(number) for number in numbers]
+    except (OverflowError, ValueError):  # infinity or NaN
+        return FAILED
+    return Statistic(kind, 0, {index: entry for index, entry in enumerate(entries) if entry})
+
+
+def _to_fixed_point(number: float | Fraction) -> int:
+    if isinstance(number, Fraction):
+        return round(number * ONE)
+    return round(math.ldexp(number, FRACTION_BITS))
+
+
+def from_occurrences(kind: str, classes: int, indexes: NDArray[np.int64]) -> Statistic:
+    """Return a statistic that counts how often each index occurs in an int64 array of any shape."""
+    if not KINDS[kind].supports(classes):
+        raise MetricInputError(
+            f"{kind} supports 2 to {KINDS[kind].max_classes} classes, not {classes}"
+        )
+    distinct, counts = np.unique(indexes, return_counts=True)
+    return Statistic(kind, classes, dict(zip(distinct.tolist(), counts.tolist(), strict=True)))
 
 
 def add_statistics(statistics: Iterable[Statistic]) -> Statistic:
     """Return the sum of one or more statistics. Raise `MetricInputError` if their shapes differ."""
-    entries: dict[int, int] = {}
-    first, dependent = None, False
-    terms: list[tuple[SampleTerms, ...]] = []
+    first = None
+    sums: dict[int, int] = {}
+    dependent = False
+    terms: list[SampleTerms] = []
+    all_have_terms = True
     for statistic in statistics:
-        first = first or statistic
         if statistic.kind == FAILED.kind:
             return FAILED
-        if (statistic.kind, statistic.classes) != (first.kind, first.classes):
+        if first is None:
+            first = statistic
+        if statistic.shape != first.shape:
             raise MetricInputError(
                 f"cannot add the statistics {first.shape} and {statistic.shape} (kind/classes)"
             )
         for index, value in statistic.entries.items():
-            entries[index] = entries.get(index, 0) + value
+            sums[index] = sums.get(index, 0) + value
         dependent |= statistic.dependent
-        terms.append(statistic.terms)
+        all_have_terms &= bool(statistic.terms)
+        terms += statistic.terms
     assert first is not None
-    batches = tuple(batch for own in terms for batch in own)
-    kept = (
-        batches if all(terms) and sum(batch.indexes.size for batch in batches) <= MAX_TERMS else ()
-    )
-    return Statistic(
-        first.kind,
-        first.classes,
-        {index: value for index, value in entries.items() if value},
-        dependent,
-        kept,
-    )
+
+    # A bootstrap needs the terms of all samples, so keep all or none.
+    if not all_have_terms or sum(batch.indexes.size for batch in terms) > MAX_TERMS:
+        terms = []
+    entries = {index: value for index, value in sums.items() if value}
+    return Statistic(first.kind, first.classes, entries, dependent, tuple(terms))
 
 
 def reveals_scores(text: str) -> bool:
-    """Return whether a statistic, or its shape, given as text, is a histogram from which single
-    records could be read.
+    """Return whether single records could be read from a statistic in a message.
+
+    Only the kind at the start of the text is read, so a shape will do, and nothing is rejected.
     """
-    kind = KINDS.get(text.partition("/")[0])
-    return kind is not None and kind.reveals_scores
+    name, _, _ = text.partition("/")
+    return name in KINDS and KINDS[name].reveals_scores

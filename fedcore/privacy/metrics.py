@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.metrics.builtin import from_numbers
-from fedcore.metrics.kinds import NOISY_BINS
 from fedcore.metrics.pooling import ClientMetrics
+from fedcore.metrics.ranking import NOISY_BINS
+from fedcore.metrics.statistic import from_numbers
 from fedcore.privacy.noise import add_noise
 
 if TYPE_CHECKING:

@@ -47,8 +47,8 @@ MUTATIONS = {
     ),
     "a metric that has failed at one client is the mean of the others": (
         "metrics/pooling.py",
-        "one.failed if one.samples else ()",
-        "()",
+        "failed.update(part.failed)",
+        "pass",
     ),
     "simulated clients lose their personal layers": (
         "simulation/runner.py",

@@ -15,7 +15,7 @@ import base64
 import hashlib
 from typing import TYPE_CHECKING
 
-from fedcore.metrics.kinds import KINDS, MEANS
+from fedcore.metrics.registry import KINDS, MEANS
 from fedcore.metrics.statistic import Statistic, reveals_scores
 
 if TYPE_CHECKING:

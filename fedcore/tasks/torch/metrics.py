@@ -16,8 +16,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedcore import metrics
-from fedcore.metrics.builtin import IGNORED_LABEL, average, labeled_logits
-from fedcore.metrics.kinds import MEANS
+from fedcore.metrics.inputs import IGNORED_LABEL
+from fedcore.metrics.means import average
+from fedcore.metrics.ranking import labeled_logits
+from fedcore.metrics.registry import MEANS
 from fedcore.metrics.statistic import FAILED, Statistic, add_statistics
 from fedcore.spec.main_metric import MODES
 from fedcore.tasks.errors import TaskSetupError
