@@ -19,6 +19,7 @@ from fedcore.jobs.local.bucket import open_working_copy
 from fedcore.jobs.local.job_files import find_job_file, read_project
 from fedcore.jobs.local.resume import resume_command, save_command
 from fedcore.jobs.local.runner import Plan, run_job
+from fedcore.protocol.run_files import STATE
 from fedcore.reporting.views.final_message import closing, short
 from fedcore.reporting.views.live_state import describe_clients
 from fedcore.reporting.views.plain_view import SilentView
@@ -26,7 +27,7 @@ from fedcore.reporting.views.selection import make_view
 from fedcore.runs.directory import RunDirectoryError, open_run_directory
 from fedcore.runs.trackers import TrackerError, find_trackers
 from fedcore.simulation.job import simulate
-from fedcore.simulation.rejections import describe_rejections, describe_unbatched
+from fedcore.simulation.rejections import describe_rejections
 from fedcore.spec.loading import InvalidJobError, Problem
 from fedcore.supervision.fault_injection import problems
 from fedcore.supervision.signals import interruptible
@@ -93,13 +94,8 @@ def run(options: RunOptions, launcher: Launcher) -> int:
                 )
             )
         )
-    spec = plan.job.spec
-    if spec.client_privacy is not None and spec.simulation is not None:
-        for warning in filter(
-            None,
-            (describe_rejections(plan.directory.logs), describe_unbatched(plan.directory.logs)),
-        ):
-            print(f"warning: {warning}", file=sys.stderr)
+    for warning in describe_rejections(plan.directory.path / STATE):
+        print(f"warning: {warning}", file=sys.stderr)
     return int(summary["exit_code"])
 
 

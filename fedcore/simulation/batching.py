@@ -27,13 +27,18 @@ if TYPE_CHECKING:
     from fedcore.client.lifecycle import Client
     from fedcore.protocol.messages import TaskOrder, UpdateReport
     from fedcore.simulation.batched.trainer import BatchTrainer
+    from fedcore.simulation.rejections import RejectionRecorder
 
 
 class Batching:
-    """Batched training in one process. ``seed`` is the job's seed."""
+    """Batched training in one process.
 
-    def __init__(self, seed: int) -> None:
+    ``seed`` is the job's seed. ``recorder``, if any, is told why clients could not be batched.
+    """
+
+    def __init__(self, seed: int, recorder: RejectionRecorder | None) -> None:
         self._seed = seed
+        self._recorder = recorder
         self._trainer: BatchTrainer | None = None
         self._reasons: list[str] = []
         """The reasons, so far, why clients could not be batched."""
@@ -115,12 +120,12 @@ class Batching:
         )
 
     def _fall_back(self, reason: str, error: Exception | None) -> None:
+        """Report why clients train in turn, once for each reason."""
         reason = reason[:MAX_REASON_CHARS]
-        if reason not in self._reasons and len(self._reasons) < MAX_UNBATCHED:
-            self._reasons.append(reason)
-            log_event(
-                "clients_unbatched",
-                at="warning",
-                reason=reason,
-                **({} if error is None else {"error": str(error)}),
-            )
+        if reason in self._reasons or len(self._reasons) >= MAX_UNBATCHED:
+            return
+        self._reasons.append(reason)
+        error_text = None if error is None else str(error)
+        log_event("clients_unbatched", at="warning", reason=reason, error=error_text)
+        if self._recorder is not None:
+            self._recorder.record_unbatched(reason)

@@ -1,12 +1,14 @@
-"""Search the workers' logs for simulated clients that were rejected or could not be batched.
+"""Tell ``fedcore run`` about simulated clients that were rejected or could not be batched.
 
-With client-level privacy the logs are the only source, because no event may mention single clients.
+With client-level privacy, no event may mention single clients. So each worker keeps a tally in its
+state directory, which is as private as the clients' state, and the command reads it after the run.
 """
 
 from __future__ import annotations
 
-import re
+import json
 from contextlib import suppress
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, printable
@@ -14,40 +16,73 @@ from fedcore._util.text import count, printable
 if TYPE_CHECKING:
     from pathlib import Path
 
-_REJECTION = re.compile(
-    r'(\d\d:\d\d:\d\d |\{"time": "[^"]*", "event": ")(update_rejected|client_refused)\b'
-)
-_UNBATCHED = re.compile(r'(\d\d:\d\d:\d\d |\{"time": "[^"]*", "event": ")clients_unbatched\b')
+_FILE = ".fedcore/rejections-{worker}.json"
 
 
-def describe_rejections(logs: Path) -> str:
-    """Return a warning about the rejections in a local run's folder of logs, or an empty string if
-    there are none.
-    """
-    total, example = _find(logs, _REJECTION)
-    if not total:
-        return ""
-    return (
-        f"the workers logged {count(total, 'rejection')} of simulated clients. Each counts as a "
-        f"delta of zero, so the model may be mostly noise. For example, in {printable(example)}"
-    )
+@dataclass(slots=True)
+class _Tally:
+    rejections: int = 0
+    first_client: int | None = None
+    """The first client that was rejected."""
+    first_reason: str = ""
+    unbatched_reason: str = ""
+    """The first reason why clients trained in turn despite ``simulation.batched``."""
 
 
-def describe_unbatched(logs: Path) -> str:
-    """Return a warning if some clients of a batched run could not be batched, else ""."""
-    total, example = _find(logs, _UNBATCHED)
-    return (
-        f"simulated clients trained in turn, not in batches. For example, in {printable(example)}"
-        if total
-        else ""
-    )
+class RejectionRecorder:
+    """Keeps the tally of one worker, across its restarts."""
+
+    def __init__(self, state_dir: Path, worker_index: int) -> None:
+        self._file = state_dir / _FILE.format(worker=worker_index)
+        self._tally = _read_tally(self._file)
+
+    def record_rejection(self, client: int, reason: str) -> None:
+        """Count a client, or an update of it, that is left out of the sum."""
+        if self._tally.rejections == 0:
+            self._tally.first_client = client
+            self._tally.first_reason = reason
+        self._tally.rejections += 1
+        self._save()
+
+    def record_unbatched(self, reason: str) -> None:
+        """Note why clients have trained in turn."""
+        if not self._tally.unbatched_reason:
+            self._tally.unbatched_reason = reason
+            self._save()
+
+    def _save(self) -> None:
+        # A lost warning must not end the training, and the worker's log has the same facts.
+        with suppress(OSError):
+            self._file.parent.mkdir(parents=True, exist_ok=True)
+            unfinished = self._file.with_suffix(".tmp")
+            unfinished.write_text(json.dumps(asdict(self._tally)), "ascii")
+            unfinished.replace(self._file)
 
 
-def _find(logs: Path, record: re.Pattern[str]) -> tuple[int, str]:
-    """Return the number of matching lines, and the first one with its file."""
-    total, example = 0, ""
-    for path in sorted(logs.glob("worker-*.log")):
-        with suppress(OSError), path.open(encoding="utf-8", errors="replace") as lines:
-            for line in filter(record.match, lines):
-                total, example = total + 1, example or f"{path}: {line.strip()}"
-    return total, example
+def describe_rejections(state_dir: Path) -> list[str]:
+    """Return the warnings that follow from the tallies of a local run's workers."""
+    tallies = [_read_tally(file) for file in sorted(state_dir.glob(_FILE.format(worker="*")))]
+    warnings = []
+
+    with_rejections = [tally for tally in tallies if tally.rejections]
+    if with_rejections:
+        total = sum(tally.rejections for tally in with_rejections)
+        example = with_rejections[0]
+        warnings.append(
+            f"the workers logged {count(total, 'rejection')} of simulated clients. Each counts as "
+            "a delta of zero, so the model may be mostly noise. For example, client "
+            f"{example.first_client}: {printable(example.first_reason)}"
+        )
+
+    reasons = [tally.unbatched_reason for tally in tallies if tally.unbatched_reason]
+    if reasons:
+        reason = printable(reasons[0])
+        warnings.append(f"simulated clients trained in turn, not in batches: {reason}")
+    return warnings
+
+
+def _read_tally(file: Path) -> _Tally:
+    try:
+        return _Tally(**json.loads(file.read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return _Tally()

@@ -52,6 +52,7 @@ from fedcore.protocol.messages import (
 )
 from fedcore.protocol.seeds import task_seed
 from fedcore.simulation.batching import Batching
+from fedcore.simulation.rejections import RejectionRecorder
 from fedcore.tasks.task import temporary_state_dir
 
 if TYPE_CHECKING:
@@ -118,7 +119,10 @@ class SimulatedClients:
         self._refused: set[int] = set()
         self._fingerprint: str | None = None
         self._trained_round: int | None = None
-        self._batching = Batching(welcome.seed) if sums.batched else None
+        self._rejections = None
+        if sums.clip is not None:  # without client-level privacy, the events have the rejections
+            self._rejections = RejectionRecorder(self._folder, welcome.index)
+        self._batching = Batching(welcome.seed, self._rejections) if sums.batched else None
         self._process = psutil.Process()
         self._max_bytes = self._process.memory_info().rss + _KEPT_BYTES
         self._collect_at = self._max_bytes + _GARBAGE_BYTES
@@ -189,6 +193,8 @@ class SimulatedClients:
                         client=index,
                         reason=problem,
                     )
+                    if self._rejections is not None:
+                        self._rejections.record_rejection(index, problem)
                     decline = Decline.of(contribution.report)
                     problems[index] = problem if decline is None else decline.detail
                     StateStore(self._folder / f"client-{index}").discard_after(order.round - 1)
@@ -334,6 +340,9 @@ class SimulatedClients:
                         samples=claimed,
                         limit="spec.workers.maxSamples",
                     )
+                    if self._rejections is not None:
+                        reason = f"its {claimed} samples exceed spec.workers.maxSamples"
+                        self._rejections.record_rejection(index, reason)
                     self._refused.add(index)
                     return None
                 if client.abilities.fingerprint and self._fingerprint not in {
