@@ -40,6 +40,7 @@ _PRELOAD = (
     "fedcore.client.options",
     "fedcore.worker.main",
     "fedcore.worker.worker",
+    "fedcore.reporting.baseline_comparison",
     "fedcore.tasks.entrypoint_check",
     "numpy.random",
 )

@@ -19,6 +19,9 @@ from fedcore.cli.hints import HintingCommand
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from fedcore.client.options import WorkerOptions
+    from fedcore.worker.extensions import WorkerExtensions
+
 Options = TypeVar("Options", bound=ProcessOptions)
 _USAGE = 2
 _SECTIONS = {
@@ -84,7 +87,7 @@ def worker_app() -> typer.Typer:
     def start(options: WorkerOptions) -> int:
         from fedcore.worker.main import run
 
-        return run(options)
+        return run(options, load_worker_extensions)
 
     summary = (
         "Start one worker of a job. Its data files stay on this machine; weights and metrics are "
@@ -96,6 +99,19 @@ def worker_app() -> typer.Typer:
         summary,
         "fedcore worker --coordinator http://127.0.0.1:8470 --index 0 --entrypoint task:task",
     )
+
+
+def load_worker_extensions(options: WorkerOptions) -> WorkerExtensions:
+    """Import the parts of a worker that belong to sites and to reports."""
+    from fedcore.reporting.baseline_comparison import write_comparison
+    from fedcore.worker.extensions import WorkerExtensions
+
+    if not options.belongs_to_site:
+        return WorkerExtensions(write_comparison=write_comparison)
+
+    from fedcore.federation.site.gate.worker_parts import SITE_PARTS
+
+    return WorkerExtensions(SITE_PARTS, write_comparison)
 
 
 def _app(

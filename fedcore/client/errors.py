@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Self
 
-if TYPE_CHECKING:
-    from fedcore.client.exit_status import ExitStatus
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 
 
 class WorkerExitError(Exception):
@@ -14,6 +13,11 @@ class WorkerExitError(Exception):
     def __init__(self, status: ExitStatus) -> None:
         super().__init__(status.message)
         self.status = status
+
+    @classmethod
+    def invalid(cls, message: str, cause: PublicCause | None = None) -> Self:
+        """Return the error for a wrong option, task or order, which a restart would not fix."""
+        return cls(ExitStatus(ExitReason.INVALID, message, cause=cause))
 
 
 class EmptyClientError(WorkerExitError):

@@ -120,6 +120,11 @@ class ExitStatus:
         return 3 if self.quorum_failed else _EXIT_CODES[self.reason]
 
 
+ASKED_TO_STOP = ExitStatus(ExitReason.LEFT, "asked to stop")
+DRAIN_OVERDUE = ExitStatus(ExitReason.LEFT, "asked to stop; the task did not return in time")
+OTHER_RUN = ExitStatus(ExitReason.LEFT, "the coordinator has started a different run")
+
+
 def after_stop(reason: str) -> ExitStatus:
     """Return the exit status for a ``stop`` order with this reason."""
     if reason == "Retired":

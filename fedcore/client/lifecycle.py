@@ -57,7 +57,7 @@ class Contribution:
 
 
 @dataclass(frozen=True, slots=True)
-class Pipeline:
+class UploadSettings:
     """How a trained model is clipped and encoded before it is uploaded.
 
     Attributes
@@ -105,13 +105,13 @@ class Client:
     runner : TaskRunner
         Runs the user's task. The current content of its ``context.state`` is taken as the initial
         state.
-    pipeline : Pipeline
+    pipeline : UploadSettings
         Clips and encodes its results.
     state_dir : Path
         Directory for the snapshots of the state. It persists across restarts.
     """
 
-    def __init__(self, runner: TaskRunner, pipeline: Pipeline, state_dir: Path) -> None:
+    def __init__(self, runner: TaskRunner, pipeline: UploadSettings, state_dir: Path) -> None:
         self._runner = runner
         self._pipeline = pipeline
         self._store = StateStore(state_dir)

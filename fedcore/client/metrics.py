@@ -16,30 +16,9 @@ from fedcore.metrics.statistic import MIN_SITE_SUPPORT, Statistic
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from fedcore.tasks.task import Context, Evaluated, Trained
+    from fedcore.tasks.task import Evaluated, Trained
 
 _MAX_NAME_CHARS = 64
-
-
-def has_one_row_per_person(context: Context) -> bool:
-    """Return False if the dataset has a ``person`` column, unless its table shows that nobody has
-    several rows.
-    """
-    if context.dataset is None or context.dataset.person is None:
-        return True
-    try:
-        from fedcore.analyses.statistics.summary import identify_people
-        from fedcore.analyses.tables.reading import read_site_table  # they need polars
-
-        people = identify_people(
-            read_site_table(context, usecols=()), context.dataset.person
-        ).tolist()
-        return len(set(people)) == len(people)
-    except Exception:  # noqa: BLE001 - the task may read its data in a way that we cannot, which must not end the job
-        log_event(
-            "no_intervals", why="the dataset has a person column, but cannot be read as a table"
-        )
-        return False
 
 
 def read_evaluation(

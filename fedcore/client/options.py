@@ -13,7 +13,9 @@ from fedcore.client.transport.proxy import find_proxy
 from fedcore.protocol.messages import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
 
 if TYPE_CHECKING:
-    from fedcore.tasks.task import DatasetRules
+    from collections.abc import Callable
+
+    from fedcore.tasks.task import Context, DatasetRules
 
 
 def check_url(url: str) -> str:
@@ -175,6 +177,7 @@ class WorkerOptions(ProcessOptions):
     """Maximum time from SIGTERM to exit. The default stays below the 30 s that Kubernetes grants a
     pod."""
     _dataset: DatasetRules | None = None
+    _check_rows: Callable[[Context], bool] | None = None
 
     @model_validator(mode="after")
     def _site_is_complete(self) -> Self:
@@ -232,11 +235,28 @@ class WorkerOptions(ProcessOptions):
         """The rules of the job's dataset. Only a policy sets them, so they have no flag."""
         return self._dataset
 
-    def with_dataset(self, rules: DatasetRules) -> Self:
-        """Return a copy with these rules."""
+    def with_dataset(
+        self, rules: DatasetRules, has_one_row_per_person: Callable[[Context], bool] | None = None
+    ) -> Self:
+        """Return a copy with these rules.
+
+        ``has_one_row_per_person`` looks into the site's data, which the worker itself cannot read.
+        """
         options = self.model_copy()
         options._dataset = rules  # noqa: SLF001 - of this class
+        options._check_rows = has_one_row_per_person  # noqa: SLF001 - of this class
         return options
+
+    def has_independent_rows(self, context: Context) -> bool:
+        """Return whether each row of a task's data is known to belong to a different person."""
+        if self._dataset is None or self._dataset.person is None:
+            return True
+        return self._check_rows is not None and self._check_rows(context)
+
+    @property
+    def belongs_to_site(self) -> bool:
+        """Whether the worker has a site's policy or key."""
+        return self.policy is not None or self.site_key is not None or bool(self.site)
 
     @property
     def has_demands(self) -> bool:

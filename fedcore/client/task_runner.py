@@ -20,7 +20,7 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
-from fedcore.client.metrics import has_one_row_per_person, read_evaluation, read_training
+from fedcore.client.metrics import read_evaluation, read_training
 from fedcore.client.state_dir import seed_secret
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
@@ -172,7 +172,7 @@ class TaskRunner:
             kinds.add(TaskKind.EVALUATE)
         self._index, self._independent = (
             welcome.index,
-            TaskKind.EVALUATE in kinds and has_one_row_per_person(context),
+            TaskKind.EVALUATE in kinds and options.has_independent_rows(context),
         )
         self.wants_accepted = getattr(self._task, "accepted", None) is not None
         # The task learns whether its last update was aggregated only from a later order, so make
@@ -444,6 +444,18 @@ class TaskRunner:
                     detail=str(error),
                 )
             ) from error
+
+
+def ordered_epochs(order: TaskOrder) -> float:
+    """Return for how many epochs an order asks the task to train."""
+    return 1.0 if order.work is None else order.work.epochs
+
+
+def describe_training(request: RequestFile | None) -> str:
+    """Return how messages name the work of an order to train: "training", or a task's method."""
+    if request is None or request.call.method == "train":
+        return "training"
+    return f"{request.call.method}()"
 
 
 def _report(order: TaskOrder, evaluated: ClientMetrics | None, **fields: Any) -> UpdateReport:

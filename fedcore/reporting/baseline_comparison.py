@@ -17,6 +17,7 @@ from fedcore.protocol.messages import ModelScore  # noqa: TC001 - pydantic reads
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from fedcore.protocol.messages import BaselineOrder
     from fedcore.reporting.html_page import Table
 
 COMPARISON = "comparison.json"
@@ -79,3 +80,18 @@ class SiteComparison(BaseModel):
             log_event("comparison_not_written", at="warning", error=str(error))
         else:
             log_event("compared", report=str(path))
+
+
+def write_comparison(
+    state_dir: Path, site: str, order: BaselineOrder, scores: list[ModelScore], problem: str
+) -> None:
+    """Write a site's report from the scores that its worker has computed for ``order``."""
+    comparison = SiteComparison(
+        site=site,
+        rounds=order.rounds,
+        metric=order.metric,
+        mode=order.mode,
+        scores=scores,
+        problem=problem,
+    )
+    comparison.write(state_dir)

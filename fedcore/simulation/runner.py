@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.aggregation.tensors.weights_file import WeightsFile
-    from fedcore.client.lifecycle import Pipeline
+    from fedcore.client.lifecycle import UploadSettings
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.messages import ClientSums, TaskOrder, Welcome
     from fedcore.tasks.task import Context, Task
@@ -100,7 +100,7 @@ class SimulatedClients:
         create_task: Callable[[Context], Task],
         welcome: Welcome,
         options: WorkerOptions,
-        pipeline: Pipeline,
+        pipeline: UploadSettings,
         sums: ClientSums,
     ) -> None:
         self._create_task = create_task
@@ -377,7 +377,7 @@ class _PartialSum:
     """The exact sum of the updates that this worker's clients make in one round."""
 
     def __init__(
-        self, base: WeightsFile, pipeline: Pipeline, sums: ClientSums, workspace: Workspace
+        self, base: WeightsFile, pipeline: UploadSettings, sums: ClientSums, workspace: Workspace
     ) -> None:
         self._pipeline = pipeline
         self._sums = sums

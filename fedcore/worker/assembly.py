@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from fedcore.aggregation.codecs.registry import COMPRESSING
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus
-from fedcore.client.lifecycle import Client, Pipeline
+from fedcore.client.lifecycle import Client, UploadSettings
 from fedcore.client.protection import Protection
 from fedcore.client.state_dir import open_state_dir
 from fedcore.privacy.secure_aggregation.client import SecureAggregationClient, demand_masks
@@ -25,26 +24,37 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.options import WorkerOptions
-    from fedcore.federation.site.gate.gate import Gate
     from fedcore.protocol.capabilities import Option
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
+    from fedcore.simulation.baselines.trainer import ComparisonWriter
     from fedcore.tasks.task import Context, Task
+    from fedcore.worker.gate import Gate
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerAssembly:
+    """The parts with which a worker takes part in its job."""
+
+    client: Client | SimulatedClients
+    protection: Protection
+    """The protocol that decides in what form the client's updates leave the worker."""
+    baselines: BaselineTrainer | None
+    options_in_effect: list[Option]
+    """The options of the job and of the worker. Each request of a strategy must be compatible with
+    them."""
 
 
 def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
-    """Return the options that apply to a worker: those of the job, as far as the welcome shows
-    them, and the worker's own.
-    """
+    """Return the worker's own options, and those of the job as far as the welcome shows them."""
     has_other_methods = welcome.methods not in (None, ["train"])
-    clips = welcome.clip_norm is not None or (
-        options.clip_norm is not None and welcome.evaluator is None
-    )
+    # A worker that only evaluates has no update to clip.
+    clips_by_itself = options.clip_norm is not None and welcome.evaluator is None
     limits = welcome.encoding or welcome.client_sums
     in_effect = {
         conflicts.SECURE_AGGREGATION: welcome.masking is not None,
         conflicts.SIMULATION: welcome.client_sums is not None,
         conflicts.DOWNLOAD_COMPRESSION: welcome.steps,
-        conflicts.CLIP_NORM: clips,
+        conflicts.CLIP_NORM: welcome.clip_norm is not None or clips_by_itself,
         conflicts.MAX_NORM: limits is not None and limits.max_norm is not None,
         conflicts.PRIVACY: welcome.privacy is not None,
         conflicts.RECORD_PRIVACY: welcome.privacy is not None,
@@ -55,44 +65,42 @@ def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
         conflicts.SITES: options.site,
         conflicts.SCRIPT: is_script(options.entrypoint),
         conflicts.SITE_POLICY: options.policy or options.privacy_ledger,
-        **{codec.option: name == welcome.compression for name, codec in COMPRESSING.items()},
     }
+    for name, codec in COMPRESSING.items():
+        in_effect[codec.option] = name == welcome.compression
     return [option for option, applies in in_effect.items() if applies]
 
 
 def refuse_conflicts(options: Sequence[Option]) -> None:
     """Raise `WorkerExitError` if two of these options cannot be combined."""
-    if (conflict := conflicts.find_conflict(options)) is not None:
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, conflict.refusal))
+    conflict = conflicts.find_conflict(options)
+    if conflict is not None:
+        raise WorkerExitError.invalid(conflict.refusal)
 
 
 def check_welcome(welcome: Welcome, options: WorkerOptions) -> None:
-    """Refuse a welcome that is malformed, names an unknown feature, or lacks the secure aggregation
-    that this worker insists on.
-
-    Raises
-    ------
-    WorkerExitError
-        The worker cannot take part.
-    """
+    """Raise `WorkerExitError` if this worker cannot take part in a job with these terms."""
     if options.secure_aggregation:
         demand_masks(welcome)
-    is_evaluator = welcome.evaluator is not None
-    training_terms = welcome.client_sums or welcome.masking or welcome.privacy or welcome.baselines
-    has_unknown_codec = welcome.compression is not None and welcome.compression not in COMPRESSING
-    problems = {
-        "the job must have both secure aggregation and its encoding, or neither": (
-            welcome.masking is None
+    # Masks are added to encoded updates, so neither works without the other.
+    if (welcome.masking is None) != (welcome.encoding is None):
+        raise WorkerExitError.invalid(
+            "the job must have both secure aggregation and its encoding, or neither"
         )
-        != (welcome.encoding is None),
-        "the job wants this worker only to evaluate, and also sets terms for its training": is_evaluator  # noqa: E501
-        and training_terms,
-        f"the job uses {welcome.compression}, which this version of FedCore does not have; "
-        "upgrade the worker": has_unknown_codec,
-    }
-    for message, found in problems.items():
-        if found:
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
+    has_training_terms = any(
+        (welcome.client_sums, welcome.masking, welcome.privacy, welcome.baselines)
+    )
+    if welcome.evaluator is not None and has_training_terms:
+        raise WorkerExitError.invalid(
+            "the job wants this worker only to evaluate, and also sets terms for its training"
+        )
+    # The coordinator may be newer than this worker.
+    if welcome.compression is not None and welcome.compression not in COMPRESSING:
+        raise WorkerExitError.invalid(
+            f"the job uses {welcome.compression}, which this version of FedCore does not have; "
+            "upgrade the worker"
+        )
+    refuse_conflicts(options_in_effect(welcome, options))
 
 
 def assemble(
@@ -101,43 +109,51 @@ def assemble(
     options: WorkerOptions,
     gate: Gate,
     stopping: Event,
-) -> tuple[Client | SimulatedClients, Protection, BaselineTrainer | None]:
-    """Return the worker's client or simulated clients, the protocol that protects their updates,
-    and the baseline trainer, if any.
-    """
-    pipeline = Pipeline.of_job(welcome, options.clip_norm, gate.weight)
+    write_comparison: ComparisonWriter | None,
+) -> WorkerAssembly:
+    """Create the task and the other parts for a job whose terms have passed `check_welcome`."""
+    upload = UploadSettings.of_job(welcome, options.clip_norm, gate.weight)
     if welcome.client_sums is not None:
-        clients = SimulatedClients(create_task, welcome, options, pipeline, welcome.client_sums)
-        return (
-            clients,
-            Protection(),
-            BaselineTrainer(create_task, welcome, options, clients.evaluate_each)
-            if welcome.baselines
-            else None,
-        )
+        return _assemble_simulation(create_task, welcome, options, upload)
+
+    # 1. Lock the state directory. It has the terms under which this worker has joined before.
     state_dir = open_state_dir(options, stopping)
     if options.state_dir is not None:
         keep_contract(state_dir, welcome, has_demands=options.has_demands)
-    protection = (
-        Protection()
-        if welcome.masking is None
-        else SecureAggregationClient(options, welcome, state_dir, gate.code_sha256)
-    )
+
+    # 2. Choose how updates are protected.
+    if welcome.masking is None:
+        protection = Protection()
+    else:
+        protection = SecureAggregationClient(options, welcome, state_dir, gate.code_sha256)
     gate.open(protection)
-    pipeline = replace(pipeline, codec=protection.codec or pipeline.codec)
-    client = Client(
-        runner_class(welcome)(create_task, welcome, options, state_dir, gate.rounded),
-        pipeline,
-        state_dir,
-    )
+    if protection.codec is not None:
+        upload = replace(upload, codec=protection.codec)
+
+    # 3. Only now may the user's code create the task, and load the data.
+    runner = runner_class(welcome)(create_task, welcome, options, state_dir, gate.rounded)
+    client = Client(runner, upload, state_dir)
 
     def evaluate(order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
         return {welcome.index: client.evaluate(order, file.copy())}
 
-    return (
-        client,
-        protection,
-        BaselineTrainer(create_task, welcome, options, evaluate, state_dir)
-        if welcome.baselines
-        else None,
-    )
+    baselines = None
+    if welcome.baselines:
+        baselines = BaselineTrainer(
+            create_task, welcome, options, evaluate, state_dir, write_comparison
+        )
+    return WorkerAssembly(client, protection, baselines, options_in_effect(welcome, options))
+
+
+def _assemble_simulation(
+    create_task: Callable[[Context], Task],
+    welcome: Welcome,
+    options: WorkerOptions,
+    upload: UploadSettings,
+) -> WorkerAssembly:
+    assert welcome.client_sums is not None
+    clients = SimulatedClients(create_task, welcome, options, upload, welcome.client_sums)
+    baselines = None
+    if welcome.baselines:
+        baselines = BaselineTrainer(create_task, welcome, options, clients.evaluate_each)
+    return WorkerAssembly(clients, Protection(), baselines, options_in_effect(welcome, options))

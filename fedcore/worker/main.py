@@ -1,71 +1,93 @@
-"""The worker's process: wraps a `WorkerLoop` with signal handling, the metrics port, the
-termination message and the exit code.
-"""
+"""The worker's process: a `WorkerLoop` with signals, a metrics port and a termination message."""
 
 from __future__ import annotations
 
 import os
+from functools import partial
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.launcher import importing, limit_threads
 from fedcore._util.process.log import log_event
-from fedcore.client.exit_status import ExitReason, ExitStatus, write_termination
+from fedcore.client.errors import WorkerExitError
+from fedcore.client.exit_status import DRAIN_OVERDUE, write_termination
 from fedcore.client.transport.observer import Observer
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
 from fedcore.worker.watchdog import run_watched
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from fedcore.client.exit_status import ExitStatus
     from fedcore.client.options import WorkerOptions
+    from fedcore.worker.extensions import WorkerExtensions
     from fedcore.worker.stalls import StallTimer
 
 
-def run(options: WorkerOptions) -> int:
+def run(
+    options: WorkerOptions,
+    load_extensions: Callable[[WorkerOptions], WorkerExtensions] | None = None,
+) -> int:
     """Run one worker to its end and return the exit code.
 
-    Call it once, from the main thread of the process.
-
-    This function forks a watchdog, and returns in both processes (see `fedcore.worker.watchdog`).
+    Call it once, from the main thread of the process. It forks a watchdog, and returns in both
+    processes (see `fedcore.worker.watchdog`). Only the worker's process calls ``load_extensions``,
+    after it has limited the threads of numerical libraries.
     """
-    return run_watched(options, _work)
+    return run_watched(options, partial(_work, load_extensions))
 
 
-def _work(options: WorkerOptions, timer: StallTimer) -> int:
+def _work(
+    load_extensions: Callable[[WorkerOptions], WorkerExtensions] | None,
+    options: WorkerOptions,
+    timer: StallTimer,
+) -> int:
     signals = SignalHandler(options.drain_seconds)
     signals.install(options.lifeline_fd)
+    # NumPy reads the limit when it is imported.
     limit_threads(os.environ)
     with importing():
         from fedcore.tasks.progress import on_progress
         from fedcore.worker.worker import WorkerLoop
-    on_progress(timer.progress)
-    observer = Observer()
-    if options.metrics_port is not None:
-        from fedcore.worker.metrics import WorkerMetrics
 
-        observer = metrics = WorkerMetrics(options.job)
-        try:
-            log_event("metrics", port=metrics.serve(options.metrics_host, options.metrics_port))
-        except OSError as error:
-            message = (
-                f"--metrics-port: cannot listen on port {options.metrics_port}: {error.strerror}"
-            )
-            return _end(options, ExitStatus(ExitReason.INVALID, message))
+        extensions = None if load_extensions is None else load_extensions(options)
+    on_progress(timer.progress)
+
     ready = ReadinessFile(options.ready_file)
-    ready.remove()
-    worker = WorkerLoop(options, signals, ready, observer, timer=timer)
+    try:
+        observer = _serve_metrics(options)
+        ready.remove()
+        worker = WorkerLoop(options, signals, ready, observer, extensions=extensions, timer=timer)
+    except WorkerExitError as error:
+        return _end(options, error.status)
 
     def give_up() -> None:
         worker.leave()
         ready.remove()
-        write_termination(
-            options.termination_file,
-            ExitStatus(ExitReason.LEFT, "asked to stop; the task did not return in time"),
-        )
+        write_termination(options.termination_file, DRAIN_OVERDUE)
 
     signals.on_overdue(give_up)
     status = worker.run()
     ready.remove()
     return _end(options, status)
+
+
+def _serve_metrics(options: WorkerOptions) -> Observer:
+    """Open the metrics port if the options have one, and return the observer that feeds it."""
+    if options.metrics_port is None:
+        return Observer()
+
+    from fedcore.worker.metrics import WorkerMetrics
+
+    metrics = WorkerMetrics(options.job)
+    try:
+        port = metrics.serve(options.metrics_host, options.metrics_port)
+    except OSError as error:
+        raise WorkerExitError.invalid(
+            f"--metrics-port: cannot listen on port {options.metrics_port}: {error.strerror}"
+        ) from error
+    log_event("metrics", port=port)
+    return metrics
 
 
 def _end(options: WorkerOptions, status: ExitStatus) -> int:

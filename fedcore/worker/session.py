@@ -34,7 +34,6 @@ from fedcore.client.transport.errors import (
 from fedcore.client.transport.http import Download, HttpClient
 from fedcore.client.transport.observer import Observer
 from fedcore.client.transport.uploads import BodyLimit, OutgoingUpload
-from fedcore.federation.site.identity import prove_site, refused_site
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
@@ -70,11 +69,13 @@ if TYPE_CHECKING:
 
     from fedcore.client.lifecycle import Contribution
     from fedcore.client.options import WorkerOptions
-    from fedcore.federation.site.gate.gate import Gate
+    from fedcore.worker.gate import Gate
     from fedcore.worker.readiness import ReadinessFile
 
 
 Transport: TypeAlias = HttpClient
+SiteProof: TypeAlias = "Callable[[WorkerOptions, Transport], str]"
+"""Verifies the coordinator, and returns the token with which the worker of a site registers."""
 T = TypeVar("T")
 Reply = TypeVar("Reply", bound=Message)
 
@@ -108,6 +109,8 @@ class Session:
         See `Hello.instance`. By default, a random one.
     client : Transport, optional
         Sends the requests. By default, HTTP to ``options.coordinator``.
+    prove_site : SiteProof, optional
+        Required if the options have a site's key.
     """
 
     def __init__(
@@ -119,7 +122,9 @@ class Session:
         observer: Observer | None = None,
         instance: str = "",
         client: Transport | None = None,
+        prove_site: SiteProof | None = None,
     ) -> None:
+        self._prove_site = prove_site
         self._observer = observer or Observer()
         self._options = options
         self._gate = gate
@@ -388,17 +393,19 @@ class Session:
         )
 
         def attempt() -> Welcome:
-            proof = {"token": prove_site(self._options, self._client)} if self._options.site else {}
-            return _parse(
-                Welcome, self._client.call("fedcore.register", ({**hello.to_wire(), **proof},))
-            )
+            fields = hello.to_wire()
+            # A site's token answers a challenge, so each attempt needs a new one.
+            if self._options.site:
+                assert self._prove_site is not None
+                fields["token"] = self._prove_site(self._options, self._client)
+            return _parse(Welcome, self._client.call("fedcore.register", (fields,)))
 
         try:
             welcome = self._retry("register", attempt)
         except RpcFaultError as fault:
             if self._options.site and fault.code == FaultCode.UNAUTHORIZED:
                 raise WorkerExitError(
-                    ExitStatus(ExitReason.UNAUTHORIZED, refused_site(self._options))
+                    ExitStatus(ExitReason.UNAUTHORIZED, _describe_refused_site(self._options))
                 ) from fault
             raise WorkerExitError(after_fault(fault.code, fault.message)) from fault
         except HttpStatusError as error:
@@ -570,6 +577,14 @@ class Session:
                 attempts=state.attempt_number,
                 silent_s=round(self._silent_seconds(), 1),
             )
+
+
+def _describe_refused_site(options: WorkerOptions) -> str:
+    return (
+        f"the job does not let {options.site} take part as worker {options.index}: the site may "
+        "be suspended, or the job file may list a different public key or different indexes for "
+        "it; ask the job's organizer"
+    )
 
 
 def _parse(reply: type[Reply], answer: Any) -> Reply:

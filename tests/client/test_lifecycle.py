@@ -6,7 +6,7 @@ from safetensors.numpy import load
 
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.lifecycle import Client, Pipeline
+from fedcore.client.lifecycle import Client, UploadSettings
 from fedcore.client.task_runner import TaskRunner
 from fedcore.protocol.messages import TaskOrder
 from fedcore.tasks import Evaluated, Trained
@@ -33,7 +33,7 @@ class Counting:
 def start(task, folder, terms=None, **given):
     job = welcome(**terms or {})
     return Client(
-        TaskRunner(task, job, options(folder, **given), folder), Pipeline.of_job(job), folder
+        TaskRunner(task, job, options(folder, **given), folder), UploadSettings.of_job(job), folder
     )
 
 

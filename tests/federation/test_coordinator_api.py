@@ -11,6 +11,7 @@ import pytest
 from obstore.store import MemoryStore
 from safetensors.numpy import load_file
 
+from fedcore.cli.process_command import load_worker_extensions
 from fedcore.client.options import WorkerOptions
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.main import Coordinator
@@ -234,7 +235,10 @@ def finish_late(site, folder):
         **files,
     )
     try:
-        return WorkerLoop(options, SignalHandler(0), ReadinessFile(None)).run()
+        extensions = load_worker_extensions(options)
+        return WorkerLoop(
+            options, SignalHandler(0), ReadinessFile(None), extensions=extensions
+        ).run()
     finally:
         release_locks(options.state_dir)
 

@@ -20,13 +20,13 @@ HOLES = {
     ],
     "a second update gets the masks of the first": [
         (
-            "worker/worker.py",
+            "worker/pipeline.py",
             "and order.kind is not TaskKind.EVALUATE:\n",
             (
                 "and order.kind is not TaskKind.EVALUATE:\n"
-                "            if contribution.sealed is not None:\n"
+                "            if answer.sealed is not None:\n"
                 "                self._protection._sealed = (order.round, order.base.id), "
-                "contribution.report, contribution.sealed\n"
+                "answer.report, answer.sealed\n"
             ),
         )
     ],
@@ -43,7 +43,7 @@ HOLES = {
             "its delta, {math.sqrt(squares)}, exceeds",
         ),
         (
-            "federation/site/gate/allowlist.py",
+            "worker/allowlist.py",
             '            "detail": "",\n',
             "",
         ),

@@ -7,6 +7,7 @@ import threading
 
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from fedcore.cli.process_command import load_worker_extensions
 from fedcore.client.options import WorkerOptions
 from fedcore.protocol.auth.tokens import create_secret
 from fedcore.protocol.messages import REPORT_HEADER, UploadReply
@@ -72,12 +73,15 @@ class Site:
                 self._options,
                 signals,
                 ReadinessFile(None, 0),
+                extensions=load_worker_extensions(self._options),
                 transport=self,
                 heartbeat=self._connect,
             )
             # A model's id is no cryptographic hash, so a malicious coordinator can give any file
             # any id.
-            loop._versions.download = lambda base, buffer=None: loop._session.download(base, buffer)
+            loop._downloader.download = lambda base, buffer=None: loop._session.download(
+                base, buffer
+            )
             loop.run()
         except Killed:
             pass

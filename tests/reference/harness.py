@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from obstore.store import MemoryStore
 from safetensors.numpy import load_file
 
+from fedcore.cli.process_command import load_worker_extensions
 from fedcore.client.activity import Activity
 from fedcore.client.options import WorkerOptions
 from fedcore.client.transport.errors import HttpStatusError, TransientError
@@ -245,6 +246,7 @@ class WorkerProcess:
                     self._options,
                     signals,
                     ReadinessFile(None, 0),
+                    extensions=load_worker_extensions(self._options),
                     transport=self,
                     heartbeat=self._connect,
                 )

@@ -19,7 +19,7 @@ from fedcore.aggregation.tensors.request import EXTRA, REQUEST, Call, RequestFil
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.lifecycle import Pipeline
+from fedcore.client.lifecycle import UploadSettings
 from fedcore.protocol.messages import ClientSums, TaskOrder, WorkOrder
 from fedcore.simulation import runner
 from fedcore.simulation.batched import trainer, training
@@ -319,7 +319,7 @@ def simulate(tmp_path, monkeypatch):
             create,
             welcome(),
             options(tmp_path / (folder or str(batched))),
-            pipeline or Pipeline(),
+            pipeline or UploadSettings(),
             sums,
         )
         with monkeypatch.context() as patch:
@@ -696,7 +696,9 @@ def test_a_strategy_keeps_the_batches_unless_it_sends_extra_arrays(tmp_path, ext
 
     def report(**sums):
         job, sums = welcome(methods=["train"]), ClientSums(clients="0-7", **sums)
-        process = runner.SimulatedClients(entrypoint(), job, options(tmp_path), Pipeline(), sums)
+        process = runner.SimulatedClients(
+            entrypoint(), job, options(tmp_path), UploadSettings(), sums
+        )
         return process.train(
             TaskOrder(kind="train", round=1, clients="0-7"),
             request.blank_reply(),
@@ -738,7 +740,7 @@ def test_a_nan_costs_only_its_own_client(simulate, broken):
 
 
 def test_updates_pass_through_transforms_and_codecs(simulate):
-    pipeline = Pipeline.of_job(welcome(compression="int8", clip_norm=0.01))
+    pipeline = UploadSettings.of_job(welcome(compression="int8", clip_norm=0.01))
     batched = simulate(entrypoint(), batched=True, pipeline=pipeline, max_norm=0.011)
     assert (batched.reports[0].clients, batched.in_turn) == (7, 1)
     assert simulate(entrypoint(), batched=True, max_norm=0.011).reports[0].clients_rejected == 7
@@ -797,6 +799,6 @@ def test_other_tasks_are_refused(tmp_path):
             lambda _: Other(),
             welcome(),
             options(tmp_path),
-            Pipeline(),
+            UploadSettings(),
             ClientSums(clients="0-3", batched=True),
         )

@@ -11,7 +11,7 @@ import pytest
 
 from fedcore._util.process.memory import keep_freed_memory
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.lifecycle import Pipeline
+from fedcore.client.lifecycle import UploadSettings
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.ledger import read_ledger
 from fedcore.protocol.messages import ClientSums, PrivacyPlan
@@ -37,7 +37,7 @@ class Simulated:
 
 def simulate(task, folder, clients="0-39", **sums):
     return runner.SimulatedClients(
-        task, welcome(), options(folder), Pipeline(), ClientSums(clients=clients, **sums)
+        task, welcome(), options(folder), UploadSettings(), ClientSums(clients=clients, **sums)
     )
 
 
@@ -209,7 +209,7 @@ def simulate_privately(folder, clients="0-3", index=0):
         Private,
         welcome(privacy=plan),
         options(folder, index=index),
-        Pipeline(),
+        UploadSettings(),
         ClientSums(clients=clients),
     )
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from fedcore.worker.worker import WorkerLoop
+from fedcore.worker.pipeline import OrderPipeline
 
 FAULTS = [
     (victim, step)
@@ -24,9 +24,9 @@ FAULTS = [
 def task(context):
     from drift_task import Drift
 
-    carry_out = WorkerLoop._carry_out
+    carry_out = OrderPipeline.carry_out
 
-    def strike_first(loop, order, client):
+    def strike_first(pipeline, order):
         victim, step = FAULTS[order.round - 1] if order.sum is not None else (None, None)
         # With these shares, a complete sum would skip the "open" step.
         if step == "open" and order.sum.step == "agree":
@@ -46,7 +46,7 @@ def task(context):
                         if victim in " ".join(one.cmdline()).split()
                     )
                 ).kill()
-        carry_out(loop, order, client)
+        carry_out(pipeline, order)
 
-    WorkerLoop._carry_out = strike_first
+    OrderPipeline.carry_out = strike_first
     return Drift(context)

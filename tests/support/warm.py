@@ -46,6 +46,7 @@ def _launcher():
         "fedcore.coordinator.main",
         "fedcore.worker.worker",
         "fedcore.federation.site.runner",
+        "fedcore.federation.site.gate.worker_parts",
     ]
     return Launcher(
         [*cli._PRELOAD, *commands, "psutil", *(["fedcore.reporting.plots"] if can_draw() else [])]

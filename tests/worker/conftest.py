@@ -21,6 +21,7 @@ import pytest
 import safetensors.numpy
 import xxhash
 
+from fedcore.cli.process_command import load_worker_extensions
 from fedcore.client.options import WorkerOptions
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
@@ -31,7 +32,8 @@ from support.tls import certificate_files
 HERE = Path(__file__).parent
 PROGRAM = (
     "import os, sys; from fedcore.worker import WorkerOptions; from fedcore.worker.main import "
-    "run; sys.exit(run(WorkerOptions.read(os.environ)))"
+    "run; from fedcore.cli.process_command import load_worker_extensions; "
+    "sys.exit(run(WorkerOptions.read(os.environ), load_worker_extensions))"
 )
 
 
@@ -357,7 +359,12 @@ def start(tmp_path):
             coordinator=url, entrypoint=f"toy_task:{task}", job_dir=HERE, **values
         )
         signals = SignalHandler(options.drain_seconds)
-        worker = WorkerLoop(options, signals, ReadinessFile(options.ready_file))
+        worker = WorkerLoop(
+            options,
+            signals,
+            ReadinessFile(options.ready_file),
+            extensions=load_worker_extensions(options),
+        )
         statuses = []
         thread = threading.Thread(target=lambda: statuses.append(worker.run()), daemon=True)
         thread.start()

@@ -62,12 +62,3 @@ def prove_site(options: WorkerOptions, client: HttpClient) -> str:
         )
     except ValueError as error:
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from None
-
-
-def refused_site(options: WorkerOptions) -> str:
-    """Return the error to report when the coordinator rejects the token."""
-    return (
-        f"the job does not let {options.site} take part as worker {options.index}: the site may "
-        "be suspended, or the job file may list a different public key or different indexes for "
-        "it; ask the job's organizer"
-    )

@@ -22,6 +22,7 @@ from fedcore._util.text import count
 from fedcore.client.exit_status import PublicCause
 from fedcore.client.options import check_public, check_url
 from fedcore.federation.offers import list_settings
+from fedcore.federation.site.people import has_one_row_per_person
 from fedcore.protocol.disclosure import DATASET_NAME, Level
 from fedcore.protocol.messages import (
     DEFAULT_DELTA,
@@ -496,7 +497,7 @@ class Grant:
             changes |= {"privacy_ledger": self.ledger(given.site_dir), **ceiling}
         releases = given.site_dir and given.site_dir / "releases" / self.name
         rules = replace(self.dataset.rules, disclosure=self.disclosure.level, releases=releases)
-        return given.model_copy(update=changes).with_dataset(rules)
+        return given.model_copy(update=changes).with_dataset(rules, has_one_row_per_person)
 
 
 class SitePolicy(Model):

@@ -23,6 +23,7 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.approved_files import read_approved_files, record_outputs
+from fedcore.federation.site.people import has_one_row_per_person
 from fedcore.federation.site.policy import read_policy
 from fedcore.federation.site.records import Finding, TrialOutcome
 from fedcore.federation.site.trials import OFFER, OUTCOME, POLICY
@@ -75,7 +76,7 @@ class _SiteTrial:
             job_dir=job_dir,
             data_dir=self._path,
             state_dir=folder / "state",
-        ).with_dataset(self._rules)
+        ).with_dataset(self._rules, has_one_row_per_person)
         self._outcome = TrialOutcome(state="passed")
         self._change = f"fedcore site add-dataset {grant.name}"
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import shutil
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -31,7 +31,6 @@ from fedcore.protocol.messages import (
     WorkOrder,
 )
 from fedcore.protocol.seeds import task_seed
-from fedcore.reporting.baseline_comparison import SiteComparison
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.task import temporary_state_dir
 
@@ -42,8 +41,12 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.options import WorkerOptions
     from fedcore.metrics.statistic import Statistic
-    from fedcore.protocol.messages import UpdateReport, Welcome
+    from fedcore.protocol.messages import BaselineOrder, UpdateReport, Welcome
     from fedcore.tasks.task import Context, Task, Weights
+
+ComparisonWriter: TypeAlias = "Callable[[Path, str, BaselineOrder, list[ModelScore], str], None]"
+"""Writes a worker's own report, given its state directory, its name, the order, the scores, and why
+some of them are missing."""
 
 _CANNOT_POOL = (
     "the task has no method pool(), which adds the other clients' training data to its own"
@@ -62,7 +65,9 @@ class BaselineTrainer:
         Evaluates the global model with this worker's clients, including their personal state.
         Returns the reports by index.
     state_dir : Path, optional
-        Folder for the site's own report. A simulation has none.
+        The worker's state directory. A simulation has none.
+    write_comparison : ComparisonWriter, optional
+        Writes the worker's own report into that directory.
     """
 
     def __init__(
@@ -72,12 +77,14 @@ class BaselineTrainer:
         options: WorkerOptions,
         evaluate: Callable[[TaskOrder, WeightsFile], Mapping[int, UpdateReport]],
         state_dir: Path | None = None,
+        write_comparison: ComparisonWriter | None = None,
     ) -> None:
         self._create_task = create_task
         self._welcome = welcome
         self._options = options
         self._evaluate = evaluate
         self._state_dir = state_dir
+        self._write_comparison = write_comparison
         self._final: dict[int, Mapping[str, Statistic]] = {}
         """Each client's statistics of the global model, for the paired bootstrap."""
 
@@ -133,14 +140,10 @@ class BaselineTrainer:
             return None
         if problem:
             log_event("baseline_missing", at="warning", why=problem)
-        if self._state_dir is not None and order.baseline is not None:
-            site, settings = (
-                self._options.site or self._options.display_name,
-                order.baseline.model_dump(include={"rounds", "metric", "mode"}),
-            )
-            SiteComparison(site=site, scores=scores, problem=problem, **settings).write(
-                self._state_dir
-            )
+        if self._state_dir is not None and self._write_comparison is not None:
+            assert order.baseline is not None
+            site = self._options.site or self._options.display_name
+            self._write_comparison(self._state_dir, site, order.baseline, scores, problem)
         return report.model_copy(update={"scores": tuple(scores), "baseline_problem": problem})
 
     def _collect(

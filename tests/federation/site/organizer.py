@@ -9,6 +9,7 @@ import xxhash
 from fedcore import metrics
 from fedcore.aggregation.tensors.request import REQUEST
 from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.cli.process_command import load_worker_extensions
 from fedcore.client.options import WorkerOptions
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.messages import REPORT_HEADER, UpdateReport, UploadReply
@@ -160,7 +161,12 @@ class Organizer:
             coordinator="http://localhost:1", **{"entrypoint": ENTRYPOINT} | given
         )
         loop = worker.WorkerLoop(
-            options, SignalHandler(0), ReadinessFile(None), transport=self, heartbeat=self._connect
+            options,
+            SignalHandler(0),
+            ReadinessFile(None),
+            extensions=load_worker_extensions(options),
+            transport=self,
+            heartbeat=self._connect,
         )
         try:
             self.status = loop.run()

@@ -9,8 +9,8 @@ import pytest
 
 from fedcore.client import task_runner
 from fedcore.client.exit_status import PublicCause
-from fedcore.federation.site.gate import allowlist
 from fedcore.protocol.messages import UpdateReport
+from fedcore.worker import allowlist
 from tests.federation.site.organizer import (
     DECLINES,
     DIVERGES,

@@ -19,7 +19,7 @@ from fedcore.integrations.scripts import sandbox
 from fedcore.integrations.scripts.task import load_script
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskSetupError
-from fedcore.worker.worker import WorkerLoop
+from fedcore.worker.pipeline import OrderPipeline
 from tests.integrations.scripts.test_scripts import DISTRIBUTED
 from tests.reference.harness import Cluster, Killed, run_job
 from tests.reference.jobs import Faults, Scenario
@@ -156,12 +156,12 @@ def test_a_worker_that_is_killed_in_its_baseline_begins_it_anew(tmp_path, monkey
         if left_behind or not path.is_relative_to(tmp_path / "state-1"):
             shutil.rmtree(path, **options)
 
-    def finish(worker, *arguments, original=WorkerLoop._finish):
+    def finish(pipeline, *arguments, original=OrderPipeline._finish):
         """Kill worker 1 once, after its training, as if before it had removed its copy and written
         its report.
         """
-        contribution = original(worker, *arguments)
-        if worker._options.index != 1 or left_behind:
+        contribution = original(pipeline, *arguments)
+        if pipeline._session.welcome.index != 1 or left_behind:
             return contribution
         (tmp_path / "state-1/worker-1/comparison.json").unlink()
         left_behind.extend(tmp_path.glob("state-1/*/.fedcore/baseline"))
@@ -171,7 +171,7 @@ def test_a_worker_that_is_killed_in_its_baseline_begins_it_anew(tmp_path, monkey
     monkeypatch.setattr(
         "fedcore.simulation.baselines.trainer.shutil", SimpleNamespace(rmtree=remove)
     )
-    monkeypatch.setattr(WorkerLoop, "_finish", finish)
+    monkeypatch.setattr(OrderPipeline, "_finish", finish)
     record = run(tmp_path, monkeypatch, baselines=True)
     assert [path.exists() for path in left_behind] == [False]
     assert [scores[1] for scores in own_scores(tmp_path)] == alone

@@ -1,8 +1,4 @@
-"""A worker's gate.
-
-`Gate` is that of a worker without a policy, and `PolicyGate` adds everything that a site has
-approved.
-"""
+"""The gate of a worker with a policy: it adds everything that a site has approved to `Gate`."""
 
 from __future__ import annotations
 
@@ -18,11 +14,15 @@ from fedcore._util.text import count
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, header_size
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, needs_rollback
+from fedcore.client.exit_status import (
+    OTHER_RUN,
+    ExitReason,
+    ExitStatus,
+    PublicCause,
+    needs_rollback,
+)
 from fedcore.client.lifecycle import Contribution
-from fedcore.client.protection import Protection
 from fedcore.federation.site.approved_files import read_approved_files, record_outputs
-from fedcore.federation.site.gate import allowlist
 from fedcore.federation.site.gate.audit import (
     AUDIT,
     SMALL_BYTES,
@@ -33,14 +33,17 @@ from fedcore.federation.site.gate.audit import (
 from fedcore.federation.site.gate.requests import RequestRecord, Ticket
 from fedcore.federation.site.policy import REFUSED, MethodLimits, read_policy
 from fedcore.metrics.pooling import without_histograms
-from fedcore.protocol.causes import Departure, DepartureCause, is_permanently_declined
+from fedcore.protocol.causes import is_permanently_declined
 from fedcore.protocol.messages import TaskKind, UpdateReport
+from fedcore.worker import allowlist
+from fedcore.worker.gate import Gate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.client.options import WorkerOptions
+    from fedcore.client.protection import Protection
     from fedcore.federation.site.gate.audit import AuditEvent
     from fedcore.protocol.messages import Hello, ModelScore, TaskOrder, Welcome
 
@@ -54,119 +57,6 @@ _EVALUATION, _BASELINE = "(evaluation)", "(baseline)"
 """Keys that no method can have as its name."""
 
 
-class Gate:
-    """Admits the coordinator's requests, and clears the worker's messages.
-
-    The methods are in the order in which a worker calls them.
-
-    Without a policy, every request is admitted. Any method may raise `WorkerExitError`.
-    """
-
-    code_sha256 = ""
-    """Checksum of the project's files when the worker started, if a policy has checked them."""
-
-    def __init__(self, options: WorkerOptions) -> None:
-        self._options = options
-        self._protection = Protection()
-        self._run = ""
-
-    def check_code(self) -> None:
-        """Refuse the job's code before it is imported."""
-
-    def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
-        """Refuse the job's terms before the task is created, or return the terms and options with
-        which to create it.
-        """
-        self._run = welcome.run_id
-        return welcome, self._options
-
-    def open(self, protection: Protection) -> None:
-        """Prepare for requests. The worker holds the lock of its state directory by now."""
-        self._protection = protection
-
-    def limit_abilities(self, abilities: Abilities) -> Abilities:
-        """Return what the worker registers with."""
-        return abilities
-
-    def check_run(self, welcome: Welcome) -> None:
-        """Stop a worker with a policy if another run has started at the same address."""
-        if self._options.policy is not None and welcome.run_id != self._run:
-            raise WorkerExitError(
-                ExitStatus(ExitReason.LEFT, "the coordinator has started a different run")
-            )
-
-    def admit(
-        self, order: TaskOrder, model: memoryview | None, request: RequestFile | None
-    ) -> tuple[TaskOrder, Contribution | None]:
-        """Book a request before the task runs.
-
-        Return the order to carry out, and the answer if there is one already.
-        """
-        del model, request
-        return order, None
-
-    def rounded(self, samples: int) -> int:
-        """Round a sample count to the precision that the site reveals."""
-        return samples
-
-    def weight(self, samples: int) -> int:
-        """Return the weight of the admitted request's update, for which the task has reported this
-        many samples.
-        """
-        return samples
-
-    def settle(self, order: TaskOrder, answer: Contribution) -> Contribution:  # noqa: ARG002 - for the subclass
-        """Take the task's answer to the admitted request, and return the answer that may
-        be sent.
-        """
-        return answer
-
-    def clear_hello(self, hello: Hello) -> Hello:
-        """Return the registration to send."""
-        is_secret = hello.stalled and self._options.has_demands
-        return (
-            hello.model_copy(update={"stalled": "its task made no progress for too long"})
-            if is_secret
-            else hello
-        )
-
-    def clear_progress(self, done: float) -> float:
-        """Return the fraction of the work that a heartbeat reports."""
-        return done
-
-    def clear_report(self, order: TaskOrder, answer: Contribution) -> UpdateReport:  # noqa: ARG002 - for the subclass
-        """Return the report to send. With secure aggregation, its metrics go under the masks."""
-        report = answer.report
-        if self._options.has_demands:
-            if report.detail:
-                log_event(
-                    "update_invalid", at="warning", reason=report.rejection, detail=report.detail
-                )
-            report = allowlist.without_free_text(report)
-        report = self._select_metrics(report)
-        if not self._protection.hides_metrics:
-            return report
-        report = self._protection.take_metrics(report)
-        report = report.model_copy(
-            update={"sum": report.sum and allowlist.only(report.sum, allowlist.SUM_ANSWER)}
-        )
-        # Which is empty unless the worker trusts the coordinator.
-        return allowlist.only(report, allowlist.MASKED_REPORT | {"detail"})
-
-    def clear_exit(self, status: ExitStatus) -> str:
-        """Return what the coordinator is told about the worker's exit."""
-        message = status.fixed_message if self._options.has_demands else status.message
-        if status.reason is ExitReason.LEFT:
-            return Departure(DepartureCause.LEFT).to_wire()
-        return Departure.with_detail(status.reason, message).to_wire()
-
-    def _select_metrics(self, report: UpdateReport) -> UpdateReport:
-        masked = self._protection.hides_metrics
-        if not (masked or self._options.has_demands):
-            return report
-        return (report if masked else without_histograms(report)).model_copy(update={"scores": ()})
-
-
 class PolicyGate(Gate):
     """Enforces a site's policy, whatever the coordinator says, and writes the audit log."""
 
@@ -174,6 +64,7 @@ class PolicyGate(Gate):
         super().__init__(options)
         assert options.state_dir is not None
         self._state_dir = options.state_dir
+        self._run = ""
         self._registered = Abilities()
         self._method, self._evaluates, self._ticket = "", False, Ticket(0)
         """The admitted request."""
@@ -218,7 +109,8 @@ class PolicyGate(Gate):
         welcome = self._welcome = self._rule.pin(welcome)
         try:
             self._grant = grant = self._policy.admit_welcome(self._rule, welcome)
-            options = grant.apply(super().admit_job(welcome)[1])
+            self._run = welcome.run_id
+            options = grant.apply(self._options)
         except ValueError as error:
             raise self._refusal(str(error)) from None
         for index in (
@@ -286,6 +178,11 @@ class PolicyGate(Gate):
         return self._registered
 
     # -- requests ----------------------------------------------------------------------------------
+
+    def check_run(self, welcome: Welcome) -> None:
+        """Stop the worker if another run has started at the same address."""
+        if welcome.run_id != self._run:
+            raise WorkerExitError(OTHER_RUN)
 
     def admit(
         self, order: TaskOrder, model: memoryview | None, request: RequestFile | None
@@ -666,11 +563,6 @@ class PolicyGate(Gate):
             raise WorkerExitError(
                 ExitStatus(ExitReason.INVALID, message, cause=PublicCause.AUDIT_LOG)
             ) from error
-
-
-def make_gate(options: WorkerOptions) -> Gate:
-    """Return the gate of a worker."""
-    return (Gate if options.policy is None else PolicyGate)(options)
 
 
 def _digest(value: object) -> str:

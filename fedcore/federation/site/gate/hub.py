@@ -22,11 +22,11 @@ from fedcore.federation.offers import (
     read_offers,
     read_results,
 )
-from fedcore.federation.site.gate.allowlist import SITE_REPORT
 from fedcore.federation.site.identity import prove_identity
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, FaultCode
 from fedcore.version import build_version
+from fedcore.worker.allowlist import SITE_REPORT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

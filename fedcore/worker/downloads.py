@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _ATTEMPTS = 3
 
 
-class Versions:
+class ModelDownloader:
     """Downloads global models, and keeps a copy of the latest one if the job sends deltas."""
 
     def __init__(self, session: Session) -> None:

@@ -1,0 +1,32 @@
+"""Find out whether people have several rows in a site's table.
+
+A worker needs to know, because confidence intervals assume that the rows are independent.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore._util.process.log import log_event
+
+if TYPE_CHECKING:
+    from fedcore.tasks.task import Context
+
+
+def has_one_row_per_person(context: Context) -> bool:
+    """Return whether nobody has several rows; False if the table cannot be read to find out."""
+    if context.dataset is None or context.dataset.person is None:
+        return True
+    try:
+        # They need polars.
+        from fedcore.analyses.statistics.summary import identify_people
+        from fedcore.analyses.tables.reading import read_site_table
+
+        table = read_site_table(context, usecols=())
+        people = identify_people(table, context.dataset.person).tolist()
+        return len(set(people)) == len(people)
+    except Exception:  # noqa: BLE001 - the task may read its data in a way that we cannot, which must not end the job
+        log_event(
+            "no_intervals", why="the dataset has a person column, but cannot be read as a table"
+        )
+        return False

@@ -1,0 +1,128 @@
+"""The gate of a worker: it admits the coordinator's requests, and clears the worker's messages.
+
+`Gate` is that of a worker without a policy. A site gives its workers a subclass that enforces what
+the site has approved (`fedcore.worker.extensions.SiteParts`).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore._util.process.log import log_event
+from fedcore.client.exit_status import ExitReason
+from fedcore.client.protection import Protection
+from fedcore.metrics.pooling import without_histograms
+from fedcore.protocol.causes import Departure, DepartureCause
+from fedcore.worker import allowlist
+
+if TYPE_CHECKING:
+    from fedcore.aggregation.tensors.request import RequestFile
+    from fedcore.client.activity import Abilities
+    from fedcore.client.exit_status import ExitStatus
+    from fedcore.client.lifecycle import Contribution
+    from fedcore.client.options import WorkerOptions
+    from fedcore.protocol.messages import Hello, TaskOrder, UpdateReport, Welcome
+
+
+class Gate:
+    """Admits every request, and removes from each message what the worker's options keep secret.
+
+    The methods are in the order in which a worker calls them. In a subclass, any of them may raise
+    `WorkerExitError`.
+    """
+
+    code_sha256 = ""
+    """Checksum of the project's files when the worker started, if a policy has checked them."""
+
+    def __init__(self, options: WorkerOptions) -> None:
+        self._options = options
+        self._protection = Protection()
+
+    def check_code(self) -> None:
+        """Refuse the job's code before it is imported."""
+
+    def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
+        """Refuse the job's terms, or return the terms and options with which to create the task."""
+        return welcome, self._options
+
+    def open(self, protection: Protection) -> None:
+        """Prepare for requests. The worker holds the lock of its state directory by now."""
+        self._protection = protection
+
+    def limit_abilities(self, abilities: Abilities) -> Abilities:
+        """Return what the worker registers with."""
+        return abilities
+
+    def check_run(self, welcome: Welcome) -> None:
+        """Refuse to go on if another run than the admitted one has started at the same address."""
+
+    def admit(
+        self, order: TaskOrder, model: memoryview | None, request: RequestFile | None
+    ) -> tuple[TaskOrder, Contribution | None]:
+        """Book a request before the task runs.
+
+        Return the order to carry out, and the answer if there is one already.
+        """
+        del model, request
+        return order, None
+
+    def rounded(self, samples: int) -> int:
+        """Round a sample count to the precision that the site reveals."""
+        return samples
+
+    def weight(self, samples: int) -> int:
+        """Return the weight of the admitted request's update, given the task's sample count."""
+        return samples
+
+    def settle(self, order: TaskOrder, answer: Contribution) -> Contribution:  # noqa: ARG002 - for the subclass
+        """Record the task's answer to the admitted request, and return what may be sent of it."""
+        return answer
+
+    def clear_hello(self, hello: Hello) -> Hello:
+        """Return the registration to send."""
+        # The description of a stall has the time limit, which shows how long the task takes.
+        if hello.stalled and self._options.has_demands:
+            return hello.model_copy(update={"stalled": "its task made no progress for too long"})
+        return hello
+
+    def clear_progress(self, done: float) -> float:
+        """Return the fraction of the work that a heartbeat reports."""
+        return done
+
+    def clear_report(self, order: TaskOrder, answer: Contribution) -> UpdateReport:  # noqa: ARG002 - for the subclass
+        """Return the report to send. With secure aggregation, its metrics go under the masks."""
+        report = answer.report
+        if self._options.has_demands:
+            # Free text may quote the data, so it goes to the worker's own log instead.
+            if report.detail:
+                log_event(
+                    "update_invalid", at="warning", reason=report.rejection, detail=report.detail
+                )
+            report = allowlist.without_free_text(report)
+        report = self._select_metrics(report)
+        if not self._protection.hides_metrics:
+            return report
+
+        report = self._protection.take_metrics(report)
+        if report.sum is not None:
+            sum_answer = allowlist.only(report.sum, allowlist.SUM_ANSWER)
+            report = report.model_copy(update={"sum": sum_answer})
+        # The detail is empty by now, unless the worker trusts the coordinator.
+        return allowlist.only(report, allowlist.MASKED_REPORT | {"detail"})
+
+    def clear_exit(self, status: ExitStatus) -> str:
+        """Return what the coordinator is told about the worker's exit."""
+        if status.reason is ExitReason.LEFT:
+            return Departure(DepartureCause.LEFT).to_wire()
+        message = status.fixed_message if self._options.has_demands else status.message
+        return Departure.with_detail(status.reason, message).to_wire()
+
+    def _select_metrics(self, report: UpdateReport) -> UpdateReport:
+        """Remove the metrics that would leave a cautious worker without a mask."""
+        # The scores of the baselines are never masked.
+        if self._protection.hides_metrics:
+            return report.model_copy(update={"scores": ()})
+        # A histogram in the clear can reveal single records.
+        if self._options.has_demands:
+            return without_histograms(report).model_copy(update={"scores": ()})
+        return report

@@ -1,0 +1,386 @@
+"""The way of one order through a worker: check, download, admit, run, record, protect, send.
+
+`OrderPipeline.carry_out` and `OrderPipeline._answer` show all steps, and the other methods follow
+in the same order. The gate admits an order only after the download, because it books the order
+under the checksum of the model. It records an answer before the masks are added, because a
+repeated order gets the same update under new masks.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from fedcore._util.process.log import log_event
+from fedcore.aggregation.codecs.codec import SealedUpdate
+from fedcore.aggregation.tensors.request import RequestFile
+from fedcore.aggregation.tensors.update import ModelBytes, Update
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.client.errors import WorkerExitError
+from fedcore.client.exit_status import after_stop
+from fedcore.client.lifecycle import Contribution
+from fedcore.client.task_runner import describe_training, ordered_epochs
+from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.reasons import Result
+from fedcore.worker.assembly import refuse_conflicts
+
+if TYPE_CHECKING:
+    from threading import Event
+
+    from fedcore.client.activity import Activity
+    from fedcore.client.transport.observer import Observer
+    from fedcore.protocol.messages import TaskOrder
+    from fedcore.worker.assembly import WorkerAssembly
+    from fedcore.worker.downloads import ModelDownloader
+    from fedcore.worker.gate import Gate
+    from fedcore.worker.heartbeat import HeartbeatThread
+    from fedcore.worker.session import Session
+    from fedcore.worker.stalls import StallTimer
+
+
+_SIGNAL_SECONDS = 1.0
+"""Maximum time from a signal until another thread sets ``stopping``."""
+_KINDS_WITH_WEIGHTS = {TaskKind.INIT, TaskKind.TRAIN}
+"""The orders that a worker answers with weights."""
+_KINDS_WITHOUT_BASE = {TaskKind.INIT, TaskKind.WAIT, TaskKind.STOP}
+_MAX_METHOD_CHARS = 64
+"""How much of an unknown method's name an error message quotes."""
+
+
+@dataclass(frozen=True, slots=True)
+class _AnsweredOrder:
+    """An order with its answer, kept in case a restarted coordinator repeats the order."""
+
+    order: TaskOrder
+    answer: Contribution
+
+    def is_repeated_by(self, order: TaskOrder) -> bool:
+        """Return whether another order asks for the same thing."""
+        return _identity(order) == _identity(self.order)
+
+
+def _identity(order: TaskOrder) -> tuple[object, ...]:
+    base_id = None if order.base is None else order.base.id
+    return order.kind, order.round, base_id, order.counted, order.clients
+
+
+class OrderPipeline:
+    """Carries out the coordinator's orders, one at a time, for a worker that has joined a job.
+
+    The parameters are parts of `fedcore.worker.worker.WorkerLoop`.
+    """
+
+    def __init__(
+        self,
+        assembly: WorkerAssembly,
+        *,
+        gate: Gate,
+        session: Session,
+        downloader: ModelDownloader,
+        heartbeat: HeartbeatThread,
+        timer: StallTimer,
+        observer: Observer,
+        stopping: Event,
+    ) -> None:
+        self._client = assembly.client
+        self._protection = assembly.protection
+        self._baselines = assembly.baselines
+        self._options_in_effect = assembly.options_in_effect
+        self._gate = gate
+        self._session = session
+        self._downloader = downloader
+        self._heartbeat = heartbeat
+        self._timer = timer
+        self._observer = observer
+        self._stopping = stopping
+        self._last_update: _AnsweredOrder | None = None
+        """The worker's latest update or initial weights. They are kept until the next download."""
+        self._last_finish: _AnsweredOrder | None = None
+        self._model: WeightsFile | None = None
+        """The last download, whose memory is reused for the next one."""
+
+    def carry_out(self, order: TaskOrder) -> None:
+        """Carry out an order and send the answer.
+
+        Raises
+        ------
+        WorkerExitError
+            The order is to stop, it is refused, or the task has failed.
+        SessionLostError, ModelGoneError
+            The worker has to ask for its next order.
+        """
+        # 1. Check the order by itself.
+        self._check(order)
+        if order.kind is TaskKind.WAIT:
+            return
+        if order.kind is TaskKind.STOP:
+            raise WorkerExitError(after_stop(order.reason))
+
+        # A step of secure aggregation needs neither a model nor the task.
+        if order.kind is TaskKind.SUM:
+            with self._heartbeat.activity(None):
+                step_answer = self._protection.answer(order)
+            self._send(order, step_answer)
+            return
+
+        # A restarted coordinator repeats its last order, and gets the same answer again.
+        earlier_answer = self._recall(order)
+        if earlier_answer is not None:
+            log_event("resubmit", round=order.round)
+            self._send(order, self._protect(order, earlier_answer))
+            return
+
+        self._answer(order)
+
+    def _answer(self, order: TaskOrder) -> None:
+        """Take an order for the task through the remaining steps."""
+        session_id = self._session.id
+        with self._heartbeat.activity(order.round) as activity:
+            # 2. Download the global model, which may carry a strategy's request.
+            model = self._download(order)
+            request = self._read_request(order, model)
+
+            # 3. Admit: the gate and then the protection may refuse the order, or change it.
+            admitted, answer = self._gate.admit(order, _body_of(model), request)
+            if answer is not None:
+                answer = self._reuse_stored(admitted, answer, model, request)
+                is_new = False
+            else:
+                admitted = self._protection.begin(admitted, _body_of(model))
+                # 4. Run the task.
+                answer = self._run(admitted, model, request, activity)
+                # 5. Record its answer at the gate.
+                answer = self._record(admitted, answer, activity)
+                is_new = True
+
+        is_too_late = self._stopping.is_set() or activity.superseded.is_set()
+        if answer is None or (is_new and is_too_late):
+            self._abandon(admitted, activity)
+            return
+        if order.kind in _KINDS_WITH_WEIGHTS and not answer.report.declined:
+            self._last_update = _AnsweredOrder(order, answer)
+        # A new session means that the coordinator was restarted. It will repeat the order when it
+        # is ready for the answer. Only an evaluation is not kept until then.
+        if self._session.id != session_id and order.kind is not TaskKind.EVALUATE:
+            return
+
+        # 6. Protect: secure aggregation holds the answer back, and offers keys instead.
+        answer = self._protect(order, answer)
+        # 7. Send. The session has the gate clear each message.
+        self._send(order, answer)
+
+    # -- 1. check ----------------------------------------------------------------------------------
+
+    def _check(self, order: TaskOrder) -> None:
+        """Raise `WorkerExitError` if an order is malformed, or not for this kind of worker."""
+        needs_base = order.kind not in _KINDS_WITHOUT_BASE
+        if needs_base and order.base is None:
+            raise WorkerExitError.invalid(f"an order to {order.kind} must have a base")
+        if not needs_base and order.base is not None:
+            raise WorkerExitError.invalid(f"an order to {order.kind} must have no base")
+        only_evaluates = self._session.welcome.evaluator is not None
+        if only_evaluates and order.kind in _KINDS_WITH_WEIGHTS:
+            raise WorkerExitError.invalid(
+                f"this worker only evaluates, but the coordinator orders {order.kind}"
+            )
+
+    def _recall(self, order: TaskOrder) -> Contribution | None:
+        """Return the answer that this process still has for the same order, if any."""
+        for answered in (self._last_update, self._last_finish):
+            if answered is not None and answered.is_repeated_by(order):
+                return answered.answer
+        return None
+
+    # -- 2. download -------------------------------------------------------------------------------
+
+    def _download(self, order: TaskOrder) -> WeightsFile | None:
+        """Download the global model of an order; None if the order has none."""
+        buffer = self._release_model()
+        if order.base is not None:
+            self._model = WeightsFile(self._downloader.fetch(order.base, buffer))
+        return self._model
+
+    def _release_model(self) -> bytearray | None:
+        """Drop the previous model, and return its memory unless the task still refers to it."""
+        # The last update was written over that model.
+        self._protection.forget()
+        self._last_update = None
+        previous = self._model
+        self._model = None
+        return None if previous is None else previous.take_buffer()
+
+    def _read_request(self, order: TaskOrder, model: WeightsFile | None) -> RequestFile | None:
+        """Return the strategy's request in a downloaded file, or None if there is none.
+
+        The worker exits if the job's terms do not allow the request.
+        """
+        methods = self._session.welcome.methods
+        if order.kind is not TaskKind.TRAIN or model is None or methods is None:
+            return None
+        request = RequestFile.read(model)
+        method = "train" if request is None else request.call.method
+        if method not in methods:
+            quoted = repr(method[:_MAX_METHOD_CHARS])
+            raise WorkerExitError.invalid(
+                f"the coordinator calls {quoted}, which is not in strategy.methods"
+            )
+        if request is not None:
+            refuse_conflicts([*self._options_in_effect, *request.options])
+        return request
+
+    # -- 3. admit ----------------------------------------------------------------------------------
+
+    def _reuse_stored(
+        self,
+        order: TaskOrder,
+        stored: Contribution,
+        model: WeightsFile | None,
+        request: RequestFile | None,
+    ) -> Contribution:
+        """Return an answer that the gate has stored earlier, ready to be sent again."""
+        log_event("resubmit", round=order.round)
+        if model is None:
+            return stored
+        self._protection.begin(order, model.body)
+        if stored.weights is None or self._protection.codec is None:
+            return stored
+
+        # The gate stores plain weights, so they have to be encoded for the masks again.
+        base = model if request is None else request.blank_reply()
+        update = Update(
+            ModelBytes(base.layout, stored.weights),
+            ModelBytes(base.layout, base.body),
+            stored.report.samples,
+        )
+        sealed = self._protection.codec.encode(update)
+        assert isinstance(sealed, SealedUpdate), "it has passed the same checks before"
+        return replace(stored, sealed=sealed)
+
+    # -- 4. run ------------------------------------------------------------------------------------
+
+    def _run(
+        self,
+        order: TaskOrder,
+        model: WeightsFile | None,
+        request: RequestFile | None,
+        activity: Activity,
+    ) -> Contribution | None:
+        """Let the client carry out an order. Return None if its work was cut short."""
+        if model is None:
+            return self._client.initialize(order)
+        if order.kind is TaskKind.TRAIN:
+            return self._train(order, model, request, activity)
+        if order.kind is TaskKind.EVALUATE:
+            with self._timer.watching("evaluation", order.stall_seconds, activity.superseded):
+                return Contribution(self._client.evaluate(order, model))
+        return self._finish(order, model, activity)
+
+    def _train(
+        self, order: TaskOrder, model: WeightsFile, request: RequestFile | None, activity: Activity
+    ) -> Contribution | None:
+        # The round may have ended during the download.
+        if activity.superseded.is_set():
+            return None
+        action = describe_training(request)
+        try:
+            with self._timer.watching(action, order.stall_seconds, activity.superseded):
+                file = model if request is None else request.blank_reply()
+                answer = self._client.train(order, file, activity, request)
+        except WorkerExitError as error:
+            # Lightning's trainer turns a signal into SystemExit, which is no failure of the task.
+            if isinstance(error.__cause__, SystemExit) and self._stopping.wait(_SIGNAL_SECONDS):
+                return None
+            self._observer.task_ended("failed")
+            raise
+        if answer is not None and not answer.report.declined:
+            self._observer.task_ended(
+                "submitted",
+                epochs=ordered_epochs(order),
+                seconds=answer.report.seconds,
+                loss=answer.report.train_loss,
+            )
+        return answer
+
+    def _finish(
+        self, order: TaskOrder, model: WeightsFile, activity: Activity
+    ) -> Contribution | None:
+        """Hand the final model to the task, and compare it with the baselines if ordered to."""
+        if order.baseline is None or self._baselines is None:
+            return Contribution(self._client.finish(order, model))
+
+        initial_model = WeightsFile(self._downloader.download(order.baseline.start))
+        with self._timer.watching("evaluation", order.stall_seconds, activity.superseded):
+            federated = self._baselines.evaluate_final(order, model)
+        finished = self._client.finish(order, model.copy())
+        with self._timer.watching("baseline training", order.stall_seconds, activity.superseded):
+            report = self._baselines.compare(order, finished, initial_model, federated, activity)
+        return None if report is None else Contribution(report)
+
+    # -- 5. record ---------------------------------------------------------------------------------
+
+    def _record(
+        self, order: TaskOrder, answer: Contribution | None, activity: Activity
+    ) -> Contribution | None:
+        """Let the gate record the task's answer, and return what may be sent of it."""
+        if answer is None:
+            return None
+        # The task has the final model now, even if the coordinator no longer waits for the answer.
+        if order.kind is TaskKind.FINISH:
+            answer = self._gate.settle(order, answer)
+            self._last_finish = _AnsweredOrder(order, answer)
+            return answer
+        # Superseded work may be incomplete. But a refusal always counts, as a failed request.
+        if activity.superseded.is_set() and not answer.report.declined:
+            return answer
+        return self._gate.settle(order, answer)
+
+    def _abandon(self, order: TaskOrder, activity: Activity) -> None:
+        """Report how far superseded work has got, unless the worker is stopping."""
+        if self._stopping.is_set():
+            return
+        log_event("superseded", round=order.round, done=activity.done)
+        if order.kind is TaskKind.TRAIN:
+            self._observer.task_ended("superseded", epochs=activity.done * ordered_epochs(order))
+        self._session.heartbeat(order.round, activity.done, wait=False)
+
+    # -- 6. protect --------------------------------------------------------------------------------
+
+    def _protect(self, order: TaskOrder, answer: Contribution) -> Contribution:
+        """Return what to send for an answer. Only updates and evaluations can be masked."""
+        if order.kind is TaskKind.EVALUATE or answer.sealed is not None:
+            return self._protection.seal(order, answer)
+        return answer
+
+    # -- 7. send -----------------------------------------------------------------------------------
+
+    def _send(self, order: TaskOrder, answer: Contribution) -> None:
+        """Send an answer, and log what became of an update."""
+        reply, upload_seconds = self._session.send(order, answer, self._heartbeat.activity(None))
+        if not _is_update(order, answer):
+            return
+        # It would be rejected again, but a newly trained update may not be.
+        if reply.result == Result.REJECTED:
+            self._last_update = None
+            self._protection.forget()
+        log_event(
+            "update",
+            round=order.round,
+            result=reply.result,
+            reason=reply.reason or None,
+            train_s=round(answer.report.seconds, 3),
+            upload_s=round(upload_seconds, 3),
+        )
+
+
+def _body_of(model: WeightsFile | None) -> memoryview | None:
+    return None if model is None else model.body
+
+
+def _is_update(order: TaskOrder, answer: Contribution) -> bool:
+    """Return whether an answer has weights, or offers the keys that will mask them."""
+    if answer.report.declined:
+        return False
+    # The other steps of secure aggregation send shares and signatures.
+    if order.kind is TaskKind.SUM:
+        return answer.body is not None
+    return order.kind in _KINDS_WITH_WEIGHTS
