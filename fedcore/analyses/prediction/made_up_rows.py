@@ -10,7 +10,7 @@ import json
 import random
 import re
 from datetime import date
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
@@ -19,7 +19,8 @@ from fedcore.analyses.regression.features import OPERATIONS, walk
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from fedcore.analyses.prediction.models import TableModel
+    import polars as pl
+
     from fedcore.analyses.tables.encoding import TableEncoding
 
 _NUMBERS = (0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 20.0, 40.0, 60.0, 80.0, 150.0)
@@ -29,7 +30,15 @@ _ATTEMPTS = 200
 _MATCHES = {"==", "!=", "%in%"}
 
 
-def make_check(model: TableModel) -> bytes:
+class _CheckedModel(Protocol):
+    """What the check needs of a model."""
+
+    def made_up_values(self) -> Mapping[str, Sequence[Any]]: ...
+
+    def predict(self, table: pl.DataFrame, /) -> pl.DataFrame: ...
+
+
+def make_check(model: _CheckedModel) -> bytes:
     """Return the content of check.json: a few made-up rows, and the model's predictions for them.
 
     Rows for which a formula is undefined are skipped. If it is undefined for all that are tried,

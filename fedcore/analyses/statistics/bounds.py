@@ -6,33 +6,12 @@ They use only what the sites have released.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
-
-from pydantic import BaseModel, ConfigDict
 
 from fedcore._util.text import count
+from fedcore.analyses.statistics.column import Bounds, Column
 from fedcore.analyses.statistics.summary import OTHERS
 
-if TYPE_CHECKING:
-    from fedcore.analyses.statistics.schema import Column
-
 SMALL_SITES = "omits any site with too few people"
-
-
-class Bounds(BaseModel):
-    """The lowest and highest possible values among the records of all sites that have enough people
-    to reveal their size.
-    """
-
-    model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
-
-    count: tuple[int, int]
-    missing: tuple[int, int]
-    categories: dict[str, tuple[int, int]] = {}
-    """The empty name stands for all categories that are not listed."""
-    mean: tuple[float, float] | None = None
-    """Only if the mean and deviation are those of zeros and ones. It assumes that the omitted
-    values are 0 or 1 too."""
 
 
 def with_bounds(column: Column, records: int) -> Column:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     import polars as pl
 
-    from fedcore.analyses.statistics.schema import Column
+    from fedcore.analyses.statistics.column import Column
     from fedcore.analyses.statistics.summary import Summary
 
 _FIGURES = ("mean", "population SD", "approx. 5 %", "approx. median", "approx. 95 %")

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict
 
-from fedcore.analyses.statistics.bounds import Bounds, with_bounds
+from fedcore.analyses.statistics.bounds import with_bounds
+from fedcore.analyses.statistics.column import Column
 from fedcore.analyses.tables.encoding import TableEncoding, check_treatments, select_columns
 
 if TYPE_CHECKING:
@@ -29,43 +30,6 @@ QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
 _UNCOVERED_SHARE, _UNCOVERED_ROWS = 0.02, 20
 """A column has no quantiles if its groups miss more values than both of these."""
 _ENCODED = {"number", "date", "category"}
-
-
-class Column(BaseModel):
-    """Statistics of a column, pooled over the sites that describe it."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
-
-    kind: Literal["number", "date", "category", "text", "suppressed", "mixed"]
-    """Dates are in seconds since 1970. Text columns have only counts. ``mixed`` means that the
-    sites disagree; see ``sites``."""
-    count: int
-    """Number of values."""
-    missing: int
-    """Number of missing values, at the sites that describe the column."""
-    sites: tuple[str | None, ...]
-    """Kind in each table or job that was combined; None where the column is absent."""
-    absent: int = 0
-    """Number of sites that do not have the column."""
-    suppressed: int = 0
-    """Number of sites that suppress the column to protect individuals."""
-    mismatched: int = 0
-    """Number of sites at which the column is not of the kind that the job declares."""
-    means: tuple[float | None, ...] = ()
-    """Mean in each table or job. Very different means may indicate different units."""
-    mean: float | None = None
-    """Mean of the values of all sites."""
-    std: float | None = None
-    """Population standard deviation across all sites."""
-    quantiles: dict[float, float] = {}
-    """Estimated from group means; see `fedcore.analyses.statistics.summary`. Empty if they would be
-    inaccurate."""
-    categories: dict[str, int] = {}
-    """Number of records per category. Rare categories are merged under the empty name."""
-    bounds: Bounds | None = None
-    """Where the true counts lie, if sites have left out or merged records."""
-    caveat: str = ""
-    """How the statistics differ from those of the pooled records, if they do."""
 
 
 class Schema(BaseModel):

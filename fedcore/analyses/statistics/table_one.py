@@ -25,7 +25,7 @@ from fedcore.analyses.tables.categories import sort_categories
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from fedcore.analyses.statistics.schema import Column
+    from fedcore.analyses.statistics.column import Column
     from fedcore.analyses.statistics.summary import Summary
 
 _UNKNOWN = "-"

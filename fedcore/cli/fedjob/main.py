@@ -88,7 +88,7 @@ def fedjob(
 
 
 def _jobs(context: typer.Context, incomplete: str) -> list[str]:
-    from fedcore.cli.fedjob.completion import job_names
+    from fedcore.cli.fedjob.cluster_names import job_names
 
     given = context.params
     return [
@@ -99,7 +99,7 @@ def _jobs(context: typer.Context, incomplete: str) -> list[str]:
 
 
 def _contexts(context: typer.Context, incomplete: str) -> list[str]:
-    from fedcore.cli.fedjob.completion import context_names
+    from fedcore.cli.fedjob.cluster_names import context_names
 
     return [
         name
@@ -109,7 +109,7 @@ def _contexts(context: typer.Context, incomplete: str) -> list[str]:
 
 
 def _namespaces(context: typer.Context, incomplete: str) -> list[str]:
-    from fedcore.cli.fedjob.completion import namespace_names
+    from fedcore.cli.fedjob.cluster_names import namespace_names
 
     given = context.params
     return [

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from fedcore.integrations.scripts.checks import LoopChecks
+from fedcore.integrations.scripts.model import ScriptModel
 from fedcore.integrations.scripts.optimizers import AddedGroups, PendingGradients
-from fedcore.integrations.scripts.state import ScriptModel
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.precision import half_precision_parameters
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing, default_share

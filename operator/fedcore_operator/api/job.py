@@ -14,11 +14,13 @@ from pydantic import ValidationError
 from fedcore.spec import Spec, Status
 from fedcore.spec.federated_site import SiteSpec, admitted
 from fedcore.spec.times import parse_time
-from fedcore_operator.api.names import QUEUE_LABEL
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
+
+QUEUE_LABEL = "kueue.x-k8s.io/queue-name"
+"""Asks Kueue to queue an object. FedCore does not support this."""
 
 
 @dataclass(frozen=True, slots=True)

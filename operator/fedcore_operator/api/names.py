@@ -37,8 +37,6 @@ for a worker."""
 RETRY_ANNOTATION = f"{LABEL_PREFIX}retry"
 """On the PodGroup while a member has no node; see
 `fedcore_operator.resources.pod_group.with_retry`."""
-QUEUE_LABEL = "kueue.x-k8s.io/queue-name"
-"""Asks Kueue to queue an object. FedCore does not support this."""
 POD_GROUP_LABEL = "scheduling.x-k8s.io/pod-group"
 """Makes a pod a member of a PodGroup of the Coscheduling plugin."""
 OPERATOR_LABELS = {"app.kubernetes.io/name": "fedcore", "app.kubernetes.io/component": "operator"}

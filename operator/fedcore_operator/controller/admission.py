@@ -28,6 +28,7 @@ from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.continuation import START_OVER, asks_to_continue, obstacle
 from fedcore_operator.controller.job_policy import forbidden_fields
+from fedcore_operator.controller.observation import DryRunResult
 from fedcore_operator.resources.template_merge import template_problems
 
 if TYPE_CHECKING:
@@ -50,22 +51,6 @@ class ApiStatus:
     message: str = ""
     causes: tuple[str, ...] = ()
     """Reasons in ``details.causes``."""
-
-
-@dataclass(frozen=True, slots=True)
-class DryRunResult:
-    """Result of the dry run of a job's pods.
-
-    If any pod was refused, it is the result for the first one.
-    """
-
-    reason: Reason
-    message: str = ""
-
-    @property
-    def accepted(self) -> bool:
-        """Whether the job may start."""
-        return self.reason in {Reason.VALID, Reason.VALID_NOT_DRY_RUN}
 
 
 def needs_dry_run(job: Job | RejectedJob, settings: OperatorSettings) -> TypeGuard[Job]:

@@ -12,7 +12,8 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from fedcore.spec import parse_indexes
-from fedcore_operator.api.names import QUEUE_LABEL, Role
+from fedcore_operator.api.job import QUEUE_LABEL
+from fedcore_operator.api.names import Role
 from fedcore_operator.api.profiles import find_profile, matches_any, profile_name
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
 

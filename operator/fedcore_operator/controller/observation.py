@@ -17,6 +17,7 @@ from fedcore.protocol.reasons import EndReason
 from fedcore.spec.status import UNDELIVERED_SITES
 from fedcore.spec.times import parse_time
 from fedcore_operator.api import names
+from fedcore_operator.api.conditions import Reason
 from fedcore_operator.api.names import Role
 
 if TYPE_CHECKING:
@@ -24,10 +25,25 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.protocol.progress import Progress
-    from fedcore_operator.controller.admission import DryRunResult
 
 _MESSAGE_CHARS = 512
 _MAX_COUNT = 100_000
+
+
+@dataclass(frozen=True, slots=True)
+class DryRunResult:
+    """Result of the dry run of a job's pods.
+
+    If any pod was refused, it is the result for the first one.
+    """
+
+    reason: Reason
+    message: str = ""
+
+    @property
+    def accepted(self) -> bool:
+        """Whether the job may start."""
+        return self.reason in {Reason.VALID, Reason.VALID_NOT_DRY_RUN}
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,8 +41,7 @@ if TYPE_CHECKING:
     from fedcore_operator.api.job import Job
     from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.clients.kubernetes_api import KubernetesApi
-    from fedcore_operator.controller.admission import DryRunResult
-    from fedcore_operator.controller.observation import JobPod, ProgressPoll
+    from fedcore_operator.controller.observation import DryRunResult, JobPod, ProgressPoll
     from fedcore_operator.controller.reconcile import Decision
     from fedcore_operator.metrics.counters import OperatorCounters
     from fedcore_operator.runtime.cache import JobCache, JobKey

@@ -6,14 +6,13 @@ from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.admission import (
     ApiStatus,
     CreateResult,
-    DryRunResult,
     create_result,
     dry_run_result,
     error_class,
     needs_dry_run,
     set_accepted,
 )
-from fedcore_operator.controller.observation import CreateFailure
+from fedcore_operator.controller.observation import CreateFailure, DryRunResult
 from support.operator_objects import NOW, SETTINGS, make_job, make_status, observe
 
 POLICY = "ValidatingAdmissionPolicy 'p' with binding 'b' denied request: no"

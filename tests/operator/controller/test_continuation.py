@@ -11,7 +11,7 @@ from fedcore_operator.api.conditions import Reason, condition
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import JOB_INPUT_ANNOTATION
 from fedcore_operator.controller.actions import DeleteJob
-from fedcore_operator.controller.admission import DryRunResult
+from fedcore_operator.controller.observation import DryRunResult
 from fedcore_operator.controller.reconcile import reconcile
 from support.cluster_model import Cluster, Operator
 from support.operator_objects import SETTINGS, observe
