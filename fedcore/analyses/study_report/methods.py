@@ -216,10 +216,10 @@ def _aggregation(job: StudyJob) -> Iterator[str]:
         if aggregation.server_optimizer
         else ""
     )
-    yield (
-        "Updates were combined by "
-        f"{'federated averaging' if aggregation.algorithm == 'fedavg' else aggregation.algorithm}{optimizer}."  # noqa: E501
-    )
+    algorithm: str = aggregation.algorithm
+    if algorithm == "fedavg":
+        algorithm = "federated averaging"
+    yield f"Updates were combined by {algorithm}{optimizer}."
     yield _settings("Its parameters", aggregation.parameters)
     if epochs := {one.epochs for one in entries if one.accepted and one.epochs}:
         span = " to ".join(dict.fromkeys(map(number, (min(epochs), max(epochs)))))

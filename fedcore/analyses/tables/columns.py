@@ -233,7 +233,9 @@ def _is_mostly(column: pl.Series, matches: pl.Series) -> bool:
 
 def _number_pattern(decimal: str, thousands: str | None) -> str:
     grouped = rf"|[1-9][0-9]{{0,2}}({_GROUP_MARKS[thousands]}[0-9]{{3}})+" if thousands else ""
-    return rf"^[-+\u2212]?((([0-9]+{grouped})([{decimal}][0-9]*)?|[{decimal}][0-9]+)([eE][-+]?[0-9]+)?|(?i:inf|infinity))$"  # noqa: E501
+    mantissa = rf"([0-9]+{grouped})([{decimal}][0-9]*)?|[{decimal}][0-9]+"
+    exponent = r"[eE][-+]?[0-9]+"
+    return rf"^[-+\u2212]?(({mantissa})({exponent})?|(?i:inf|infinity))$"
 
 
 def _is_any_number(column: pl.Series) -> pl.Series:

@@ -94,13 +94,9 @@ def logs(http: Http, namespace: str, name: str, options: LogsOptions) -> int:
         for container in pod.containers:
             printer.print_log(_Log(pod, container))
         if not pod.started and not (pod.over and pod.containers):
-            print(
-                (
-                    f"{pod.name} has no log yet: "
-                    f"{pod.waits_for or 'it is starting'}{f': {pod.message}' if pod.message else ''}"  # noqa: E501
-                ),
-                file=sys.stderr,
-            )
+            reason = pod.waits_for or "it is starting"
+            detail = f": {pod.message}" if pod.message else ""
+            print(f"{pod.name} has no log yet: {reason}{detail}", file=sys.stderr)
     return 0
 
 
@@ -241,7 +237,9 @@ class _Printer:
         text = printable(line.decode(errors="replace").rstrip("\r\n").expandtabs())
         name, index = f"[{log.name}]", log.pod.index
         if self._color:
-            name = f"\x1b[{_COLORS[(index + 1 if index is not None else 0) % len(_COLORS)]}m{name}\x1b[0m"  # noqa: E501
+            position = 0 if index is None else index + 1  # the coordinator comes first
+            color = _COLORS[position % len(_COLORS)]
+            name = f"\x1b[{color}m{name}\x1b[0m"
         with self._lock:
             if self.closed.is_set():
                 raise BrokenPipeError

@@ -126,7 +126,8 @@ class _Source:
                 f"processes: {error}; create it in the task"
             )
             raise TaskSourceError(message) from error
-        pickled = f"{name if self._module == MODULE else f'{self._module}-{name}'}-{_checksum(value, self._add_definition)}.pickle"  # noqa: E501
+        stem = name if self._module == MODULE else f"{self._module}-{name}"
+        pickled = f"{stem}-{_checksum(value, self._add_definition)}.pickle"
         self.files[pickled] = file.getvalue()
         self._imports |= {"import pathlib": None, "import pickle": None}
         self._parts.append(

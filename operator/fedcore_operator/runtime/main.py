@@ -205,6 +205,7 @@ class _Operator:
         # kopf identifies itself by this variable. Without it kopf looks up the name of the user,
         # which our uid does not have in a container.
         os.environ["POD_ID"] = self._elector.identity
+        health_address = host_port(self._settings.bind_address, self._settings.health_port)
         await kopf.operator(
             registry=watch_handlers(
                 self._cache,
@@ -216,9 +217,7 @@ class _Operator:
             ),
             insights=self._insights,
             standalone=True,
-            liveness_endpoint=(
-                f"http://{host_port(self._settings.bind_address, self._settings.health_port)}/healthz"  # noqa: E501
-            ),
+            liveness_endpoint=f"http://{health_address}/healthz",
             **scope,
         )
 

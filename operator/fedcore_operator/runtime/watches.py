@@ -69,12 +69,9 @@ def watch_handlers(
             return kopf.login_with_kubeconfig(**arguments)
         # kopf would connect to kubernetes.default.svc, but the operator's network policy may not
         # lead to the cluster's DNS.
-        return replace(
-            in_pod,
-            server=(
-                f"https://{host_port(os.environ['KUBERNETES_SERVICE_HOST'], os.environ['KUBERNETES_SERVICE_PORT'])}"  # noqa: E501
-            ),
-        )
+        host = os.environ["KUBERNETES_SERVICE_HOST"]
+        port = os.environ["KUBERNETES_SERVICE_PORT"]
+        return replace(in_pod, server=f"https://{host_port(host, port)}")
 
     @kopf.on.event(GROUP, VERSION, PLURAL, registry=registry)
     async def job_event(event: kopf.RawEvent, **_: Any) -> None:
