@@ -24,8 +24,6 @@ UNDELIVERED_SITES = 32
 HEARTBEAT_SECONDS = 30
 """Maximum age of ``lastHeartbeatTime`` while an operator runs. A job that trains has its status
 written more often anyway."""
-REFUSED = "the API server refused it: "
-"""In the message of ``QuorumMet``, before the answer of the API server about a worker's pod."""
 
 Count = Annotated[int, Field(ge=0)]
 Word = Annotated[str, Field(max_length=128)]
@@ -179,6 +177,8 @@ class QuorumStatus(StatusModel):
     quorum."""
     lost_since: Time | None = None
     """Time since which there have been too few workers."""
+    pod_refusal: Annotated[str, Field(max_length=MESSAGE_CHARS)] | None = None
+    """Answer of the API server, while it refuses to create the pod of a worker."""
 
 
 class MetricValue(StatusModel):

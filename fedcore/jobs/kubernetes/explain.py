@@ -27,7 +27,7 @@ from fedcore.reporting.views.explanations import (
     startup_limit,
 )
 from fedcore.runs.summary import describe_note
-from fedcore.spec.status import HEARTBEAT_SECONDS, REFUSED
+from fedcore.spec.status import HEARTBEAT_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -41,9 +41,6 @@ _NAMED = 4
 _MESSAGE_CHARS = 300
 _FORBIDDEN = "JobForbidden"
 _PROBES = "Unhealthy"
-_REPEATED = "Error: "
-"""Start of the kubelet's second event about an image that cannot be pulled. The first one has the
-reason."""
 _UNKNOWN = Explanation("")
 _ENDED_WAITING = {EndReason.STARTUP_DEADLINE_EXCEEDED, EndReason.QUORUM_LOST}
 
@@ -103,7 +100,7 @@ def _warnings(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
         for one in snapshot.events
         if one.type == "Warning" and one.about.startswith("Pod/") and one.reason != _PROBES
     ]
-    newest = {one.reason: one for one in warnings if not one.message.startswith(_REPEATED)}
+    newest = {one.reason: one for one in warnings if not _is_repetition(one.message)}
     for one in list(newest.values())[-_NAMED:]:
         yield (
             (
@@ -111,6 +108,12 @@ def _warnings(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
                 f"({one.reason}){_quoted(one.message)}"
             ),
         )
+
+
+def _is_repetition(message: str) -> bool:
+    """Return whether this is the kubelet's second event about an image that cannot be pulled."""
+    # The first event has the cause. Both have the reason ``Failed``, so only the texts differ.
+    return message.startswith("Error: ")
 
 
 def _condition_explains(snapshot: Snapshot) -> bool:
@@ -139,13 +142,9 @@ def _missing(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
             soon.append(f"{process} in {span((at - now).total_seconds())}")
     if soon:
         yield (f"Next {'restart' if len(soon) == 1 else 'restarts'}: {named(soon)}",)
-    quorum = snapshot.condition("QuorumMet")
-    _, _, refused = ("", "", "") if quorum is None else quorum.message.partition(REFUSED)
-    if refused and not _condition_explains(snapshot):
-        yield (
-            f"The API server rejects pods{_quoted(refused.removesuffix(')'))}",
-            CONDITIONS["PodCreateFailed"].do,
-        )
+    refusal = snapshot.status.quorum.pod_refusal
+    if refusal and not _condition_explains(snapshot):
+        yield f"The API server rejects pods{_quoted(refusal)}", CONDITIONS["PodCreateFailed"].do
 
 
 def attempts(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
@@ -581,7 +580,7 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     is_explained = (
         quorum is not None
         and quorum.reason == "BelowQuorum"
-        and (snapshot.pods or REFUSED in quorum.message)
+        and (snapshot.pods or snapshot.status.quorum.pod_refusal is not None)
     )
     is_explained = is_explained or (coordinator is not None and coordinator.reason == _FORBIDDEN)
     if quorum is not None and quorum.status != "True" and not is_explained:

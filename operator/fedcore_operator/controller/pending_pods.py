@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.spec.status import REFUSED
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import (
@@ -148,6 +147,34 @@ def _bucket_remedy(job: Job) -> str:
     )
 
 
+def first_refusal(status: Status, job: Job, observed: Observation) -> str | None:
+    """Return the API server's answer about the first worker whose pod it refuses, if any."""
+    answers = list(_refusals(status, job, observed).values())
+    return answers[0][:_MESSAGE_CHARS] if answers else None
+
+
+def _refusals(status: Status, job: Job, observed: Observation) -> dict[int, str]:
+    """Return the API server's answers by the index of each worker that has no pod due to one."""
+    if not observed.create_failures:
+        return {}
+    attempts = worker_attempts(status)
+    by_index = {
+        failure.index: failure.message
+        for failure in observed.create_failures
+        if failure.index is not None
+    }
+    for_all = next(
+        (failure.message for failure in observed.create_failures if failure.attempt is None), None
+    )
+    refusals = {}
+    for index in job.spec.workers.own_slots:
+        pod = observed.pods.get(index, attempts.get(index, status.attempt_base))
+        answer = by_index.get(index, for_all)
+        if pod is None and answer:
+            refusals[index] = answer
+    return refusals
+
+
 def pending_workers(status: Status, job: Job, observed: Observation) -> str:
     """Return how many workers are pending for a reason that may not go away, and the first one's
     reason; empty if none are.
@@ -158,15 +185,7 @@ def pending_workers(status: Status, job: Job, observed: Observation) -> str:
         for entry in status.worker_indexes
         if entry.last_exit is not None and not entry.gave_up
     }
-    refused = {
-        failure.index: failure.message
-        for failure in observed.create_failures
-        if failure.index is not None
-    }
-    for_all = next(
-        (failure.message for failure in observed.create_failures if failure.attempt is None), None
-    )
-    refusals: list[str] = []
+    refusals = _refusals(status, job, observed)
     reasons: list[str] = []
     for index in job.spec.workers.own_slots:
         pod = observed.pods.get(index, attempts.get(index, status.attempt_base))
@@ -174,13 +193,14 @@ def pending_workers(status: Status, job: Job, observed: Observation) -> str:
             reasons.append(
                 f"worker-{index}: {pod.pending.reason}: {pod.pending.message}".removesuffix(": ")
             )
-        elif pod is None and (message := refused.get(index, for_all)):
-            refusals.append(f"worker-{index}: {REFUSED}{message}")
-        elif pod is None and index in ends:
+        elif pod is None and index in ends and index not in refusals:
             reasons.append(
                 f"worker-{index}: {ends[index].reason}: {ends[index].message}".removesuffix(": ")
             )
-    reasons = refusals + reasons
+    refused = [
+        f"worker-{index}: the API server refused it: {answer}" for index, answer in refusals.items()
+    ]
+    reasons = refused + reasons
     if not reasons:
         return ""
     return (

@@ -17,7 +17,7 @@ from fedcore_operator.api.conditions import (
 )
 from fedcore_operator.api.names import Role
 from fedcore_operator.controller.exit_causes import attempt_end, has_ended
-from fedcore_operator.controller.pending_pods import pending_workers
+from fedcore_operator.controller.pending_pods import first_refusal, pending_workers
 from fedcore_operator.controller.progress import FRESH, fresh_poll, registered_sites, run_has_ended
 from fedcore_operator.controller.restarts import given_up_workers, worker_attempts
 from fedcore_operator.resources.metadata import selector
@@ -102,6 +102,7 @@ def set_quorum(status: Status, job: Job, observed: Observation, now: datetime) -
         required=needed,
         present=present,
         lost_since=(status.quorum.lost_since or now) if is_lost else None,
+        pod_refusal=first_refusal(status, job, observed),
     )
     return status.model_copy(update={"quorum": quorum, "quorum_first_met_time": first_met})
 

@@ -17,7 +17,6 @@ from fedcore.jobs.kubernetes.watch import closing_lines
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.reporting.views.explanations import CONDITIONS, ENDS, EXIT_CODES, EXITS, WAITS, span
-from fedcore.spec.status import REFUSED
 from fedcore_operator.api.conditions import ConditionType, Reason
 from fedcore_operator.controller.admission import ApiStatus, dry_run_result
 from fedcore_operator.controller.exit_causes import DISRUPTION_REASONS, OWN_LIMITS
@@ -366,8 +365,9 @@ IMAGE = [
                     "QuorumMet",
                     "False",
                     "BelowQuorum",
-                    f"1 worker is pending (worker-2: {REFUSED}exceeded quota: pods)",
-                )
+                    "1 worker is pending (worker-2: the API server refused it: exceeded quota)",
+                ),
+                quorum={"podRefusal": "exceeded quota: pods"},
             ),
             [up()],
             [],

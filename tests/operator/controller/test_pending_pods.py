@@ -4,7 +4,11 @@ import pytest
 
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.observation import CreateFailure, PendingReason
-from fedcore_operator.controller.pending_pods import pending_workers, set_coordinator_ready
+from fedcore_operator.controller.pending_pods import (
+    first_refusal,
+    pending_workers,
+    set_coordinator_ready,
+)
 from support.operator_objects import (
     NOW,
     ago,
@@ -175,4 +179,10 @@ def test_pending_workers(pods, failures, expected):
             workerIndexes=[{"index": 1, "attempt": 1, "disruptions": 1, "lastExit": refused}]
         )
     )
-    assert pending_workers(job.status, job, observe(*pods, create_failures=failures)) == expected
+    observed = observe(*pods, create_failures=failures)
+    assert pending_workers(job.status, job, observed) == expected
+    refusal = first_refusal(job.status, job, observed)
+    if refusal is None:
+        assert "refused it" not in expected
+    else:
+        assert expected.endswith(f"refused it: {refusal})")

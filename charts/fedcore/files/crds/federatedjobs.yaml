@@ -1244,6 +1244,10 @@ spec:
                     description: Time since which there have been too few workers.
                     type: string
                     format: date-time
+                  podRefusal:
+                    description: Answer of the API server, while it refuses to create the pod of a worker.
+                    type: string
+                    maxLength: 1024
               progress:
                 description: Progress that the coordinator last reported.
                 type: object
