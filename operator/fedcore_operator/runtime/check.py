@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -53,12 +52,6 @@ _REMEDIES = {
     ),
     "pod": "check the values image, resources and env in {profile}.coordinator",
 }
-_PERMANENT = re.compile(
-    r"InvalidImageName|ErrImageNeverPull|CreateContainerConfigError: (.* not found$|couldn't find "
-    r"key)|storageclass.* not found$"
-)
-"""Causes that waiting cannot fix. Others may pass: an autoscaler adds a node, or a registry comes
-back."""
 _PASSED = {
     "policy": "its network policy is enforced",
     "dns": "DNS resolves the names of Services",
@@ -247,13 +240,12 @@ class _Preflight:
                 if claim is None or pod["spec"].get("nodeName")
                 else await self._last_warning(claim)
             )
-            cause = warning or _pod_state(pod)
-            check = "volume" if warning else _blame(cause)
-            if pod["status"]["phase"] == "Failed" or _PERMANENT.match(cause):
+            state = _PodState(reason="", message=warning) if warning else _pod_state(pod)
+            check = "volume" if warning else _blame(state)
+            cause = warning or str(state)
+            if pod["status"]["phase"] == "Failed" or _is_permanent(state):
                 return {check: cause}
-            if cause not in {*STARTING, "Pending", "Running", *reported} and not cause.startswith(
-                "Completed"
-            ):
+            if not state.is_normal and cause not in reported:
                 reported.add(cause)
                 self._report(
                     CheckResult(
@@ -292,17 +284,54 @@ def _remedy(check: str, profile: str) -> str:
     return _REMEDIES[check].format(profile=f"profiles.{profile}")
 
 
-def _blame(state: str) -> str:
-    """Return the key in `_REMEDIES` for a result of `_pod_state`."""
-    reason = state.partition(":")[0]
-    if "persistentvolume" in state.lower().replace(" ", ""):
+@dataclass(frozen=True, slots=True)
+class _PodState:
+    """A reason and a message from Kubernetes, either of which may be empty."""
+
+    reason: str
+    message: str = ""
+
+    def __str__(self) -> str:
+        return one_line(f"{self.reason}: {self.message}").strip(": ")
+
+    @property
+    def is_normal(self) -> bool:
+        """Whether every pod passes through this state."""
+        if self.reason == "Completed":
+            return True
+        return self.reason in {*STARTING, "Pending", "Running"} and not self.message
+
+
+def _blame(state: _PodState) -> str:
+    """Return the key in `_REMEDIES` for the state of a pod."""
+    if _is_about_a_volume(state):
         return "volume"
-    if reason in IMAGE_PULL_ERRORS:
+    if state.reason in IMAGE_PULL_ERRORS:
         return "image"
-    return {"CreateContainerConfigError": "env", "Unschedulable": "node"}.get(reason, "pod")
+    return {"CreateContainerConfigError": "env", "Unschedulable": "node"}.get(state.reason, "pod")
 
 
-def _pod_state(pod: Manifest) -> str:
+def _is_about_a_volume(state: _PodState) -> bool:
+    # The scheduler has one reason for all obstacles, and names this one only in its text.
+    return "persistentvolume" in state.message.lower().replace(" ", "")
+
+
+def _is_permanent(state: _PodState) -> bool:
+    """Return whether waiting cannot help.
+
+    Other causes may pass: an autoscaler adds a node, or a registry comes back.
+    """
+    if state.reason in {"InvalidImageName", "ErrImageNeverPull"}:
+        return True
+    # Kubernetes has no codes for a missing Secret, ConfigMap, key or StorageClass.
+    message = one_line(state.message)
+    is_missing = message.endswith(" not found")
+    if state.reason == "CreateContainerConfigError":
+        return is_missing or message.startswith("couldn't find key")
+    return not state.reason and is_missing and message.startswith("storageclass")
+
+
+def _pod_state(pod: Manifest) -> _PodState:
     """Return why a pod is not scheduled, or why its container waits or has ended; otherwise its
     phase.
     """
@@ -320,8 +349,6 @@ def _pod_state(pod: Manifest) -> str:
             if "reason" in state
         ),
     ]
-    return (
-        one_line(f"{causes[0].get('reason', '')}: {causes[0].get('message', '')}").strip(": ")
-        if causes
-        else str(status["phase"])
-    )
+    if not causes:
+        return _PodState(str(status["phase"]))
+    return _PodState(causes[0].get("reason", ""), causes[0].get("message", ""))
