@@ -32,6 +32,14 @@ from fedcore.federation.hub.submission import (
 )
 from fedcore.federation.site.job_code import check_reviewable
 from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
+from fedcore.jobs.kubernetes.api_refusals import (
+    is_creation_denied,
+    is_immutable,
+    is_invalid,
+    is_name_taken,
+    is_quota_exceeded,
+    without_stdin,
+)
 from fedcore.jobs.kubernetes.errors import UNREACHABLE, USAGE, CommandError
 from fedcore.jobs.kubernetes.origin import ORIGIN_ANNOTATION, Origin
 from fedcore.jobs.kubernetes.resume import next_resume_count, wait_until_continued
@@ -61,7 +69,6 @@ if TYPE_CHECKING:
 PART_BYTES = 180 * 2**10
 """Bytes of the archive in one ConfigMap. ``kubectl apply`` copies an object to an annotation, in
 base64, and that may have 256 KiB."""
-_EXISTS = "(AlreadyExists)"
 _ACCEPT_SECONDS = 30.0
 _COLLECT_SECONDS = 10.0
 """Time for Kubernetes to delete the ConfigMaps of an earlier job."""
@@ -471,7 +478,7 @@ def _check_accepted(
     if accepted.status != "True":
         advice = (
             "\nIf the earlier job uses that quota, suspend or delete it first"
-            if "exceeded quota" in accepted.message
+            if is_quota_exceeded(accepted.message)
             else ""
         )
         raise CommandError(
@@ -599,10 +606,10 @@ def _patch(
     try:
         return dict(json.loads(kubectl.run("patch", *arguments, stdin=json.dumps(patch))))
     except CommandError as error:
-        if "immutable" not in str(error):
+        if not is_immutable(str(error)):
             raise CommandError(
                 f"cannot change job {name}: {error}",
-                USAGE if " is invalid" in str(error) else error.exit_code,
+                USAGE if is_invalid(str(error)) else error.exit_code,
             ) from None
         advice = (
             "Undo that change and repeat any --set of the first submission, or start over with "
@@ -624,10 +631,10 @@ def _create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[s
             )
         )
     except CommandError as error:
-        text = str(error).replace('error when creating "STDIN": ', "")
-        if text.startswith(_EXISTS):
+        text = without_stdin(str(error))
+        if is_name_taken(text):
             return None
-        if "cannot create resource" in text:
+        if is_creation_denied(text):
             raise CommandError(
                 (
                     f"access denied: {text}; submit needs permission to `create` federatedjobs "
@@ -637,7 +644,7 @@ def _create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[s
             ) from None
         raise CommandError(
             f"cannot create the {manifest['kind']}: {text}",
-            USAGE if " is invalid" in text else error.exit_code,
+            USAGE if is_invalid(text) else error.exit_code,
         ) from None
 
 
