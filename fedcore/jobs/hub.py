@@ -175,10 +175,11 @@ def watch(job: HubJob, log_format: Literal["text", "json"] = "text") -> int:
         [resume_command(job)] if summary["exit_code"] else [],
         page if page.exists() else None,
     )
+    quoted = set(summary.get("site_notes", {}).values())  # the closing lines have these
     notes = [
         f"  {site.name} says: {site.note}"
         for site in describe(job).sites
-        if not any(site.note in line for line in lines)
+        if site.note and site.note not in quoted
     ]
     print(lines[0], *notes, *lines[1:], sep="\n")
     if not page.exists() and not can_draw():
@@ -253,11 +254,7 @@ def format_jobs(hub: HubDirectory) -> str:
             f"{summary['rounds_completed']}/{overview.spec.rounds}",
             first_names([site.name for site in overview.sites], 5),
         )
-        note = (
-            summary["reason"]
-            if overview.status.phase == "Failed"
-            else overview.waiting.partition(":")[0]
-        )
+        note = summary["reason"] if overview.status.phase == "Failed" else overview.wait.headline
         rows.append((job.id, overview.status.phase, rounds, metric, sites, note))
     return (
         align(rows)

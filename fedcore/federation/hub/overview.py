@@ -25,15 +25,29 @@ class SiteLine(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class JobWait:
+    """What keeps a job from running. Both texts are empty if nothing does."""
+
+    headline: str = ""
+    explanation: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class JobOverview:
     """The state of a job in words."""
 
     id: str
     spec: Spec
     status: HubJobStatus
-    waiting: str
-    """A sentence on what keeps the job from running, if anything does."""
+    wait: JobWait
     sites: list[SiteLine]
+
+    @property
+    def waiting(self) -> str:
+        """A sentence on what keeps the job from running, if anything does."""
+        if self.wait.explanation:
+            return f"{self.wait.headline}: {self.wait.explanation}"
+        return self.wait.headline
 
     @property
     def notes(self) -> list[str]:
@@ -78,14 +92,14 @@ def read_overview(job: HubJob, federation: Federation, server: ServerState | Non
             )
         )
     if status.has_ended:
-        waiting = ""
+        wait = JobWait()
     elif server is None:
-        waiting = "The hub is not running; start it with `fedcore hub serve`"
+        wait = JobWait("The hub is not running; start it with `fedcore hub serve`")
+    elif request.stopped:
+        wait = JobWait("The job is being stopped")
     else:
-        waiting = (
-            "The job is being stopped" if request.stopped else _describe_wait(readiness, status)
-        )
-    return JobOverview(job.id, readiness.spec, status, waiting, sites)
+        wait = _describe_wait(readiness, status)
+    return JobOverview(job.id, readiness.spec, status, wait, sites)
 
 
 def _describe_delivery(name: str, status: HubJobStatus) -> str:
@@ -100,20 +114,20 @@ def _describe_delivery(name: str, status: HubJobStatus) -> str:
     )
 
 
-def _describe_wait(readiness: Readiness, status: HubJobStatus) -> str:
+def _describe_wait(readiness: Readiness, status: HubJobStatus) -> JobWait:
     if readiness.obstacle:
         advice = (
             "It will wait in case that changes; you can also stop it, and submit it with other "
             "--sites"
         )
-        return (
-            f"The job cannot run without {first_names(readiness.out, _NAMED)}: "
-            f"{readiness.obstacle}. {advice}"
-        )
+        headline = f"The job cannot run without {first_names(readiness.out, _NAMED)}"
+        return JobWait(headline, f"{readiness.obstacle}. {advice}")
     if not (
         readiness.can_continue
         if status.phase == "Running" or status.yields
         else readiness.can_start
     ):
-        return f"Waiting for {first_names(readiness.pending, _NAMED)}"
-    return "" if status.phase == "Running" else "Approved; waiting for its turn"
+        return JobWait(f"Waiting for {first_names(readiness.pending, _NAMED)}")
+    if status.phase == "Running":
+        return JobWait()
+    return JobWait("Approved; waiting for its turn")
