@@ -123,8 +123,8 @@ def _app(
         try:
             parsed = options.read(os.environ, given)
         except InvalidOptionsError as error:
-            for line in str(error).splitlines():
-                print(f"error: {line}", file=sys.stderr)
+            for problem in error.problems:
+                print(f"error: {problem}", file=sys.stderr)
             raise typer.Exit(_USAGE) from None
         raise typer.Exit(start(parsed))
 

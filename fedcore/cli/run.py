@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from importlib.resources import as_file, files
 from importlib.util import find_spec
 from pathlib import Path
@@ -143,6 +144,7 @@ def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
     try:
         job = load_local_job(path, job_dir, options, launcher)
     except InvalidJobError as error:
+        _hand_over_problems(error.problems)
         problems_of_job = [str(problem) for problem in error.problems]
         raise _NotStartedError(
             "\n".join(
@@ -190,6 +192,12 @@ def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
         trackers=options.trackers,
         log_format=options.log_format,
     )
+
+
+def _hand_over_problems(problems_of_job: Sequence[Problem]) -> None:
+    """Write the problems of an invalid job as JSON, if `fedcore.run` has asked for them."""
+    if file := os.environ.get("FEDCORE_PROBLEMS_FILE"):
+        Path(file).write_text(json.dumps([asdict(problem) for problem in problems_of_job]), "ascii")
 
 
 def load_local_job(

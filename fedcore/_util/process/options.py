@@ -16,7 +16,11 @@ if TYPE_CHECKING:
 
 
 class InvalidOptionsError(ValueError):
-    """Options are missing or invalid. The message has one line per problem."""
+    """Options are missing or invalid. The message has a line for each of the ``problems``."""
+
+    def __init__(self, *problems: str) -> None:
+        super().__init__("\n".join(problems))
+        self.problems = problems
 
 
 def is_loopback(host: str) -> bool:
@@ -70,7 +74,7 @@ class ProcessOptions(BaseModel):
             return cls.model_validate(values)
         except ValidationError as error:
             missing_first = sorted(error.errors(), key=lambda item: item["type"] != "missing")
-            raise InvalidOptionsError("\n".join(map(cls._problem, missing_first))) from None
+            raise InvalidOptionsError(*map(cls._problem, missing_first)) from None
 
     @classmethod
     def _problem(cls, item: Mapping[str, Any]) -> str:

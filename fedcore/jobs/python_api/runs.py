@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedcore._util.files.project import project_digest
 from fedcore._util.files.sync import write_atomically
+from fedcore._util.text import printable
 from fedcore.integrations.flower.detection import is_flower_app
 from fedcore.jobs.local.job_files import find_job_file
 from fedcore.jobs.local.runs import current_summary, find_run, follow, stop
@@ -51,6 +52,7 @@ from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import (
     Draft,
     InvalidJobError,
+    Problem,
     apply,
     check_draft,
     dump_job,
@@ -501,7 +503,8 @@ def _start(run_dir: Path, folder: Path | None, *, report: bool) -> subprocess.Po
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(searched), "FEDCORE_LIFELINE_FD": "0"}
     command = [*COMMAND, "run", str(run_dir / JOB), "--run-dir", str(run_dir), "--quiet"]
     command += [] if report else ["--no-report"]
-    with tempfile.TemporaryFile() as errors:
+    with tempfile.TemporaryFile() as errors, tempfile.NamedTemporaryFile() as problems:
+        environment["FEDCORE_PROBLEMS_FILE"] = problems.name
         process = subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
@@ -519,16 +522,20 @@ def _start(run_dir: Path, folder: Path | None, *, report: bool) -> subprocess.Po
             process.terminate()
             raise
         if process.poll() == _INVALID:
-            errors.seek(0)
-            problems = errors.read().decode(errors="replace").strip().splitlines()
-            location = re.compile(
-                rf"{re.escape(str(run_dir / JOB))}:\d+: "
-            )  # refers to the generated copy of the job, which the user did not write
-            raise RunError(
-                "\n".join(
-                    location.sub("", line)
-                    for line in problems
-                    if not line.endswith("; nothing was started") or len(problems) == 1
+            if encoded := problems.read():
+                refused = [Problem(**fields) for fields in json.loads(encoded)]
+                raise RunError(
+                    "\n".join(_describe_problem(problem, run_dir) for problem in refused)
                 )
-            )
+            errors.seek(0)
+            raise RunError(errors.read().decode(errors="replace").strip())
     return process
+
+
+def _describe_problem(problem: Problem, run_dir: Path) -> str:
+    """Describe a problem without its line in the run's job file, which the user did not write."""
+    if problem.file != str(run_dir / JOB) or problem.line is None:
+        return str(problem)
+    if not problem.field:
+        return printable(problem.message)
+    return printable(f"{problem.field}: {problem.message}")
