@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore.analyses.errors import DisclosureRiskError
 from fedcore.analyses.regression.blocks import LazyMatrix, join_columns, select_rows, sum_powers
 from fedcore.analyses.regression.formula import MAX_PARAMETERS
 from fedcore.analyses.regression.leverage import MAX_LEVERAGE, ColumnSpace
@@ -118,7 +119,7 @@ def _pearson(model: SiteModel, coefficients: Floats, center: Floats) -> Floats:
     )
     by_person = np.bincount(model.rows.people, residual**2 / variance)
     if model.rows.is_guarded and by_person.max() > MAX_LEVERAGE * by_person.sum():
-        raise DeclinedError("one person dominates the residuals")
+        raise DisclosureRiskError("one person dominates the residuals")
     return np.array([by_person.sum()])
 
 
@@ -146,7 +147,7 @@ def _own_fit(model: SiteModel, standard_errors: str) -> Floats:
     if standard_errors != "model":
         products, count = model.score_products(point, center, standard_errors)
         if count <= basis.shape[1]:
-            raise DeclinedError("the site has too few people for a fit of its own")
+            raise DisclosureRiskError("the site has too few people for a fit of its own")
         covariance = sandwich(covariance, products, count, model.name, standard_errors)
     elif model.name == "linear":
         covariance = covariance * -2 * found.likelihood / (rows.count - basis.shape[1])

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore.analyses.errors import DisclosureRiskError
 from fedcore.analyses.regression.blocks import LazyMatrix, blocks_of, row_blocks, with_constant
 from fedcore.tasks.errors import DeclinedError
 
@@ -167,7 +168,7 @@ class ColumnSpace:
                 np.linalg.eigvalsh(np.sum([rows.T @ rows for rows in own], axis=0))[-1]
                 > MAX_LEVERAGE
             ):
-                raise DeclinedError(
+                raise DisclosureRiskError(
                     f"one person dominates {subject} (leverage above {MAX_LEVERAGE:g}); look for "
                     "outliers and rare categories"
                 )

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore.analyses.errors import DisclosureRiskError
 from fedcore.analyses.regression.blocks import LazyMatrix, join_columns, row_blocks
 from fedcore.analyses.regression.features import (
     CONDITIONS,
@@ -168,7 +169,7 @@ class CompleteRows:
                 if model != "kaplan-meier":
                     others.design(others.levels)
             except DeclinedError as error:
-                raise DeclinedError(f"among the rows that are left out, {error}") from None
+                raise type(error)(f"among the rows that are left out, {error}") from None
 
     def checksum(self, key: bytes) -> int:
         """Return 24 bits that show whether the rows have changed, in any order.
@@ -260,7 +261,7 @@ class CompleteRows:
         if len(parameters) > (ratio := self._limits.max_parameter_ratio) * _count_people(
             self.people
         ):
-            raise DeclinedError(
+            raise DisclosureRiskError(
                 f"too few people for {len(parameters)} parameters (maxParameterRatio is {ratio:g})"
             )
 
@@ -346,7 +347,7 @@ class CompleteRows:
             if (both := rows & other_rows).any() and not (
                 both & (self.people != self.people[both.argmax()])
             ).any():
-                raise DeclinedError(
+                raise DisclosureRiskError(
                     f"{first.partition('[')[0]} and {second} together single out one person"
                 )
 
@@ -401,13 +402,13 @@ class CompleteRows:
         least = max(self._limits.min_count, self._limits.min_category_count)
         setting = "minCount" if least == self._limits.min_count else "minCategoryCount"
         if _count_people(self.people) < least:
-            raise DeclinedError(f"fewer than {least} people have complete rows ({setting})")
+            raise DisclosureRiskError(f"fewer than {least} people have complete rows ({setting})")
         if formula.time is None:
             self._check_spread(formula.outcome.name, self.outcome)
         elif model == "cox" and self.at_risk:
             self._check_count("events occurred in", _count_people(self.people[self.outcome == 1]))
             if _count_people(self.people[np.concatenate(self.at_risk)]) < least:
-                raise DeclinedError(
+                raise DisclosureRiskError(
                     f"fewer than {least} people are at risk at any event ({setting})"
                 )
         self._check_count(
@@ -442,7 +443,7 @@ class CompleteRows:
 
     def _check_count(self, subject: str, count: int) -> None:
         if 0 < count < self._limits.min_category_count:
-            raise DeclinedError(
+            raise DisclosureRiskError(
                 f"{subject} fewer than {self._limits.min_category_count} people (minCategoryCount)"
             )
 

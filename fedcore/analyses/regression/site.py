@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import copy
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -84,7 +85,7 @@ class RegressionTask:
         self._model: SiteModel | None = None
         self._diagnosed: tuple[Any, bytes, bytes] | None = None
         self._rows: dict[str, CompleteRows] = {}
-        self._refusal = ""
+        self._refusal: DeclinedError | None = None
         releases, model, formulas = (
             None if own is None else ReleaseLog.of(own),
             self._settings.model,
@@ -101,7 +102,7 @@ class RegressionTask:
             self._rows = rows
         except DeclinedError as error:
             # The first request raises it again, and the job then names all such sites.
-            self._refusal = str(error)
+            self._refusal = copy(error)  # without the traceback, which holds the rows
         key = b"" if releases is None else releases.secret()
         self._checksums = {one: one.checksum(key) for one in self._rows.values()}
         if self._rows:
@@ -110,8 +111,8 @@ class RegressionTask:
 
     def check_data(self) -> None:
         """Raise the `DeclinedError` with which every request would be answered, if there is one."""
-        if self._refusal:
-            raise DeclinedError(self._refusal)
+        if self._refusal is not None:
+            raise copy(self._refusal)
 
     def samples(self) -> int:
         """Return the number of complete rows, which a dataset's ``minSamples`` limits.

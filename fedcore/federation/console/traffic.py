@@ -11,7 +11,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
-from fedcore.federation.site.decision import WITHHELD
 from fedcore.metrics.statistic import reveals_scores
 from fedcore.privacy.secure_aggregation.metrics import STATISTIC, TRAIN_LOSS, metric_name
 
@@ -65,7 +64,7 @@ class SiteTraffic:
                     )
                     self.samples[slot] = samples, held_out
                 case "told":
-                    self.has_named_withheld |= line.get("note", "").startswith(WITHHELD)
+                    self.has_named_withheld |= line.get("names_withheld", False)
                 case "asked":
                     asked[slot] = line["kind"]
                 case "sent" if asked.get(slot) == "init":

@@ -41,7 +41,6 @@ _OFFERED_AGAIN = (
     "get all answers again"
 )
 
-WITHHELD = "This site will not share"
 """The beginning of `describe_withheld`."""
 
 
@@ -252,7 +251,9 @@ def describe_withheld(offer: Offer, reveal: Reveal) -> str:
         if offer.has_baselines and not reveal.comparison
         else []
     )
-    return f"{WITHHELD} {', '.join(withheld)[:400]}.{effect}" if withheld else ""
+    if not withheld:
+        return ""
+    return f"This site will not share {', '.join(withheld)[:400]}.{effect}"
 
 
 def find_repeats(job: JobRecord, others: Iterable[JobRecord]) -> tuple[Finding, ...]:

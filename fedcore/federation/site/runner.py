@@ -849,7 +849,7 @@ class SiteRunner:
         """Pass on what the organizer is to be told, once the audit log has it."""
         note = printable(f"{job.withheld} {self._decisions_on(job).note}".strip())[:MAX_NOTE_CHARS]
         if note != job.note and job.is_reported and self._audit_failure is None:
-            self._record(job, "told", note=note)
+            self._record(job, "told", note=note, names_withheld=bool(job.withheld))
             job.note = job.note if self._unrecorded else note
 
     def _dispatch(self) -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.extras import EXTRAS
 from fedcore._util.text import count
+from fedcore.analyses.errors import DisclosureRiskError
 from fedcore.analyses.statistics.description import explain_others
 from fedcore.analyses.statistics.releases import ReleaseLog
 from fedcore.analyses.statistics.summary import OTHERS
@@ -31,7 +32,7 @@ from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol.messages import TaskKind, TaskOrder, Welcome
 from fedcore.protocol.seeds import init_seed
 from fedcore.shipping.requirements import missing_requirements
-from fedcore.tasks.errors import DeclinedError, TableError
+from fedcore.tasks.errors import TableError
 from fedcore.worker.entrypoint import import_entrypoint
 from fedcore.worker.trial import train_briefly
 
@@ -315,12 +316,8 @@ class _SiteTrial:
             .removeprefix("creating the task failed: ")[:_MAX_PROBLEM_CHARS]
             .rstrip(".")
         )
-        if "ModuleNotFoundError" in text:  # from a script, which runs in another process
-            return _lacks_module(
-                found[1]
-                if (found := re.search(r"No module named '([\w.]+)'", text))
-                else "a module"
-            )
+        if module := _module_missing_in_script(text):
+            return _lacks_module(module)
         if unreadable := next((one for one in chain if isinstance(one, TableError)), None):
             remedy = (
                 "Ask your administrator to correct the export, or to declare its format with: "
@@ -334,7 +331,7 @@ class _SiteTrial:
             for name in (self._rules.person, *(self._grant.disclosure.columns or ())):
                 if name and name not in present and name in text:
                     return self._lacks_column(name)
-        if isinstance(error, DeclinedError) and re.search(r"people|person", text):
+        if isinstance(error, DisclosureRiskError):
             remedy = (
                 "Ask the organizer to merge rare categories or to leave out a variable, or "
                 "decline. This rule protects individuals."
@@ -377,6 +374,15 @@ def _lacks_packages(requirements: list[str]) -> Finding:
             f"install {shlex.join(requirements)}"
         ),
     )
+
+
+def _module_missing_in_script(text: str) -> str | None:
+    """Return the module that a script could not import, if that is what an error says."""
+    # A script runs in another process, from which only the text of Python's error arrives.
+    if "ModuleNotFoundError" not in text:
+        return None
+    match = re.search(r"No module named '([\w.]+)'", text)
+    return "a module" if match is None else match[1]
 
 
 def _lacks_module(name: str) -> Finding:

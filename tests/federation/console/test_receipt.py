@@ -139,7 +139,8 @@ def test_a_receipt_has_every_offer_that_ran_and_no_other(site):
 def test_a_receipt_mentions_the_notice_of_withheld_metrics(site):
     site.ask_with_code()
     assert "does not share" not in rows(site)["What left"]
-    site.log("told", note=describe_withheld(site.job.offer, Reveal(metrics=())))
+    notice = describe_withheld(site.job.offer, Reveal(metrics=()))
+    site.log("told", note=notice, names_withheld=True)
     assert "names what your site does not share" in rows(site)["What left"]
 
 
