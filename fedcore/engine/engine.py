@@ -25,7 +25,7 @@ from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage
 from fedcore.protocol.events import SiteEvaluated, SpecChanged
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.spec.models import DEFINING_PARTS
+from fedcore.spec.immutability import DEFINING_PARTS
 from fedcore.spec.quorum import required
 
 if TYPE_CHECKING:

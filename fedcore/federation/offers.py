@@ -26,7 +26,7 @@ from fedcore.protocol.auth.keys import is_signed, read_public, show_fingerprint
 from fedcore.protocol.cohort import NOBODY, ORGANIZER
 from fedcore.protocol.groups import SumMembers, decide_members
 from fedcore.protocol.messages import MAX_WORKERS, PrivacyPlan
-from fedcore.spec.models import Study
+from fedcore.spec import Study
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -22,9 +22,9 @@ from fedcore.protocol.run_files import JOB, MODEL
 from fedcore.reporting.write_report import NoRunError
 from fedcore.shipping.archive import unpack
 from fedcore.shipping.errors import ProjectError
+from fedcore.spec import Study
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import InvalidJobError, dump_yaml, load_job
-from fedcore.spec.models import Study
 from fedcore.tasks.disclosure import ANALYSES
 from fedcore.tasks.project_lookup import FLOWER_ENTRYPOINTS
 

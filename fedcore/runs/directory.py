@@ -53,8 +53,8 @@ from fedcore.protocol.run_files import (
 from fedcore.protocol.strategy import NOTES
 from fedcore.runs.csv_tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
 from fedcore.runs.state import RunState
+from fedcore.spec.immutability import DEFINING_PARTS, FIXED_EVALUATION
 from fedcore.spec.loading import InvalidJobError, dump_job, load_job
-from fedcore.spec.models import DEFINING_PARTS, FIXED_EVALUATION
 from fedcore.version import build_version
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from packaging.requirements import InvalidRequirement, Requirement
 
 from fedcore.shipping.errors import InstallError, ProjectError
-from fedcore.spec.models import REQUIREMENT
+from fedcore.spec.sections.task import REQUIREMENT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

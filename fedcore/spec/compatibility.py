@@ -94,7 +94,7 @@ def refused_requests(spec: BaseModel) -> dict[str, str]:
     return {name: conflict.message for name, conflict in found.items() if conflict is not None}
 
 
-def cel_rules(model: type[BaseModel]) -> list[dict[str, str]]:
+def conflict_rules(model: type[BaseModel]) -> list[dict[str, str]]:
     """Return the CEL rules with which the API server refuses the same pairs. ``model`` is the class
     of the spec.
     """

@@ -2,6 +2,8 @@
 report to the hub.
 """
 
+# ruff: noqa: TC001 - pydantic reads the annotations
+
 from __future__ import annotations
 
 from datetime import UTC, date, datetime, time, timedelta
@@ -10,14 +12,16 @@ from typing import TYPE_CHECKING, Annotated
 from pydantic import ConfigDict, Field
 
 from fedcore._util.files.strict_model import Model
-from fedcore.spec.models import NAME_RULE, PublicKey, rules
+from fedcore.spec.field_types import PublicKey
+from fedcore.spec.models import NAME_RULE
+from fedcore.spec.rules import rules
 from fedcore.spec.status import MESSAGE_CHARS, ObjectName, StatusModel, Word
-from fedcore.spec.times import Time  # noqa: TC001 - pydantic reads the annotations
+from fedcore.spec.times import Time
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from fedcore.spec.models import Site
+    from fedcore.spec.sections.workers import Site
 
 SITE_KIND = "FederatedSite"
 MAX_NOTES = 50

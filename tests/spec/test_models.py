@@ -574,14 +574,17 @@ def test_a_job_cannot_be_changed():
         parse(job()).spec.rounds = 3
 
 
-@pytest.mark.parametrize(
-    "model",
-    [
-        one
-        for one in vars(models).values()
-        if isinstance(one, type) and issubclass(one, (Model, models.Metadata))
-    ],
-)
+def models_of_a_job():
+    of_sections = [
+        model
+        for model in Model.__subclasses__()
+        if model.__module__.startswith("fedcore.spec.sections.")
+    ]
+    assert len(of_sections) > 20
+    return [FederatedJob, models.Metadata, models.Spec, *of_sections]
+
+
+@pytest.mark.parametrize("model", models_of_a_job())
 def test_every_field_is_documented_where_it_is_declared(model):
     assert {
         name: field.description

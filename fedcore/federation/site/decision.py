@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from fedcore.federation.site.approved_files import describe_changes
 from fedcore.federation.site.policy import ApprovedTerms, WorkLimits
 from fedcore.federation.site.records import DataUse, Finding, Sharing
-from fedcore.spec.models import MAX_PARAMETER_CHARS
+from fedcore.spec.sections.task import MAX_PARAMETER_CHARS
 from fedcore.tasks.disclosure import ANALYSES, is_built_in
 from fedcore.tasks.project_lookup import has_entrypoint
 

@@ -17,9 +17,8 @@ from fedcore.jobs.kubernetes.origin import Origin, read_origin
 from fedcore.jobs.kubernetes.pods import PodSummary, summarize_pods
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.summary import End
-from fedcore.spec import Quorum, Site, Status, parse_indexes
+from fedcore.spec import Quorum, Site, Status, Workers, parse_indexes
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
-from fedcore.spec.models import Workers
 from fedcore.spec.quorum import required
 from fedcore.spec.times import parse_time
 

@@ -49,8 +49,8 @@ from fedcore.protocol.reasons import EndReason
 from fedcore.shipping.archive import pack
 from fedcore.shipping.errors import ProjectError
 from fedcore.shipping.requirements import read_requirements
+from fedcore.spec import ProjectSpec
 from fedcore.spec.loading import InvalidJobError, check_draft, dump_yaml, parse_job, read_job
-from fedcore.spec.models import ProjectSpec
 from fedcore.tasks.disclosure import ANALYSES
 from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.task import Context

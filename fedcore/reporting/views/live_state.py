@@ -106,7 +106,7 @@ class WorkerStatus:
     evaluates_only: bool = False
     is_absent: bool = True
     site: str = ""
-    """Its name as a site's worker (`fedcore.spec.models.Workers.display_name`), or empty."""
+    """Its name as a site's worker (`fedcore.spec.Workers.display_name`), or empty."""
 
     @property
     def label(self) -> str:

@@ -1,0 +1,118 @@
+"""How updates travel and are combined: ``spec.transport`` and ``spec.aggregation``."""
+
+# ruff: noqa: TC001 - pydantic reads the annotations
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Literal, Self
+
+from pydantic import AfterValidator, ConfigDict, Field, model_validator
+
+from fedcore._util.files.strict_model import Model
+from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
+from fedcore.spec.field_types import Name
+from fedcore.spec.rules import DEPENDENT_DEFAULT, broken_rule, broken_rules, rule, rules
+
+if TYPE_CHECKING:
+    from fedcore.aggregation.interface import Algorithm
+
+
+def _check_algorithm(value: str) -> str:
+    if value not in ALGORITHMS:
+        raise ValueError(f'unknown algorithm "{value}"; allowed: {", ".join(ALGORITHMS)}')
+    return value
+
+
+class Aggregation(Model):
+    """How updates are aggregated into the next global model."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            rule(
+                "!has(self.clipNorm) || !has(self.maxNorm) || self.clipNorm <= self.maxNorm",
+                "clipNorm must not be greater than maxNorm",
+            ),
+        )
+    )
+
+    algorithm: Annotated[str, AfterValidator(_check_algorithm)] = Field(
+        "fedavg", json_schema_extra={"enum": [*ALGORITHMS]}
+    )
+    """``fedavg``: the mean of the updates, weighted by samples. ``trimmedmean``: the mean without
+    the smallest and largest values, which is robust to a few bad updates. The result does not
+    depend on the order of arrival.
+    """
+    server_optimizer: Literal["fedavgm", "fedadagrad", "fedadam", "fedyogi"] | None = None
+    """Optimizer that steps from the global model towards the result of ``algorithm``. Without one,
+    that result is the next model."""
+    parameters: dict[Name, Annotated[str, Field(max_length=256)]] = Field({}, max_length=16)
+    """Parameters of the algorithm and of the server optimizer. ``trimmedmean`` has ``trim``, the
+    fraction dropped at each end (default 0.2), and ``group``, the number of updates that are
+    averaged first (2). ``fedavgm`` has ``learningRate`` (1) and ``momentum`` (0.9). The adaptive
+    optimizers have ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99;
+    not for ``fedadagrad``) and ``tau`` (0.001).
+    """
+    max_norm: float | None = Field(None, ge=0, allow_inf_nan=False)
+    """Maximum L2 norm of an update's delta from the global model, over all trained tensors. A
+    larger update is rejected with the reason ``norm``. By default, a value is rejected only if it
+    is 2**100 times larger than both 1 and every value of its tensor in the global model.
+    """
+    clip_norm: float | None = Field(None, ge=1e-9, allow_inf_nan=False)
+    """Clip each delta to this L2 norm, so that a larger update still counts."""
+    compare_updates: bool = False
+    """Report the norm and direction of each update. The coordinator keeps all updates until their
+    round closes."""
+
+    @property
+    def rule(self) -> Algorithm:
+        """The algorithm, followed by the server optimizer if there is one."""
+        if self.server_optimizer is None:
+            return ALGORITHMS[self.algorithm]
+        return SERVER_OPTIMIZERS[self.server_optimizer].after(ALGORITHMS[self.algorithm])
+
+    @model_validator(mode="after")
+    def _check_norms(self) -> Self:
+        if self.clip_norm is None or self.max_norm is None:
+            return self
+        if self.clip_norm > self.max_norm:
+            raise broken_rule(
+                "clipNorm",
+                f"{self.clip_norm:g} is above maxNorm ({self.max_norm:g}), "
+                "so each clipped update would be rejected",
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_parameters(self) -> Self:
+        messages = self.rule.check_parameters(self.parameters)
+        if messages:
+            raise broken_rules([("parameters", message) for message in messages])
+        return self
+
+
+class Transport(Model):
+    """How updates and the global model are transferred."""
+
+    upload: Literal["weights", "bfloat16", "int8", "fixed32", "fixed40", "fixed64"] = Field(
+        "weights", json_schema_extra=DEPENDENT_DEFAULT
+    )
+    """``weights``: the new weights, unchanged. ``bfloat16`` and ``int8``: the quantized delta, in
+    half or a quarter of the bytes of float32. The rounding error is added to the worker's next
+    update (error feedback). ``fixed32``, ``fixed40`` and ``fixed64``: only with secure aggregation,
+    the bits per value of the tensors that ``exactBytes`` does not cover. If unset, ``weights``, or
+    ``fixed40`` with secure aggregation, which keeps at least 28 bits of each tensor's largest
+    delta.
+    """
+    download: Literal["weights", "bfloat16", "int8"] = "weights"
+    """``bfloat16`` and ``int8``: the delta between consecutive global models is quantized to this
+    type, and workers download only that."""
+    exact_bytes: int | None = Field(None, ge=0, le=2**30)
+    """With secure aggregation: bytes of an upload to spend on float tensors that are summed
+    exactly, smallest first. A float32 value takes 40 bytes and a float64 value 268. Integers are
+    always exact. If unset, 4194304 (4 MiB).
+    """
+
+    @property
+    def is_fixed_point(self) -> bool:
+        """Whether ``upload`` names an encoding of secure aggregation."""
+        return self.upload.startswith("fixed")

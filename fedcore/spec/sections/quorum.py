@@ -1,0 +1,63 @@
+"""``spec.quorum``. `fedcore.spec.quorum` computes the numbers of workers that follow from it."""
+
+from __future__ import annotations
+
+from typing import Self
+
+from pydantic import ConfigDict, Field, model_validator
+
+from fedcore._util.files.strict_model import Model
+from fedcore.spec.field_types import WEEK_SECONDS
+from fedcore.spec.rules import DEPENDENT_DEFAULT, broken_rule, rule, rules
+
+
+class Quorum(Model):
+    """Number of updates that a round needs, and how long it waits for them."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            rule(
+                "!has(self.graceSeconds) || self.graceSeconds <= self.roundTimeoutSeconds",
+                "graceSeconds must not be greater than roundTimeoutSeconds",
+            ),
+            rule(
+                "!has(self.workersPerRound) || self.minWorkers <= self.workersPerRound",
+                "minWorkers must not be greater than workersPerRound",
+            ),
+        )
+    )
+
+    percent: int = Field(75, ge=1, le=100, json_schema_extra=DEPENDENT_DEFAULT)
+    """Percentage of the selected workers whose updates a round needs, rounded up. If unset, 75.
+    With secure aggregation, the default is raised to what the protocol needs, and to 100 in a job
+    with up to four sites."""
+    min_workers: int = Field(1, ge=1, le=1000)
+    """Minimum number of updates, regardless of ``percent``."""
+    grace_seconds: int | None = Field(None, ge=0, le=3600)
+    """Time that a round waits for the remaining workers after reaching its quorum.
+
+    If unset, a quarter of the time to quorum, at least 1 s; but until ``roundTimeoutSeconds`` for a
+    live worker that cannot be given less work, or is uploading a masked update.
+    """
+    round_timeout_seconds: int = Field(600, ge=1, le=WEEK_SECONDS)
+    """Time limit for a round. If there is no quorum by then, the round continues and
+    ``lossGracePeriodSeconds`` starts counting."""
+    loss_grace_period_seconds: int = Field(
+        900, ge=0, le=WEEK_SECONDS, json_schema_extra=DEPENDENT_DEFAULT
+    )
+    """Time without a quorum after which the job fails with QuorumLost. 0 means no limit. If unset,
+    900, or a week in a job with sites."""
+    workers_per_round: int | None = Field(None, ge=1, le=1000)
+    """Number of workers that each round samples at random. A worker that drops out is replaced. If
+    unset, all workers are selected."""
+
+    @model_validator(mode="after")
+    def _check_grace(self) -> Self:
+        timeout = self.round_timeout_seconds
+        if self.grace_seconds is not None and self.grace_seconds > timeout:
+            raise broken_rule(
+                "graceSeconds",
+                f"{self.grace_seconds} is above roundTimeoutSeconds ({timeout}); "
+                "allowed: graceSeconds <= roundTimeoutSeconds",
+            )
+        return self
