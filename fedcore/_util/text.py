@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 
 def count(
@@ -20,8 +20,15 @@ def count(
 
     ``commas`` separates thousands.
     """
-    shown = f"{number:g}" if isinstance(number, float) else format(number, "," if commas else "")
-    return f"{shown} {singular}" if shown == "1" else f"{shown} {plural or singular + 's'}"
+    if isinstance(number, float):
+        digits = f"{number:g}"
+    elif commas:
+        digits = f"{number:,}"
+    else:
+        digits = f"{number}"
+    if digits == "1":
+        return f"1 {singular}"
+    return f"{digits} {plural or singular + 's'}"
 
 
 def first_names(names: Sequence[str], limit: int) -> str:
@@ -29,36 +36,47 @@ def first_names(names: Sequence[str], limit: int) -> str:
 
     If there are more than ``limit``, list the first few and count the rest: ``a, b and 7 more``.
     """
-    return ", ".join(names[:limit]) + (
-        f" and {len(names) - limit} more" if len(names) > limit else ""
-    )
+    listed = ", ".join(names[:limit])
+    if len(names) > limit:
+        return f"{listed} and {len(names) - limit} more"
+    return listed
 
 
 def printable(text: str) -> str:
     """Escape control characters, because untrusted text could contain terminal escape sequences."""
-    return (
-        text
-        if text.isprintable()
-        else "".join(sign if sign.isprintable() else ascii(sign)[1:-1] for sign in text)
-    )
+    if text.isprintable():
+        return text
+    return "".join(map(_escape_unprintable, text))
+
+
+def _escape_unprintable(character: str) -> str:
+    if character.isprintable():
+        return character
+    return ascii(character).strip("'")
 
 
 def one_line(text: str) -> str:
-    """Make untrusted text safe for a status, an event or a terminal: remove line breaks and escape
-    other control characters.
-    """
+    """Return untrusted text without line breaks, and with other control characters escaped."""
     return printable(" ".join(text.split()))
 
 
 def metric_value(value: float) -> str:
-    """Format a metric with three decimals, or with significant digits if it is very small or large:
-    ``0.635``, ``2.5e-05``.
-    """
-    return f"{value:.3f}" if value == 0 or 0.0005 <= abs(value) < 1e6 else f"{value:.3g}"
+    """Format a metric for display: ``0.635``, or ``2.5e-05`` if it is very small or large."""
+    fits_three_decimals = value == 0 or 0.0005 <= abs(value) < 1e6
+    return f"{value:.3f}" if fits_three_decimals else f"{value:.3g}"
+
+
+def validation_message(details: Mapping[str, Any]) -> str:
+    """Return the message of one of pydantic's errors. A validator's own words get no prefix."""
+    if details["type"] == "value_error":
+        return str(details["ctx"]["error"])
+    return str(details["msg"])
 
 
 def natural_order(name: str) -> tuple[str, int, str]:
     """Return a key that sorts worker-10 after worker-9."""
     match = re.fullmatch(r"(.*?)(\d*)", name, re.DOTALL)
     assert match is not None
-    return match[1], int(match[2] or -1), name
+    stem, digits = match.groups()
+    number = int(digits) if digits else -1
+    return stem, number, name

@@ -14,8 +14,9 @@ AnalysisName: TypeAlias = Literal["statistics", "regression", "boosting"]
 
 
 class BuiltInAnalysis(NamedTuple):
-    """What a job would otherwise have to spell out. This module imports none of it, because the
-    operator has no libraries for tables.
+    """What a job would otherwise have to spell out.
+
+    The task and the strategy are named, not imported: the operator has no libraries for tables.
     """
 
     task: str
@@ -25,14 +26,18 @@ class BuiltInAnalysis(NamedTuple):
     """Returns an upper limit, given the parameters of the task and of the strategy."""
 
 
+_PREPARATION_ROUNDS = 10
+"""Upper limit on the rounds in which boosting finds the categories and the bins."""
+
+
 def _boosting_rounds(task: Mapping[str, str], strategy: Mapping[str, str]) -> int:
-    """Return one round for each level of each tree, after those that find the categories
-    and bins.
-    """
+    """Return the rounds for the preparation, plus one for each level of each tree."""
     try:
-        return 10 + max(int(strategy.get("trees", 100)) * int(task.get("maxDepth", 6)), 0)
-    except ValueError:  # the analysis explains its own parameters
+        trees = int(strategy.get("trees", 100))
+        levels = int(task.get("maxDepth", 6))
+    except ValueError:  # the analysis itself reports invalid parameters
         return 1
+    return _PREPARATION_ROUNDS + max(trees * levels, 0)
 
 
 BUILT_IN_ANALYSES: dict[AnalysisName, BuiltInAnalysis] = {

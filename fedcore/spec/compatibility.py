@@ -16,14 +16,14 @@ from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.codecs.registry import CODEC_OPTIONS
 from fedcore.protocol import conflicts
 from fedcore.protocol.conflicts import SECURE_AGGREGATION, find_conflict, find_conflicts
+from fedcore.spec.rules import rule
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterator
 
     from pydantic import BaseModel
 
     from fedcore.protocol.capabilities import Option
-    from fedcore.protocol.conflicts import Conflict
 
 _MODE = f"self.{SECURE_AGGREGATION.path}"
 SECURE_CEL = f"(has({_MODE}) ? {_MODE} == 'required' : size(self.workers.sites) > 0)"
@@ -64,147 +64,136 @@ def _attributes(path: str) -> tuple[str, ...]:
     return tuple(map(to_snake, path.split(".")))
 
 
-def value_of(spec: BaseModel, option: Option) -> Any:
-    """Return the value of an option's field in a spec; None if the spec does not use the option."""
-    *parents, name = _attributes(option.path)
-    part = reduce(getattr, parents, spec)
-    if part is None:
-        return None
-    value = getattr(part, name)
-    used = (
-        value in option.values if option.values else value != type(part).model_fields[name].default
-    )
-    return value if used else None
+def _is_used(spec: BaseModel, option: Option) -> bool:
+    *section_names, field = _attributes(option.path)
+    section = reduce(getattr, section_names, spec)
+    if section is None:
+        return False
+    value = getattr(section, field)
+    if option.values:
+        return value in option.values
+    return value is not None and value != type(section).model_fields[field].default
 
 
 def options_of(spec: BaseModel) -> list[Option]:
     """Return the options that a spec uses."""
-    return [option for option in JOB_OPTIONS if value_of(spec, option) is not None]
+    return [option for option in JOB_OPTIONS if _is_used(spec, option)]
 
 
 def refused_requests(spec: BaseModel) -> dict[str, str]:
-    """Return an error message for each kind of request that the strategy of a valid spec must not
-    make, by the name of its option.
+    """Return an error message for each kind of request that the job's strategy must not make.
+
+    The keys are the names of these options. The spec must be valid.
     """
     used = options_of(spec)
-    found = {
-        str(option): find_conflict([*used, option])
-        for option in (conflicts.OTHER_REPLIES, *_REQUEST_OPTIONS)
-    }
-    return {name: conflict.message for name, conflict in found.items() if conflict is not None}
+    messages = {}
+    for request in (conflicts.OTHER_REPLIES, *_REQUEST_OPTIONS):
+        conflict = find_conflict([*used, request])
+        if conflict is not None:
+            messages[str(request)] = conflict.message
+    return messages
 
 
-def conflict_rules(model: type[BaseModel]) -> list[dict[str, str]]:
-    """Return the CEL rules with which the API server refuses the same pairs. ``model`` is the class
-    of the spec.
-    """
-    return [
-        {
-            "rule": f"!({_cel(model, one.option)} && {_cel(model, one.other)})",
-            "message": one.message,
-        }
-        for one in find_conflicts(JOB_OPTIONS)
-    ]
+def conflict_rules(spec_model: type[BaseModel]) -> Iterator[dict[str, str]]:
+    """Yield a CEL rule for each pair of options that cannot be combined."""
+    for conflict in find_conflicts(JOB_OPTIONS):
+        uses_option = _cel_is_used(spec_model, conflict.option)
+        uses_other = _cel_is_used(spec_model, conflict.other)
+        yield rule(f"!({uses_option} && {uses_other})", conflict.message)
 
 
-def _cel(model: type[BaseModel], option: Option) -> str:
-    """Return an expression that is true if a spec uses the option."""
+def _cel_is_used(spec_model: type[BaseModel], option: Option) -> str:
+    """Return a CEL expression that is true if a spec uses the option."""
     if option is SECURE_AGGREGATION:
         return SECURE_CEL
-    field, tests = "self", []
-    part: Any = model
+
+    # CEL fails on a missing field, so test each optional section on the way, and the field itself.
+    conditions = []
+    path = "self"
+    model: Any = spec_model
     for name in option.path.split("."):
-        field, info = f"{field}.{name}", part.model_fields[to_snake(name)]
-        tests += [f"has({field})"] if info.default is None or field == f"self.{option.path}" else []
-        # The model itself if it is optional.
-        part = next(iter(get_args(info.annotation)), info.annotation)
+        path = f"{path}.{name}"
+        field = model.model_fields[to_snake(name)]
+        is_last = path == f"self.{option.path}"
+        if field.default is None or is_last:
+            conditions.append(f"has({path})")
+        # An optional section is annotated as `Section | None`.
+        alternatives = get_args(field.annotation)
+        model = alternatives[0] if alternatives else field.annotation
+
+    # The field has one of the option's values, or else any value but its default.
     if option.values:
-        tests.append(f"{field} in {list(option.values)}")
-    elif info.default == ():
-        tests.append(f"size({field}) > 0")
-    elif info.default is not None:
-        tests.append(f"{field} != {_literal(info.default)}")
-    is_used = " && ".join(tests)
-    return (
-        f"(has(self.task.analysis) || {is_used})"
-        if option.path in {"strategy", "strategy.methods"}
-        else is_used
-    )
+        conditions.append(f"{path} in {list(option.values)}")
+    elif field.default == ():
+        conditions.append(f"size({path}) > 0")
+    elif field.default is not None:
+        conditions.append(f"{path} != {_cel_literal(field.default)}")
+    is_used = " && ".join(conditions)
+
+    # A built-in analysis brings a strategy, which the API server does not see in the spec.
+    if option.path in {"strategy", "strategy.methods"}:
+        return f"(has(self.task.analysis) || {is_used})"
+    return is_used
 
 
-def _literal(value: object) -> str:
+def _cel_literal(value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
-    return repr(list(value) if isinstance(value, tuple) else value)
+    if isinstance(value, tuple):
+        return repr(list(value))
+    return repr(value)
+
+
+_PAGE = """# Combining options
+
+An option either takes effect or is refused. "Currently needs" marks a combination that is possible in principle but not
+implemented. `make crd` generates this page.
+
+## Fields of a job
+
+`fedcore validate`, `fedcore run` and `kubectl apply` refuse these pairs. A strategy does more than train if it has `methods`
+other than `train`, or if it asks for anything but the mean of the trained models. The latter fails the job
+[when the request is made](../guides/strategies.md).
+
+{fields}
+
+## Requests of a strategy
+
+`fedcore validate` checks `needs_each_reply`. Otherwise, the job fails before any worker gets the request.
+
+{requests}
+
+## Settings of a worker
+
+A worker refuses to take part in this case. It also checks the other tables against what the coordinator tells it, and
+against its own `clipNorm`.
+
+{worker}
+
+## Flower apps
+
+These are refused when the job is derived from [the app](../guides/flower.md), as are the fields that the app sets itself.
+
+{flower}
+"""  # noqa: E501
 
 
 def reference_page() -> str:
     """Return docs/reference/compatibility.md."""
-
-    def involving(options: tuple[Option, ...]) -> list[str]:
-        return _table(
-            one
-            for one in find_conflicts([*JOB_OPTIONS, *options])
-            if one.option in options or one.other in options
-        )
-
-    lines = [
-        "# Combining options",
-        "",
-        (
-            'An option either takes effect or is refused. "Currently needs" marks a combination '
-            "that is possible in principle but not"
-        ),
-        "implemented. `make crd` generates this page.",
-        "",
-        "## Fields of a job",
-        "",
-        (
-            "`fedcore validate`, `fedcore run` and `kubectl apply` refuse these pairs. A strategy "
-            "does more than train if it has `methods`"
-        ),
-        (
-            "other than `train`, or if it asks for anything but the mean of the trained models. "
-            "The latter fails the job"
-        ),
-        "[when the request is made](../guides/strategies.md).",
-        "",
-        *_table(find_conflicts(JOB_OPTIONS)),
-        "",
-        "## Requests of a strategy",
-        "",
-        (
-            "`fedcore validate` checks `needs_each_reply`. Otherwise, the job fails before any "
-            "worker gets the request."
-        ),
-        "",
-        *involving(_REQUEST_OPTIONS),
-        "",
-        "## Settings of a worker",
-        "",
-        (
-            "A worker refuses to take part in this case. It also checks the other tables against "
-            "what the coordinator tells it, and"
-        ),
-        "against its own `clipNorm`.",
-        "",
-        *involving((conflicts.SITE_POLICY,)),
-        "",
-        "## Flower apps",
-        "",
-        (
-            "These are refused when the job is derived from [the app](../guides/flower.md), as "
-            "are the fields that the app sets itself."
-        ),
-        "",
-        *involving((conflicts.FLOWER_APP,)),
-    ]
-    return "\n".join([*lines, ""])
+    return _PAGE.format(
+        fields=_table(*JOB_OPTIONS),
+        requests=_table(*_REQUEST_OPTIONS),
+        worker=_table(conflicts.SITE_POLICY),
+        flower=_table(conflicts.FLOWER_APP),
+    )
 
 
-def _table(rows: Iterable[Conflict]) -> list[str]:
-    return [
-        "| option | cannot be used with | reason |",
-        "|---|---|---|",
-        *(f"| {one.option} | {one.other} | {one.reason} |" for one in rows),
-    ]
+def _table(*options: Option) -> str:
+    """Return a Markdown table of the conflicts between these options and those of a job."""
+    lines = ["| option | cannot be used with | reason |", "|---|---|---|"]
+    further_options = [option for option in options if option not in JOB_OPTIONS]
+    for conflict in find_conflicts([*JOB_OPTIONS, *further_options]):
+        is_involved = conflict.option in options or conflict.other in options
+        if is_involved:
+            lines.append(f"| {conflict.option} | {conflict.other} | {conflict.reason} |")
+    return "\n".join(lines)

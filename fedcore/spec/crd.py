@@ -1,17 +1,16 @@
-"""Generate the CustomResourceDefinition and its reference page (docs/reference/job.md) from the
-models.
-"""
+"""Generate the CustomResourceDefinitions and docs/reference/job.md from the models."""
 
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+import math
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import yaml
 
 from fedcore.spec import API_VERSION, KIND, FederatedJob, Spec, Status
 from fedcore.spec.federated_site import SITE_KIND, FederatedSite, SiteSpec, SiteStatus
-from fedcore.spec.field_schema import Schema, allowed
+from fedcore.spec.field_schema import Schema, allowed, without_null
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
 
-_KEPT = (
+_COPIED_KEYWORDS = (
     "description",
     "type",
     "format",
@@ -48,104 +47,138 @@ def structural(model: type[BaseModel], *, defaults: bool) -> Schema:
     missing field means unknown there.
     """
     schema = model.model_json_schema(by_alias=True, mode="validation")
-    return _translated(schema, schema.get("$defs", {}), defaults=defaults)
+    return _Translator(schema.get("$defs", {}), defaults=defaults).translate(schema)
 
 
-def _translated(
-    schema: Mapping[str, Any], definitions: Mapping[str, Schema], *, defaults: bool
-) -> Schema:
-    found = _resolved(schema, definitions)
-    made: Schema = {key: found[key] for key in _KEPT if key in found}
-    for inclusive, exclusive in ("minimum", "exclusiveMinimum"), ("maximum", "exclusiveMaximum"):
-        if exclusive in found:  # a number in JSON schema, but a flag in OpenAPI 3.0
-            made |= {inclusive: found[exclusive], exclusive: True}
-    if "const" in found:
-        made |= {"type": "string", "enum": [found["const"]]}
-    if "default" in made:
-        made["default"] = _without_nulls(made["default"])
-        if not defaults or schema.get("default") is None:
-            del made["default"]
-    if "properties" in found:
-        made["properties"] = {
-            name: _translated(below, definitions, defaults=defaults)
-            for name, below in found["properties"].items()
-        }
-        required = [name for name in found.get("required", []) if name in made["properties"]]
-        if required:
-            made["required"] = required
-        if "default" in made:  # without fields whose default depends on others
-            made["default"] = {
-                name: value
-                for name, value in made["default"].items()
-                if "default" in made["properties"][name]
+class _Translator:
+    """Translates pydantic's JSON schema into the subset of OpenAPI 3.0 that a CRD may use."""
+
+    def __init__(self, definitions: Mapping[str, Schema], *, defaults: bool) -> None:
+        self._definitions = definitions
+        self._with_defaults = defaults
+
+    def translate(self, schema: Schema) -> Schema:
+        """Return the structural schema of a field, and of all fields below it."""
+        source = self._resolve(schema)
+        result = {key: source[key] for key in _COPIED_KEYWORDS if key in source}
+
+        # An exclusive bound is a number in JSON schema, but a flag in OpenAPI 3.0.
+        for bound, exclusive in ("minimum", "exclusiveMinimum"), ("maximum", "exclusiveMaximum"):
+            if exclusive in source:
+                result[bound] = source[exclusive]
+                result[exclusive] = True
+        # OpenAPI 3.0 has no const.
+        if "const" in source:
+            result["type"] = "string"
+            result["enum"] = [source["const"]]
+        # A default of None means that the API server leaves the field unset.
+        if self._with_defaults and schema.get("default") is not None:
+            result["default"] = _without_nulls(result["default"])
+        else:
+            result.pop("default", None)
+
+        if "properties" in source:
+            self._add_properties(source, result)
+        elif source.get("type") == "object":
+            self._add_values(source, result)
+        if source.get("type") == "array":
+            result["items"] = self.translate(source["items"])
+            result["x-kubernetes-list-type"] = _list_type(source)
+        return result | {key: source[key] for key in (_KEYS, _RULES) if key in source}
+
+    def _add_properties(self, source: Schema, result: Schema) -> None:
+        """Add the fields of a model."""
+        properties = {name: self.translate(field) for name, field in source["properties"].items()}
+        result["properties"] = properties
+        if source.get("required"):
+            result["required"] = source["required"]
+        # The default of the whole model must not fill in a field whose default depends on others.
+        if "default" in result:
+            default = result["default"]
+            result["default"] = {
+                name: default[name] for name in default if "default" in properties[name]
             }
-    elif found.get("type") == "object":
-        values = found.get("additionalProperties", True)
-        if isinstance(values, bool):
-            made["x-kubernetes-preserve-unknown-fields"] = True
+
+    def _add_values(self, source: Schema, result: Schema) -> None:
+        """Add the type of the values of a mapping with arbitrary keys."""
+        values = source.get("additionalProperties", True)
+        if isinstance(values, bool):  # anything, as in a pod template
+            result["x-kubernetes-preserve-unknown-fields"] = True
         else:
-            made["additionalProperties"] = _translated(values, definitions, defaults=defaults)
-    if found.get("type") == "array":
-        made["items"] = _translated(found["items"], definitions, defaults=defaults)
-        # Atomic is the default. It keeps managedFields small.
-        made["x-kubernetes-list-type"] = (
-            "map" if _KEYS in found else "set" if found.get("uniqueItems") else "atomic"
-        )
-    made |= {key: found[key] for key in (_KEYS, _RULES) if key in found}
-    return made
+            result["additionalProperties"] = self.translate(values)
+
+    def _resolve(self, schema: Schema) -> Schema:
+        """Resolve references, and drop null from unions.
+
+        Keywords next to a reference take precedence, for example a field's own description.
+        """
+        schema = dict(schema)
+        while "$ref" in schema or "anyOf" in schema:
+            if "$ref" in schema:
+                target = self._definitions[schema.pop("$ref").removeprefix("#/$defs/")]
+            else:
+                target = without_null(schema.pop("anyOf"))
+            schema = target | schema
+        if "description" in schema:
+            # `kubectl explain` wraps the text itself, but would keep a docstring's line breaks.
+            paragraphs = schema["description"].split("\n\n")
+            schema["description"] = "\n\n".join(" ".join(text.split()) for text in paragraphs)
+        return schema
 
 
-def _resolved(schema: Mapping[str, Any], definitions: Mapping[str, Schema]) -> Schema:
-    """Resolve references, and drop null from unions.
-
-    Keywords next to a reference take precedence, for example a field's own description.
-    """
-    found: Schema = dict(schema)
-    while True:
-        if "$ref" in found:
-            target = definitions[found.pop("$ref").rpartition("/")[2]]
-        elif "anyOf" in found:
-            target = next(one for one in found.pop("anyOf") if one.get("type") != "null")
-        else:
-            break
-        found = {**target, **found}
-    if "description" in found:
-        # `kubectl explain` wraps the text itself, but would keep the line breaks of a docstring.
-        paragraphs = found["description"].split("\n\n")
-        found["description"] = "\n\n".join(" ".join(text.split()) for text in paragraphs)
-    return found
+def _list_type(array: Schema) -> str:
+    if _KEYS in array:
+        return "map"
+    if array.get("uniqueItems"):
+        return "set"
+    return "atomic"  # the default, which keeps managedFields small
 
 
 def _without_nulls(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _without_nulls(below) for name, below in value.items() if below is not None}
+        return {name: _without_nulls(item) for name, item in value.items() if item is not None}
     return value
+
+
+class _PrinterColumn(NamedTuple):
+    """A column of ``kubectl get``. It shows one field, so the operator writes texts like 3/10."""
+
+    name: str
+    type: str
+    path: str
+    wide_only: bool = False
+
+    def to_manifest(self) -> dict[str, Any]:
+        manifest: dict[str, Any] = {"name": self.name, "type": self.type, "jsonPath": self.path}
+        if self.wide_only:
+            manifest["priority"] = 1
+        return manifest
 
 
 _GROUP, _VERSION = API_VERSION.split("/")
 _HEAD = "# Generated by `fedcore crd` from fedcore/spec. Change the models, then run `make crd`.\n"
-_AGE = ("Age", "date", ".metadata.creationTimestamp", 0)
+_AGE = _PrinterColumn("Age", "date", ".metadata.creationTimestamp")
 _JOB_COLUMNS = (
-    ("Phase", "string", ".status.phase", 0),
-    ("Round", "string", ".status.progress.display", 0),
-    ("Workers", "string", ".status.workers.display", 0),
-    ("Quorum", "string", '.status.conditions[?(@.type=="QuorumMet")].status', 0),
-    ("Metric", "string", ".status.progress.metricDisplay", 0),
-    ("Best", "integer", ".status.progress.best.round", 0),
-    ("Restarts", "integer", ".status.restarts", 0),
+    _PrinterColumn("Phase", "string", ".status.phase"),
+    _PrinterColumn("Round", "string", ".status.progress.display"),
+    _PrinterColumn("Workers", "string", ".status.workers.display"),
+    _PrinterColumn("Quorum", "string", '.status.conditions[?(@.type=="QuorumMet")].status'),
+    _PrinterColumn("Metric", "string", ".status.progress.metricDisplay"),
+    _PrinterColumn("Best", "integer", ".status.progress.best.round"),
+    _PrinterColumn("Restarts", "integer", ".status.restarts"),
     _AGE,
-    ("Required", "integer", ".status.quorum.required", 1),
-    ("Late", "integer", ".status.progress.late", 1),
-    ("Coordinator", "string", ".status.coordinator.podName", 1),
-    ("Reason", "string", '.status.conditions[?(@.type=="Failed")].reason', 1),
+    _PrinterColumn("Required", "integer", ".status.quorum.required", wide_only=True),
+    _PrinterColumn("Late", "integer", ".status.progress.late", wide_only=True),
+    _PrinterColumn("Coordinator", "string", ".status.coordinator.podName", wide_only=True),
+    _PrinterColumn(
+        "Reason", "string", '.status.conditions[?(@.type=="Failed")].reason', wide_only=True
+    ),
 )
-"""Name, type, path and priority (1: only with ``-o wide``). A column shows one field, so the
-operator writes texts such as ``3/10``."""
 _SITE_COLUMNS = (
-    ("Suspended", "boolean", ".spec.suspended", 0),
-    ("Not After", "string", ".spec.notAfter", 0),
-    ("Last Seen", "date", ".status.lastSeen", 0),
-    ("Version", "string", ".status.version", 0),
+    _PrinterColumn("Suspended", "boolean", ".spec.suspended"),
+    _PrinterColumn("Not After", "string", ".spec.notAfter"),
+    _PrinterColumn("Last Seen", "date", ".status.lastSeen"),
+    _PrinterColumn("Version", "string", ".status.version"),
     _AGE,
 )
 _SCALE = {
@@ -153,7 +186,8 @@ _SCALE = {
     "statusReplicasPath": ".status.workers.active",
     "labelSelectorPath": ".status.workers.selector",
 }
-JOBS, SITES = "federatedjobs", "federatedsites"
+JOBS = "federatedjobs"
+SITES = "federatedsites"
 
 
 def definition(plural: str = JOBS) -> dict[str, Any]:
@@ -164,16 +198,15 @@ def definition(plural: str = JOBS) -> dict[str, Any]:
         # the operator's verdict.
         schema["properties"]["status"]["default"] = {"observedGeneration": 0}
         return _definition(KIND, plural, "fj", _JOB_COLUMNS, {"scale": _SCALE}, schema)
-    return _definition(
-        SITE_KIND, plural, "fs", _SITE_COLUMNS, {}, _schema(FederatedSite, SiteSpec, SiteStatus)
-    )
+    schema = _schema(FederatedSite, SiteSpec, SiteStatus)
+    return _definition(SITE_KIND, plural, "fs", _SITE_COLUMNS, {}, schema)
 
 
 def _definition(
     kind: str,
     plural: str,
-    short: str,
-    columns: Iterable[tuple[str, str, str, int]],
+    short_name: str,
+    columns: Iterable[_PrinterColumn],
     subresources: dict[str, Any],
     schema: Schema,
 ) -> dict[str, Any]:
@@ -188,7 +221,7 @@ def _definition(
                 "listKind": f"{kind}List",
                 "plural": plural,
                 "singular": kind.lower(),
-                "shortNames": [short],
+                "shortNames": [short_name],
             },
             "scope": "Namespaced",
             "versions": [
@@ -196,7 +229,7 @@ def _definition(
                     "name": _VERSION,
                     "served": True,
                     "storage": True,
-                    "additionalPrinterColumns": [_column(*column) for column in columns],
+                    "additionalPrinterColumns": [column.to_manifest() for column in columns],
                     "subresources": {"status": {}, **subresources},
                     "schema": {"openAPIV3Schema": schema},
                 }
@@ -207,42 +240,34 @@ def _definition(
 
 def definition_yaml(*plurals: str) -> str:
     """Return CRDs as YAML; all of them if none is named."""
-    texts = (
-        yaml.dump(
-            definition(plural), Dumper=_Plain, sort_keys=False, allow_unicode=True, width=1_000_000
+    documents = []
+    for plural in plurals or (JOBS, SITES):
+        manifest = definition(plural)
+        documents.append(
+            yaml.dump(
+                manifest, Dumper=_CrdDumper, sort_keys=False, allow_unicode=True, width=math.inf
+            )
         )
-        for plural in plurals or (JOBS, SITES)
-    )
-    return _HEAD + "---\n".join(texts)
+    return _HEAD + "---\n".join(documents)
 
 
-class _Plain(yaml.SafeDumper):
-    """Writes no anchors and aliases."""
+class _CrdDumper(yaml.SafeDumper):
+    """Writes no anchors and aliases, and a list of strings on one line."""
 
     def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002 - yaml's signature
         return True
 
 
-# Write a list of scalars on one line.
-_Plain.add_representer(
-    list,
-    lambda dumper, items: dumper.represent_sequence(
-        "tag:yaml.org,2002:seq", items, all(isinstance(one, str) for one in items)
-    ),
-)
+def _represent_list(dumper: _CrdDumper, items: list[Any]) -> yaml.Node:
+    on_one_line = all(isinstance(item, str) for item in items)
+    return dumper.represent_sequence("tag:yaml.org,2002:seq", items, flow_style=on_one_line)
 
 
-def _column(name: str, kind: str, path: str, priority: int) -> dict[str, Any]:
-    return {
-        "name": name,
-        "type": kind,
-        "jsonPath": path,
-        **({"priority": priority} if priority else {}),
-    }
+_CrdDumper.add_representer(list, _represent_list)
 
 
-def _schema(whole: type[BaseModel], spec: type[BaseModel], status: type[BaseModel]) -> Schema:
-    root = structural(whole, defaults=True)
+def _schema(resource: type[BaseModel], spec: type[BaseModel], status: type[BaseModel]) -> Schema:
+    root = structural(resource, defaults=True)
     return {
         "description": root["description"],
         "type": "object",
@@ -267,26 +292,22 @@ All fields of a job, also available as `kubectl explain fj.spec`. `kubectl apply
 
 
 def reference() -> str:
-    """Return the page as Markdown."""
-    schema, site = (
-        definition(plural)["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
-        for plural in (JOBS, SITES)
-    )
-    spec, status = schema["properties"]["spec"], schema["properties"]["status"]
+    """Return docs/reference/job.md."""
+    job = _schema(FederatedJob, Spec, Status)
+    site = _schema(FederatedSite, SiteSpec, SiteStatus)
+    rule_lines = [f"- {path or 'job'}: {message}" for path, message in _rule_messages(job, "")]
     parts = [
         _REFERENCE_HEAD,
         "## spec\n",
-        _table(spec, with_default=True),
+        _table(job["properties"]["spec"], with_default=True),
         "## Rules across fields\n",
-        "\n".join(f"- {location}: {message}" for location, message in _messages(schema, "job")),
+        "\n".join(rule_lines),
         "\n## status\n",
         "Written by the operator. Unknown values are left out.\n",
-        _table(status, with_default=False),
+        _table(job["properties"]["status"], with_default=False),
         "## FederatedSite\n",
-        (
-            f"{site['description']} [Connect outside sites to a cluster](../guides/gateway.md) "
-            "has an example.\n"
-        ),
+        f"{site['description']} "
+        "[Connect outside sites to a cluster](../guides/gateway.md) has an example.\n",
         _table({"properties": {"spec": site["properties"]["spec"]}}, with_default=True),
         _table({"properties": {"status": site["properties"]["status"]}}, with_default=False),
     ]
@@ -294,56 +315,69 @@ def reference() -> str:
 
 
 def _table(schema: Schema, *, with_default: bool) -> str:
-    head = (
-        ("field", "allowed", "default", "meaning") if with_default else ("field", "type", "meaning")
-    )
-    lines = [_row(head), _row(tuple("---" for _ in head))]
-    for path, field, required in _fields(schema, ""):
-        cells = [f"`{path}`", _kind(field)]
+    """Return a Markdown table with a row for each field, at any depth."""
+    if with_default:
+        head = ["field", "allowed", "default", "meaning"]
+    else:
+        head = ["field", "type", "meaning"]
+    lines = [_row(head), _row(["---"] * len(head))]
+    for path, field, is_required in _all_fields(schema, ""):
+        cells = [f"`{path}`", _describe_type(field)]
         if with_default:
-            cells.append("required" if required else _default(field))
-        cells.append(" ".join(field.get("description", "").replace("``", "`").split()))
-        lines.append(_row(tuple(cells)))
+            default = "required" if is_required else _describe_default(field)
+            cells.append(default)
+        markdown = field.get("description", "").replace("``", "`")
+        cells.append(" ".join(markdown.split()))
+        lines.append(_row(cells))
     return "\n".join(lines) + "\n"
 
 
-def _row(cells: tuple[str, ...]) -> str:
+def _row(cells: list[str]) -> str:
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
 
-def _fields(schema: Schema, prefix: str) -> Iterator[tuple[str, Schema, bool]]:
+def _all_fields(schema: Schema, prefix: str) -> Iterator[tuple[str, Schema, bool]]:
+    """Yield the path and the schema of each field, and whether it is required; depth first."""
     for name, field in schema.get("properties", {}).items():
-        path = f"{prefix}{name}"
-        shown = (
-            f"{path}[]" if field.get("type") == "array" and "properties" in field["items"] else path
-        )
-        yield shown, field, name in schema.get("required", [])
-        below = field["items"] if field.get("type") == "array" else field
-        yield from _fields(below, f"{shown}.")
+        is_required = name in schema.get("required", [])
+        if _is_list_of_models(field):
+            yield f"{prefix}{name}[]", field, is_required
+            yield from _all_fields(field["items"], f"{prefix}{name}[].")
+        else:
+            yield f"{prefix}{name}", field, is_required
+            yield from _all_fields(field, f"{prefix}{name}.")
 
 
-def _kind(field: Schema) -> str:
+def _is_list_of_models(field: Schema) -> bool:
+    return field.get("type") == "array" and "properties" in field["items"]
+
+
+def _describe_type(field: Schema) -> str:
     if field.get("x-kubernetes-preserve-unknown-fields"):
         return "a Kubernetes object"
     if "properties" in field:
         return "a mapping"
-    if field.get("type") == "array" and "properties" in field["items"]:
+    if _is_list_of_models(field):
         return f"a list of at most {field['maxItems']}"
     if "format" in field:
         return {"date-time": "a time", "date": "a date"}[field["format"]]
     return allowed(field)
 
 
-def _default(field: Schema) -> str:
+def _describe_default(field: Schema) -> str:
     default = field.get("default")
-    return "-" if default is None or "properties" in field else f"`{json.dumps(default)}`"
+    # The fields of a model have rows of their own.
+    if default is None or "properties" in field:
+        return "-"
+    return f"`{json.dumps(default)}`"
 
 
-def _messages(schema: Schema, path: str) -> Iterator[tuple[str, str]]:
-    for one in schema.get("x-kubernetes-validations", []):
-        yield path, one["message"]
+def _rule_messages(schema: Schema, path: str) -> Iterator[tuple[str, str]]:
+    """Yield the path and the message of each CEL rule, at any depth. The root's path is empty."""
+    for cel_rule in schema.get(_RULES, []):
+        yield path, cel_rule["message"]
     for name, field in schema.get("properties", {}).items():
-        location = name if path == "job" else f"{path}.{name}"
-        yield from _messages(field, location)
+        field_path = f"{path}.{name}" if path else name
+        yield from _rule_messages(field, field_path)
         if field.get("type") == "array":
-            yield from _messages(field["items"], f"{location}[]")
+            yield from _rule_messages(field["items"], f"{field_path}[]")

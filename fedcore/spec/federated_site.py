@@ -1,6 +1,4 @@
-"""The FederatedSite: an organization that may participate in a namespace's jobs, and its last
-report to the hub.
-"""
+"""The FederatedSite: an organization that may participate in the jobs of a namespace."""
 
 # ruff: noqa: TC001 - pydantic reads the annotations
 
@@ -42,11 +40,9 @@ class SiteSpec(Model):
     @property
     def ends(self) -> datetime | None:
         """When the site's participation expires."""
-        return (
-            None
-            if self.not_after is None
-            else datetime.combine(self.not_after, time(), UTC) + timedelta(days=1)
-        )
+        if self.not_after is None:
+            return None
+        return datetime.combine(self.not_after, time(), UTC) + timedelta(days=1)
 
 
 class RefusedJob(StatusModel):
@@ -93,15 +89,18 @@ class FederatedSite(Model):
     """The site's last report to the hub."""
 
 
-def admitted(site: Site, known: Mapping[str, SiteSpec], now: datetime) -> Site:
-    """Return a job's site as its coordinator must see it: with its key, and suspended unless its
-    FederatedSite admits it.
+def admitted(site: Site, registered: Mapping[str, SiteSpec], now: datetime) -> Site:
+    """Return a job's site with the key and the suspension that its FederatedSite gives it.
 
-    ``known`` holds the FederatedSites of the job's namespace, by name. They override a key in the
-    job, because fewer people may change them.
+    ``registered`` holds the FederatedSites of the job's namespace, by name. They override a key in
+    the job, because fewer people may change them.
     """
-    found = known.get(site.name)
-    if found is None:
-        return site if site.public_key else site.model_copy(update={"suspended": True})
-    is_out = site.suspended or found.suspended or (found.ends is not None and found.ends <= now)
-    return site.model_copy(update={"public_key": found.public_key, "suspended": is_out})
+    registration = registered.get(site.name)
+    if registration is None:
+        if site.public_key:
+            return site
+        # Without any key, the site could not authenticate.
+        return site.model_copy(update={"suspended": True})
+    has_expired = registration.ends is not None and registration.ends <= now
+    suspended = site.suspended or registration.suspended or has_expired
+    return site.model_copy(update={"public_key": registration.public_key, "suspended": suspended})

@@ -1,6 +1,4 @@
-"""Describe allowed values in words, and suggest names for misspelled fields, based on the JSON
-schema of the models.
-"""
+"""Look up fields in the job's JSON schema, to say what they allow and to correct misspellings."""
 
 from __future__ import annotations
 
@@ -17,7 +15,7 @@ if TYPE_CHECKING:
 
 FieldPath: TypeAlias = tuple[str | int, ...]
 """Field names and list positions, from the root of the file."""
-_PLAIN = re.compile(r"[A-Za-z_][\w-]*")
+_PLAIN_NAME = re.compile(r"[A-Za-z_][\w-]*")
 _STEP = re.compile(
     r'(?:^|\.)(?P<name>[^.\[\]"]+)|\[(?P<position>[0-9]{1,6})\]|\["(?P<quoted>[^"]*)"\]'
 )
@@ -27,33 +25,37 @@ Schema: TypeAlias = dict[str, Any]
 
 
 @cache
-def _root() -> Schema:
+def _job_schema() -> Schema:
     return FederatedJob.model_json_schema(by_alias=True)
 
 
-def _plain(schema: Schema) -> Schema:
+def _resolve(schema: Schema) -> Schema:
     """Resolve references, and drop null from unions."""
     while True:
         if "$ref" in schema:
-            schema = _root()["$defs"][schema["$ref"].rpartition("/")[2]]
+            schema = _job_schema()["$defs"][schema["$ref"].removeprefix("#/$defs/")]
         elif "anyOf" in schema:
-            schema = next(one for one in schema["anyOf"] if one.get("type") != "null")
+            schema = without_null(schema["anyOf"])
         else:
             return schema
 
 
+def without_null(alternatives: Sequence[Schema]) -> Schema:
+    """Return the schema of an optional field's value, given the alternatives in its ``anyOf``."""
+    return next(schema for schema in alternatives if schema.get("type") != "null")
+
+
 def at(path: FieldPath) -> Schema:
     """Return the schema of a field. It is empty for unknown fields and inside pod templates."""
-    schema = _plain(_root())
+    schema = _resolve(_job_schema())
     for step in path:
-        below = (
-            schema.get("items")
-            if isinstance(step, int)
-            else fields(schema).get(step, schema.get("additionalProperties"))
-        )
-        if not isinstance(below, dict):
+        if isinstance(step, int):
+            child = schema.get("items")
+        else:
+            child = fields(schema).get(step, schema.get("additionalProperties"))
+        if not isinstance(child, dict):
             return {}
-        schema = _plain(below)
+        schema = _resolve(child)
     return schema
 
 
@@ -87,70 +89,89 @@ def allowed(schema: Schema) -> str:
         return ", ".join(schema["enum"])
     match kind(schema):
         case "integer":
-            return f"a whole number{_bounds(schema)}"
+            description = f"a whole number{_describe_bounds(schema)}"
         case "number":
-            return f"a number{_bounds(schema)}"
+            description = f"a number{_describe_bounds(schema)}"
         case "boolean":
-            return "true or false"
+            description = "true or false"
+        case "string" if "maxLength" in schema:
+            description = f"text of at most {schema['maxLength']} characters"
         case "string":
-            maximum = schema.get("maxLength")
-            return "text" if maximum is None else f"text of at most {maximum} characters"
+            description = "text"
         case "array":
-            maximum = f"at most {schema['maxItems']}, each " if "maxItems" in schema else ""
-            return f"a list: {maximum}{allowed(_plain(schema.get('items', {})))}"
-        case "object" if "properties" in schema:
-            return f"a mapping with {', '.join(fields(schema))}"
+            description = _describe_list(schema)
         case "object":
-            values = schema.get("additionalProperties")
-            maximum = f", at most {schema['maxProperties']}" if "maxProperties" in schema else ""
-            return f"a mapping of names{maximum}" + (
-                f", each to {allowed(_plain(values))}" if isinstance(values, dict) else ""
-            )
+            description = _describe_mapping(schema)
         case _:
-            return "anything"
+            description = "anything"
+    return description
 
 
-def meant(word: str, words: Sequence[str]) -> str | None:
-    """Return the word that is most similar to a misspelled one. ``snake_case`` and ``camelCase``
-    are treated as equal.
+def _describe_list(schema: Schema) -> str:
+    items = allowed(_resolve(schema.get("items", {})))
+    if "maxItems" in schema:
+        return f"a list: at most {schema['maxItems']}, each {items}"
+    return f"a list: {items}"
+
+
+def _describe_mapping(schema: Schema) -> str:
+    if "properties" in schema:
+        return f"a mapping with {', '.join(fields(schema))}"
+    description = "a mapping of names"
+    if "maxProperties" in schema:
+        description += f", at most {schema['maxProperties']}"
+    values = schema.get("additionalProperties")
+    if isinstance(values, dict):
+        description += f", each to {allowed(_resolve(values))}"
+    return description
+
+
+def _describe_bounds(schema: Schema) -> str:
+    """Return the words that follow "a number", such as " from 1 to 9" or ", at least 1"."""
+    # An exclusive bound is a number in JSON schema, but a flag beside the number in a CRD.
+    lowest = schema.get("minimum", schema.get("exclusiveMinimum"))
+    highest = schema.get("maximum", schema.get("exclusiveMaximum"))
+    includes_lowest = lowest is not None and "exclusiveMinimum" not in schema
+    includes_highest = highest is not None and "exclusiveMaximum" not in schema
+    if includes_lowest and includes_highest:
+        return f" from {lowest} to {highest}"
+
+    words = ""
+    if includes_lowest:
+        words = f", at least {lowest}"
+    elif lowest is not None:
+        words = f" above {lowest}"
+    if includes_highest:
+        words += f" and at most {highest}" if words else f", at most {highest}"
+    elif highest is not None:
+        words += f" and below {highest}" if words else f" below {highest}"
+    return words
+
+
+def closest_word(misspelled: str, words: Sequence[str]) -> str | None:
+    """Return the word that is most similar to a misspelled one, or None if none is similar.
+
+    ``snake_case`` and ``camelCase`` are treated as equal.
     """
-    by_folded = {_folded(one): one for one in words}
-    near = difflib.get_close_matches(_folded(word), list(by_folded), n=1, cutoff=0.7)
-    return by_folded[near[0]] if near else None
+    by_folded = {_fold(word): word for word in words}
+    matches = difflib.get_close_matches(_fold(misspelled), list(by_folded), n=1, cutoff=0.7)
+    return by_folded[matches[0]] if matches else None
 
 
-def misplaced(word: str) -> str | None:
-    """Return the path of the only field with this name. The field was probably indented wrongly."""
-    places = [path for path in _all_fields(_root(), ()) if path[-1] == word]
-    return show_field(places[0]) if len(places) == 1 else None
-
-
-def _all_fields(schema: Schema, path: FieldPath) -> Iterator[FieldPath]:
-    for name, below in fields(schema).items():
-        yield (*path, name)
-        yield from _all_fields(_plain(below), (*path, name))
-
-
-def _folded(word: str) -> str:
+def _fold(word: str) -> str:
     return word.replace("_", "").replace("-", "").casefold()
 
 
-def _bounds(schema: Schema) -> str:
-    """Describe the bounds of a number. An exclusive one is a number in JSON schema, and a flag
-    beside the inclusive one in a CRD.
-    """
-    limits = {}
-    for key, inclusive, exclusive in (
-        ("minimum", "at least", "above"),
-        ("maximum", "at most", "below"),
-    ):
-        strict = schema.get(f"exclusive{key.title()}")
-        if (limit := schema.get(key, strict)) is not None:
-            limits[inclusive if strict is None else exclusive] = limit
-    if list(limits) == ["at least", "at most"]:
-        return f" from {limits['at least']} to {limits['at most']}"
-    text = " and ".join(f"{word} {limit}" for word, limit in limits.items())
-    return text and f"{',' if text.startswith('at ') else ''} {text}"
+def only_path_of(name: str) -> str | None:
+    """Return the path of the field with this name, or None unless there is exactly one."""
+    paths = [path for path in _all_paths(_job_schema(), ()) if path[-1] == name]
+    return show_field(paths[0]) if len(paths) == 1 else None
+
+
+def _all_paths(schema: Schema, path: FieldPath) -> Iterator[FieldPath]:
+    for name, child in fields(schema).items():
+        yield (*path, name)
+        yield from _all_paths(_resolve(child), (*path, name))
 
 
 def show_field(field: FieldPath) -> str:
@@ -165,7 +186,7 @@ def show_field(field: FieldPath) -> str:
     for step in field:
         if isinstance(step, int):
             shown += f"[{step}]"
-        elif _PLAIN.fullmatch(step):
+        elif _PLAIN_NAME.fullmatch(step):
             shown += f".{step}" if shown else step
         else:
             shown += f'["{step}"]'
@@ -186,9 +207,10 @@ def parse_field(text: str) -> FieldPath:
         match = _STEP.match(text, end)
         if match is None:
             break
-        steps.append(
-            int(match["position"]) if match["position"] else match["name"] or match["quoted"] or ""
-        )
+        if match["position"]:
+            steps.append(int(match["position"]))
+        else:
+            steps.append(match["name"] or match["quoted"])
         end = match.end()
     if not steps or end < len(text):
         raise ValueError(f'invalid field "{text}"; write for example spec.quorum.percent')

@@ -23,10 +23,11 @@ def parse_indexes(text: str) -> frozenset[int]:
         match = re.fullmatch(r" *([0-9]{1,3})(?:-([0-9]{1,3}))? *", part)
         if match is None:
             raise ValueError(
-                f'invalid index or range "{part.strip()}"; allowed: indexes from 0 to 999, for '
-                'example "0-3,7"'
+                f'invalid index or range "{part.strip()}"; '
+                'allowed: indexes from 0 to 999, for example "0-3,7"'
             )
-        first, last = int(match[1]), int(match[2] or match[1])
+        first = int(match[1])
+        last = int(match[2] or first)
         if last < first:
             raise ValueError(f'the range "{part.strip()}" is reversed; write "{last}-{first}"')
         indexes.update(range(first, last + 1))
@@ -41,10 +42,14 @@ def format_indexes(indexes: Iterable[int]) -> str:
     >>> format_indexes({0, 1, 2, 3, 7})
     '0-3,7'
     """
-    ranges: list[tuple[int, int]] = []
+    runs: list[range] = []
     for index in sorted(set(indexes)):
-        if ranges and ranges[-1][1] == index - 1:
-            ranges[-1] = (ranges[-1][0], index)
+        if runs and runs[-1].stop == index:
+            runs[-1] = range(runs[-1].start, index + 1)
         else:
-            ranges.append((index, index))
-    return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
+            runs.append(range(index, index + 1))
+    return ",".join(map(_format_run, runs))
+
+
+def _format_run(run: range) -> str:
+    return str(run.start) if len(run) == 1 else f"{run.start}-{run[-1]}"

@@ -1,6 +1,4 @@
-"""The main metric of a job, which selects the best model, and whether higher or lower values are
-better.
-"""
+"""The main metric of a job, which selects the best model, and which direction is better."""
 
 from __future__ import annotations
 
@@ -15,22 +13,21 @@ TEST_PREFIX = "test_"
 """Prefix of the metrics from workers that only evaluate (``workers.evaluators``)."""
 TRAIN_PREFIX = "train_"
 """Prefix of the metrics from training, in tables and plots."""
+_HIGHER_IS_BETTER = (
+    "accuracy",
+    "roc_auc",
+    "auc",
+    "average_precision",
+    "f1",
+    "dice",
+    "r2",
+    "precision",
+    "recall",
+)
+_LOWER_IS_BETTER = ("perplexity", "rmse", "loss", "brier_score", "calibration")
 _MODES: dict[str, Mode] = {
-    **dict.fromkeys(
-        (
-            "accuracy",
-            "roc_auc",
-            "auc",
-            "average_precision",
-            "f1",
-            "dice",
-            "r2",
-            "precision",
-            "recall",
-        ),
-        "max",
-    ),
-    **dict.fromkeys(("perplexity", "rmse", "loss", "brier_score", "calibration"), "min"),
+    **dict.fromkeys(_HIGHER_IS_BETTER, "max"),
+    **dict.fromkeys(_LOWER_IS_BETTER, "min"),
 }
 MODES = _MODES | {TEST_PREFIX + name: mode for name, mode in _MODES.items()}
 """The metrics whose direction is known, in the order in which they become the default main
@@ -38,15 +35,15 @@ metric."""
 
 
 def default_metric(names: Collection[str]) -> str | None:
-    """Return the main metric among those that a task reports, for a job that names none; None if no
-    direction is known.
-    """
+    """Return the main metric for a job that names none: the first of `MODES` that is reported."""
     return next((name for name in MODES if name in names), None)
 
 
 def main_first(names: Collection[str], main: str | None) -> list[str]:
-    """Return metric names in the order for display: the main metric, then accuracy and loss, then
-    the others alphabetically.
+    """Return metric names in the order for display.
+
+    The main metric comes first, then accuracy, loss, and the others alphabetically. Those of the
+    test set come last.
     """
     return sorted(
         names,
@@ -61,7 +58,7 @@ def main_first(names: Collection[str], main: str | None) -> list[str]:
 
 
 def leading_metric(names: Collection[str], main: str | None) -> str | None:
-    """Return the metric to show where there is room for only one: the main metric if it is among
-    ``names``. None if there are none.
-    """
-    return main if main in names else default_metric(names) or min(names, default=None)
+    """Return the metric to show where there is room for only one, or None if there are none."""
+    if main in names:
+        return main
+    return default_metric(names) or min(names, default=None)

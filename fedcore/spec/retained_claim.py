@@ -1,5 +1,6 @@
-"""What the operator writes on a checkpoint volume's claim, so that its run directory can be found
-and read once the job is deleted.
+"""The label and the annotation that the operator puts on the claim of a checkpoint volume.
+
+With them, its run directory can be found and read after the job has been deleted.
 """
 
 UID_LABEL = "fedcore.dev/checkpoint-of"

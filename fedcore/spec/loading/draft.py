@@ -1,0 +1,40 @@
+"""A job between parsing and validation, with the source of each value and the errors so far."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from fedcore.spec.field_schema import FieldPath, show_field
+from fedcore.spec.loading.errors import Problem, SourceLocation
+
+
+@dataclass(slots=True)
+class Draft:
+    """A parsed job file that has not been validated yet."""
+
+    source: str
+    data: Any = None
+    locations: dict[FieldPath, SourceLocation] = field(default_factory=dict)
+    problems: list[Problem] = field(default_factory=list)
+    broken: set[FieldPath] = field(default_factory=set)
+    """Fields that already have an error. Further errors about them are left out."""
+
+    def location(self, path: FieldPath) -> SourceLocation:
+        """Return the source of a field, or of the nearest field around it if it is missing."""
+        for length in range(len(path), -1, -1):
+            location = self.locations.get(path[:length])
+            if location is not None:
+                return location
+        return SourceLocation(self.source)
+
+    def add(self, path: FieldPath, message: str, location: SourceLocation | None = None) -> None:
+        """Add an error."""
+        location = location or self.location(path)
+        self.problems.append(Problem(location.source, location.line, show_field(path), message))
+        self.broken.add(path)
+
+
+def is_within(path: FieldPath, outer: FieldPath) -> bool:
+    """Return whether a field is ``outer`` itself, or lies below it."""
+    return path[: len(outer)] == outer

@@ -1,0 +1,66 @@
+"""The errors of a job file, each with its place."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from fedcore._util.text import printable
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+@dataclass(frozen=True, slots=True)
+class SourceLocation:
+    """Source of a value."""
+
+    source: str
+    """The file as the user named it, or ``--set spec.rounds``."""
+    line: int | None = None
+    """None for an override, and for a file as a whole."""
+    text: str | None = None
+    """The scalar as written in the source."""
+    is_override: bool = False
+
+    def __str__(self) -> str:
+        return self.source if self.line is None else f"{self.source}:{self.line}"
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """One error in a job.
+
+    Examples
+    --------
+    >>> message = "0 is out of range; allowed: a whole number from 1 to 100000"
+    >>> str(Problem("job.yaml", 9, "spec.rounds", message))
+    'job.yaml:9: spec.rounds: 0 is out of range; allowed: a whole number from 1 to 100000'
+    """
+
+    file: str
+    line: int | None
+    field: str
+    message: str
+
+    def __str__(self) -> str:
+        location = SourceLocation(self.file, self.line)
+        # The source of an override already names the field.
+        if not self.field or str(location) == f"--set {self.field}":
+            return printable(f"{location}: {self.message}")
+        return printable(f"{location}: {self.field}: {self.message}")
+
+
+class InvalidJobError(Exception):
+    """The job is invalid. ``problems`` has all errors, in the order of the file."""
+
+    def __init__(self, problems: Sequence[Problem]) -> None:
+        self.problems = sorted(
+            problems, key=lambda problem: (problem.line is None, problem.line or 0)
+        )
+        super().__init__("\n".join(str(problem) for problem in self.problems))
+
+
+def invalid_file(source: str, message: str, line: int | None = None) -> InvalidJobError:
+    """Return the error for a problem of a whole file, not of one field."""
+    return InvalidJobError([Problem(source, line, "", message)])

@@ -1,0 +1,85 @@
+"""Replace fields of a draft, as ``--set spec.rounds=5`` does."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from fedcore.spec import field_schema as schema
+from fedcore.spec.field_schema import FieldPath, parse_field, show_field
+from fedcore.spec.loading.draft import Draft, is_within
+from fedcore.spec.loading.errors import InvalidJobError, Problem, SourceLocation
+from fedcore.spec.loading.yaml_reader import NodeReader, compose
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+def apply(draft: Draft, overrides: Sequence[tuple[str, str]]) -> None:
+    """Apply overrides to a draft. The last one of a field wins. Errors are added to the draft."""
+    for name, text in overrides:
+        try:
+            path = parse_field(name)
+        except ValueError as error:
+            draft.problems.append(Problem(f"--set {name}", None, "", str(error)))
+            continue
+        source = f"--set {show_field(path)}"
+        _forget_field(draft, path)
+        try:
+            value = _parse_value(draft, text, path, source)
+        except InvalidJobError as error:
+            draft.add(path, error.problems[0].message, SourceLocation(source))
+            continue
+        draft.locations[path] = SourceLocation(source, text=text, is_override=True)
+        obstacle = _set_value(draft, path, value)
+        if obstacle is not None:
+            draft.add(path, f"cannot be set, because {obstacle}", SourceLocation(source))
+
+
+def _forget_field(draft: Draft, path: FieldPath) -> None:
+    """Remove the sources and errors of a field that is overridden, and of those below it."""
+    for field in list(draft.locations):
+        if is_within(field, path):
+            del draft.locations[field]
+    replaced = {field for field in draft.broken if is_within(field, path)}
+    draft.broken = draft.broken - replaced
+    replaced_names = {show_field(field) for field in replaced}
+    draft.problems = [problem for problem in draft.problems if problem.field not in replaced_names]
+
+
+def _parse_value(draft: Draft, text: str, path: FieldPath, source: str) -> Any:
+    # The value of a text field needs no quotes, even if it looks like a number.
+    if schema.is_text(path):
+        return text
+    node = compose(text, source)
+    if node is None:
+        return None
+    return NodeReader(draft, override=source).read(node, path)
+
+
+def _set_value(draft: Draft, path: FieldPath, value: Any) -> str | None:
+    """Set a value, creating mappings and lists on the way. Return what prevents that, or None."""
+    if draft.data is None:
+        draft.data = {}
+    container: Any = draft.data
+    for depth, step in enumerate(path):
+        # Make room for the step. A list can grow by one item.
+        container_name = show_field(path[:depth]) or "the job"
+        if isinstance(container, list):
+            if not isinstance(step, int) or step > len(container):
+                return f"the length of {container_name} is {len(container)}"
+            if step == len(container):
+                container.append(None)
+        elif isinstance(step, int):
+            return f"{container_name} is not a list"
+        elif isinstance(container, dict):
+            container.setdefault(step, None)
+        else:
+            return f"{container_name} is not a mapping"
+
+        # Put the value there, or the container that the next step needs.
+        if depth == len(path) - 1:
+            container[step] = value
+        elif container[step] is None:
+            container[step] = [] if isinstance(path[depth + 1], int) else {}
+        container = container[step]
+    return None

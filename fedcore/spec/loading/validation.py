@@ -1,0 +1,148 @@
+"""Validate a draft, and report each mistake in it once."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+from pydantic import ValidationError
+
+from fedcore.spec import API_VERSION, KIND, FederatedJob
+from fedcore.spec import field_schema as schema
+from fedcore.spec.loading.draft import Draft, is_within
+from fedcore.spec.loading.errors import InvalidJobError, Problem, invalid_file
+from fedcore.spec.loading.wording import explain, show_value, suggest
+
+if TYPE_CHECKING:
+    from pydantic_core import ErrorDetails
+
+    from fedcore.spec.field_schema import FieldPath
+
+_SERVER_METADATA = (
+    "creationTimestamp",
+    "deletionGracePeriodSeconds",
+    "deletionTimestamp",
+    "finalizers",
+    "generateName",
+    "managedFields",
+    "ownerReferences",
+    "resourceVersion",
+    "selfLink",
+)
+"""Additional ``metadata`` fields that `kubectl get -o yaml` writes."""
+
+
+def parse_job(data: dict[str, Any], source: str) -> FederatedJob:
+    """Validate a job that is already parsed. ``source`` replaces the file name in errors.
+
+    Raises
+    ------
+    InvalidJobError
+        The job is invalid.
+    """
+    return check_draft(Draft(source, data))
+
+
+def check_draft(draft: Draft) -> FederatedJob:
+    """Validate a draft and return the job.
+
+    Raises
+    ------
+    InvalidJobError
+        The job is invalid.
+    """
+    _check_is_job(draft)
+    data = _drop_unknown_fields(draft, draft.data, ())
+    job = None
+    try:
+        # Strict, because the API server does not accept "5" for 5 either.
+        job = FederatedJob.model_validate_json(json.dumps(data, allow_nan=False), strict=True)
+    except ValidationError as error:
+        for details in error.errors(include_url=False, include_input=True):
+            _add_validation_error(draft, details)
+    except (TypeError, ValueError, RecursionError) as error:
+        draft.add((), f"cannot be represented as JSON: {error}")
+    if job is None or draft.problems:
+        raise InvalidJobError(draft.problems)
+    return job
+
+
+def _add_validation_error(draft: Draft, error: ErrorDetails) -> None:
+    """Add one of pydantic's errors to a draft, unless it may follow from an earlier error."""
+    # A rule across fields may have seen the default of a field that is misspelled.
+    model_has_error = any(is_within(broken, error["loc"]) for broken in draft.broken)
+    if error["type"] == "broken_rule" and model_has_error:
+        return
+    for path, message in explain(error, draft):
+        if not any(is_within(path, broken) for broken in draft.broken):
+            draft.add(path, message)
+
+
+def _check_is_job(draft: Draft) -> None:
+    """Report a file that is not a FederatedJob as a single error, not as one for each field."""
+    data = draft.data
+    hint = f'a job file starts with "apiVersion: {API_VERSION}" and "kind: {KIND}"'
+    if data is None or data == {}:
+        raise invalid_file(draft.source, f"empty; {hint}")
+    if not isinstance(data, dict):
+        shown = "a list" if isinstance(data, list) else show_value(data)
+        raise invalid_file(draft.source, f"{shown} is not a job; {hint}", draft.location(()).line)
+
+    is_other_kind = data.get("kind") != KIND
+    is_other_version = data.get("apiVersion") != API_VERSION
+    if is_other_kind:
+        name = "kind"
+        allowed = KIND
+    elif is_other_version:
+        name = "apiVersion"
+        allowed = API_VERSION
+    else:
+        return
+
+    location = draft.location((name,))
+    shown = show_value(data.get(name), location.text)
+    if is_other_kind and is_other_version:  # probably another kind of file altogether
+        problem = "missing" if data.get(name) is None else f"{shown} is not a {KIND}"
+        message = f"{problem}; {hint}"
+    else:
+        problem = f"{shown} is not supported" if name in data else "missing"
+        message = f"{problem}; allowed: {allowed}"
+    raise InvalidJobError([Problem(location.source, location.line, name, message)])
+
+
+def _drop_unknown_fields(draft: Draft, value: Any, path: FieldPath) -> Any:
+    """Return a value without unknown fields at any depth, and add an error for each of them."""
+    expected = schema.at(path)
+    if isinstance(value, list) and "items" in expected:
+        return [
+            _drop_unknown_fields(draft, item, (*path, position))
+            for position, item in enumerate(value)
+        ]
+    field_names = list(schema.fields(expected))
+    # Mappings that are not models, such as pod templates, may contain anything.
+    if not isinstance(value, dict) or not field_names:
+        return value
+
+    if path == ("metadata",):
+        field_names += _SERVER_METADATA
+    result = {}
+    for name, item in value.items():
+        if name in field_names:
+            result[name] = _drop_unknown_fields(draft, item, (*path, name))
+        else:
+            _refuse_field(draft, path, str(name), value, field_names)
+    return result
+
+
+def _refuse_field(
+    draft: Draft, parent: FieldPath, name: str, siblings: dict[Any, Any], field_names: list[str]
+) -> None:
+    """Add the error for an unknown field, with a guess at what was meant."""
+    # Only the operator writes the status.
+    allowed = [field_name for field_name in field_names if field_name != "status"]
+    suggestion = schema.closest_word(name, allowed)
+    if suggestion is None:
+        suggestion = schema.only_path_of(name)  # it may be indented wrongly
+    elif suggestion not in siblings:
+        draft.broken.add((*parent, suggestion))  # do not also report that field as missing
+    draft.add((*parent, name), suggest("unknown field", suggestion, ", ".join(allowed)))

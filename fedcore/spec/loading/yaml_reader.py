@@ -1,0 +1,291 @@
+"""Parse YAML as the API server does, and remember the line of each value.
+
+Files are parsed into PyYAML's nodes, not into objects: nodes have line numbers, keep duplicate
+fields, and ignore tags. Plain scalars mean the same as for the API server: ``1e-3`` is a number,
+``on`` is true, ``2026-01-01`` and ``1:30`` are text.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import yaml
+
+from fedcore.spec import KIND
+from fedcore.spec.field_schema import FieldPath, show_field
+from fedcore.spec.loading.errors import Problem, SourceLocation, invalid_file
+
+if TYPE_CHECKING:
+    from fedcore.spec.loading.draft import Draft
+
+_MAX_DEPTH = 64
+"""Maximum levels of nesting. A pod template has about ten."""
+_MAX_VALUES = 100_000
+"""Maximum number of values after aliases are expanded, because nested aliases could fill the
+memory."""
+
+_TAG = "tag:yaml.org,2002:"
+_NULL = re.compile(r"~|null|Null|NULL|")
+_TRUE = re.compile(r"(?i:true|yes|on)")
+_BOOL = re.compile(rf"{_TRUE.pattern}|(?i:false|no|off)")
+_INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17}|0x[0-9a-fA-F]{1,15})")
+_FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?")
+_PLAIN_TYPES = {"null": _NULL, "bool": _BOOL, "int": _INT, "float": _FLOAT}
+"""The types of unquoted scalars other than text. The first that matches applies."""
+
+
+class _Loader(yaml.SafeLoader):
+    """Limits the depth, and replaces PyYAML's rules for the types of unquoted scalars."""
+
+    yaml_implicit_resolvers: ClassVar[dict[str, Any]] = {}  # type: ignore[misc]  # the stubs take it for an instance's
+    depth = 0
+
+    def compose_node(self, parent: Any, index: Any) -> Any:
+        self.depth += 1
+        if self.depth > _MAX_DEPTH:
+            mark = self.get_mark()
+            raise yaml.MarkedYAMLError(
+                problem=f"nested deeper than {_MAX_DEPTH} levels", problem_mark=mark
+            )
+        try:
+            return super().compose_node(parent, index)
+        finally:
+            self.depth -= 1
+
+
+# PyYAML tries a pattern only on scalars that start with one of its characters.
+_FIRST_CHARACTERS = {
+    "null": ["~", "n", "N", ""],
+    "bool": list("yYnNtTfFoO"),
+    "int": list("-+0123456789"),
+    "float": list("-+.0123456789"),
+}
+for _type, _pattern in _PLAIN_TYPES.items():
+    _Loader.add_implicit_resolver(
+        _TAG + _type, re.compile(rf"^(?:{_pattern.pattern})$"), _FIRST_CHARACTERS[_type]
+    )
+
+
+def plain_type(text: str) -> str:
+    """Return the YAML type of an unquoted scalar: str, null, bool, int or float."""
+    for name, pattern in _PLAIN_TYPES.items():
+        if pattern.fullmatch(text):
+            return name
+    return "str"
+
+
+def compose(text: str, source: str) -> yaml.Node | None:
+    """Return the node of the job in ``text``, or None if the text is empty.
+
+    Documents of other kinds are ignored, because `kubectl apply` accepts them in the same file.
+
+    Raises
+    ------
+    InvalidJobError
+        The text is not YAML, or has several documents but not exactly one job.
+    """
+    documents = _parse_documents(text, source)
+    if not documents:
+        return None
+    if len(documents) == 1:
+        return documents[0]
+    jobs = [node for node in documents if _kind_of(node) == KIND]
+    if len(jobs) == 1:
+        return jobs[0]
+
+    if jobs:
+        problem = f"{len(jobs)} of {len(documents)} documents are a {KIND}"
+        second = jobs[1]
+    else:
+        problem = f"none of {len(documents)} documents is a {KIND}"
+        second = documents[1]
+    raise invalid_file(source, f"{problem}; allowed: exactly one", second.start_mark.line + 1)
+
+
+def _parse_documents(text: str, source: str) -> list[yaml.Node]:
+    """Return the documents that are not empty, or raise `InvalidJobError`."""
+    documents: list[yaml.Node] = []
+    try:
+        loader = _Loader(text)
+        while loader.check_node():
+            node = loader.get_node()
+            is_empty = isinstance(node, yaml.ScalarNode) and not node.value
+            if node is not None and not is_empty:
+                documents.append(node)
+    except yaml.MarkedYAMLError as error:
+        mark = error.problem_mark or error.context_mark
+        line = None if mark is None else mark.line + 1
+        raise invalid_file(source, f"not YAML: {_describe_syntax_error(error)}", line) from None
+    except yaml.reader.ReaderError as error:
+        line = text.count("\n", 0, error.position) + 1
+        message = f"not YAML: the character {chr(error.character)!a} is not allowed"
+        raise invalid_file(source, message, line) from None
+    except (ValueError, OverflowError, RecursionError) as error:
+        # Such as for "\U99999999", which PyYAML hands to chr().
+        raise invalid_file(source, f"not YAML: {error}") from None
+    return documents
+
+
+def _describe_syntax_error(error: yaml.MarkedYAMLError) -> str:
+    description = ", ".join(part for part in (error.context, error.problem) if part)
+    # PyYAML names the offending character only in its text.
+    if "\\t" in (error.problem or ""):
+        return f"{description}; indent with spaces"
+    return description
+
+
+def _kind_of(document: yaml.Node) -> Any:
+    if isinstance(document, yaml.MappingNode):
+        for name, value in document.value:
+            if name.value == "kind" and isinstance(value, yaml.ScalarNode):
+                return value.value
+    return None
+
+
+class NodeReader:
+    """Turns YAML nodes into values, and records their sources and errors in a draft.
+
+    Parameters
+    ----------
+    draft : Draft
+    override : str, optional
+        The source to record instead of the draft's file and a line, such as ``--set spec.rounds``.
+    as_text : bool
+        Read numbers, booleans and null as the text with which they are written.
+    """
+
+    def __init__(self, draft: Draft, *, override: str | None = None, as_text: bool = False) -> None:
+        self._draft = draft
+        self._override = override
+        self._as_text = as_text
+        self._value_count = 0
+
+    def read(self, node: yaml.Node, path: FieldPath, name_node: yaml.Node | None = None) -> Any:
+        """Return the value of a node. Errors point to the line of the field's name, if it has one.
+
+        Raises
+        ------
+        InvalidJobError
+            Aliases expand to too many values.
+        """
+        text = node.value if isinstance(node, yaml.ScalarNode) else None
+        location = self._locate(name_node or node, text)
+
+        # An alias that contains itself is endless, which the length of the path reveals.
+        self._value_count += 1
+        if self._value_count > _MAX_VALUES or len(path) > 2 * _MAX_DEPTH:
+            message = f"aliases (*name) expand to more than {_MAX_VALUES} values"
+            raise invalid_file(location.source, message, location.line)
+
+        self._draft.locations[path] = location
+        if isinstance(node, yaml.ScalarNode):
+            return self._read_scalar(node, path)
+        default_tag = "map" if isinstance(node, yaml.MappingNode) else "seq"
+        if node.tag != _TAG + default_tag:
+            self._refuse_tag(node, path)
+        if isinstance(node, yaml.MappingNode):
+            return self._read_mapping(node, path)
+        return [self.read(item, (*path, position)) for position, item in enumerate(node.value)]
+
+    def _read_mapping(self, node: yaml.MappingNode, path: FieldPath) -> dict[str, Any]:
+        mapping: dict[str, Any] = {}
+        for name_node, value_node in node.value:
+            name = self._read_name(name_node, path)
+            if name is None:
+                continue
+            field = (*path, name)
+            if name not in mapping:
+                mapping[name] = self.read(value_node, field, name_node)
+                continue
+            # The field is not marked as broken, so that its first value is still validated.
+            location = self._locate(name_node)
+            message = f"duplicate field, first on line {self._draft.locations[field].line}"
+            self._draft.problems.append(
+                Problem(location.source, location.line, show_field(field), message)
+            )
+        return mapping
+
+    def _read_name(self, node: yaml.Node, path: FieldPath) -> str | None:
+        """Return a field's name in the mapping at ``path``, or add an error and return None."""
+        location = self._locate(node)
+        if not isinstance(node, yaml.ScalarNode):
+            self._draft.add(path, "a name must be text", location)
+            return None
+        if self._type_of(node) != "str":
+            message = f'the name is not text; write it in quotes: "{node.value}"'
+            self._draft.add((*path, node.value), message, location)
+            return None
+        name = _join_surrogates(node.value)
+        if name is None:
+            self._draft.add(path, "a name is not valid Unicode", location)
+            return None
+        is_quoted = node.style is not None
+        if name == "<<" and not is_quoted:
+            message = "merge keys (<<) are not supported; write out the fields"
+            self._draft.add((*path, name), message, location)
+            return None
+        return name
+
+    def _read_scalar(self, node: yaml.ScalarNode, path: FieldPath) -> Any:
+        """Return the value of a scalar, or add an error and return None."""
+        text = node.value
+        scalar_type = self._type_of(node)
+        if scalar_type == "str":
+            string = _join_surrogates(text)
+            if string is None:
+                self._draft.add(path, "not valid Unicode")
+            return string
+        if scalar_type not in _PLAIN_TYPES:
+            self._refuse_tag(node, path)
+            return None
+        # An explicit tag, as in `!!int abc`, can contradict the text.
+        if not _PLAIN_TYPES[scalar_type].fullmatch(text):
+            self._draft.add(path, f'"{text}" does not match its tag {_format_tag(node.tag)}')
+            return None
+
+        if scalar_type == "null":
+            return None
+        if scalar_type == "bool":
+            return _TRUE.fullmatch(text) is not None
+        if scalar_type == "int":
+            base = 16 if "x" in text else 10
+            return int(text, base)
+        return self._read_float(text, path)
+
+    def _read_float(self, text: str, path: FieldPath) -> float | None:
+        number = float(text)
+        if not math.isfinite(number):
+            self._draft.add(path, f"{text[:40]} is too large for a number")
+            return None
+        return number
+
+    def _refuse_tag(self, node: yaml.Node, path: FieldPath) -> None:
+        self._draft.add(path, f"the tag {_format_tag(node.tag)} is not supported; remove it")
+
+    def _type_of(self, node: yaml.ScalarNode) -> str:
+        scalar_type = node.tag.removeprefix(_TAG)
+        if self._as_text and scalar_type in _PLAIN_TYPES:
+            return "str"
+        return scalar_type
+
+    def _locate(self, node: yaml.Node, text: str | None = None) -> SourceLocation:
+        if self._override is not None:
+            return SourceLocation(self._override, text=text, is_override=True)
+        return SourceLocation(self._draft.source, node.start_mark.line + 1, text)
+
+
+def _join_surrogates(text: str) -> str | None:
+    r"""Join surrogate pairs, or return None if half of one is missing.
+
+    JSON writes one character as ``"\ud83d\ude00"``, and PyYAML reads that as two.
+    """
+    try:
+        return text.encode("utf-16", "surrogatepass").decode("utf-16")
+    except UnicodeDecodeError:
+        return None
+
+
+def _format_tag(tag: str) -> str:
+    return f"!!{tag.removeprefix(_TAG)}" if tag.startswith(_TAG) else tag
