@@ -18,8 +18,14 @@ from fedcore.protocol.reasons import EndReason
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from fedcore.protocol.errors import RpcFaultError
 
-_MAX_MESSAGE = 1024
+
+_MAX_TEXT_CHARS = 1024
+_MAX_DETAIL_CHARS = 2048
+_EXIT_QUORUM_FAILED = 3
+_RETIRED = "Retired"
+"""The reason of an order to stop if the job continues with fewer workers."""
 
 
 class ExitReason(StrEnum):
@@ -74,6 +80,13 @@ _EXIT_CODES = {
     ExitReason.DISK_FULL: 5,  # there may be no room for a termination message
 }
 EXIT_DISK_FULL = _EXIT_CODES[ExitReason.DISK_FULL]
+_CAUSES_IN_THE_TASK = {
+    None,
+    PublicCause.PARAMETER,
+    PublicCause.IMPORT,
+    PublicCause.DATA,
+    PublicCause.STATE,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +101,14 @@ class ExitStatus:
     """Text of an exception from the user's code. It may contain private data, so it goes only to
     the worker's own log."""
     cause: PublicCause | None = None
+    specifics: str = ""
+    """If the message begins with the sentence of its cause: what it adds to that."""
+    deviated: bool = False
+    """Whether the job or the coordinator has asked for more than the site's policy allows."""
+    approval: str = ""
+    """The value of ``--approve-rollback`` or ``--approve-failures`` that lets the worker go on."""
+    first_repeated_round: int | None = None
+    """For `PublicCause.ROLLBACK`: the first round that the coordinator wants to repeat."""
 
     @property
     def fixed_message(self) -> str:
@@ -95,29 +116,22 @@ class ExitStatus:
 
         Even the line at which a task failed can reveal its data.
         """
-        return str(
-            self.cause
-            or (PublicCause.INVALID if self.reason is ExitReason.INVALID else PublicCause.FAILED)
-        )
+        if self.cause is not None:
+            return str(self.cause)
+        if self.reason is ExitReason.INVALID:
+            return str(PublicCause.INVALID)
+        return str(PublicCause.FAILED)
 
     @property
     def is_task_failure(self) -> bool:
-        """Whether the task may have failed because of the records, and not because of the machine
-        or the protocol.
-        """
-        of_task = {
-            None,
-            PublicCause.PARAMETER,
-            PublicCause.IMPORT,
-            PublicCause.DATA,
-            PublicCause.STATE,
-        }
-        return self.reason in {ExitReason.CRASHED, ExitReason.INVALID} and self.cause in of_task
+        """Whether the records may be to blame, and not only the machine or the protocol."""
+        has_failed = self.reason in {ExitReason.CRASHED, ExitReason.INVALID}
+        return has_failed and self.cause in _CAUSES_IN_THE_TASK
 
     @property
     def exit_code(self) -> int:
         """Exit code of the process."""
-        return 3 if self.quorum_failed else _EXIT_CODES[self.reason]
+        return _EXIT_QUORUM_FAILED if self.quorum_failed else _EXIT_CODES[self.reason]
 
 
 ASKED_TO_STOP = ExitStatus(ExitReason.LEFT, "asked to stop")
@@ -127,54 +141,80 @@ OTHER_RUN = ExitStatus(ExitReason.LEFT, "the coordinator has started a different
 
 def after_stop(reason: str) -> ExitStatus:
     """Return the exit status for a ``stop`` order with this reason."""
-    if reason == "Retired":
+    if reason == _RETIRED:
         return ExitStatus(ExitReason.RETIRED, "the job continues with fewer workers")
-    return ExitStatus(
-        ExitReason.STOPPED,
-        f"the job has ended: {reason}",
-        reason in {EndReason.QUORUM_LOST, EndReason.QUORUM_UNREACHABLE},
-    )
+    quorum_failed = reason in {EndReason.QUORUM_LOST, EndReason.QUORUM_UNREACHABLE}
+    return ExitStatus(ExitReason.STOPPED, f"the job has ended: {reason}", quorum_failed)
+
+
+def rollback_approval(rollbacks: int, first_round: int) -> str:
+    """Return the value of ``--approve-rollback`` that approves exactly this rollback."""
+    return f"{rollbacks}:{first_round}"
 
 
 def needs_rollback(rollbacks: int, first_round: int) -> ExitStatus:
     """Return the exit status of a worker that is asked to repeat rounds without an approval."""
+    approval = rollback_approval(rollbacks, first_round)
     message = (
         f"the coordinator asks to repeat the rounds from {first_round} on, after a lost "
         "checkpoint or a change of code. A second answer may reveal more than one; if the "
-        "organizer confirms the cause, start this worker with --approve-rollback "
-        f"{rollbacks}:{first_round}"
+        f"organizer confirms the cause, start this worker with --approve-rollback {approval}"
     )
-    return ExitStatus(ExitReason.INVALID, message, cause=PublicCause.ROLLBACK)
+    return ExitStatus(
+        ExitReason.INVALID,
+        message,
+        cause=PublicCause.ROLLBACK,
+        approval=approval,
+        first_repeated_round=first_round,
+    )
 
 
-def after_fault(code: int, message: str) -> ExitStatus:
+def after_fault(fault: RpcFaultError) -> ExitStatus:
     """Return the exit status for an XML-RPC fault that a retry does not fix."""
-    text = message
-    for known in FaultCode:  # the string of a fault starts with its name
-        if known == code:
-            text = message.removeprefix(f"{known.name.lower()}: ")
-    match code:
+    match fault.code:
         case FaultCode.REPLACED:
-            return ExitStatus(ExitReason.REPLACED, text)
+            return ExitStatus(ExitReason.REPLACED, fault.message)
         case FaultCode.NAME_IN_USE:
-            return ExitStatus(ExitReason.NAME_IN_USE, text)
+            return ExitStatus(ExitReason.NAME_IN_USE, fault.message)
         case FaultCode.UNAUTHORIZED:
-            return ExitStatus(ExitReason.UNAUTHORIZED, text)
+            return ExitStatus(ExitReason.UNAUTHORIZED, fault.message)
         case FaultCode.FINISHED:
-            return after_stop(next((str(reason) for reason in EndReason if reason in text), text))
+            # This fault carries the job's `EndReason` instead of a sentence.
+            return after_stop(fault.message)
         case _:
-            return ExitStatus(ExitReason.INVALID, f"the coordinator refused a call: {message}")
+            message = f"the coordinator refused a call: {fault.message}"
+            return ExitStatus(ExitReason.INVALID, message)
 
 
-def write_termination(file: Path | None, status: ExitStatus) -> None:
-    """Write the termination message for the kubelet, or for the process that started the worker."""
+def write_termination(file: Path | None, status: ExitStatus, *, with_detail: bool = False) -> None:
+    """Write the termination message for the kubelet, or for the process that started the worker.
+
+    The kubelet publishes it in the pod's status. So `ExitStatus.detail` is left out, unless
+    ``with_detail`` says that the file is as private as the worker's log.
+    """
     if file is None:
         return
-    message = " ".join(status.message.split())[:_MAX_MESSAGE]
-    cause = {} if status.cause is None else {"cause": status.cause.name}
+    fields: dict[str, object] = {
+        "schema": 1,
+        "reason": str(status.reason),
+        "message": _shorten(status.message),
+    }
+    if status.cause is not None:
+        fields["cause"] = status.cause.name
+    if status.specifics:
+        fields["specifics"] = _shorten(status.specifics)
+    if status.deviated:
+        fields["deviated"] = True
+    if status.approval:
+        fields["approval"] = status.approval
+    if status.first_repeated_round is not None:
+        fields["first_repeated_round"] = status.first_repeated_round
+    if with_detail and status.detail:
+        fields["detail"] = status.detail[:_MAX_DETAIL_CHARS]
     with contextlib.suppress(OSError):  # the exit code must suffice
-        file.write_text(
-            json.dumps({"schema": 1, "reason": str(status.reason), "message": message, **cause})
-            + "\n",
-            encoding="utf-8",
-        )
+        file.write_text(json.dumps(fields) + "\n", encoding="utf-8")
+
+
+def _shorten(text: str) -> str:
+    """Return a text as one short line, because the kubelet keeps only 4,096 bytes of the file."""
+    return " ".join(text.split())[:_MAX_TEXT_CHARS]

@@ -61,6 +61,7 @@ class WorkerOptions(ProcessOptions):
             "ready_file",
             "drain_seconds",
             "termination_file",
+            "termination_detail",
             "lifeline_fd",
             "job_id",
             "temporary_state",
@@ -158,6 +159,8 @@ class WorkerOptions(ProcessOptions):
     """File that exists while the worker is registered, for the pod's readiness probe."""
     termination_file: Path | None = None
     """File for the termination message, a JSON object that describes why the worker ended."""
+    termination_detail: bool = False
+    """Whether that message includes the text of an exception, which may quote the data."""
     lifeline_fd: int | None = Field(None, ge=0)
     """Pipe from the parent process. When it closes, this process exits too."""
     metrics_port: int | None = Field(None, ge=0, le=65535)

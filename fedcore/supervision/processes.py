@@ -6,7 +6,7 @@ import json
 import os
 import signal
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.launcher import Command, Launcher, limit_threads
@@ -35,6 +35,7 @@ _PASSED_ON = {
 }
 _LOG_TAIL_BYTES = 4096
 _MESSAGE_CHARS = 512
+_DETAIL_CHARS = 2048
 
 
 def child_environment(inherited: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
@@ -79,28 +80,38 @@ class Process:
         self.child.send(signal.SIGKILL)
         code = self.child.wait()
         assert code is not None
-        reason, message, end, cause = self._exit_report()
         if code < 0:  # killed, so the last line of the log is not the reason
-            return Exited(self.name, 128 - code, reason, message, end)
-        if self.name == COORDINATOR and not message:  # a worker's log may contain data
-            message = last_line(self.log)[:_MESSAGE_CHARS]
-        return Exited(self.name, code, reason, message, end, cause)
+            return replace(self._read_termination(128 - code), cause="")
+        exited = self._read_termination(code)
+        if self.name == COORDINATOR and not exited.message:  # a worker's log may contain data
+            return replace(exited, message=last_line(self.log)[:_MESSAGE_CHARS])
+        return exited
 
-    def _exit_report(self) -> tuple[str, str, End | None, str]:
+    def _read_termination(self, exit_code: int) -> Exited:
+        """Return the exit with the fields of the termination message, if there is a valid one."""
         try:
             report = json.loads(self.termination.read_bytes())
-            reason, message = (
-                str(report.get("reason", "")),
-                str(report.get("message", ""))[:_MESSAGE_CHARS],
-            )
-            end = (
-                End(Phase(report["phase"]), EndReason(reason), message)
-                if report.get("final")
-                else None
-            )
+            reason = str(report.get("reason", ""))
+            message = str(report.get("message", ""))[:_MESSAGE_CHARS]
+            end = None
+            if report.get("final"):
+                end = End(Phase(report["phase"]), EndReason(reason), message)
         except (OSError, ValueError, AttributeError, KeyError):
-            return "", "", None, ""
-        return reason, message, end, str(report.get("cause", ""))
+            return Exited(self.name, exit_code)
+        first_round = report.get("first_repeated_round")
+        return Exited(
+            self.name,
+            exit_code,
+            reason,
+            message,
+            end,
+            cause=str(report.get("cause", "")),
+            specifics=str(report.get("specifics", ""))[:_MESSAGE_CHARS],
+            detail=str(report.get("detail", ""))[:_DETAIL_CHARS],
+            deviated=report.get("deviated") is True,
+            approval=str(report.get("approval", ""))[:_MESSAGE_CHARS],
+            first_repeated_round=first_round if isinstance(first_round, int) else None,
+        )
 
 
 def start_process(

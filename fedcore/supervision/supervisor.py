@@ -46,7 +46,14 @@ class Exited:
     """Result of the job in a coordinator's termination message, which exists even if the event log
     could not be written."""
     cause: str = ""
-    """Name of the `fedcore.client.exit_status.Cause` in a worker's termination message."""
+    """Name of the `fedcore.client.exit_status.PublicCause` in a worker's termination message. The
+    other fields come from there too; see `fedcore.client.exit_status.ExitStatus`."""
+    specifics: str = ""
+    detail: str = ""
+    """It may quote the data, so only the workers of a site write it."""
+    deviated: bool = False
+    approval: str = ""
+    first_repeated_round: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,4 @@
-"""Hold the coordinator to its terms: it cannot change the job for a worker that has joined, even if
-either of them restarts.
-"""
+"""Hold the coordinator to the terms under which a worker has joined, even if either restarts."""
 
 from __future__ import annotations
 
@@ -8,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import write_atomically
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
+from fedcore.client.exit_status import OTHER_RUN, ExitReason, ExitStatus, PublicCause
 from fedcore.protocol.messages import Welcome
 
 if TYPE_CHECKING:
@@ -20,28 +18,33 @@ def find_breach(first: Welcome, later: Welcome, advice: str = "") -> ExitStatus 
 
     Adding rounds is allowed.
     """
-    terms = later.terms
-    changed = [name for name, value in first.terms.items() if terms.get(name) != value]
-    if (
-        first.privacy is not None
-        and later.privacy is not None
-        and later.privacy.rounds < first.privacy.rounds
-    ):
+    later_terms = later.terms
+    changed = [name for name, value in first.terms.items() if later_terms.get(name) != value]
+    if _has_fewer_private_rounds(first, later):
         changed.append("rounds")
     if not changed:
         return None
+    # That is no fault of the coordinator: another job is served at the same address.
     if later.run_id != first.run_id:
-        return ExitStatus(ExitReason.LEFT, "the coordinator has started a different run")
+        return OTHER_RUN
+    specifics = ", ".join(changed) + advice
     return ExitStatus(
         ExitReason.INVALID,
-        f"{PublicCause.CHANGED_TERMS}: {', '.join(changed)}{advice}",
+        f"{PublicCause.CHANGED_TERMS}: {specifics}",
         cause=PublicCause.CHANGED_TERMS,
+        specifics=specifics,
     )
 
 
+def _has_fewer_private_rounds(first: Welcome, later: Welcome) -> bool:
+    """Return whether the privacy budget would be spread over fewer rounds, each with less noise."""
+    if first.privacy is None or later.privacy is None:
+        return False
+    return later.privacy.rounds < first.privacy.rounds
+
+
 def keep_contract(state_dir: Path, welcome: Welcome, *, has_demands: bool) -> None:
-    """Check a welcome against the one that an earlier process of this worker stored, and then store
-    the new one.
+    """Check a welcome against the one that an earlier process has stored, and then store it.
 
     A new run may have different terms, unless the worker ``has_demands`` and has used secure
     aggregation. The coordinator chooses the run's ID, so such a worker cannot trust a claim that
@@ -56,18 +59,22 @@ def keep_contract(state_dir: Path, welcome: Welcome, *, has_demands: bool) -> No
     try:
         if path.exists():
             first = Welcome.model_validate_json(path.read_bytes())
-            if first.run_id == welcome.run_id or (has_demands and first.masking is not None):
-                advice = "; to join a different job, use a new --state-dir"
-                if breach := find_breach(
-                    first.model_copy(update={"run_id": welcome.run_id}), welcome, advice
-                ):
-                    raise WorkerExitError(breach)
+            is_binding = first.run_id == welcome.run_id or (
+                has_demands and first.masking is not None
+            )
+            if is_binding:
+                _refuse_breach(first, welcome)
         path.parent.mkdir(mode=0o700, exist_ok=True)
-        write_atomically(
-            path, welcome.model_copy(update={"session": ""}).model_dump_json(), mode=0o600
-        )
+        without_secret = welcome.model_copy(update={"session": ""})
+        write_atomically(path, without_secret.model_dump_json(), mode=0o600)
     except (OSError, ValueError) as error:
         problem = error.strerror if isinstance(error, OSError) else "it is damaged"
-        raise WorkerExitError(
-            ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {path}: {problem}")
-        ) from error
+        raise WorkerExitError.invalid(f"--state-dir: cannot use {path}: {problem}") from error
+
+
+def _refuse_breach(first: Welcome, later: Welcome) -> None:
+    """Raise `WorkerExitError` if the terms differ in anything but the run's ID."""
+    first = first.model_copy(update={"run_id": later.run_id})
+    breach = find_breach(first, later, advice="; to join a different job, use a new --state-dir")
+    if breach is not None:
+        raise WorkerExitError(breach)

@@ -1,5 +1,4 @@
-"""Recognize local causes of a worker's failure: a full disk, its state directory, its data path or
-its installed code.
+"""Recognize local causes of a worker's failure, such as a full disk or a wrong data path.
 
 These errors can surface anywhere, including inside the task, so they are recognized from the chain
 of exceptions that led to the exit.
@@ -25,40 +24,67 @@ if TYPE_CHECKING:
 def diagnose(
     status: ExitStatus, error: BaseException, options: WorkerOptions, *, loading: bool
 ) -> ExitStatus:
-    """Return the exit status of a worker that failed with ``error``, with its ``cause`` set if that
-    can be determined.
+    """Return the exit status of a worker that failed with ``error``, with its cause if known.
 
     ``loading`` says whether the task was still being created. Only then is a failure to read a data
     file reported as such: later, which file the task reads may depend on private records.
     """
     if status.reason not in {ExitReason.CRASHED, ExitReason.INVALID}:
         return status
-    chain = [error]
-    while (origin := chain[-1].__cause__) is not None and origin not in chain:
-        chain.append(origin)
-    failed = [one for one in chain if isinstance(one, OSError)]
-    if full := next((one for one in failed if one.errno in NO_SPACE), None):
-        message = f"{PublicCause.DISK_FULL} ({os.strerror(full.errno or 0)}): {status.message}"
-        return replace(
-            status, reason=ExitReason.DISK_FULL, message=message, cause=PublicCause.DISK_FULL
-        )
+    chain = _list_origins(error)
+    for origin in chain:
+        if isinstance(origin, OSError) and origin.errno in NO_SPACE:
+            return _blame_full_disk(status, origin)
+    # A cause that was set where the error occurred stands. Only a lack of samples may have a deeper
+    # one, such as a wrong data path.
     if status.cause not in {None, PublicCause.NO_DATA}:
         return status
-    files = [
-        Path(one.filename).absolute() for one in failed if isinstance(one.filename, str | Path)
-    ]
+    cause = _find_cause(chain, options, loading=loading)
+    return replace(status, cause=cause or status.cause)
 
-    def is_in(folder: Path | None) -> bool:
-        return folder is not None and any(file.is_relative_to(folder.absolute()) for file in files)
 
-    data = options.data_dir
-    found = {
-        PublicCause.IMPORT: any(isinstance(one, EntrypointError) for one in chain),
-        PublicCause.LEDGER: bool(failed) and any(isinstance(one, AccountingError) for one in chain),
-        PublicCause.STATE: is_in(options.state_dir) or is_in(options.site_dir),
-        PublicCause.DATA: data is not None
-        and (not os.access(data, os.R_OK) or (loading and is_in(data))),
-    }
+def _list_origins(error: BaseException) -> list[BaseException]:
+    """Return an exception, the one from which it was raised, and so on."""
+    chain = []
+    origin: BaseException | None = error
+    while origin is not None and origin not in chain:
+        chain.append(origin)
+        origin = origin.__cause__
+    return chain
+
+
+def _blame_full_disk(status: ExitStatus, error: OSError) -> ExitStatus:
+    specifics = f"({os.strerror(error.errno or 0)}): {status.message}"
     return replace(
-        status, cause=next((cause for cause, applies in found.items() if applies), status.cause)
+        status,
+        reason=ExitReason.DISK_FULL,
+        message=f"{PublicCause.DISK_FULL} {specifics}",
+        cause=PublicCause.DISK_FULL,
+        specifics=specifics,
     )
+
+
+def _find_cause(
+    chain: list[BaseException], options: WorkerOptions, *, loading: bool
+) -> PublicCause | None:
+    os_errors = [error for error in chain if isinstance(error, OSError)]
+    if any(isinstance(error, EntrypointError) for error in chain):
+        return PublicCause.IMPORT
+    # Without an error of the system, it is the budget that does not fit, and not the ledger's file.
+    if os_errors and any(isinstance(error, AccountingError) for error in chain):
+        return PublicCause.LEDGER
+    if _concerns(os_errors, options.state_dir) or _concerns(os_errors, options.site_dir):
+        return PublicCause.STATE
+    if options.data_dir is not None and not os.access(options.data_dir, os.R_OK):
+        return PublicCause.DATA
+    if loading and _concerns(os_errors, options.data_dir):
+        return PublicCause.DATA
+    return None
+
+
+def _concerns(errors: list[OSError], folder: Path | None) -> bool:
+    """Return whether one of the errors names a file in the folder."""
+    if folder is None:
+        return False
+    files = [Path(error.filename) for error in errors if isinstance(error.filename, str | Path)]
+    return any(file.absolute().is_relative_to(folder.absolute()) for file in files)

@@ -91,7 +91,7 @@ def _serve_metrics(options: WorkerOptions) -> Observer:
 
 
 def _end(options: WorkerOptions, status: ExitStatus) -> int:
-    write_termination(options.termination_file, status)
+    write_termination(options.termination_file, status, with_detail=options.termination_detail)
     message = f"{status.message}: {status.detail}" if status.detail else status.message
     log_event(
         "worker_ended",

@@ -407,7 +407,7 @@ class Session:
                 raise WorkerExitError(
                     ExitStatus(ExitReason.UNAUTHORIZED, _describe_refused_site(self._options))
                 ) from fault
-            raise WorkerExitError(after_fault(fault.code, fault.message)) from fault
+            raise WorkerExitError(after_fault(fault)) from fault
         except HttpStatusError as error:
             raise self._refused(error, "") from error
         if (
@@ -483,7 +483,7 @@ class Session:
         except RpcFaultError as fault:
             if fault.code == FaultCode.UNKNOWN_SESSION:
                 raise self._lost(session) from fault
-            raise WorkerExitError(after_fault(fault.code, fault.message)) from fault
+            raise WorkerExitError(after_fault(fault)) from fault
         except HttpStatusError as error:
             raise self._refused(error, session) from error
         self._ready.refresh()

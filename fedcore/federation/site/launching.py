@@ -41,6 +41,8 @@ class SiteProcesses:
         """
         termination = folder / f"{name}.end"
         variables = {"FEDCORE_JOB_ID": job.id, "FEDCORE_SITE_DIR": str(self._store.folder.parent)}
+        # The file stays at the site, beside the log.
+        variables["FEDCORE_TERMINATION_DETAIL"] = "1"
         if data := os.environ.get("FEDCORE_DATA"):
             variables["FEDCORE_DATA"] = str(Path(data).absolute())
         # `fedcore unpack` verifies the digest, and changes into the new folder

@@ -46,7 +46,7 @@ class PauseReason(NamedTuple):
             public = "its worker was killed, for example for lack of memory"
         else:
             public = _REASONS_OF_EXITS.get(exited.reason, PublicCause.FAILED)
-        message = exited.message.removeprefix(public).strip() or f"exit code {exited.exit_code}"
+        message = exited.specifics or exited.message or f"exit code {exited.exit_code}"
         return cls(public, f"{message}; see {log}")
 
     def __str__(self) -> str:

@@ -138,6 +138,8 @@ class JobRecord(_Record):
     state: JobState = "waiting"
     why: str = ""
     """The reason for the state, or how the job has ended."""
+    code_differs: bool = False
+    """Whether it was last refused because its code differs from that of the other sites."""
     needs: tuple[Step, ...] = ()
     """What a waiting job still needs."""
     use: DataUse | None = None

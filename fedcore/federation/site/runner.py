@@ -68,10 +68,10 @@ from fedcore.federation.site.job_folder import (
 )
 from fedcore.federation.site.launching import SiteProcesses
 from fedcore.federation.site.pauses import PauseReason
-from fedcore.federation.site.policy import REFUSED, read_policy
+from fedcore.federation.site.policy import read_policy
 from fedcore.federation.site.records import Decisions, JobRecord, SiteRecord, SiteStore
 from fedcore.federation.site.releases import release_approved
-from fedcore.federation.site.same_code import DIFFERS, find_difference, read_code
+from fedcore.federation.site.same_code import find_difference, read_code
 from fedcore.federation.site.steward import MAX_MESSAGE_CHARS
 from fedcore.federation.site.terms import describe_terms
 from fedcore.federation.site.trials import TRIAL, Trials
@@ -80,7 +80,6 @@ from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT, STATE
 from fedcore.shipping.errors import ProjectError
 from fedcore.supervision.monitor import ProcessMonitor
-from fedcore.supervision.processes import last_line
 from fedcore.supervision.supervisor import (
     Exited,
     SendSignal,
@@ -175,6 +174,10 @@ class _RefusedError(ValueError):
     def __init__(self, why: str, public: str) -> None:
         super().__init__(why)
         self.public = public
+
+
+class _CodeDiffersError(_RefusedError):
+    """The site has installed other code than most of its partners."""
 
 
 @dataclass(slots=True)
@@ -641,6 +644,7 @@ class SiteRunner:
                 (),
                 None if record.started_at is None else record.use,
             )
+            record.code_differs = isinstance(error, _CodeDiffersError)
             record.trial_refused_at = decisions.trial_requested_at
             self._trials.cancel(record)
             if decisions.declined:
@@ -653,6 +657,7 @@ class SiteRunner:
                 )
         else:
             assert policy is not None
+            record.code_differs = False
             record.use, record.sharing = (
                 describe_use(grant, job.offer),
                 fixed_sharing(policy, grant),
@@ -736,12 +741,12 @@ class SiteRunner:
         if (
             (difference := find_difference(offer.code, code)) is None
             and record.state == "refused"
-            and record.why.startswith(DIFFERS)
+            and record.code_differs
         ):
             difference = record.why
         job.code, job.compared = json.dumps(code), difference == ""
         if difference:
-            raise _RefusedError(difference, difference)
+            raise _CodeDiffersError(difference, difference)
         return grant
 
     def _try(self, job: _Job, policy: SitePolicy, decision: SiteDecision) -> SiteDecision:
@@ -993,7 +998,7 @@ class SiteRunner:
             if not job.running:
                 with suppress(OSError):  # `_look` tries again
                     self._conclude(job)
-        elif exited.reason == ExitReason.INVALID and exited.message == REFUSED:
+        elif exited.reason == ExitReason.INVALID and exited.deviated:
             job.record.rollbacks, job.record.failed_requests = {}, {}
             self._hold(job, _DEVIATED)
         elif exited.cause in {PublicCause.ROLLBACK.name, PublicCause.FAILURES.name}:
@@ -1002,11 +1007,11 @@ class SiteRunner:
                 if exited.cause == PublicCause.ROLLBACK.name
                 else job.record.failed_requests
             )
-            needed[_index(exited.name)] = exited.message.rpartition(" ")[2]
+            needed[_index(exited.name)] = exited.approval
             why = _FAILED
             if needed is job.record.rollbacks:
                 why = (
-                    f"{_ROLLED_BACK}, from round {exited.message.rpartition(':')[2]} on; a second "
+                    f"{_ROLLED_BACK}, from round {exited.first_repeated_round} on; a second "
                     "answer may reveal more than one"
                 )
             held = job.record.held
@@ -1020,7 +1025,7 @@ class SiteRunner:
             # NAME_IN_USE follows every crash, and would hide its cause.
             if exited.reason != ExitReason.NAME_IN_USE or index not in job.failures:
                 job.failures[index] = pause_reason
-                job.record.error = _read_error(job.folder / f"{exited.name}.log", exited)
+                job.record.error = _describe_error(exited)
             if (
                 attempts := self._count_attempts(job, index)
             ) >= _PRIVATE_ATTEMPTS and exited.reason != ExitReason.NAME_IN_USE:
@@ -1202,12 +1207,11 @@ def _list_downloads(jobs: list[_Job]) -> Iterator[WantedFile]:
             yield WantedFile(job.id, "project", job.offer)
 
 
-def _read_error(log: GuardedPath, exited: Exited) -> str:
-    """Return a worker's error with its details, which only the last line of its log has."""
-    message = last_line(log).partition(" worker_ended ")[2].partition(" message=")[2]
-    with suppress(ValueError):
-        message = str(json.loads(message))
-    return message[:MAX_MESSAGE_CHARS] or exited.message or f"exit code {exited.exit_code}"
+def _describe_error(exited: Exited) -> str:
+    """Return a worker's error with its details, which may quote the data."""
+    if exited.detail:
+        return f"{exited.message}: {exited.detail}"[:MAX_MESSAGE_CHARS]
+    return exited.message or f"exit code {exited.exit_code}"
 
 
 def _describe_end(offer: Offer) -> str:

@@ -22,9 +22,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-DIFFERS = "its code differs from"
-
-
 def read_code(
     entrypoint: str, search_dir: Path | None = None, may_differ: Collection[str] = ()
 ) -> dict[str, str]:
@@ -50,5 +47,5 @@ def find_difference(expected: ExpectedCode, code: Mapping[str, str]) -> str | No
     if expected.files == code:
         return ""
     return printable(
-        f"{DIFFERS} that of {expected.site}: {describe_changes(expected.files, code)}"
+        f"its code differs from that of {expected.site}: {describe_changes(expected.files, code)}"
     )[:MAX_REASON_CHARS]

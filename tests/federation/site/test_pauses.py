@@ -88,6 +88,7 @@ def test_after_three_failures_a_worker_restarts_only_with_an_approval(site, tmp_
             "invalid",
             "start this worker with --approve-failures 3",
             cause="FAILURES",
+            approval="3",
         )
     )
     state, why, _ = site.look()
@@ -105,7 +106,7 @@ def test_a_hub_can_neither_lift_a_hold_nor_hide_other_terms_behind_it(site, tmp_
     site.look()
     approve(job="study", state_dir=tmp_path / "state", yes=True)
     site.look()
-    site.end(Exited("worker-0", 2, "invalid", PublicCause.POLICY))
+    site.end(Exited("worker-0", 2, "invalid", PublicCause.POLICY, deviated=True))
     site.withdraw()
     site.restart()
     assert (site.offer(), site.offer(rounds=4)) == ("waiting", "waiting")
@@ -217,6 +218,8 @@ def test_repeating_rounds_needs_an_approval_whatever_the_policy_says(site, tmp_p
             "invalid",
             "start this worker with --approve-rollback 1:7",
             cause="ROLLBACK",
+            approval="1:7",
+            first_repeated_round=7,
         )
     )
     state, why, _ = site.look()

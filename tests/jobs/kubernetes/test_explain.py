@@ -14,6 +14,7 @@ from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE
 from fedcore.jobs.kubernetes.explain import explain, named
 from fedcore.jobs.kubernetes.pods import IMAGE_PULL_FAILED
 from fedcore.jobs.kubernetes.watch import closing_lines
+from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.reporting.views.explanations import CONDITIONS, ENDS, EXIT_CODES, EXITS, WAITS, span
@@ -212,7 +213,7 @@ def test_every_end_of_an_attempt_has_words(word):
 
 def test_who_was_refused_is_told_what_makes_a_new_secret():
     """Such an end is not retried, so no next attempt brings a new token or certificate."""
-    end = after_fault(FaultCode.UNAUTHORIZED, "unauthorized: no")
+    end = after_fault(RpcFaultError(FaultCode.UNAUTHORIZED, "unauthorized: no"))
     assert end.exit_code == NON_RETRYABLE_EXIT_CODE
     entries = [
         {"index": 2, "attempt": 1, "lastExit": last_exit(end.reason, end.exit_code, end.message)}

@@ -60,7 +60,7 @@ def download_final_model(
             _, data = retrying(_download_part, client, options, part)
             file += data
     except RpcFaultError as fault:
-        raise WorkerExitError(after_fault(fault.code, fault.message)) from fault
+        raise WorkerExitError(after_fault(fault)) from fault
     except (TransientError, HttpStatusError) as error:
         if stopping.is_set():
             raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop")) from error

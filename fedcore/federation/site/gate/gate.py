@@ -163,7 +163,7 @@ class PolicyGate(Gate):
                     f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed to "
                     "take part"
                 ),
-                _TOO_FEW_SAMPLES,
+                deviated=False,
             )
         self._registered = replace(
             abilities,
@@ -391,7 +391,9 @@ class PolicyGate(Gate):
                 f"--approve-failures {failures}"
             )
             raise WorkerExitError(
-                ExitStatus(ExitReason.INVALID, message, cause=PublicCause.FAILURES)
+                ExitStatus(
+                    ExitReason.INVALID, message, cause=PublicCause.FAILURES, approval=str(failures)
+                )
             )
 
     def _count_change(self, subject: str, value: object, problem: str) -> None:
@@ -531,14 +533,15 @@ class PolicyGate(Gate):
         if problems:
             raise self._refusal("; ".join(problems))
 
-    def _refusal(self, problem: str, message: str = REFUSED) -> WorkerExitError:
+    def _refusal(self, problem: str, *, deviated: bool = True) -> WorkerExitError:
         self._log("refused", problem=problem)
         return WorkerExitError(
             ExitStatus(
                 ExitReason.INVALID,
-                message,
+                REFUSED if deviated else _TOO_FEW_SAMPLES,
                 detail=f"{problem}; see --policy",
                 cause=PublicCause.POLICY,
+                deviated=deviated,
             )
         )
 
