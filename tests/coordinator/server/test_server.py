@@ -44,6 +44,7 @@ def put(session):
 AUTH = auth(SESSION)
 PUT = put(SESSION)
 PIECE = bytes(2**20)
+IMPATIENT = MinimumRate(bytes_per_second=2**20, grace_seconds=0.2)
 STATUS = encode_call("fedcore.status", [SESSION])
 POLL = encode_call("fedcore.next_task", [SESSION, 60.0])
 
@@ -61,6 +62,9 @@ def serve(request, files):
     with contextlib.ExitStack() as stack:
 
         def start(**limits):
+            # The server discards the rest of a refused body for as long as the client needs. If it
+            # closed first, the client could get a reset instead of the response.
+            limits.setdefault("linger_seconds", 60.0)
             running = http_app.Running(
                 Limits(**limits), files=files if request.param == "TLS" else None
             )
@@ -79,14 +83,6 @@ def running(serve):
 def client(running):
     with running.connect() as client:
         yield client
-
-
-def hurried(**more):
-    return {
-        "pace": MinimumRate(bytes_per_second=2**20, grace_seconds=0.2),
-        "head_seconds": 0.3,
-        **more,
-    }
 
 
 def fault(answer):
@@ -245,7 +241,7 @@ def test_head_needs_no_body(client):
     "sent", [pytest.param(b"", id="nothing"), pytest.param(b"GET / HT", id="half a head")]
 )
 def test_slow_head_loses_the_connection(serve, sent):
-    running = serve(**hurried())
+    running = serve(head_seconds=0.3)
     with running.connect() as client:
         client.send(sent)
         assert client.answer() is None or running.app.refusals == ["stalled"]
@@ -586,7 +582,7 @@ def test_five_hundred_idle_connections_do_not_starve_a_worker(serve):
     ],
 )
 def test_strangers_who_hold_back_a_body_do_not_starve_a_worker(serve, sent):
-    running = serve(max_connections=64, linger_seconds=60.0, pace=MinimumRate(grace_seconds=60.0))
+    running = serve(max_connections=64, pace=MinimumRate(grace_seconds=60.0))
     with contextlib.ExitStack() as stack:
         parked = stack.enter_context(running.connect())
         parked.request("POST", "/RPC2", POLL)
@@ -661,20 +657,18 @@ def test_half_an_upload_is_discarded(running):
 
 @pytest.mark.slow
 def test_slow_upload_is_stopped(serve):
-    running = serve(**hurried())
+    running = serve(pace=IMPATIENT)
     with running.connect() as client:
-        client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=10_000_000)
-        client.send(bytes(1000))
+        client.request("PUT", "/v1/uploads/3", bytes(1000), **PUT, Content_Length=10_000_000)
         assert client.reason() == (408, "stalled")
     assert (running.app.discarded, running.app.refusals) == (1, ["stalled"])
 
 
 @pytest.mark.slow
 def test_slow_call_is_stopped(serve):
-    running = serve(**hurried())
+    running = serve(pace=IMPATIENT)
     with running.connect() as client:
-        client.request("POST", "/RPC2", Content_Length=1000)
-        client.send(STATUS[:20])
+        client.request("POST", "/RPC2", STATUS[:20], Content_Length=1000)
         assert client.reason() == (408, "stalled")
 
 
@@ -758,7 +752,7 @@ def test_newer_upload_of_a_session_breaks_off_the_older(serve):
         other.request("PUT", "/v1/uploads/3", b"body", **put(OTHERS[0]))
         assert other.answer()[0] == 201
         assert all(client.answer() is None for client in older[:-1])
-        older[-1].send(bytes(700_000))
+        older[-1].send(bytes(400_000))
         assert older[-1].answer()[0] == 201
         assert running.app.discarded == 11
 
