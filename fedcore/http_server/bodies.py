@@ -1,6 +1,4 @@
-"""Read the body of a request and write that of a response, in bounded memory and at a
-minimum rate.
-"""
+"""Read and write bodies in bounded memory, and at a minimum rate."""
 
 from __future__ import annotations
 
@@ -76,7 +74,7 @@ class RequestBody:
             self._ask_for_body()
         if not self._unread:
             self._unread = memoryview(await self._wait_for_chunk())
-        if not self._unread:
+        if not self._unread:  # the connection has closed
             self._connection.report_refusal("incomplete")
             raise IncompleteBodyError(
                 f"the body ended after {self.received} of {self.length} bytes"
@@ -122,16 +120,14 @@ class RequestBody:
             transport.write(_CONTINUE)
 
     async def _wait_for_chunk(self) -> bytes:
-        """Return the next bytes that have arrived; empty if there are no more, because the
-        connection has closed.
-        """
+        """Return the next bytes; empty if the connection has closed and none are left."""
         clock = asyncio.get_running_loop().time
         began = clock()
         try:
             async with asyncio.timeout(self._budget.seconds):
                 chunk, _ = await self._request.content.readchunk()
         except (OSError, RuntimeError) as error:
-            # Aiohttp raises the second if the connection closed before the route began.
+            # aiohttp raises RuntimeError if the connection closed before the route began.
             if self._connection.is_lost:
                 return self._connection.take_salvaged()
             if isinstance(error, TimeoutError):

@@ -56,12 +56,49 @@ class ServerContext:
 
     http: web.Server
     limits: HttpLimits
-    strangers: Strangers
+    strangers: Strangers[ClientConnection]
     report_refusal: Callable[[str, str], None]
     """Takes the reason and the client's address."""
     receive_buffer: memoryview = field(
         default_factory=lambda: memoryview(bytearray(_RECEIVE_BYTES))
     )
+
+
+class _Deadline:
+    """The timer of a connection. Only one deadline runs at a time: a new one replaces the last."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, seconds: float, on_expiry: Callable[[], None]) -> None:
+        self.stop()
+        self._timer = self._loop.call_later(seconds, on_expiry)
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    @property
+    def seconds_left(self) -> float | None:
+        """None if the timer is stopped."""
+        return None if self._timer is None else self._timer.when() - self._loop.time()
+
+
+@dataclass(slots=True)
+class _Exchange:
+    """A request that a route is handling, and the time that its client has to read the response."""
+
+    request: web.BaseRequest
+    send_budget: TimeBudget
+    credited_bytes: int = 0
+    """The bytes of the response that have earned time so far."""
+
+    def credit_written_bytes(self) -> None:
+        written_bytes = self.request.writer.output_size
+        self.send_budget.earn(written_bytes - self.credited_bytes)
+        self.credited_bytes = written_bytes
 
 
 def connection_of(request: web.BaseRequest) -> ClientConnection:
@@ -73,6 +110,16 @@ def connection_of(request: web.BaseRequest) -> ClientConnection:
 class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
     """One client, from the moment at which its socket is accepted.
 
+    The connection goes through these stages for each request, until it closes:
+
+    =========  ===================  ==========================================================
+    stage      recognized by        deadline
+    =========  ===================  ==========================================================
+    waiting    neither of the two   ``head_seconds``; ``idle_seconds`` once authenticated
+    arriving   ``_is_arriving``     ``head_seconds``, for the TLS handshake and the headers
+    handling   ``_exchange``        only while the client is behind in reading the response
+    =========  ===================  ==========================================================
+
     Attributes
     ----------
     address : str
@@ -81,8 +128,6 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         Whether the client has sent a valid credential.
     lacks_tls : bool
         Whether the client speaks plain text to a TLS port.
-    is_lost : bool
-        Whether the connection has closed.
     """
 
     def __init__(self, context: ServerContext, sock: socket.socket, address: str) -> None:
@@ -99,27 +144,35 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         self.limits = limits
         self.is_authenticated = False
         self.lacks_tls = False
-        self.is_lost = False
         self._context = context
+
+        # The socket, and how it has ended.
         self._socket = sock
         self._stream: asyncio.Transport | None = None
         """Like ``transport``, which aiohttp forgets as soon as it begins to close it."""
-        self._closed = asyncio.Event()
+        self._lost = asyncio.Event()
         self._was_shut_down = False
-        self._deadline: asyncio.TimerHandle | None = None
+
+        # The stage.
+        self._is_arriving = False
+        self._exchange: _Exchange | None = None
+        self._deadline = _Deadline(self._loop)
+
+        # Reading.
         self._readable_bytes = limits.head_bytes
         """How much more may be read from the client."""
         self._salvaged = b""
-        self._has_partial_request = False
-        self._request: web.BaseRequest | None = None
-        """The request that is being handled."""
+
+        # The tasks to cancel if the client disconnects.
         self._aiohttp_task: asyncio.Task[None] | None = None
         self._watched_task: asyncio.Task[Any] | None = None
-        self._send_budget = TimeBudget(limits.pace)
-        self._credited_bytes = 0
-        """The bytes of the current response that `_send_budget` knows of."""
 
     # -- for routes --------------------------------------------------------------------------------
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the connection has closed."""
+        return self._lost.is_set()
 
     def authenticate(self) -> None:
         """Record that the client has sent a valid credential.
@@ -163,9 +216,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
             self.transport.resume_reading()
 
     def take_salvaged(self) -> bytes:
-        """Return, once, the part of a body that had arrived but had not been read when the
-        connection closed.
-        """
+        """Return, once, the bytes of a body that were still unread when the connection closed."""
         salvaged = self._salvaged
         self._salvaged = b""
         return salvaged
@@ -182,10 +233,8 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
     # -- for the server ----------------------------------------------------------------------------
 
     async def serve(self, tls: ssl.SSLContext | None) -> None:
-        """Do the TLS handshake, if any, and let aiohttp handle requests until the connection
-        closes.
-        """
-        self._set_deadline(self.limits.head_seconds, self._head_timed_out)
+        """Do the TLS handshake, if any, and let aiohttp handle requests until the end."""
+        self._deadline.start(self.limits.head_seconds, self._head_timed_out)
         try:
             if tls is not None:
                 # Set up TLS only after the first byte. A silent connection then costs little, and
@@ -193,18 +242,18 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
                 first_byte = await self._peek()
                 if not first_byte:
                     return
-                self._has_partial_request = True
+                self._is_arriving = True
                 if first_byte != _TLS_HANDSHAKE:
                     self.lacks_tls = True
                     tls = None
             await self._loop.connect_accepted_socket(lambda: self, self._socket, ssl=tls)
-            await self._closed.wait()
+            await self._lost.wait()
         except ssl.SSLError:
             self.report_refusal("certificate")
         except OSError:
             self.report_refusal("incomplete")
         finally:
-            self._clear_deadline()
+            self._deadline.stop()
             self._socket.close()
 
     def abort(self) -> None:
@@ -218,11 +267,9 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
 
     def begin_request(self, request: web.BaseRequest) -> None:
         """Record that the current task handles a request, and will send its response."""
-        self._clear_deadline()
-        self._request = request
+        self._deadline.stop()
+        self._exchange = _Exchange(request, TimeBudget(self.limits.pace))
         self._aiohttp_task = request.task
-        self._send_budget = TimeBudget(self.limits.pace)
-        self._credited_bytes = 0
         if self.is_lost:
             self._salvage(request)
         task = asyncio.current_task()
@@ -230,10 +277,12 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         task.add_done_callback(lambda _: self._end_request(request))
 
     def _end_request(self, request: web.BaseRequest) -> None:
-        if self._request is not request:  # a pipelined request has begun already
+        """Go back to waiting, after the response to a request has been sent."""
+        # A pipelined request may have begun already.
+        if self._exchange is None or self._exchange.request is not request:
             return
-        self._request = None
-        self._has_partial_request = False
+        self._exchange = None
+        self._is_arriving = False
         if self.is_lost:
             self._stop_lingering()
             return
@@ -244,17 +293,17 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
             # and lose the response.
             readable_bytes = self.limits.linger_bytes
         self.allow_reading(readable_bytes - self._readable_bytes)
-        timeout_seconds = (
-            self.limits.idle_seconds if self.is_authenticated else self.limits.head_seconds
-        )
-        self._set_deadline(timeout_seconds, self.abort)
+        if self.is_authenticated:
+            self._deadline.start(self.limits.idle_seconds, self.abort)
+        else:
+            self._deadline.start(self.limits.head_seconds, self.abort)
 
     # -- for asyncio and aiohttp -------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Make every wait for the client visible to `pause_writing`."""
         self._stream = cast("asyncio.Transport", transport)
-        self._has_partial_request = False
+        self._is_arriving = False  # the TLS handshake, if any, is over
         self._stream.set_write_buffer_limits(high=1, low=0)
         # macOS refuses options if the peer has already reset the connection
         with suppress(OSError):
@@ -262,14 +311,13 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         super().connection_made(transport)
 
     def get_buffer(self, _size_hint: int) -> memoryview:
-        """Return the memory for the next bytes from the client. asyncio does not accept an empty
-        buffer.
-        """
-        return self._context.receive_buffer[: max(self._readable_bytes, 1)]
+        """Return the memory for the next bytes from the client."""
+        size_bytes = max(self._readable_bytes, 1)  # asyncio does not accept an empty buffer
+        return self._context.receive_buffer[:size_bytes]
 
     def buffer_updated(self, size_bytes: int) -> None:
         """Pass the received bytes to aiohttp."""
-        if self._request is None and not self._has_partial_request:
+        if self._exchange is None and not self._is_arriving:
             self._head_begins()
         self._readable_bytes -= size_bytes
         self.data_received(bytes(self._context.receive_buffer[:size_bytes]))
@@ -279,30 +327,28 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
     def pause_writing(self) -> None:
         """Start the deadline for a client that has fallen behind in reading its response."""
         super().pause_writing()
-        if self._request is not None:
-            written_bytes = self._request.writer.output_size
-            self._send_budget.earn(written_bytes - self._credited_bytes)
-            self._credited_bytes = written_bytes
-            self._set_deadline(self._send_budget.seconds, self._reader_timed_out)
+        if self._exchange is not None:
+            self._exchange.credit_written_bytes()
+            self._deadline.start(self._exchange.send_budget.seconds, self._reader_timed_out)
 
     def resume_writing(self) -> None:
         """Stop that deadline, and keep the time that is left of it."""
         super().resume_writing()
-        if self._request is not None and self._deadline is not None:
-            self._send_budget.seconds = self._deadline.when() - self._loop.time()
-            self._clear_deadline()
+        seconds_left = self._deadline.seconds_left
+        if self._exchange is not None and seconds_left is not None:
+            self._exchange.send_budget.seconds = seconds_left
+            self._deadline.stop()
 
     def connection_lost(self, error: BaseException | None) -> None:
         """Interrupt a route that waits, and keep what it has not read yet."""
-        self.is_lost = True
         self._stream = None
-        if self._request is None:
+        if self._exchange is None:
             self._stop_lingering()
         else:
-            self._salvage(self._request)
+            self._salvage(self._exchange.request)
         super().connection_lost(error)
         self._cancel_watched_task()
-        self._closed.set()
+        self._lost.set()
 
     def handle_error(
         self,
@@ -311,9 +357,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer a request that aiohttp cannot parse. aiohttp itself would log a traceback for
-        each.
-        """
+        """Answer a request that aiohttp cannot parse, without logging a traceback as it would."""
         if self.lacks_tls:
             refusal = plain_text_refusal()
             self.report_refusal(refusal.reason)
@@ -332,25 +376,19 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
 
     # -- deadlines ---------------------------------------------------------------------------------
 
-    def _set_deadline(self, seconds: float, on_expiry: Callable[[], None]) -> None:
-        self._clear_deadline()
-        self._deadline = self._loop.call_later(seconds, on_expiry)
-
-    def _clear_deadline(self) -> None:
-        if self._deadline is not None:
-            self._deadline.cancel()
-            self._deadline = None
-
     def _head_begins(self) -> None:
-        self._has_partial_request = True
+        self._is_arriving = True
         if self.is_authenticated:  # the long idle timeout has been running so far
-            self._set_deadline(self.limits.head_seconds, self._head_timed_out)
+            self._deadline.start(self.limits.head_seconds, self._head_timed_out)
 
     def _head_timed_out(self) -> None:
-        if self._has_partial_request:
+        # A client that has sent nothing, such as a health probe, is closed without a word.
+        if self._is_arriving:
             self.report_refusal("stalled")
             if self.transport is not None:
-                self.transport.write(_TIMED_OUT if self._readable_bytes > 0 else _HEAD_TOO_LONG)
+                # Headers that exceed the limit are not read further, so they never end either.
+                response = _TIMED_OUT if self._readable_bytes > 0 else _HEAD_TOO_LONG
+                self.transport.write(response)
         self.abort()
 
     def _reader_timed_out(self) -> None:
@@ -360,9 +398,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
     # -- the beginning and the end -----------------------------------------------------------------
 
     async def _peek(self) -> bytes:
-        """Wait for the client's first byte, and return it without consuming it; empty if the client
-        has disconnected.
-        """
+        """Return the client's first byte without consuming it; empty if it disconnects first."""
         readable = asyncio.Event()
         self._loop.add_reader(self._socket, readable.set)
         try:

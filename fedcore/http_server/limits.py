@@ -6,7 +6,6 @@ The defaults are sized for a thousand workers.
 from __future__ import annotations
 
 import resource
-from contextlib import suppress
 from dataclasses import dataclass
 
 from fedcore.protocol.messages import SLOWEST_BYTES_PER_SECOND
@@ -14,6 +13,7 @@ from fedcore.protocol.messages import SLOWEST_BYTES_PER_SECOND
 _RESERVED_DESCRIPTORS = 256
 """File descriptors reserved for files, the spool and other ports."""
 _MAX_DESCRIPTORS = 65_536
+_MACOS_MAX_DESCRIPTORS = 10_240
 _MAX_UNAUTHENTICATED = 2048
 """Enough for a thousand workers that all open their two connections at the same moment."""
 _MAX_BYTES_AHEAD = 2**20
@@ -93,14 +93,17 @@ class HttpLimits:
 
 
 def raise_file_limit() -> None:
-    """Raise the limit of open files, which is often 1,024: each worker has up to
-    two connections.
-    """
+    """Raise the limit of open files, which is often 1,024. A worker has up to two connections."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # macOS reports no hard limit, but may refuse more than its OPEN_MAX
-    for wanted in (_MAX_DESCRIPTORS, 10_240):
-        limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        with suppress(ValueError, OSError):
-            if soft != resource.RLIM_INFINITY and soft < limit:
-                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+    if soft == resource.RLIM_INFINITY:
+        return
+    # macOS reports no hard limit, but may refuse more than its OPEN_MAX.
+    for target in (_MAX_DESCRIPTORS, _MACOS_MAX_DESCRIPTORS):
+        limit = target if hard == resource.RLIM_INFINITY else min(target, hard)
+        if soft >= limit:
             return
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+        except (ValueError, OSError):
+            continue
+        return

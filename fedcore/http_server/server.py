@@ -1,6 +1,4 @@
-"""Listen on an address, accept connections up to a cap, and turn the failures of routes into
-responses.
-"""
+"""Listen on an address, accept connections up to a cap, and answer for routes that fail."""
 
 from __future__ import annotations
 
@@ -35,6 +33,7 @@ coordinator behind it."""
 
 _NO_SUCH_ADDRESS = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 _NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+_WILDCARD_HOSTS = frozenset({"", "0.0.0.0", ALL_INTERFACES})  # noqa: S104 - only compared
 _ACCEPT_BATCH = 64
 _RETRY_ACCEPT_SECONDS = 0.1
 _CLEAN_UP_SECONDS = 1.0
@@ -94,26 +93,23 @@ class HttpServer:
         self._listeners: list[socket.socket] = []
         self._is_accepting = False
         self._connections: dict[ClientConnection, asyncio.Task[None]] = {}
-        self._strangers = Strangers(self._limits.anonymous_bytes)
+        self._strangers: Strangers[ClientConnection] = Strangers(self._limits.anonymous_bytes)
         self._requests: set[asyncio.Task[Any]] = set()
 
         application = web.Application(middlewares=[self._handle_request, *middlewares])
         application.on_response_prepare.append(self._finish_headers)
         for route in routes:
-            application.add_routes(
-                [
-                    web.route(
-                        route.method, route.path, route.handler, expect_handler=_postpone_continue
-                    )
-                ]
+            with_late_continue = web.route(
+                route.method, route.path, route.handler, expect_handler=_postpone_continue
             )
+            application.add_routes([with_late_continue])
         self._runner = web.AppRunner(application)
 
     @property
     def url(self) -> str:
         """Address for clients on this machine."""
         scheme = "http" if self.tls is None else "https"
-        host = "127.0.0.1" if self.host in {"", "0.0.0.0", ALL_INTERFACES} else self.host  # noqa: S104 - only compared
+        host = "127.0.0.1" if self.host in _WILDCARD_HOSTS else self.host
         return f"{scheme}://{host_port(host, self.port)}"
 
     @property
@@ -167,27 +163,26 @@ class HttpServer:
         self._is_accepting = False
 
     def _accept(self, listener: socket.socket) -> None:
+        """Accept the clients that are waiting, but only a batch, so that other work goes on."""
         for _ in range(_ACCEPT_BATCH):
             if len(self._connections) >= self._max_connections:
                 self._wait_for_room()
                 return
             try:
-                sock, address = listener.accept()
+                sock, (address, *_) = listener.accept()
             except (BlockingIOError, ConnectionAbortedError, InterruptedError):
                 return
             except OSError as error:
                 if error.errno not in _NO_DESCRIPTORS:
                     raise
                 self._wait_for_room()
-                # A file may be closed first.
+                # Closing a file also frees a descriptor, but nothing would report that.
                 asyncio.get_running_loop().call_later(_RETRY_ACCEPT_SECONDS, self._start_accepting)
                 return
-            self._add_connection(sock, address[0])
+            self._add_connection(sock, address)
 
     def _wait_for_room(self) -> None:
-        """Leave new clients in the backlog until a connection has closed, and close one if
-        possible.
-        """
+        """Leave new clients in the backlog until there is room, and try to make some."""
         self._stop_accepting()
         if self._strangers:
             self._evict_stranger()
@@ -225,6 +220,7 @@ class HttpServer:
 
     @web.middleware
     async def _handle_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Run a request's route, and turn any failure into a response."""
         connection = connection_of(request)
         connection.begin_request(request)
         task = asyncio.current_task()
@@ -234,24 +230,17 @@ class HttpServer:
         try:
             _check_framing(request)
             return await handler(request)
-        except HttpError as error:
-            refusal = error
         except web.HTTPException as error:
+            # One that a route has raised, such as a redirect, is its response.
             if error is not request.match_info.http_exception:
                 raise
             refusal = _routing_refusal(request, error)
-        except StalledError as error:
-            message = f"the request is too slow: {error}"
-            refusal = HttpError(408, message, body=json_refusal("stalled", message))
-        except IncompleteBodyError as error:
-            refusal = HttpError(400, str(error))
         except ConnectionError as error:
             connection.report_refusal("incomplete")
             connection.abort()
             refusal = HttpError(400, str(error))
         except Exception as error:  # noqa: BLE001 - a bug in a route must not end the server
-            log_failure("request_failed", error, address=connection.address)
-            refusal = HttpError(500, "internal error; see the server's log")
+            refusal = _refusal_for(error, connection.address)
         if refusal.reason:
             connection.report_refusal(refusal.reason)
         if request.writer.output_size:
@@ -267,6 +256,7 @@ class HttpServer:
         is_authenticated = connection_of(request).is_authenticated
         if is_authenticated:
             response.headers[AUTHENTICATED_HEADER] = "true"
+        # A stranger gets one request per connection. Nothing can follow an unread body.
         has_unread_body = not request.content.is_eof()
         if has_unread_body or not is_authenticated:
             response.force_close()
@@ -274,8 +264,9 @@ class HttpServer:
 
 
 async def _postpone_continue(_request: web.Request) -> None:
-    """Leave ``100 Continue`` to `RequestBody`. aiohttp would ask for a body before the route has
-    decided whether it wants one.
+    """Leave ``100 Continue`` to `RequestBody`.
+
+    aiohttp would ask for a body before the route has decided whether it wants one.
     """
 
 
@@ -291,6 +282,21 @@ def _check_framing(request: web.Request) -> None:
         raise HttpError(417, "Expect: only 100-continue is supported")
     if request.method in {"GET", "HEAD"} and request.content_length:
         raise HttpError(400, f"a {request.method} must not have a body")
+
+
+def _refusal_for(error: Exception, address: str) -> HttpError:
+    """Return the response to a route's exception, and log one that is a bug."""
+    match error:
+        case HttpError():
+            return error
+        case StalledError():
+            message = f"the request is too slow: {error}"
+            return HttpError(408, message, body=json_refusal("stalled", message))
+        case IncompleteBodyError():
+            return HttpError(400, str(error))
+        case _:
+            log_failure("request_failed", error, address=address)
+            return HttpError(500, "internal error; see the server's log")
 
 
 def _routing_refusal(request: web.Request, error: web.HTTPException) -> HttpError:
@@ -311,33 +317,38 @@ def _listen(host: str, port: int, backlog: int) -> list[socket.socket]:
     """
     host = listen_host(host or ALL_INTERFACES)
     if host == ALL_INTERFACES:
-        return [
-            _non_blocking(
-                socket.create_server(
-                    (host, port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True
-                )
-            )
-        ]
+        listener = socket.create_server(
+            (host, port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True
+        )
+        return [_non_blocking(listener)]
+
     listeners: list[socket.socket] = []
-    infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    missing: OSError | None = None
-    for family, address in dict.fromkeys((info[0], str(info[4][0])) for info in infos):
+    unavailable: OSError | None = None
+    for family, address in _resolve(host, port):
         try:
-            listeners.append(
-                _non_blocking(socket.create_server((address, port), family=family, backlog=backlog))
-            )
+            listener = socket.create_server((address, port), family=family, backlog=backlog)
         except OSError as error:
-            if error.errno not in _NO_SUCH_ADDRESS:
-                for listener in listeners:
-                    listener.close()
-                raise
-            missing = error
-        else:
-            port = listeners[0].getsockname()[1]
+            # A name such as localhost may have an address that this machine lacks.
+            if error.errno in _NO_SUCH_ADDRESS:
+                unavailable = error
+                continue
+            for listener in listeners:
+                listener.close()
+            raise
+        listeners.append(_non_blocking(listener))
+        # If the system has picked the port, the other addresses get the same one.
+        _, port, *_ = listener.getsockname()
     if not listeners:
-        assert missing is not None
-        raise missing
+        assert unavailable is not None
+        raise unavailable
     return listeners
+
+
+def _resolve(host: str, port: int) -> list[tuple[socket.AddressFamily, str]]:
+    """Return the family and the address of each distinct address of a host."""
+    infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    addresses = [(family, str(address)) for family, _, _, _, (address, *_) in infos]
+    return list(dict.fromkeys(addresses))
 
 
 def _non_blocking(listener: socket.socket) -> socket.socket:

@@ -6,18 +6,22 @@ Anyone can open them, so both are capped.
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import Generic, Protocol, TypeVar
 
 from fedcore.http_server.errors import HttpError
-
-if TYPE_CHECKING:
-    from fedcore.http_server.connection import ClientConnection
 
 SMALL_BODY_BYTES = 8 * 1024
 """A body up to this length is not counted: it takes less memory than its connection."""
 
 
-class Strangers:
+class _HasAddress(Protocol):
+    address: str
+
+
+_Connection = TypeVar("_Connection", bound=_HasAddress)
+
+
+class Strangers(Generic[_Connection]):
     """The unauthenticated connections of one server.
 
     ``max_bytes`` is the memory for all their bodies.
@@ -25,21 +29,21 @@ class Strangers:
 
     def __init__(self, max_bytes: int) -> None:
         self._free_bytes = max_bytes
-        self._body_bytes: dict[ClientConnection, int] = {}
+        self._body_bytes: dict[_Connection, int] = {}
         """The memory that each connection holds, the oldest connection first."""
 
     def __len__(self) -> int:
         return len(self._body_bytes)
 
-    def add(self, connection: ClientConnection) -> None:
+    def add(self, connection: _Connection) -> None:
         """Add a new connection."""
         self._body_bytes[connection] = 0
 
-    def discard(self, connection: ClientConnection) -> None:
+    def discard(self, connection: _Connection) -> None:
         """Remove a connection that has authenticated or closed, and release its memory."""
         self._free_bytes += self._body_bytes.pop(connection, 0)
 
-    def reserve(self, connection: ClientConnection, size_bytes: int) -> None:
+    def reserve(self, connection: _Connection, size_bytes: int) -> None:
         """Record that this much of a connection's body is now in memory.
 
         Do nothing if it has authenticated.
@@ -51,6 +55,7 @@ class Strangers:
         """
         if connection not in self._body_bytes or size_bytes <= SMALL_BODY_BYTES:
             return
+        # The new size replaces the connection's earlier reservation.
         self._free_bytes += self._body_bytes[connection]
         self._body_bytes[connection] = 0
         if size_bytes > self._free_bytes:
@@ -63,9 +68,10 @@ class Strangers:
         self._free_bytes -= size_bytes
         self._body_bytes[connection] = size_bytes
 
-    def next_to_evict(self) -> ClientConnection:
-        """Return the oldest connection of the address that has the most, so that a flood from one
-        address displaces only itself.
+    def next_to_evict(self) -> _Connection:
+        """Return the oldest connection of the address that has the most.
+
+        A flood from one address thus displaces only itself.
         """
         per_address = Counter(connection.address for connection in self._body_bytes)
         return max(self._body_bytes, key=lambda connection: per_address[connection.address])

@@ -720,7 +720,7 @@ def test_uploads_that_wait_for_a_slot_are_not_read(serve):
         running.until(lambda: OTHERS[0] in running.transfers._uploading)
         connection = running.transfers._uploading[OTHERS[0]]
         running.until(lambda: not connection.transport.is_reading())
-        assert connection._request.content.total_bytes < Limits().head_bytes
+        assert connection._exchange.request.content.total_bytes < Limits().head_bytes
         first.send(bytes(400_000))
         assert (first.answer()[0], waiting.answer()[0]) == (201, 201)
 
