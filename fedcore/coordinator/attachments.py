@@ -1,6 +1,4 @@
-"""Choose the global model that is sent along with a task, so that the worker need not
-download it.
-"""
+"""Choose the global model that is sent along with a task, to save the worker a download."""
 
 from __future__ import annotations
 
@@ -41,31 +39,35 @@ class Attachments:
         """That model's files, by download path. None for a file that is too large or missing."""
 
     def find(self, task: TaskOrder, request: NextRequest, workers: int) -> tuple[str | None, bytes]:
-        """Return the download path and content of the file that a worker needs for this task, or
-        (None, b"") to attach nothing.
-        """
+        """Return the download path and the content of the file to attach, or None and b""."""
         base = task.base
-        if (
-            base is None
-            or task.kind is TaskKind.SUM
-            or not request.model
-            or request.kept == base.version
-        ):
+        # The steps of a masked sum need no model.
+        if base is None or task.kind is TaskKind.SUM:
+            return _NOTHING
+        # The worker has not asked for the model, or has it already.
+        if not request.model or request.kept == base.version:
             return _NOTHING
         if len(task.clients) + len(task.evaluators or "") > _MAX_CLIENTS_CHARS:
             return _NOTHING
+
         if (base.version, base.id) != self._model:
-            self._model, self._files = (base.version, base.id), {}
+            self._model = (base.version, base.id)
+            self._files = {}
+        # A worker that has the previous model needs only the delta.
         is_step = base.step is not None and request.kept == base.version - 1
         href = base.href + STEP_SUFFIX if is_step else base.href
         if href not in self._files:
-            path = (
-                self._versions.step_path(base.version)
-                if is_step
-                else self._versions.find(base.version)
-            )
-            self._files[href] = _read(path, min(MAX_ATTACHED_BYTES, _ALL_WORKERS_BYTES // workers))
-        return _NOTHING if (content := self._files[href]) is None else (href, content)
+            max_bytes = min(MAX_ATTACHED_BYTES, _ALL_WORKERS_BYTES // workers)
+            self._files[href] = _read(self._path(base.version, is_step=is_step), max_bytes)
+        content = self._files[href]
+        if content is None:
+            return _NOTHING
+        return href, content
+
+    def _path(self, version: int, *, is_step: bool) -> Path:
+        if is_step:
+            return self._versions.step_path(version)
+        return self._versions.find(version)
 
 
 def _read(path: Path, max_bytes: int) -> bytes | None:

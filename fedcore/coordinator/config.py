@@ -13,8 +13,10 @@ from fedcore._util.process.options import ProcessOptions, is_loopback
 from fedcore.runs.trackers import split_names
 
 
-def _split_names(given: str | Sequence[str]) -> tuple[str, ...]:
-    return split_names([given] if isinstance(given, str) else given)
+def _split_names(names: str | Sequence[str]) -> tuple[str, ...]:
+    if isinstance(names, str):
+        return split_names([names])
+    return split_names(names)
 
 
 class CoordinatorOptions(ProcessOptions):
@@ -105,21 +107,17 @@ class CoordinatorOptions(ProcessOptions):
 
     @model_validator(mode="after")
     def _require_authentication(self) -> Self:
-        missing = [
-            flags
-            for file, flags in (
-                (self.token_key, "--token-key"),
-                (self.tls_cert, "--tls-cert with --tls-key"),
-            )
-            if file is None
-        ]
-        if missing and not self.insecure and not is_loopback(self.host):
-            ways = (
-                "--host 127.0.0.1 if all workers are on this machine, or --insecure if you trust "
-                "everyone on the network"
-            )
+        if self.insecure or is_loopback(self.host):
+            return self
+        missing = []
+        if self.token_key is None:
+            missing.append("--token-key")
+        if self.tls_cert is None:
+            missing.append("--tls-cert with --tls-key")
+        if missing:
             raise ValueError(
                 f"other machines can reach --host {self.host}: pass {' and '.join(missing)}; or "
-                f"{ways}"
+                "--host 127.0.0.1 if all workers are on this machine, or --insecure if you trust "
+                "everyone on the network"
             )
         return self

@@ -1,8 +1,8 @@
-"""``python -m fedcore.coordinator.preflight``: try what a job will need, from a pod like that of
-its coordinator.
+"""Try what a job will need, from a pod like that of its coordinator.
 
-``helm test`` has the operator start it. The termination message is a JSON object that maps each
-check that was made to its problem, or to an empty string if it has passed.
+``helm test`` has the operator start ``python -m fedcore.coordinator.preflight``. The termination
+message is a JSON object that maps each check that was made to its problem, or to an empty string if
+it has passed.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 _SERVICE = "kubernetes.default.svc"
+_RETRY_SECONDS = 0.2
 _PROBLEM_CHARS = 600
 """A termination message may have 4,096 bytes."""
 
@@ -41,6 +42,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "--seconds", type=float, default=20, help="how long to repeat a check that fails"
     )
     options = parser.parse_args(arguments)
+
     problems = {}
     if options.network_policy:
         problems["policy"] = _repeat(_check_policy, options.seconds)
@@ -49,28 +51,29 @@ def main(arguments: Sequence[str] | None = None) -> None:
         problems["volume"] = _check_volume(options.volume)
     if options.bucket is not None:
         problems["bucket"] = _check_bucket(options.bucket, options.seconds)
-    options.output.write_text(
-        json.dumps({check: problem[:_PROBLEM_CHARS] for check, problem in problems.items()}),
-        encoding="utf-8",
-    )
+    shortened = {check: problem[:_PROBLEM_CHARS] for check, problem in problems.items()}
+    options.output.write_text(json.dumps(shortened), encoding="utf-8")
 
 
 def _repeat(check: Callable[[], str], seconds: float) -> str:
+    """Repeat a check until it passes or the time is up, and return its last problem."""
     deadline = time.monotonic() + seconds
-    while (problem := check()) and time.monotonic() < deadline:
-        time.sleep(0.2)
+    problem = check()
+    while problem and time.monotonic() < deadline:
+        time.sleep(_RETRY_SECONDS)
+        problem = check()
     return problem
 
 
 def _check_policy() -> str:
-    """Check that the API server is out of reach. A policy takes effect a moment after its pod
-    starts; until then, everything passes.
+    """Check that the API server is out of reach.
+
+    A policy takes effect a moment after its pod starts; until then, all traffic passes.
     """
+    host = os.environ["KUBERNETES_SERVICE_HOST"]
+    port = int(os.environ["KUBERNETES_SERVICE_PORT"])
     try:
-        socket.create_connection(
-            (os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])),
-            timeout=2,
-        ).close()
+        socket.create_connection((host, port), timeout=2).close()
     except OSError:
         return ""
     return "the pod can reach the API server"

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from fedcore.coordinator.server.tls import ServerCertificate
     from fedcore.spec import FederatedJob
 
+_INITIAL_FIELD = "spec.task.initialWeights"
+
 
 def read_certificate(certificate: Path | None, key: Path | None) -> ServerCertificate | None:
     """Load the certificate; None without TLS."""
@@ -47,8 +49,10 @@ def read_certificate(certificate: Path | None, key: Path | None) -> ServerCertif
 
 def read_token_key(path: Path | None) -> str:
     """Read the key for the workers' tokens; an empty string without a file."""
+    if path is None:
+        return ""
     try:
-        return "" if path is None else read_key(path)
+        return read_key(path)
     except ValueError as error:
         raise StartupError(f"--token-key: {error}") from None
 
@@ -56,59 +60,72 @@ def read_token_key(path: Path | None) -> str:
 def open_initial(path: Path, spool: Path, sha256: str | None = None) -> Upload:
     """Open and validate the job's initial weights.
 
-    Half-precision tensors are converted to float32, in a copy in the folder ``spool``.
-
-    Many checkpoints store in bfloat16 a network that trains in float32, and small training steps
-    would be lost in half precision.
+    Half-precision tensors are converted to float32, in a copy in the folder ``spool``. Many
+    checkpoints store in bfloat16 a network that trains in float32, and small training steps would
+    be lost in half precision.
     """
-    location = "spec.task.initialWeights"
-    with ExitStack() as refused:
-        try:
-            if sha256 is not None and (found := hash_file(path)) != sha256:
-                raise StartupError(
-                    f"{location}: {path} has the SHA-256 {found}, but initialWeightsSha256 is "
-                    f"{sha256}"
-                )
-            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-            refused.callback(os.close, descriptor)
-            file = SpoolFile(descriptor, os.fstat(descriptor).st_size)
-            checked = check_file(file.readinto_at, file.position)
-            if isinstance(checked, Rejected):
-                raise StartupError(
-                    f"{location}: {path} cannot be used: {checked.reason}: {checked.detail}"
-                )
-            if has_half_precision(checked.layout):
-                spool.mkdir(parents=True, exist_ok=True)
-                with TemporaryFile(dir=spool) as copy:
-                    wide = SpoolFile(os.dup(copy.fileno()))
-                checked, file = (
-                    write_widened(StoredFile(checked, file.readinto_at), wide.write),
-                    wide,
-                )
-            else:
-                refused.pop_all()
-        except OSError as error:
-            raise StartupError(f"{location}: {path}: {error.strerror}") from None
-    return Upload("initial", "", 0, file, checked, file.position, 0.0)
+    try:
+        if sha256 is not None:
+            _check_sha256(path, sha256)
+        file, checked = _open_checked(path, spool)
+    except OSError as error:
+        raise StartupError(f"{_INITIAL_FIELD}: {path}: {error.strerror}") from None
+    return Upload(
+        id="initial",
+        session="",
+        round=0,
+        file=file,
+        checked=checked,
+        size_bytes=file.position,
+        received_at=0.0,
+    )
+
+
+def _check_sha256(path: Path, expected: str) -> None:
+    actual = hash_file(path)
+    if actual != expected:
+        raise StartupError(
+            f"{_INITIAL_FIELD}: {path} has the SHA-256 {actual}, but initialWeightsSha256 is "
+            f"{expected}"
+        )
+
+
+def _open_checked(path: Path, spool: Path) -> tuple[SpoolFile, CheckedLayout]:
+    """Return the open, validated start file, or its copy in float32."""
+    with ExitStack() as cleanup:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        cleanup.callback(os.close, descriptor)
+        file = SpoolFile(descriptor, os.fstat(descriptor).st_size)
+        checked = check_file(file.readinto_at, file.position)
+        if isinstance(checked, Rejected):
+            raise StartupError(
+                f"{_INITIAL_FIELD}: {path} cannot be used: {checked.reason}: {checked.detail}"
+            )
+        if not has_half_precision(checked.layout):
+            cleanup.pop_all()  # the file is used as it is, so it stays open
+            return file, checked
+
+        # The copy has no name, and lasts as long as the duplicate of its descriptor.
+        spool.mkdir(parents=True, exist_ok=True)
+        with TemporaryFile(dir=spool) as temporary:
+            copy = SpoolFile(os.dup(temporary.fileno()))
+        return copy, write_widened(StoredFile(checked, file.readinto_at), copy.write)
 
 
 def merge_layouts(start: Layout, task: Layout) -> Layout:
-    """Return the layout of the start file with the task's tensor order, and with its roles if it
-    declares any.
-    """
+    """Return the start file's layout with the task's tensor order, and its roles if it has any."""
     roles = start.roles
     if task.roles:
         roles = {name: role for name, role in task.roles.items() if name in start.indices}
-        roles |= {
-            name: role for name, role in (start.roles or {}).items() if name not in task.indices
-        }
-    return replace(start, roles=roles).replaced(start.tensors, (*task.names, *start.names))
+        # A tensor that the task does not have keeps its role from the file.
+        for name, role in (start.roles or {}).items():
+            if name not in task.indices:
+                roles[name] = role
+    return replace(start, roles=roles).replaced(start.tensors, task.names + start.names)
 
 
 def copy_with_layout(source: Upload, layout: Layout, copy: Upload) -> Upload:
-    """Write the header of ``layout`` and the tensor data of ``source`` to the empty file of
-    ``copy``, and return the checked result.
-    """
+    """Fill the empty ``copy`` with the header of ``layout`` and the tensors of ``source``."""
     copy.file.write(memoryview(layout.encode()))
     buffer = memoryview(bytearray(PIECE_BYTES))
     for offset in range(source.checked.layout.header_bytes, source.size_bytes, PIECE_BYTES):
@@ -121,15 +138,11 @@ def copy_with_layout(source: Upload, layout: Layout, copy: Upload) -> Upload:
 
 
 def open_curator(job: FederatedJob, ledger: Path, run_id: str, version: int) -> Curator | None:
-    """Read the ledger of a job with client-level privacy, and calibrate its noise; None for any
-    other job.
-    """
+    """Read the ledger and calibrate the noise; None for a job without client-level privacy."""
+    if job.spec.client_privacy is None:
+        return None
     try:
-        return (
-            None
-            if job.spec.client_privacy is None
-            else Curator(job.spec, ledger, job.name, run_id, version)
-        )
+        return Curator(job.spec, ledger, job.name, run_id, version)
     except AccountingError as error:
         raise StartupError(f"spec.privacy: {error}") from None
 

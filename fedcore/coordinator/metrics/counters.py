@@ -92,56 +92,56 @@ class MetricsState:
     _opened_here: bool = False
     """Whether this process has opened the last round."""
     _longest_train_s: float | None = None
+    """The longest training time among the accepted updates of the last round."""
 
     def feed(self, event: Event) -> Iterable[Increment]:
         """Update the state with an event, and return its increments."""
         match event:
-            case RunStarted():
-                self.started_at = self.started_at or event.time.timestamp()
-            case CoordinatorResumed():
-                self._resume(event)
-            case WorkerRegistered():
-                return (Increment(m.REGISTRATIONS, (event.kind,)),)
-            case WorkerLost():
-                return (Increment(m.WORKERS_LOST),)
-            case WorkerLeft():
-                self.workers.pop(event.worker, None)
             case RoundOpened():
                 return self._open_round(event)
             case TaskSent():
                 return self._send_task(event)
             case UpdateReceived():
                 return self._receive_update(event)
-            case VersionEvaluated():
-                self.evaluated = event
-                self.best_value = (
-                    event.metrics.get(event.main_metric or "")
-                    if event.best_version == event.version
-                    else self.best_value
-                )
-            case UpdateCompared() if event.worker in self.workers:
-                self.workers[event.worker].compared = event
             case TaskSuperseded():
                 return (self._observe_round_trip(event.worker, event.round_trip_s, "superseded"),)
-            case RoundDeadlineMissed():
-                return (Increment(m.DEADLINES_MISSED),)
-            case QuorumLost():
-                self.quorum_lost_at = event.time.timestamp()
-            case QuorumRegained():
-                self.quorum_lost_at = 0.0
             case RoundClosed():
                 return self._close_round(event)
             case CheckpointWritten():
                 return self._write_checkpoint(event)
+            case _:
+                self._update_state(event)
+                return _count_occurrence(event)
+
+    def _update_state(self, event: Event) -> None:
+        """Apply an event that changes only the state."""
+        match event:
+            case RunStarted():
+                self.started_at = self.started_at or event.time.timestamp()
+            case CoordinatorResumed():
+                self._resume(event)
+            case WorkerLeft():
+                self.workers.pop(event.worker, None)
+            case VersionEvaluated():
+                self._evaluate(event)
+            case UpdateCompared() if event.worker in self.workers:
+                self.workers[event.worker].compared = event
+            case QuorumLost():
+                self.quorum_lost_at = event.time.timestamp()
+            case QuorumRegained():
+                self.quorum_lost_at = 0.0
             case RunFinished():
                 self.finished_at = event.time.timestamp()
-                self.final_bytes = event.bytes_sent or 0, event.bytes_received or 0
-            case _:
-                pass
-        return ()
+                self.final_bytes = (event.bytes_sent or 0, event.bytes_received or 0)
+
+    def _evaluate(self, event: VersionEvaluated) -> None:
+        self.evaluated = event
+        if event.best_version == event.version:
+            self.best_value = event.metrics.get(event.main_metric or "")
 
     def _resume(self, event: CoordinatorResumed) -> None:
-        self._opened_here, self._longest_train_s = False, None
+        self._opened_here = False
+        self._longest_train_s = None
         for worker in self.workers.values():  # the round is opened again and needs new updates
             if worker.accepted_round is not None and worker.accepted_round >= event.round:
                 worker.accepted_round = None
@@ -150,29 +150,28 @@ class MetricsState:
         return self.workers.setdefault(name, WorkerHistory())
 
     def _open_round(self, event: RoundOpened) -> list[Increment]:
-        opened, added = event.time.timestamp(), []
+        opened_at = event.time.timestamp()
+        added = []
+        # The overhead of the previous round is its time beyond the slowest training. It is unknown
+        # across a restart.
         if self._opened_here and self._longest_train_s is not None:
-            added.append(
-                Increment(
-                    m.ROUND_OVERHEAD,
-                    value=max(opened - self.round_opened_at - self._longest_train_s, 0.0),
-                )
-            )
-        self.round_opened_at, self._opened_here, self._longest_train_s = opened, True, None
+            overhead = opened_at - self.round_opened_at - self._longest_train_s
+            added.append(Increment(m.ROUND_OVERHEAD, value=max(overhead, 0.0)))
+        self.round_opened_at = opened_at
+        self._opened_here = True
+        self._longest_train_s = None
         return added
 
     def _send_task(self, event: TaskSent) -> list[Increment]:
-        worker, epochs = self._worker(event.worker), event.epochs
-        added = [Increment(m.ASSIGNED_EPOCHS, value=epochs)]
-        if (
-            worker.epochs is not None
-            and worker.epochs != epochs
-            and worker.task_round < event.round
-        ):
-            added.append(
-                Increment(m.ADJUSTMENTS, ("increase" if epochs > worker.epochs else "decrease",))
-            )
-        worker.epochs, worker.task_round = epochs, event.round
+        worker = self._worker(event.worker)
+        added = [Increment(m.ASSIGNED_EPOCHS, value=event.epochs)]
+        # A task that is sent again within a round is no adjustment.
+        is_new_round = worker.task_round < event.round
+        if is_new_round and worker.epochs is not None and worker.epochs != event.epochs:
+            direction = "increase" if event.epochs > worker.epochs else "decrease"
+            added.append(Increment(m.ADJUSTMENTS, (direction,)))
+        worker.epochs = event.epochs
+        worker.task_round = event.round
         return added
 
     def _receive_update(self, event: UpdateReceived) -> list[Increment]:
@@ -200,17 +199,32 @@ class MetricsState:
         if event.quorum_wait_s is not None:
             added.append(Increment(m.QUORUM_WAIT, value=event.quorum_wait_s))
         if event.outcome is not Outcome.ABORTED:
-            self.closed, self.closes = event, self.closes + 1
+            self.closed = event
+            self.closes += 1
             added.append(Increment(m.ROUND_DURATION, (event.outcome,), event.duration_s))
             added.append(Increment(m.STRAGGLERS, value=event.stragglers))
         return added
 
     def _write_checkpoint(self, event: CheckpointWritten) -> list[Increment]:
-        self.checkpoint_at, self.model_bytes = event.time.timestamp(), event.bytes
+        self.checkpoint_at = event.time.timestamp()
+        self.model_bytes = event.bytes
         added = [Increment(m.CHECKPOINT, value=event.duration_s)]
         if event.version > 0:  # version 0 is not aggregated
             added.append(Increment(m.AGGREGATION, value=event.aggregation_s))
         return added
+
+
+def _count_occurrence(event: Event) -> Iterable[Increment]:
+    """Return the increment of an event that is only counted, if it is one."""
+    match event:
+        case WorkerRegistered():
+            return (Increment(m.REGISTRATIONS, (event.kind,)),)
+        case WorkerLost():
+            return (Increment(m.WORKERS_LOST),)
+        case RoundDeadlineMissed():
+            return (Increment(m.DEADLINES_MISSED),)
+        case _:
+            return ()
 
 
 READ_COUNTERS = {m.PAYLOAD, m.TRACKER_ERRORS}
@@ -228,14 +242,12 @@ class Counters:
 
     def __init__(self, past: Iterable[Event] = ()) -> None:
         self.registry = CollectorRegistry()
-        self._metrics = build(
-            (
-                metric
-                for metric in m.CATALOGUE
-                if metric.kind is not Kind.GAUGE and metric not in READ_COUNTERS
-            ),
-            self.registry,
-        )
+        definitions = [
+            metric
+            for metric in m.CATALOGUE
+            if metric.kind is not Kind.GAUGE and metric not in READ_COUNTERS
+        ]
+        self._metrics = build(definitions, self.registry)
         ProcessCollector(registry=self.registry)
         self._adders: dict[tuple[MetricDefinition, tuple[str, ...]], Callable[[float], None]] = {}
         self.history = MetricsState()
@@ -259,11 +271,16 @@ class Counters:
     def _add(self, metric: MetricDefinition, labels: tuple[str, ...], value: float) -> None:
         add = self._adders.get((metric, labels))
         if add is None:  # cached, because looking up a child costs more than adding to it
-            if metric.kind is Kind.COUNTER:
-                counter = self._metrics.counter(metric)
-                add = (counter.labels(*labels) if labels else counter).inc
-            else:
-                histogram = self._metrics.histogram(metric)
-                add = (histogram.labels(*labels) if labels else histogram).observe
+            add = self._find_adder(metric, labels)
             self._adders[metric, labels] = add
         add(value)
+
+    def _find_adder(
+        self, metric: MetricDefinition, labels: tuple[str, ...]
+    ) -> Callable[[float], None]:
+        """Return the function that adds a value to one series of a counter or histogram."""
+        if metric.kind is Kind.COUNTER:
+            counter = self._metrics.counter(metric)
+            return counter.labels(*labels).inc if labels else counter.inc
+        histogram = self._metrics.histogram(metric)
+        return histogram.labels(*labels).observe if labels else histogram.observe

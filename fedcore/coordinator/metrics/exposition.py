@@ -84,11 +84,9 @@ class MetricsPage:
             body = await asyncio.to_thread(gzip.compress, body, _GZIP_LEVEL)
             headers["Content-Encoding"] = "gzip"
         response = await send_response(request, body, content_type, headers=headers)
-        if request.method == "GET":
-            scrapes.answered(
-                final=is_final,
-                spare_seconds=seconds_to_spare(request.headers, time.monotonic() - began),
-            )
+        if request.method == "GET":  # a HEAD has fetched no values
+            spare_seconds = seconds_to_spare(request.headers, time.monotonic() - began)
+            scrapes.answered(final=is_final, spare_seconds=spare_seconds)
         return response
 
     def snapshot(self) -> Collector:
@@ -96,21 +94,23 @@ class MetricsPage:
         return _Snapshot(list(self._series()), self._runtime.counters.registry, self._job)
 
     def _series(self) -> Iterator[Series]:
+        """Yield the values that are read at each scrape."""
         runtime = self._runtime
-        engine, history = runtime.engine, runtime.counters.history
+        engine = runtime.engine
+        history = runtime.counters.history
         spec = engine.spec
+
         yield BUILD_INFO, (build_version(), platform.python_version(), "coordinator"), 1
-        yield (
-            m.RUN_INFO,
-            (
-                engine.run_id,
-                spec.task.worker_entrypoint,
-                spec.workload.policy,
-                spec.algorithm_name,
-                self._tls,
-            ),
-            1,
+        run_labels = (
+            engine.run_id,
+            spec.task.worker_entrypoint,
+            spec.workload.policy,
+            spec.algorithm_name,
+            self._tls,
         )
+        yield m.RUN_INFO, run_labels, 1
+
+        # After the end, the traffic stays at the figures in the event log.
         sent, received = history.final_bytes or (runtime.bytes_sent, runtime.bytes_received)
         yield m.PAYLOAD, ("sent",), sent
         yield m.PAYLOAD, ("received",), received
@@ -118,11 +118,11 @@ class MetricsPage:
             yield m.TRACKER_ERRORS, (tracker,), errors
         yield m.UPLOADS_IN_FLIGHT, (), runtime.uploads_in_flight
         yield from job_series(engine, history, resumes=runtime.event_log.resume)
+
         readings, counts = read_workers(engine, history, runtime.now(), time.time())
         yield from counts
-        yield from worker_series(
-            readings, self._selection.among(spec.metrics.per_worker, readings, history.closes)
-        )
+        selected = self._selection.among(spec.metrics.per_worker, readings, history.closes)
+        yield from worker_series(readings, selected)
 
 
 def _encoder(accept: str) -> tuple[Callable[[Collector], bytes], str]:

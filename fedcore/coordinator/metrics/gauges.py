@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from fedcore.coordinator.metrics import catalogue as m
+from fedcore.coordinator.metrics.counters import WorkerHistory
 from fedcore.privacy.client_level.rounds import ClientPrivateRounds
 from fedcore.privacy.rounds import PrivateRounds
 from fedcore.spec.main_metric import leading_metric
@@ -56,21 +57,19 @@ def choose(policy: Policy, workers: Sequence[WorkerReading]) -> Collection[str]:
         return frozenset()
     if policy == "always" or len(workers) <= _MAX_ALL:
         return frozenset(worker.name for worker in workers)
-    lost = sorted(
-        (worker for worker in workers if not worker.live), key=lambda worker: worker.last_seen
-    )
-    live = sorted(
-        (worker for worker in workers if worker.live),
-        key=lambda worker: -(worker.round_trip_s or 0.0),
-    )
-    shown = lost[: max(_SELECTED // 2, _SELECTED - len(live))]
-    return frozenset(worker.name for worker in (*shown, *live[: _SELECTED - len(shown)]))
+    lost = [worker for worker in workers if not worker.live]
+    lost.sort(key=lambda worker: worker.last_seen)
+    live = [worker for worker in workers if worker.live]
+    live.sort(key=lambda worker: worker.round_trip_s or 0.0, reverse=True)
+    # Lost workers get more than half of the places only if live ones cannot fill the rest.
+    places_for_lost = max(_SELECTED // 2, _SELECTED - len(live))
+    selected = lost[:places_for_lost]
+    selected += live[: _SELECTED - len(selected)]
+    return frozenset(worker.name for worker in selected)
 
 
 class WorkerSelection:
-    """Keeps the selection for a whole round, because series that change with each scrape would be
-    useless.
-    """
+    """Keeps the selection for a round: series that changed with each scrape would be useless."""
 
     def __init__(self) -> None:
         self._names: Collection[str] = frozenset()
@@ -79,14 +78,13 @@ class WorkerSelection:
     def among(
         self, policy: Policy, workers: Sequence[WorkerReading], closes: int
     ) -> Collection[str]:
-        """Return the names of the workers that get series; ``closes`` is the number of closed
-        rounds.
-        """
+        """Return the names of the workers that get series, after ``closes`` closed rounds."""
         if policy != "auto" or len(workers) <= _MAX_ALL:
             self._chosen_at = None
             return choose(policy, workers)
         if self._chosen_at != closes:
-            self._names, self._chosen_at = choose(policy, workers), closes
+            self._names = choose(policy, workers)
+            self._chosen_at = closes
         return self._names
 
 
@@ -107,44 +105,54 @@ def job_series(engine: Engine, history: MetricsState, *, resumes: int) -> Iterat
     yield from _evaluation(engine)
     yield from _main_metric(history)
     yield m.RESTARTS, (), resumes
-    if (
-        engine.spec.privacy is not None
-        and (private := engine.feature(PrivateRounds) or engine.feature(ClientPrivateRounds))
-        is not None
-    ):
-        yield m.EPSILON_SPENT, (), private.epsilon or 0.0
-        yield m.EPSILON_BUDGET, (), engine.spec.privacy.epsilon
+    yield from _privacy(engine)
     if history.model_bytes is not None:
         yield m.MODEL_BYTES, (), history.model_bytes
 
 
+def _privacy(engine: Engine) -> Iterator[Series]:
+    if engine.spec.privacy is None:
+        return
+    private = engine.feature(PrivateRounds) or engine.feature(ClientPrivateRounds)
+    if private is not None:
+        yield m.EPSILON_SPENT, (), private.epsilon or 0.0
+        yield m.EPSILON_BUDGET, (), engine.spec.privacy.epsilon
+
+
 def _state(engine: Engine, history: MetricsState) -> Iterator[Series]:
-    spec, end = engine.spec, engine.end
+    spec = engine.spec
+    end_reason = None if engine.end is None else engine.end.reason
+    round_opened_at = history.round_opened_at if engine.round_open else 0.0
     yield from _one_of(m.PHASE, engine.phase)
-    yield from _one_of(m.FINISHED, None if end is None else end.reason)
+    yield from _one_of(m.FINISHED, end_reason)
     yield m.RUN_START, (), history.started_at
     yield m.RUN_END, (), history.finished_at
     yield m.CHECKPOINT_TIME, (), history.checkpoint_at
     yield m.CURRENT_ROUND, (), engine.current_round
     yield m.TARGET_ROUNDS, (), spec.rounds
-    yield m.ROUND_START, (), history.round_opened_at if engine.round_open else 0.0
+    yield m.ROUND_START, (), round_opened_at
     yield m.ROUND_TIMEOUT, (), spec.quorum.round_timeout_seconds
     yield m.DECLARED_WORKERS, (), spec.workers.trainers
 
 
 def _one_of(metric: MetricDefinition, value: str | None) -> Iterator[Series]:
-    for known in metric.labels[0].values:
-        yield metric, (known,), float(known == value)
+    """Yield a series for each value of the metric's label: 1 for ``value``, and 0 for the rest."""
+    for candidate in metric.labels[0].values:
+        yield metric, (candidate,), float(candidate == value)
 
 
 def _quorum(engine: Engine, history: MetricsState) -> Iterator[Series]:
-    yield m.REQUIRED_UPDATES, (), engine.required
+    # Between rounds, the count of the last round stays.
+    accepted = 0
     if engine.round is not None:
-        yield m.ACCEPTED_UPDATES, (), engine.round.accepted
-    else:
-        yield m.ACCEPTED_UPDATES, (), 0 if history.closed is None else history.closed.accepted
+        accepted = engine.round.accepted
+    elif history.closed is not None:
+        accepted = history.closed.accepted
+    lost_at = 0.0 if engine.quorum.met else history.quorum_lost_at
+    yield m.REQUIRED_UPDATES, (), engine.required
+    yield m.ACCEPTED_UPDATES, (), accepted
     yield m.QUORUM_MET, (), engine.quorum.met
-    yield m.QUORUM_LOST_TIME, (), 0.0 if engine.quorum.met else history.quorum_lost_at
+    yield m.QUORUM_LOST_TIME, (), lost_at
     yield m.LOSS_GRACE, (), engine.spec.quorum.loss_grace_period_seconds
 
 
@@ -180,50 +188,58 @@ def _main_metric(history: MetricsState) -> Iterator[Series]:
     if event is None:
         return
     name = event.main_metric or leading_metric(_as_labels(event.metrics), None)
-    if name is not None and name in event.metrics:
+    if name is None:
+        return
+    if name in event.metrics:
         yield m.EVAL_MAIN, (name,), event.metrics[name]
-    if name is not None and event.best_version is not None and history.best_value is not None:
+    if event.best_version is not None and history.best_value is not None:
         yield m.EVAL_BEST, (name,), history.best_value
         yield m.EVAL_BEST_VERSION, (), event.best_version
 
 
 def _as_labels(names: Iterable[str]) -> list[str]:
     """Return the names of the task's metrics that get a series."""
-    return [name for name in sorted(names) if len(name) <= _MAX_NAME_CHARS and name.isprintable()][
-        :_MAX_TASK_METRICS
-    ]
+    usable = [name for name in names if len(name) <= _MAX_NAME_CHARS and name.isprintable()]
+    return sorted(usable)[:_MAX_TASK_METRICS]
 
 
 def read_workers(
     engine: Engine, history: MetricsState, now: float, unix_now: float
 ) -> tuple[list[WorkerReading], list[Series]]:
-    """Return the candidates for per-worker series, one for each name, and the series that count the
-    workers in each state.
+    """Return the candidates for per-worker series, and the number of workers in each state.
+
+    ``now`` is the engine's time, and ``unix_now`` the same moment as Unix time.
     """
-    training, evaluators = (
-        _training(engine),
-        range(engine.spec.workers.trainers, engine.spec.workers.replicas),
-    )
-    counts = dict.fromkeys(m.WORKERS.labels[0].values, 0)
+    workers = [worker for worker in engine.members.registered() if not worker.preparing]
     readings: dict[str, WorkerReading] = {}
-    for worker in engine.members.registered():
-        if worker.preparing:
+    for worker in workers:
+        if not worker.live and now >= worker.silent_at + KEPT_SECONDS:
             continue
-        if worker.index not in evaluators:  # alerts compare these counts with the quorum
-            counts[
-                "lost" if not worker.live else "training" if worker.index in training else "idle"
-            ] += 1
-        known = readings.get(worker.name)
-        if (worker.live or now < worker.silent_at + KEPT_SECONDS) and not (
-            known is not None and known.live
-        ):
-            readings[worker.name] = _reading(worker, history, unix_now - now)
-    return list(readings.values()), [
-        (m.WORKERS, (state,), count) for state, count in counts.items()
-    ]
+        # A name has one series. If several workers have had it, a live one wins.
+        if worker.name in readings and readings[worker.name].live:
+            continue
+        readings[worker.name] = _reading(worker, history, unix_now - now)
+    return list(readings.values()), _count_states(engine, workers)
+
+
+def _count_states(engine: Engine, workers: Sequence[Worker]) -> list[Series]:
+    training = _training(engine)
+    evaluators = range(engine.spec.workers.trainers, engine.spec.workers.replicas)
+    counts = dict.fromkeys(m.WORKERS.labels[0].values, 0)
+    for worker in workers:
+        if worker.index in evaluators:  # alerts compare these counts with the quorum
+            continue
+        if not worker.live:
+            counts["lost"] += 1
+        elif worker.index in training:
+            counts["training"] += 1
+        else:
+            counts["idle"] += 1
+    return [(m.WORKERS, (state,), count) for state, count in counts.items()]
 
 
 def _training(engine: Engine) -> frozenset[int]:
+    """Return the indexes of the workers that have the open round's task and have not answered."""
     if not engine.round_open or engine.round is None:
         return frozenset()
     participants = engine.round.participants.items()
@@ -235,16 +251,16 @@ def _training(engine: Engine) -> frozenset[int]:
 
 
 def _reading(worker: Worker, history: MetricsState, unix_offset: float) -> WorkerReading:
-    known = history.workers.get(worker.name)
+    past = history.workers.get(worker.name) or WorkerHistory()
     return WorkerReading(
-        worker.name,
-        worker.live,
-        round(unix_offset + worker.last_heard, 3),
-        None if known is None else known.round_trip_s,
-        None if known is None else known.accepted_round,
-        None if known is None else known.epochs,
-        worker.samples,
-        None if known is None else known.compared,
+        name=worker.name,
+        live=worker.live,
+        last_seen=round(unix_offset + worker.last_heard, 3),
+        round_trip_s=past.round_trip_s,
+        accepted_round=past.accepted_round,
+        epochs=past.epochs,
+        samples=worker.samples,
+        compared=past.compared,
     )
 
 
@@ -260,13 +276,15 @@ def worker_series(workers: Sequence[WorkerReading], shown: Iterable[str]) -> Ite
         yield m.WORKER_UP, labels, float(worker.live)
         yield m.WORKER_LAST_SEEN, labels, worker.last_seen
         yield m.WORKER_SAMPLES, labels, worker.samples
-        for metric, value in (
-            (m.WORKER_ROUND_TRIP, worker.round_trip_s),
-            (m.WORKER_LAST_ROUND, worker.accepted_round),
-            (m.WORKER_EPOCHS, worker.epochs),
-            (m.WORKER_NORM, None if worker.compared is None else worker.compared.norm),
-            (m.WORKER_COSINE, None if worker.compared is None else worker.compared.cosine),
-        ):
+        optional = {
+            m.WORKER_ROUND_TRIP: worker.round_trip_s,
+            m.WORKER_LAST_ROUND: worker.accepted_round,
+            m.WORKER_EPOCHS: worker.epochs,
+        }
+        if worker.compared is not None:
+            optional[m.WORKER_NORM] = worker.compared.norm
+            optional[m.WORKER_COSINE] = worker.compared.cosine
+        for metric, value in optional.items():
             if value is not None:
                 yield metric, labels, value
     yield m.SERIES_DROPPED, (), dropped

@@ -104,6 +104,7 @@ class FairSemaphore:
             async with asyncio.timeout(self._queue_seconds):
                 await turn
         except BaseException as error:
+            # The slot may have been granted in the same moment.
             if turn.done() and not turn.cancelled():
                 self._give_back(worker)
             else:
@@ -117,22 +118,28 @@ class FairSemaphore:
         self._holding.add(worker)
 
     def _give_back(self, worker: str) -> None:
+        """Free a worker's slot, and grant the free slots to those who are next in turn."""
         self._free += 1
         self._holding.remove(worker)
         if worker in self._waiting:
             self._waiting[worker] = self._waiting.pop(worker)  # to the end of the queue
         while self._free:
-            following = next(
-                (waiting for waiting in self._waiting if waiting not in self._holding), None
-            )
-            if following is None:
+            next_worker = self._next_in_turn()
+            if next_worker is None:
                 return
-            turn = self._waiting[following].popleft()
-            if not self._waiting[following]:
-                del self._waiting[following]
-            if not turn.done():
-                self._take(following)
+            queue = self._waiting[next_worker]
+            turn = queue.popleft()
+            if not queue:
+                del self._waiting[next_worker]
+            if not turn.done():  # else its request was cancelled
+                self._take(next_worker)
                 turn.set_result(None)
+
+    def _next_in_turn(self) -> str | None:
+        for worker in self._waiting:
+            if worker not in self._holding:
+                return worker
+        return None
 
     def _forget(self, worker: str, turn: asyncio.Future[None]) -> None:
         queue = self._waiting.get(worker)

@@ -43,7 +43,7 @@ class ServerCertificate:
     def __init__(self, certificate: Path, key: Path) -> None:
         self._certificate = certificate
         self._key = key
-        self._seen = self._fingerprints()
+        self._last_fingerprints = self._fingerprints()
         self.context = self._load()
 
     def renewed(self) -> bool:
@@ -51,10 +51,10 @@ class ServerCertificate:
 
         Changed files that cannot be used are logged.
         """
-        now = self._fingerprints()
-        if now == self._seen:
+        fingerprints = self._fingerprints()
+        if fingerprints == self._last_fingerprints:
             return False
-        self._seen = now
+        self._last_fingerprints = fingerprints
         try:
             self.context = self._load()
         except ServerCertificateError as error:
@@ -68,6 +68,8 @@ class ServerCertificate:
         return fingerprint(self._certificate), fingerprint(self._key)
 
     def _load(self) -> ssl.SSLContext:
+        """Return a context for the files as they are now, or raise `ServerCertificateError`."""
+        # Check them first, because OpenSSL's messages do not say which file is wrong, or how.
         pair = Pair(_read("--tls-cert", self._certificate), _read("--tls-key", self._key))
         try:
             until = check_certificate(pair.certificate, datetime.now(UTC))
@@ -79,6 +81,7 @@ class ServerCertificate:
             raise ServerCertificateError(
                 f"--tls-key: {self._key} {error} (--tls-cert: {self._certificate})"
             ) from None
+
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION

@@ -1,5 +1,4 @@
-"""Access control for the live page: local users, and remote users with the token that the
-coordinator prints.
+"""Access control for the live page: local users, and remote users with the printed token.
 
 The same port serves metrics and progress without a token, because Prometheus and the operator have
 none; whoever exposes it relies on a firewall or a network policy. A web page has a larger attack
@@ -50,14 +49,8 @@ class Viewers:
         async def answer(request: web.Request) -> web.StreamResponse:
             if self._matches(request.query.get("token", "")):
                 cookie = f"{self._cookie}={self._token}; Path=/; HttpOnly; SameSite=Lax"
-                return web.Response(
-                    status=303,
-                    headers={
-                        "Location": "./",
-                        "Set-Cookie": cookie,
-                        "Referrer-Policy": "no-referrer",
-                    },
-                )
+                headers = {"Location": "./", "Set-Cookie": cookie, "Referrer-Policy": "no-referrer"}
+                return web.Response(status=303, headers=headers)
             if not is_local(request) and not self._matches(request.cookies.get(self._cookie, "")):
                 return web.Response(status=401, text=_REFUSAL)
             connection_of(request).authenticate()

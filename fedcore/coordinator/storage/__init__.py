@@ -1,6 +1,6 @@
-"""The coordinator's files: checkpoints, the event log, and received updates.
+"""The coordinator's files: checkpoints, masked sums and received updates.
 
-Read `checkpoints` and `event_log` first: together they are what a restart resumes from, and
-`recovery` reconciles them. `spool` holds uploads until they are aggregated. `bucket_storage`
-mirrors the run to object storage.
+Read `checkpoints` first. A restart resumes from them and from the event log, and `recovery`
+reconciles the two. `spool` holds uploads until they are aggregated. `bucket_storage` mirrors the
+run to object storage.
 """

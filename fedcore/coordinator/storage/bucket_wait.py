@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.job_file import JobInput
 
 
-async def wait_for_bucket(url: str, options: CoordinatorOptions, given: JobInput) -> None:
+async def wait_for_bucket(url: str, options: CoordinatorOptions, job_input: JobInput) -> None:
     """Return as soon as the store answers. Until then, ``/progress`` says why it does not.
 
     Raises
@@ -31,9 +31,12 @@ async def wait_for_bucket(url: str, options: CoordinatorOptions, given: JobInput
     BucketUnavailableError
         It has not answered within ``bucket_retry_seconds``.
     """
-    if not (problem := await asyncio.to_thread(_contact, Bucket(url, retry_seconds=0))):
+    problem = await asyncio.to_thread(_contact, Bucket(url, retry_seconds=0))
+    if not problem:
         return
-    report = _report(problem, options, given).model_dump_json(by_alias=True)
+
+    # Serve the problem as the job's progress, while a thread keeps trying.
+    report = _report(problem, options, job_input).model_dump_json(by_alias=True)
 
     async def progress(_request: web.Request) -> web.Response:
         return web.json_response(text=report)
@@ -65,17 +68,17 @@ def _contact(bucket: Bucket) -> str:
     return ""
 
 
-def _report(problem: str, options: CoordinatorOptions, given: JobInput) -> Progress:
+def _report(problem: str, options: CoordinatorOptions, job_input: JobInput) -> Progress:
     return Progress(
         schema=1,
-        uid=given.uid,
+        uid=job_input.uid,
         attempt=options.attempt,
         run_id="",
         phase=str(Phase.STARTING),
         reason=BUCKET_UNAVAILABLE,
         message=problem,
         round=0,
-        rounds=given.job.spec.rounds,
+        rounds=job_input.job.spec.rounds,
         accepted=0,
         required=0,
         registered=0,

@@ -1,5 +1,7 @@
-"""The current round's masked sum on disk: ``words`` holds the sum of each group in upload format,
-and ``state.json`` the engine's state.
+"""The current round's masked sum on disk.
+
+The file ``words`` holds the sum of each group in upload format, and ``state.json`` the engine's
+state.
 
 Members unmask at most one sum per round. Once any of them may have agreed, a restarted coordinator
 must continue with the same sum.
@@ -40,8 +42,9 @@ class HeldSums:
         """Replace the stored sum. The state is written last, which makes the sum valid."""
         self._state.unlink(missing_ok=True)
         digest = xxhash.xxh3_128()
-        # Reusing the blocks is faster.
-        with self.words.open("r+b" if self.words.exists() else "wb") as file:
+        # Overwriting the blocks of the last sum is faster than allocating new ones.
+        mode = "r+b" if self.words.exists() else "wb"
+        with self.words.open(mode) as file:
             for piece in pieces:
                 digest.update(piece)
                 file.write(piece)
@@ -51,8 +54,7 @@ class HeldSums:
         sync_directory(self._state.parent)
 
     def read(self, round_number: int, rollbacks: int = 0) -> HeldSum | None:
-        """Return the stored sum of this round, or None if there is none, or if it predates the last
-        rollback or has another format.
+        """Return the stored sum of this round, or None if there is no usable one.
 
         Raises
         ------
@@ -63,14 +65,13 @@ class HeldSums:
             return None
         try:
             fields = load_checked(self._state.read_bytes())
-            if (fields["format"], fields["round"]["number"], fields.get("rollbacks", 0)) != (
-                SUM_FORMAT,
-                round_number,
-                rollbacks,
-            ):
+            if fields["format"] != SUM_FORMAT or fields["round"]["number"] != round_number:
+                return None
+            # The sum predates the last rollback, so it belongs to another global model.
+            if fields.get("rollbacks", 0) != rollbacks:
                 return None
             if fields["words"] == checksum_file(self.words):
                 return HeldSum.model_validate_json(json.dumps(fields))
         except (FileNotFoundError, ValueError, KeyError, TypeError):
-            pass
+            pass  # reported like a wrong checksum
         raise ValueError(f"the masked sum in {self._state.parent} is damaged")

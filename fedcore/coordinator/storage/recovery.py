@@ -1,6 +1,4 @@
-"""Compare the stored files of a run with its event log, to find out what a restarted coordinator
-can use and what is lost.
-"""
+"""Compare a run's files with its event log, to find what a restart can use and what is lost."""
 
 from __future__ import annotations
 
@@ -54,8 +52,10 @@ def recover(
     sums: HeldSums | None,
     code: str | None = None,
 ) -> Recovery:
-    """Return the state after a restart, given the state of the event log, the damaged checkpoints,
-    and the newest intact one.
+    """Return what a coordinator can start with, and the events that report what is lost.
+
+    ``past`` is the state of the event log, ``damage`` lists the damaged checkpoints, and
+    ``resumed`` is the newest intact one.
 
     Whatever other code than ``code`` has prepared for the next round is not used. Checkpoints and
     masked sums record their own code, so this also holds if the coordinator is restarted before it
@@ -67,57 +67,82 @@ def recover(
         All checkpoints of a run that has trained are missing.
     """
     version = None if resumed is None else resumed.version
-    logged, rollbacks = past.checkpointed, len(past.rollbacks)
-    lost = [one.problem for one in damage if _is_newer(one.version, version)]
-    if version is None and logged:
-        raise StartupError(
-            f"the run has {count(logged, 'round')}, but no checkpoint. Restore versions/ from a "
-            "backup, or use another directory"
-        )
-    if not lost and logged is not None and _is_newer(logged, version):
-        lost.append(f"the checkpoint of version {logged} is missing")
+    rollbacks = len(past.rollbacks)
+
+    # 1. Whatever is lost after the checkpoint rolls the run back. That includes a masked sum.
+    losses = _lost_checkpoints(past, damage, version)
     held = None
-    if not lost and version is not None and sums is not None:
+    if not losses and version is not None and sums is not None:
         try:
-            held = sums.read(version + 1, rollbacks)
+            held = _read_usable_sum(sums, version + 1, past, code)
         except ValueError as error:
-            lost.append(str(error))
-        # The workers were told that it had not counted, and have discarded their state.
-        if held is not None and past.stopped_early:
-            held, lost = (
-                None,
-                [f"the sum of round {version + 1} was discarded when the run stopped early"],
-            )
-        elif held is not None and held.code != code:
-            held, lost = (
-                None,
-                [f"the sum of round {version + 1} was discarded because the code has changed"],
-            )
+            losses.append(str(error))
+
+    # 2. Damage to earlier versions is only reported.
     events: list[Event] = [
-        FileDamaged(version=one.version, problem=one.problem)
-        for one in damage
-        if not _is_newer(one.version, version)
+        FileDamaged(version=damaged.version, problem=damaged.problem)
+        for damaged in damage
+        if not _is_newer(damaged.version, version)
     ]
-    if lost:
-        events.append(RolledBack(version=version, problem="; ".join(lost)))
+    if losses:
+        events.append(RolledBack(version=version, problem="; ".join(losses)))
+        rollbacks += 1
+
+    # 3. An evaluation by a process before the one that wrote the checkpoint is about another global
+    #    model, which the checkpoint has replaced.
     state = {} if resumed is None else resumed.state
-    is_changed = state.get("code") != code
-    # An evaluation from before the checkpoint was written is about the global model that this one
-    # has replaced.
+    written_in_resume = state.get("resume", 0)
     evaluations = [
-        one
-        for one in past.evaluations
-        if one.version == version and one.resume >= state.get("resume", 0)
+        evaluation
+        for evaluation in past.evaluations
+        if evaluation.version == version and evaluation.resume >= written_in_resume
     ]
+
+    # 4. New code makes its own initial weights, or its own request.
+    has_code_changed = state.get("code") != code
     has_request = NOTES in state and state[NOTES]["done"] is None
     return Recovery(
         events,
-        rollbacks + bool(lost),
+        rollbacks,
         evaluations,
         held,
-        is_changed and version == 0,
-        is_changed and has_request,
+        starts_over=has_code_changed and version == 0,
+        is_request_outdated=has_code_changed and has_request,
     )
+
+
+def _lost_checkpoints(past: RunState, damage: Sequence[Damage], version: int | None) -> list[str]:
+    """Describe the checkpoints after ``version`` that are damaged, or logged but missing."""
+    logged_version = past.checkpointed
+    # Starting again from round 1 would hide the loss. Only version 0 can simply be made again.
+    if version is None and logged_version:
+        raise StartupError(
+            f"the run has {count(logged_version, 'round')}, but no checkpoint. Restore versions/ "
+            "from a backup, or use another directory"
+        )
+    losses = [damaged.problem for damaged in damage if _is_newer(damaged.version, version)]
+    if not losses and logged_version is not None and _is_newer(logged_version, version):
+        losses.append(f"the checkpoint of version {logged_version} is missing")
+    return losses
+
+
+def _read_usable_sum(
+    sums: HeldSums, round_number: int, past: RunState, code: str | None
+) -> HeldSum | None:
+    """Return the stored sum of a round, if any. Raise ValueError if it must not be used."""
+    held = sums.read(round_number, len(past.rollbacks))
+    if held is None:
+        return None
+    # The workers were told that it had not counted, and have discarded their state.
+    if past.stopped_early:
+        raise ValueError(
+            f"the sum of round {round_number} was discarded when the run stopped early"
+        )
+    if held.code != code:
+        raise ValueError(
+            f"the sum of round {round_number} was discarded because the code has changed"
+        )
+    return held
 
 
 def _is_newer(version: int, other: int | None) -> bool:
@@ -125,8 +150,7 @@ def _is_newer(version: int, other: int | None) -> bool:
 
 
 def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
-    """Append the events that are missing because the coordinator crashed right after it had written
-    a version.
+    """Append the events that a crash right after the checkpoint has kept out of the log.
 
     The checkpoint contains these events. They get the time of the last logged event, so that the
     interruption does not count as running time. A round may have closed more than once, if its
@@ -134,14 +158,17 @@ def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
     """
     opened_at = None
     logged: set[tuple[object, ...]] = set()
-    last = None if log.last is None else log.last.time
+    last_time = None if log.last is None else log.last.time
+    # An event is identified by its name, and its round or version.
     for event in log.past(RoundOpened, RoundClosed, VersionEvaluated):
         if isinstance(event, RoundOpened) and event.round == resumed.version:
-            opened_at, logged = event.time, set()
+            opened_at = event.time
+            logged = set()
         else:
-            logged.add(
-                (event.event, getattr(event, "round", None), getattr(event, "version", None))
-            )
+            round_number = getattr(event, "round", None)
+            version = getattr(event, "version", None)
+            logged.add((event.event, round_number, version))
+
     for name, fields in resumed.state.get("closed", []):
         if (name, fields.get("round"), fields.get("version")) in logged:
             continue
@@ -149,4 +176,4 @@ def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
         assert missing is not None
         if isinstance(missing, RoundClosed):
             missing = missing.model_copy(update={"opened_at": opened_at})
-        log.append(missing, resume=resumed.state["resume"], time=last)
+        log.append(missing, resume=resumed.state["resume"], time=last_time)

@@ -39,9 +39,7 @@ class RunStorage:
         """Bring the run directory up to date, before anything reads it."""
 
     def describe(self, error: RunMismatchError) -> str:
-        """Return the message of an error about the run directory, with the location that the user
-        knows.
-        """
+        """Return an error's message, with the location under which the user knows the run."""
         return str(error)
 
     def checkpoints(self, keep: int) -> CheckpointStore:
@@ -58,7 +56,8 @@ class RunStorage:
     def commit_end(self) -> asyncio.Future[None] | None:
         """Start making the end of the run durable.
 
-        Return None if it already is, or else a future, which never resolves on failure.
+        Return a future that resolves once the end is durable. If the commit fails, it stays pending
+        and `watch` returns. Return None if there is nothing to wait for.
         """
         return None
 
@@ -67,9 +66,7 @@ class RunStorage:
         await asyncio.Event().wait()
 
     async def wait_for_results(self) -> None:
-        """Wait until the results of a run that has ended are stored, and its termination message is
-        written.
-        """
+        """Wait until the results and the termination message of an ended run are stored."""
 
     def interrupt(self) -> None:
         """Stop waiting for a store that does not answer, because the process is about to exit."""
