@@ -37,6 +37,7 @@ _PRELOAD = (
     "fedcore.reporting.views.live_page",
     "fedcore.coordinator.config",
     "fedcore.coordinator.main",
+    "fedcore.federation.coordinator_api",
     "fedcore.client.options",
     "fedcore.worker.main",
     "fedcore.worker.worker",

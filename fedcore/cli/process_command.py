@@ -64,9 +64,10 @@ def coordinator_app() -> typer.Typer:
         limit_threads(os.environ)  # aggregation uses its own threads
         with importing():
             from fedcore.coordinator.main import run
+            from fedcore.federation.coordinator_api import SiteApi
             from fedcore.reporting.views.live_page import LivePage
 
-        return run(options, LivePage)
+        return run(options, SiteApi, LivePage)
 
     summary = (
         "Start the coordinator of a job. It sends the model to the workers, averages their "

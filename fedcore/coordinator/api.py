@@ -1,4 +1,8 @@
-"""Handles workers' calls and uploads, and turns them into engine inputs."""
+"""Handles workers' calls and uploads, and turns them into engine inputs.
+
+An update is admitted before its body is read (`Api.admit_upload`), received as the round's
+`ReplyPlan` prescribes, and accepted when it is complete (`Api.accept_upload`).
+"""
 
 from __future__ import annotations
 
@@ -10,26 +14,30 @@ import secrets
 from contextlib import nullcontext
 from dataclasses import asdict
 from functools import cached_property
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
 from fedcore._util.process.log import log_repeated
-from fedcore.aggregation.codecs.codec import PLAIN
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.attachments import Attachments
 from fedcore.coordinator.errors import BodyRefusedError
-from fedcore.coordinator.server.application import ModelFile, UploadHeaders, UploadRefusal
+from fedcore.coordinator.reply_plan import initial_formats
+from fedcore.coordinator.server.application import (
+    SITE_CALLS,
+    ModelFile,
+    UploadHeaders,
+    UploadRefusal,
+)
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload, UploadIdentity
 from fedcore.engine import messages as msg
-from fedcore.federation.offers import SiteReport
 from fedcore.protocol.auth.keys import SITE, Challenger
 from fedcore.protocol.auth.tokens import read_token
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
     COMPRESSION_HEADER,
-    DEFAULT_MAX_INITIAL_BYTES,
     DIGEST_HEADER,
     INLINE_LIMIT_BYTES,
     MAX_SAMPLES,
@@ -55,19 +63,24 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.runtime import Runtime
     from fedcore.coordinator.server.application import Waiting
-    from fedcore.federation.coordinator_api import SiteApi
+    from fedcore.coordinator.sites import SiteService
     from fedcore.protocol.auth.tokens import Identity
 
 
-_MAX_EXTRA_BYTES = 2**20
-"""How far an upload may exceed its size limit. Programs write safetensors headers of different
-lengths."""
-_STATUS = {Result.ACCEPTED: 201, Result.DUPLICATE: 409, Result.STALE: 409, Result.REJECTED: 422}
+_STATUS = {
+    Result.ACCEPTED: HTTPStatus.CREATED,
+    Result.DUPLICATE: HTTPStatus.CONFLICT,
+    Result.STALE: HTTPStatus.CONFLICT,
+    Result.REJECTED: HTTPStatus.UNPROCESSABLE_ENTITY,
+}
 _NO_HEADERS = UploadHeaders()
 _SUM64 = re.compile("[0-9A-Fa-f]{16}")
 _DIGEST = re.compile("[0-9a-f]{32}")
 _BUSY_SECONDS = 2
 _LOGGED_CHARS = 200
+_MAX_REASON_CHARS = 512
+_INITIAL_ROUND = 0
+"""The round number under which the initial weights are uploaded."""
 
 Parsed = TypeVar("Parsed", bound=BaseModel)
 
@@ -82,11 +95,11 @@ class Api:
     token_key : str
         The key with which the workers' tokens were created (`fedcore.protocol.auth.tokens`); if it
         is empty, any worker may join.
-    sites : SiteApi, optional
-        Answers the calls of ``fedcore site run``.
+    sites : SiteService, optional
+        Answers the calls of ``fedcore site run``. Without it, they are refused.
     """
 
-    def __init__(self, runtime: Runtime, token_key: str, sites: SiteApi | None = None) -> None:
+    def __init__(self, runtime: Runtime, token_key: str, sites: SiteService | None = None) -> None:
         self._runtime = runtime
         self._sites = sites
         self._token_key = token_key
@@ -109,18 +122,18 @@ class Api:
         if self._challenger is not None and token.startswith(SITE):
             return self._challenger.identify(token, sites)
         identity = read_token(self._token_key, token)
-        return (
-            None
-            if identity is None or any(identity.index in site.slots for site in sites)
-            else identity
-        )
+        if identity is None:
+            return None
+        if any(identity.index in site.slots for site in sites):
+            return None
+        return identity
 
     def authenticate(self, session: str) -> str:
-        """Return ``worker-INDEX`` for the worker with this session, or "" if the session is
-        unknown.
-        """
-        found = self._runtime.engine.members.find(session)
-        return "" if isinstance(found, msg.Fault) else f"worker-{found.index}"
+        """Return ``worker-INDEX`` for the worker with this session, or "" if it is unknown."""
+        worker = self._runtime.engine.members.find(session)
+        if isinstance(worker, msg.Fault):
+            return ""
+        return f"worker-{worker.index}"
 
     def replaced(self, worker: str) -> None:
         """Log that a worker started a new upload before finishing the previous one."""
@@ -148,20 +161,25 @@ class Api:
         """Handle a call."""
         match method, params:
             case "fedcore.register", [hello]:
-                return await self._register(_parse(Hello.model_validate, hello), waiting)
+                return await self._register(parse_struct(Hello.model_validate, hello), waiting)
             case "fedcore.challenge", [str(question)]:
                 return self._challenge(question)
-            case "fedcore.jobs" | "fedcore.project" | "fedcore.results" | "fedcore.model", [
-                str(token),
-                *others,
-            ]:
-                return await self._answer_site(method, token, *others)
-            case "fedcore.next_task", [str(session), int() | float() as wait]:
+            case _, [str(token), *arguments] if method in SITE_CALLS:
+                return await self._answer_site(method, token, *arguments)
+            case _, [str(session), *arguments]:
+                return await self._answer_worker(method, session, arguments, waiting)
+            case _:
+                raise _invalid_parameters(method)
+
+    async def _answer_worker(
+        self, method: str, session: str, arguments: list[Any], waiting: Waiting
+    ) -> Any:
+        match method, arguments:
+            case "fedcore.next_task", [int() | float() as wait]:
                 return await self._ask(
                     lambda ticket: msg.RequestTask(session, ticket, float(wait)), waiting
                 )
             case "fedcore.heartbeat", [
-                str(session),
                 int(number),
                 int() | float() as done,
                 int() | float() as wait,
@@ -170,36 +188,21 @@ class Api:
                     lambda ticket: msg.Heartbeat(session, ticket, number, float(done), float(wait)),
                     waiting,
                 )
-            case "fedcore.submit", [str(session), int(number), dict(update)]:
-                reply = await self._submit(session, number, dict(update), waiting)
-                # Do not wait for the next task after inline weights: the call holds a transfer slot
-                # that others may need.
-                if "next" not in update or "weights" in update:
-                    return reply
-                following = await self.next_task(
-                    session, NextRequest.parse(update["next"]), waiting
-                )
-                return (
-                    reply
-                    | following.to_wire()
-                    | ({"weights": following.weights} if following.attached else {})
-                )
-            case "fedcore.weights", [str(session), int(version)]:
+            case "fedcore.submit", [int(number), dict(update)]:
+                return await self._submit_call(session, number, update, waiting)
+            case "fedcore.weights", [int(version)]:
                 return self._inline_weights(session, version)
-            case "fedcore.leave", [str(session), str(reason)]:
-                departure = Departure.from_wire(reason[:512])
+            case "fedcore.leave", [str(reason)]:
+                departure = Departure.from_wire(reason[:_MAX_REASON_CHARS])
                 return await self._ask(
                     lambda ticket: msg.LeaveJob(session, ticket, departure), waiting
                 )
-            case "fedcore.status", [str(session)]:
-                self._require(session)
-                return StatusReply.model_validate(
-                    self._runtime.progress(), from_attributes=True
-                ).to_wire()
+            case "fedcore.status", []:
+                self._require_session(session)
+                progress = self._runtime.progress()
+                return StatusReply.model_validate(progress, from_attributes=True).to_wire()
             case _:
-                raise RpcFaultError(
-                    FaultCode.BAD_REQUEST, f"invalid parameters for {method}; see system.methodHelp"
-                )
+                raise _invalid_parameters(method)
 
     def _challenge(self, question: str) -> dict[str, Any]:
         if self._challenger is None:
@@ -209,50 +212,53 @@ class Api:
             )
         return asdict(self._challenger.challenge(question))
 
-    async def _answer_site(self, method: str, token: str, *others: Any) -> Any:
+    async def _answer_site(self, method: str, token: str, *arguments: Any) -> Any:
         if self._sites is None or self._challenger is None:
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this server offers no jobs to sites")
         if method == "fedcore.jobs":
-            return self._sites.offer(
-                self._challenger, token, _parse(SiteReport.model_validate, others[0])
-            )
+            return self._sites.offer(self._challenger, token, *arguments)
         if method == "fedcore.project":
             return self._sites.project(self._challenger, token)
         if method == "fedcore.model":
-            return await self._sites.model(self._challenger, token, *others)
+            return await self._sites.model(self._challenger, token, *arguments)
         return await self._sites.results(self._challenger, token)
 
     async def _register(self, hello: Hello, waiting: Waiting) -> dict[str, Any]:
+        """Check a worker's token, and ask the engine to register the worker."""
         identity = self._identify(hello.token) if self._token_key else None
         try:
             if self._token_key:
-                hello = _as_proven(hello, identity)
+                hello = _with_proven_identity(hello, identity)
+            # A site's token is valid only once.
             if self._challenger is not None and hello.token.startswith(SITE):
                 self._challenger.accept(hello.token)
+            session = secrets.token_urlsafe(24)
             welcome = await self._ask(
-                lambda ticket: msg.RegisterWorker(ticket, hello, secrets.token_urlsafe(24)), waiting
+                lambda ticket: msg.RegisterWorker(ticket, hello, session), waiting
             )
         except RpcFaultError as fault:
-            if (
-                fault.code == FaultCode.NAME_IN_USE
-                and hello.token.startswith(SITE)
-                and self._sites is not None
-            ):
-                self._sites.contested[hello.token.split("/")[1]] += 1
-            log_repeated(
-                "registration_refused",
-                "" if identity is None else identity.name,
-                reason=fault.message[:_LOGGED_CHARS],
-            )
-            if (
-                fault.code == FaultCode.BAD_REQUEST
-                and (identity is not None or not self._token_key)
-                and (versions := _versions(hello))
-            ):
-                raise RpcFaultError(fault.code, f"{fault.message} ({versions})") from None
+            self._record_refused_registration(hello, identity, fault)
+            # Different versions may be the cause, but a stranger must not learn ours.
+            is_trusted = identity is not None or not self._token_key
+            if fault.code == FaultCode.BAD_REQUEST and is_trusted:
+                note = _version_note(hello)
+                if note:
+                    raise RpcFaultError(fault.code, f"{fault.message} ({note})") from None
             raise
+        # The new session may have replaced one whose upload still waits for its report.
         self._runtime.uploads.keep(self.authenticate)
         return welcome | {"resumable_uploads": True}
+
+    def _record_refused_registration(
+        self, hello: Hello, identity: Identity | None, fault: RpcFaultError
+    ) -> None:
+        # Tell a site that a second process uses its key.
+        is_contested = fault.code == FaultCode.NAME_IN_USE and hello.token.startswith(SITE)
+        if is_contested and self._sites is not None:
+            _, site_name, *_ = hello.token.split("/")
+            self._sites.contested[site_name] += 1
+        worker = "" if identity is None else identity.name
+        log_repeated("registration_refused", worker, reason=fault.message[:_LOGGED_CHARS])
 
     async def _ask(
         self, make_input: Callable[[int], msg.Input], waiting: Waiting
@@ -262,15 +268,45 @@ class Api:
             raise RpcFaultError(reply.code, reply.message)
         return reply.to_wire() if isinstance(reply, Message) else {}
 
-    def _require(self, session: str) -> None:
-        """Raise if the session does not exist."""
-        found = self._runtime.engine.members.find(session)
-        if isinstance(found, msg.Fault):
-            raise RpcFaultError(found.code, found.message)
+    def _require_session(self, session: str) -> None:
+        """Raise if the session does not exist, and otherwise record a sign of life."""
+        worker = self._runtime.engine.members.find(session)
+        if isinstance(worker, msg.Fault):
+            raise RpcFaultError(worker.code, worker.message)
         self.heard(session)
 
+    # -- tasks and global models -------------------------------------------------------------------
+
+    async def next_task(
+        self, session: str, request: NextRequest, waiting: Waiting = nullcontext
+    ) -> NextReply:
+        """Wait briefly for the next task of a worker that has just reported.
+
+        If its global model is small, attach it.
+        """
+        runtime = self._runtime
+        began = runtime.now()
+        task = await runtime.call(
+            lambda ticket: msg.RequestTask(session, ticket, request.wait_seconds, with_answer=True),
+            waiting,
+        )
+        waited_seconds = round(runtime.now() - began, 4)
+        if not isinstance(task, TaskOrder) or task.kind is TaskKind.WAIT:
+            return NextReply(waited_seconds=waited_seconds)
+
+        # Attach only what the worker could download. Its session may have ended during the wait.
+        href = None
+        weights = b""
+        is_served = task.base is not None and runtime.engine.serves(task.base.version)
+        if is_served and self.authenticate(session):
+            replicas = runtime.engine.spec.workers.replicas
+            href, weights = self._attachments.find(task, request, replicas)
+        self.sent(len(weights))
+        return NextReply(task=task, waited_seconds=waited_seconds, attached=href, weights=weights)
+
     def _inline_weights(self, session: str, version: int) -> bytes:
-        self._require(session)
+        """Return a small global model, as the response to ``fedcore.weights``."""
+        self._require_session(session)
         path = self._runtime.versions.find(version)
         gone = RpcFaultError(FaultCode.BAD_REQUEST, f"version {version} no longer exists")
         if not self._runtime.engine.serves(version):
@@ -293,20 +329,18 @@ class Api:
     ) -> ModelFile | UploadRefusal:
         """Return the file of a global model, or of its delta from the previous one."""
         self.heard(session)
-        path = (
-            self._runtime.versions.step_path(version)
-            if step
-            else self._runtime.versions.find(version)
-        )
-        if not (self._runtime.engine.serves(version) and path.is_file()):
-            return UploadRefusal(
-                404, UploadReply(result="not_found", reason=f"version {version} no longer exists")
-            )
-        return ModelFile(path, f"step{version}" if step else f"v{version}")
+        versions = self._runtime.versions
+        if step:
+            model = ModelFile(versions.step_path(version), etag=f"step{version}")
+        else:
+            model = ModelFile(versions.find(version), etag=f"v{version}")
+        if self._runtime.engine.serves(version) and model.path.is_file():
+            return model
+        return _refusal(HTTPStatus.NOT_FOUND, "not_found", f"version {version} no longer exists")
 
-    # -- uploads -----------------------------------------------------------------------------------
+    # -- admitting an upload -----------------------------------------------------------------------
 
-    async def begin_upload(
+    async def admit_upload(
         self,
         session: str,
         round_number: int,
@@ -314,71 +348,54 @@ class Api:
         length: int,
         headers: UploadHeaders = _NO_HEADERS,
     ) -> IncomingUpload | UploadRefusal:
-        """Decide whether to accept an update, before its body is read."""
+        """Decide whether to receive an update, before its body is read."""
         runtime = self._runtime
+
+        # 1. The headers must be well-formed.
         try:
-            report = (
-                _parse(UpdateReport.model_validate_json, headers.report.encode("latin-1"))
-                if headers.report
-                else None
-            )
+            report = _parse_report_header(headers.report)
+            _check_checksum_headers(headers)
         except RpcFaultError as fault:
-            return UploadRefusal(
-                400,
-                UploadReply(
-                    result=FaultCode(fault.code).name.lower(),
-                    reason=f"{REPORT_HEADER}: {fault.message}",
-                ),
-            )
-        if headers.sum64 and not _SUM64.fullmatch(headers.sum64):
-            return UploadRefusal(
-                400,
-                UploadReply(result="bad_request", reason=f"{SUM64_HEADER}: expected 16 hex digits"),
-            )
-        if headers.digest and not _DIGEST.fullmatch(headers.digest):
-            return UploadRefusal(
-                400,
-                UploadReply(
-                    result="bad_request",
-                    reason=f"{DIGEST_HEADER}: expected 32 lowercase hex digits",
-                ),
-            )
+            return _refusal(HTTPStatus.BAD_REQUEST, "bad_request", fault.message)
+
+        # 2. The engine must still need the update.
         answer = await runtime.call(
             lambda ticket: msg.OfferUpload(session, ticket, round_number, base, length)
         )
         if isinstance(answer, msg.Fault):
-            return UploadRefusal(
-                401, UploadReply(result=answer.code.name.lower(), reason=answer.message)
-            )
+            return _refusal(HTTPStatus.UNAUTHORIZED, answer.code.name.lower(), answer.message)
         assert isinstance(answer, msg.UploadAnswer)
         if answer.result != Result.ACCEPTED:
-            return UploadRefusal(409, UploadReply(result=answer.result, reason=answer.reason))
+            return _refusal(HTTPStatus.CONFLICT, answer.result, answer.reason)
+
+        # 3. The request continues a paused upload, or begins a new one.
+        worker = self.authenticate(session)
         identity = UploadIdentity(
-            self.authenticate(session),
-            round_number,
-            headers.digest,
-            base,
-            length,
-            headers.compression,
+            worker, round_number, headers.digest, base, length, headers.compression
         )
-        incoming = self._resume_upload(identity, headers.offset) or self._create_upload(
-            session, identity, headers.sum64.lower()
-        )
-        if isinstance(incoming, IncomingUpload):
-            incoming.session, incoming.report, incoming.offset = session, report, incoming.received
-            runtime.partial_uploads.start(incoming)
-            runtime.uploads_in_flight += 1
+        incoming = self._resume_upload(identity, headers.offset)
+        if incoming is None:
+            incoming = self._create_upload(session, identity, headers.sum64.lower())
+        if isinstance(incoming, UploadRefusal):
+            return incoming
+
+        # A resumed upload may have begun in an earlier session.
+        incoming.session = session
+        incoming.report = report
+        incoming.offset = incoming.received
+        runtime.partial_uploads.start(incoming)
+        runtime.uploads_in_flight += 1
         return incoming
 
     def _resume_upload(
         self, identity: UploadIdentity, offset: int
     ) -> IncomingUpload | UploadRefusal | None:
         """Return the upload that a request continues, or None if it begins a new one."""
-        partials = self._runtime.partial_uploads
-        paused = partials.find(identity.worker, identity.round, identity.digest)
+        partial_uploads = self._runtime.partial_uploads
+        paused = partial_uploads.find(identity.worker, identity.round, identity.digest)
         # Same digest, but another base, size or encoding.
         if paused is not None and paused.identity != identity:
-            partials.drop(identity.worker)
+            partial_uploads.drop(identity.worker)
             paused = None
         expected = 0 if paused is None else paused.received
         if offset == expected:
@@ -386,71 +403,55 @@ class Api:
         reply = UploadReply(
             result="wrong_offset", reason=f"this upload continues at byte {expected}, not {offset}"
         )
-        return UploadRefusal(409, reply, offset=expected)
+        return UploadRefusal(HTTPStatus.CONFLICT, reply, offset=expected)
 
     def _create_upload(
         self, session: str, identity: UploadIdentity, sum64: str
     ) -> IncomingUpload | UploadRefusal:
-        runtime, spec = self._runtime, self._runtime.engine.spec
-        round_number, length, compression = (
-            identity.round,
-            identity.size_bytes,
-            identity.compression,
-        )
-        runtime.partial_uploads.drop(identity.worker)
-        version = None if round_number == 0 else runtime.aggregator.base
-        codec = (
-            None if version is None and compression else runtime.aggregator.codec_of(compression)
-        )
-        if codec is None:
-            text = (
-                f"{COMPRESSION_HEADER}: {compression[:20]} is not valid for this job, whose "
-                f"transport.upload is {spec.transport.upload}"
-            )
-            return UploadRefusal(400, UploadReply(result="bad_request", reason=text))
-        if version is None:
-            codec, limit = PLAIN, spec.workers.max_initial_bytes or DEFAULT_MAX_INITIAL_BYTES
-            allowed = (
-                f"the job allows {limit}; if the model is meant to be this large, raise "
-                "spec.workers.maxInitialBytes"
-            )
+        """Reserve room for a new upload, if the plan allows its encoding and its size."""
+        runtime = self._runtime
+        spec = runtime.engine.spec
+        size_bytes = identity.size_bytes
+        runtime.partial_uploads.drop(identity.worker)  # a worker has one upload at a time
+
+        if identity.round == _INITIAL_ROUND:
+            formats = initial_formats(spec)
         else:
-            limit, source = runtime.aggregator.size_limit(codec)
-            limit, allowed = limit + _MAX_EXTRA_BYTES, f"{source} allows {limit}"
-        if length > limit:
-            return self._reject(
-                session,
-                round_number,
-                Rejected(Rejection.LENGTH, f"{length} bytes; {allowed}"),
-                0,
-                status=413,
+            formats = runtime.aggregator.plan.formats
+        reply_format = formats.get(identity.compression)
+        if reply_format is None:
+            reason = (
+                f"{COMPRESSION_HEADER}: {identity.compression[:20]} is not valid for this job, "
+                f"whose transport.upload is {spec.transport.upload}"
             )
+            return _refusal(HTTPStatus.BAD_REQUEST, "bad_request", reason)
+        if size_bytes > reply_format.max_bytes:
+            too_long = Rejected(Rejection.LENGTH, f"{size_bytes} bytes; {reply_format.limit_text}")
+            reply = self._reject(session, identity.round, too_long, received_bytes=0)
+            return UploadRefusal(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, reply)
+
         try:
-            file = runtime.spool.take(
-                length if not compression or version is None else version.layout.file_bytes
-            )
+            file = runtime.spool.take(reply_format.decoded_bytes(size_bytes))
         except OSError as error:
             return _spool_full(error)
+        resumable_as = identity if identity.digest else None
         return IncomingUpload(
             session,
-            round_number,
+            identity.round,
             file,
-            version,
-            length,
+            reply_format,
+            size_bytes,
             sum64=sum64,
-            max_norm=spec.aggregation.max_norm,
-            codec=codec,
-            identity=identity if identity.digest else None,
+            identity=resumable_as,
         )
 
+    # -- an upload that is interrupted or refused --------------------------------------------------
+
     def upload_offset(self, session: str, round_number: int, digest: str) -> int:
-        """Return how many bytes of a paused upload have been received, which is the offset at which
-        it resumes.
-        """
+        """Return the offset at which a paused upload resumes: the bytes received so far."""
         self.heard(session)
-        paused = self._runtime.partial_uploads.find(
-            self.authenticate(session), round_number, digest
-        )
+        worker = self.authenticate(session)
+        paused = self._runtime.partial_uploads.find(worker, round_number, digest)
         return 0 if paused is None else paused.received
 
     def pause_upload(self, incoming: IncomingUpload) -> None:
@@ -458,163 +459,102 @@ class Api:
         self._runtime.partial_uploads.pause(incoming)
         self._end_request(incoming)
 
-    def _end_request(self, incoming: IncomingUpload) -> None:
-        self._runtime.partial_uploads.forget(incoming)
-        self._runtime.uploads_in_flight -= 1
-        self._runtime.bytes_received += incoming.received - incoming.offset
-
-    async def finish_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
-        """Respond to an update whose body is complete.
-
-        If its report came with it, the engine decides on it now.
-        """
-        runtime = self._runtime
-        announced, found = (
-            (incoming.sum64, sum64)
-            if incoming.identity is None
-            else (incoming.identity.digest, incoming.digest)
-        )
-        if announced and found and found != announced:
-            self.discard_upload(incoming)
-            self.refused("damaged")
-            return 503, UploadReply(
-                result="busy",
-                reason=f"the body has the checksum {found}, not {announced}; send it again",
-            )
-        checked = incoming.finish()
-        if isinstance(checked, Rejected):
-            refusal = self.discard_upload(incoming)
-            assert refusal is not None
-            return refusal.status, refusal.reply
-        self._end_request(incoming)
-        upload = Upload(
-            secrets.token_urlsafe(12),
-            incoming.session,
-            incoming.round,
-            incoming.file,
-            checked,
-            incoming.size_bytes,
-            runtime.now(),
-        )
-        runtime.uploads.hold(upload)
-        if incoming.report is None:
-            return 201, UploadReply(upload=upload.id, bytes=upload.size_bytes, sum64=sum64 or None)
-        try:
-            answer = await self._report(
-                upload.session,
-                upload.round,
-                incoming.report.model_copy(update={"upload": upload.id}),
-            )
-        except RpcFaultError as fault:
-            return 401, UploadReply(result=FaultCode(fault.code).name.lower(), reason=fault.message)
-        reply = UploadReply(
-            bytes=upload.size_bytes, sum64=sum64 or None, result=answer.result, reason=answer.reason
-        )
-        return _STATUS[Result(reply.result)], reply
-
-    async def next_task(
-        self, session: str, request: NextRequest, waiting: Waiting = nullcontext
-    ) -> NextReply:
-        """Wait briefly for the next task of a worker that has just reported.
-
-        If its global model is small, attach it.
-        """
-        runtime, began = self._runtime, self._runtime.now()
-        task = await runtime.call(
-            lambda ticket: msg.RequestTask(session, ticket, request.wait_seconds, with_answer=True),
-            waiting,
-        )
-        waited = round(runtime.now() - began, 4)
-        if not isinstance(task, TaskOrder) or task.kind is TaskKind.WAIT:
-            return NextReply(waited_seconds=waited)
-        may_download = (
-            task.base is not None
-            and runtime.engine.serves(task.base.version)
-            and self.authenticate(session)
-        )
-        href, weights = (
-            self._attachments.find(task, request, runtime.engine.spec.workers.replicas)
-            if may_download
-            else (None, b"")
-        )
-        self.sent(len(weights))
-        return NextReply(task=task, waited_seconds=waited, attached=href, weights=weights)
-
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Discard an incomplete or refused update, and return the response if it was refused."""
         problem = incoming.problem
         self._end_request(incoming)
         self._runtime.spool.give_back(incoming.file, discard_bytes=isinstance(problem, OSError))
+        if problem is None:
+            return None
         if isinstance(problem, OSError):
             return _spool_full(problem)
-        return (
-            None
-            if problem is None
-            else self._reject(incoming.session, incoming.round, problem, incoming.received)
+        reply = self._reject(incoming.session, incoming.round, problem, incoming.received)
+        return UploadRefusal(HTTPStatus.UNPROCESSABLE_ENTITY, reply)
+
+    def _end_request(self, incoming: IncomingUpload) -> None:
+        self._runtime.partial_uploads.forget(incoming)
+        self._runtime.uploads_in_flight -= 1
+        self._runtime.bytes_received += incoming.received - incoming.offset
+
+    def _reject(
+        self, session: str, round_number: int, rejected: Rejected, received_bytes: int
+    ) -> UploadReply:
+        """Tell the engine that an upload has failed a check, and return the reply to its worker."""
+        reason = f"{rejected.reason}: {rejected.detail}"
+        if round_number == _INITIAL_ROUND:
+            worker = self.authenticate(session)
+            log_repeated("first_weights_refused", worker, reason=reason[:_LOGGED_CHARS])
+        self._runtime.handle(
+            msg.RejectUpload(
+                session, round_number, rejected.reason, rejected.detail, received_bytes
+            )
         )
+        return UploadReply(result=str(Result.REJECTED), reason=reason)
 
-    async def _submit(
-        self, session: str, round_number: int, update: dict[str, Any], waiting: Waiting
-    ) -> dict[str, Any]:
-        weights = update.pop("weights", None)
-        report = _parse(UpdateReport.model_validate, update)
-        if weights is not None:
-            if isinstance(weights, str):  # from clients without a type for base64
-                with contextlib.suppress(ValueError):
-                    weights = base64.b64decode("".join(weights.split()), validate=True)
-            if not isinstance(weights, bytes):
-                raise RpcFaultError(
-                    FaultCode.BAD_REQUEST, "weights: expected a safetensors file as base64"
-                )
-            with waiting():
-                status, reply = await self._take_inline(session, round_number, report.base, weights)
-            if status != 201:
-                return SubmitReply(result=reply.result, reason=reply.reason).to_wire()
-            report = report.model_copy(update={"upload": reply.upload})
-        return (await self._report(session, round_number, report, waiting)).to_wire()
+    # -- accepting an upload -----------------------------------------------------------------------
 
-    async def _take_inline(
-        self, session: str, round_number: int, base: str, body: bytes
-    ) -> tuple[int, UploadReply]:
-        incoming = await self.begin_upload(session, round_number, base, len(body))
-        if isinstance(incoming, UploadRefusal):
-            if incoming.status == 401:
-                self._require(session)
-            return incoming.status, incoming.reply
-        writing = asyncio.get_running_loop().run_in_executor(None, incoming.write, memoryview(body))
-        try:
-            await asyncio.shield(writing)
-        except asyncio.CancelledError:
-            # The client has gone, but the thread still writes to the file.
+    async def accept_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
+        """Run the last checks on a complete body, and return the status and reply for its worker.
 
-            def discard(writing: asyncio.Future[None]) -> None:
-                writing.exception()  # mark any exception as retrieved, or asyncio logs it
-                self.discard_upload(incoming)
+        If the worker's report came with the body, the engine decides on the update now.
+        """
+        # 1. A body that was damaged on its way is not the worker's fault, so it may try again.
+        mismatch = _checksum_mismatch(incoming, sum64)
+        if mismatch:
+            self.discard_upload(incoming)
+            self.refused("damaged")
+            return HTTPStatus.SERVICE_UNAVAILABLE, UploadReply(result="busy", reason=mismatch)
 
-            writing.add_done_callback(discard)
-            raise
-        except BodyRefusedError:
+        # 2. Some checks, such as that of the norm, need the whole body.
+        checked = incoming.finish()
+        if isinstance(checked, Rejected):
             refusal = self.discard_upload(incoming)
             assert refusal is not None
-            if refusal.status == 503:
-                raise RpcFaultError(FaultCode.BUSY, refusal.reply.reason) from None
             return refusal.status, refusal.reply
-        return await self.finish_upload(incoming, "")
 
-    async def _report(
+        # 3. The upload waits for its report, which may come in a call of its own.
+        self._end_request(incoming)
+        upload = Upload(
+            id=secrets.token_urlsafe(12),
+            session=incoming.session,
+            round=incoming.round,
+            file=incoming.file,
+            checked=checked,
+            size_bytes=incoming.size_bytes,
+            received_at=self._runtime.now(),
+        )
+        self._runtime.uploads.hold(upload)
+        if incoming.report is None:
+            reply = UploadReply(upload=upload.id, bytes=upload.size_bytes, sum64=sum64 or None)
+            return HTTPStatus.CREATED, reply
+
+        # 4. The engine decides whether the update counts.
+        report = incoming.report.model_copy(update={"upload": upload.id})
+        try:
+            answer = await self._submit_report(upload.session, upload.round, report)
+        except RpcFaultError as fault:
+            reply = UploadReply(result=FaultCode(fault.code).name.lower(), reason=fault.message)
+            return HTTPStatus.UNAUTHORIZED, reply
+        reply = UploadReply(
+            bytes=upload.size_bytes, sum64=sum64 or None, result=answer.result, reason=answer.reason
+        )
+        return _STATUS[Result(reply.result)], reply
+
+    async def _submit_report(
         self, session: str, round_number: int, report: UpdateReport, waiting: Waiting = nullcontext
     ) -> SubmitReply:
-        upload = (
-            self._runtime.uploads.find(session, report.upload, round_number)
-            if report.upload
-            else None
-        )
+        """Give the engine a report, with the facts about the upload that it names."""
+        upload = None
+        if report.upload:
+            upload = self._runtime.uploads.find(session, report.upload, round_number)
         rejection, detail = self._check_report(report, upload, round_number)
-        size = 0 if upload is None else upload.size_bytes
+        size_bytes = 0 if upload is None else upload.size_bytes
         received_at = None if upload is None else upload.received_at
-        arguments = (round_number, report, size, rejection, detail, received_at)
         reply = await self._runtime.call(
-            lambda ticket: msg.SubmitUpdate.from_report(session, ticket, *arguments), waiting
+            lambda ticket: msg.SubmitUpdate.from_report(
+                session, ticket, round_number, report, size_bytes, rejection, detail, received_at
+            ),
+            waiting,
         )
         if isinstance(reply, msg.Fault):
             raise RpcFaultError(reply.code, reply.message)
@@ -624,100 +564,187 @@ class Api:
     def _check_report(
         self, report: UpdateReport, upload: Upload | None, round_number: int
     ) -> tuple[Rejection | None, str]:
-        """Run the checks that need both the body and the report, or return the failed check that
-        the worker reported.
-        """
+        """Return the check that a report and its upload fail, and the details; or None and ""."""
+        # The worker has found a problem itself.
         if report.rejection is not None:
             return report.rejection, report.detail
-        if not report.upload or (round_number == 0 and upload is not None):
+        # An evaluation, for example, has no upload.
+        if not report.upload:
             return None, ""
         if upload is None:
             return Rejection.LENGTH, "there is no such upload; send it again"
+        # The initial weights are neither weighted nor added up.
+        if round_number == _INITIAL_ROUND:
+            return None, ""
+
+        # Each client has at least one sample. The upload of a simulation is the sum of many.
         clients = 1 if self._runtime.engine.spec.simulation is None else report.clients
-        if not clients <= report.samples <= clients * MAX_SAMPLES:
-            return (
-                Rejection.SAMPLES,
-                f"{report.samples} samples; allowed: {clients} to {clients * MAX_SAMPLES}",
-            )
-        detail = self._runtime.aggregator.refusal(upload)
-        return (None, "") if detail is None else (Rejection.OUT_OF_RANGE, detail)
+        max_samples = clients * MAX_SAMPLES
+        if not clients <= report.samples <= max_samples:
+            detail = f"{report.samples} samples; allowed: {clients} to {max_samples}"
+            return Rejection.SAMPLES, detail
 
-    def _reject(
-        self,
-        session: str,
-        round_number: int,
-        rejected: Rejected,
-        size_bytes: int,
-        *,
-        status: int = 422,
-    ) -> UploadRefusal:
-        if round_number == 0:
-            log_repeated(
-                "first_weights_refused",
-                self.authenticate(session),
-                reason=f"{rejected.reason}: {rejected.detail}"[:_LOGGED_CHARS],
-            )
-        self._runtime.handle(
-            msg.RejectUpload(session, round_number, rejected.reason, rejected.detail, size_bytes)
-        )
-        return UploadRefusal(
-            status,
-            UploadReply(
-                result=str(Result.REJECTED), reason=f"{rejected.reason}: {rejected.detail}"
-            ),
-        )
+        budget = self._runtime.aggregator.plan.budget
+        excess = None if budget is None else budget.refusal(upload.checked)
+        if excess is not None:
+            return Rejection.OUT_OF_RANGE, excess
+        return None, ""
+
+    # -- a report in a call, with or without weights -----------------------------------------------
+
+    async def _submit_call(
+        self, session: str, round_number: int, update: dict[str, Any], waiting: Waiting
+    ) -> dict[str, Any]:
+        """Answer ``fedcore.submit``, and add the worker's next task if it asks for one."""
+        reply = await self._submit_struct(session, round_number, update, waiting)
+        response = reply.to_wire()
+        # Do not wait for the next task after inline weights: the call holds a transfer slot that
+        # others may need.
+        if "next" not in update or "weights" in update:
+            return response
+        next_reply = await self.next_task(session, NextRequest.parse(update["next"]), waiting)
+        response |= next_reply.to_wire()
+        if next_reply.attached:
+            response["weights"] = next_reply.weights
+        return response
+
+    async def _submit_struct(
+        self, session: str, round_number: int, update: dict[str, Any], waiting: Waiting
+    ) -> SubmitReply:
+        """Submit the report in a call, after storing its inline weights as an upload."""
+        fields = dict(update)
+        weights = fields.pop("weights", None)
+        report = parse_struct(UpdateReport.model_validate, fields)
+        if weights is not None:
+            body = _decode_weights(weights)
+            with waiting():
+                status, reply = await self._take_inline(session, round_number, report.base, body)
+            if status != HTTPStatus.CREATED:
+                return SubmitReply(result=reply.result, reason=reply.reason)
+            report = report.model_copy(update={"upload": reply.upload})
+        return await self._submit_report(session, round_number, report, waiting)
+
+    async def _take_inline(
+        self, session: str, round_number: int, base: str, body: bytes
+    ) -> tuple[int, UploadReply]:
+        """Admit, receive and accept the weights of a call, like those of an upload."""
+        incoming = await self.admit_upload(session, round_number, base, len(body))
+        if isinstance(incoming, UploadRefusal):
+            # A call reports an unknown session as a fault.
+            if incoming.status == HTTPStatus.UNAUTHORIZED:
+                self._require_session(session)
+            return incoming.status, incoming.reply
+
+        def discard_when_written(writing: asyncio.Future[None]) -> None:
+            writing.exception()  # mark any exception as retrieved, or asyncio logs it
+            self.discard_upload(incoming)
+
+        writing = asyncio.get_running_loop().run_in_executor(None, incoming.write, memoryview(body))
+        try:
+            await asyncio.shield(writing)
+        except asyncio.CancelledError:
+            # The client has gone, but the thread still writes to the file.
+            writing.add_done_callback(discard_when_written)
+            raise
+        except BodyRefusedError:
+            refusal = self.discard_upload(incoming)
+            assert refusal is not None
+            if refusal.status == HTTPStatus.SERVICE_UNAVAILABLE:
+                raise RpcFaultError(FaultCode.BUSY, refusal.reply.reason) from None
+            return refusal.status, refusal.reply
+        return await self.accept_upload(incoming, sum64="")
 
 
-def _versions(hello: Hello) -> str:
-    """Return a note with both FedCore versions if they differ, since that may be why the worker is
-    refused.
-
-    Otherwise return "".
-    """
-    theirs = hello.client.removeprefix("fedcore/")
-    return (
-        ""
-        if theirs in {hello.client, build_version()}
-        else f"the worker has FedCore {theirs}, the coordinator {build_version()}"
-    )
-
-
-def _as_proven(hello: Hello, identity: Identity | None) -> Hello:
-    """Check a worker's claimed identity against its token, which also supplies a missing index or
-    attempt.
-    """
-    if identity is None:
-        raise RpcFaultError(FaultCode.UNAUTHORIZED, "the token is wrong")
-    claimed = {
-        name: getattr(hello, name)
-        for name in ("name", "index", "attempt")
-        if name in hello.model_fields_set
-    }
-    for name, value in claimed.items():
-        if value not in {None, getattr(identity, name)}:
-            text = (
-                f"the token belongs to {identity.name}, attempt {identity.attempt}, but the "
-                f"worker claims {name} {value}"
-            )
-            raise RpcFaultError(
-                FaultCode.UNAUTHORIZED,
-                f"{text}; start it with this index and attempt, or with another token",
-            )
-    return hello.model_copy(update={"index": identity.index, "attempt": identity.attempt})
-
-
-def _parse(validate: Callable[[Any], Parsed], data: Any) -> Parsed:
+def parse_struct(validate: Callable[[Any], Parsed], data: Any) -> Parsed:
+    """Validate a client's data, or raise an `RpcFaultError` that names the first invalid field."""
     try:
         return validate(data)
     except ValidationError as error:
         first = error.errors()[0]
-        worker = ".".join(str(part) for part in first["loc"]) or "the struct"
-        raise RpcFaultError(FaultCode.BAD_REQUEST, f"{worker}: {first['msg']}") from None
+        field = ".".join(str(part) for part in first["loc"]) or "the struct"
+        raise RpcFaultError(FaultCode.BAD_REQUEST, f"{field}: {first['msg']}") from None
+
+
+def _invalid_parameters(method: str) -> RpcFaultError:
+    return RpcFaultError(
+        FaultCode.BAD_REQUEST, f"invalid parameters for {method}; see system.methodHelp"
+    )
+
+
+def _version_note(hello: Hello) -> str:
+    """Return a note with the FedCore versions of worker and coordinator if they differ, else ""."""
+    if not hello.client.startswith("fedcore/"):
+        return ""
+    worker_version = hello.client.removeprefix("fedcore/")
+    if worker_version == build_version():
+        return ""
+    return f"the worker has FedCore {worker_version}, the coordinator {build_version()}"
+
+
+def _with_proven_identity(hello: Hello, identity: Identity | None) -> Hello:
+    """Check a worker's claims against its token, which also supplies a missing index or attempt."""
+    if identity is None:
+        raise RpcFaultError(FaultCode.UNAUTHORIZED, "the token is wrong")
+    for field in ("name", "index", "attempt"):
+        claimed = getattr(hello, field)
+        if field not in hello.model_fields_set or claimed is None:
+            continue
+        if claimed != getattr(identity, field):
+            raise RpcFaultError(
+                FaultCode.UNAUTHORIZED,
+                f"the token belongs to {identity.name}, attempt {identity.attempt}, but the "
+                f"worker claims {field} {claimed}; start it with this index and attempt, or with "
+                "another token",
+            )
+    return hello.model_copy(update={"index": identity.index, "attempt": identity.attempt})
+
+
+def _parse_report_header(text: str) -> UpdateReport | None:
+    if not text:
+        return None
+    try:
+        return parse_struct(UpdateReport.model_validate_json, text.encode("latin-1"))
+    except RpcFaultError as fault:
+        raise RpcFaultError(fault.code, f"{REPORT_HEADER}: {fault.message}") from None
+
+
+def _check_checksum_headers(headers: UploadHeaders) -> None:
+    if headers.sum64 and not _SUM64.fullmatch(headers.sum64):
+        raise RpcFaultError(FaultCode.BAD_REQUEST, f"{SUM64_HEADER}: expected 16 hex digits")
+    if headers.digest and not _DIGEST.fullmatch(headers.digest):
+        raise RpcFaultError(
+            FaultCode.BAD_REQUEST, f"{DIGEST_HEADER}: expected 32 lowercase hex digits"
+        )
+
+
+def _checksum_mismatch(incoming: IncomingUpload, sum64: str) -> str:
+    """Return a message if a body does not have the checksum that its worker announced, else ""."""
+    if incoming.identity is None:
+        announced = incoming.sum64
+        actual = sum64
+    else:  # a resumable upload has a digest instead
+        announced = incoming.identity.digest
+        actual = incoming.digest
+    if announced and actual and actual != announced:
+        return f"the body has the checksum {actual}, not {announced}; send it again"
+    return ""
+
+
+def _decode_weights(weights: object) -> bytes:
+    """Return the bytes of inline weights. Clients without a type for base64 send a string."""
+    if isinstance(weights, bytes):
+        return weights
+    if isinstance(weights, str):
+        without_spaces = "".join(weights.split())
+        with contextlib.suppress(ValueError):
+            return base64.b64decode(without_spaces, validate=True)
+    raise RpcFaultError(FaultCode.BAD_REQUEST, "weights: expected a safetensors file as base64")
+
+
+def _refusal(status: int, result: str, reason: str) -> UploadRefusal:
+    return UploadRefusal(status, UploadReply(result=result, reason=reason))
 
 
 def _spool_full(error: OSError) -> UploadRefusal:
-    return UploadRefusal(
-        503,
-        UploadReply(result="busy", reason=f"cannot store the upload: {error}"),
-        retry_after_seconds=_BUSY_SECONDS,
-    )
+    reply = UploadReply(result="busy", reason=f"cannot store the upload: {error}")
+    return UploadRefusal(HTTPStatus.SERVICE_UNAVAILABLE, reply, retry_after_seconds=_BUSY_SECONDS)

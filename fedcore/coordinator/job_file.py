@@ -12,10 +12,12 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 from pydantic import BaseModel, BeforeValidator, Field, ValidationError
 
+from fedcore._util.files.fingerprint import fingerprint
+from fedcore._util.process.log import log_event
 from fedcore.engine.messages import ChangeSpec, EndJob, GiveUpWorker, Input, ReviveWorker
 from fedcore.protocol.events import WorkerExited, WorkerGaveUp  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.reasons import EndReason
@@ -24,6 +26,13 @@ from fedcore.spec.loading import InvalidJobError, Problem, load_job, parse_job
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+
+class SupervisorCause(NamedTuple):
+    """Why the supervisor ends the job, or gives up a worker."""
+
+    reason: EndReason
+    message: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,9 +44,9 @@ class JobInput:
     generation: int = 0
     gone: frozenset[int] = frozenset()
     """Indexes of workers that will not be restarted again."""
-    gone_cause: tuple[EndReason, str] | None = None
+    gone_cause: SupervisorCause | None = None
     """Why the most recent of those workers will not be restarted."""
-    end: tuple[EndReason, str] | None = None
+    end: SupervisorCause | None = None
     exits: tuple[WorkerExited | WorkerGaveUp, ...] = ()
     """How each worker's last process exited, for display."""
     continuations: int = 0
@@ -55,21 +64,49 @@ class _End(BaseModel):
     message: str = ""
 
 
+def _as_cause(end: _End | None) -> SupervisorCause | None:
+    return None if end is None else SupervisorCause(end.reason, end.message)
+
+
+def _split_indexes(text: object) -> list[str]:
+    return [index for index in str(text).split(",") if index.strip()]
+
+
 class _Instructions(BaseModel):
     """Keys of the file besides the spec."""
 
     uid: str = ""
     generation: int = 0
-    gone: Annotated[
-        frozenset[int],
-        BeforeValidator(lambda text: [index for index in str(text).split(",") if index.strip()]),
-    ] = frozenset()
+    gone: Annotated[frozenset[int], BeforeValidator(_split_indexes)] = frozenset()
     gone_cause: _End | None = None
     end: _End | None = None
     exits: tuple[Annotated[WorkerExited | WorkerGaveUp, Field(discriminator="event")], ...] = ()
     continuations: int = 0
     code: str | None = None
     on_hub: bool = False
+
+
+class JobFile:
+    """The job file, and its latest valid content in ``current``. Raises like `read_job_input`."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        # Take the fingerprint first, so that a change while the file is read is not missed.
+        self._fingerprint = fingerprint(path)
+        self.current = read_job_input(path)
+
+    def reload(self) -> bool:
+        """Read the file again if it has changed, and return whether ``current`` was replaced."""
+        latest = fingerprint(self._path)
+        if latest == self._fingerprint:
+            return False
+        self._fingerprint = latest
+        try:
+            self.current = read_job_input(self._path)
+        except (InvalidJobError, OSError, ValueError) as error:
+            log_event("job_file_ignored", error=str(error))
+            return False
+        return True
 
 
 def read_job_input(path: Path) -> JobInput:
@@ -80,55 +117,69 @@ def read_job_input(path: Path) -> JobInput:
     InvalidJobError
         The file cannot be read or is invalid.
     """
-    try:
-        data = json.loads(path.read_text(encoding="utf-8")) if path.suffix == ".json" else None
-    except (OSError, ValueError):
-        data = None  # `load_job` reports the problem
-    if not isinstance(data, dict) or "metadata" in data or "spec" not in data:
-        job = load_job(path)
-        unknown = [site for site in job.spec.workers.sites if site.public_key is None]
-        if unknown:
-            message = "required, except on a cluster, where it comes from the FederatedSite"
-            raise InvalidJobError(
-                [
-                    Problem(path.name, None, f"publicKey of site {site.name}", message)
-                    for site in unknown
-                ]
-            )
-        return JobInput(job)
-    job = parse_job(
-        {
-            "apiVersion": API_VERSION,
-            "kind": KIND,
-            "metadata": {"name": data.get("name", "")},
-            "spec": data["spec"],
-        },
-        source=path.name,
-    )
-    try:
-        given = _Instructions.model_validate({key: value for key, value in data.items() if value})
-    except ValidationError as error:
-        raise InvalidJobError(
-            [
-                Problem(path.name, None, ".".join(str(step) for step in found["loc"]), found["msg"])
-                for found in error.errors()
-            ]
-        ) from None
-    cause, end = (
-        None if one is None else (one.reason, one.message) for one in (given.gone_cause, given.end)
-    )
+    data = _read_supervisor_json(path)
+    if data is None:
+        return JobInput(_load_plain_job(path))
+    manifest = {
+        "apiVersion": API_VERSION,
+        "kind": KIND,
+        "metadata": {"name": data.get("name", "")},
+        "spec": data["spec"],
+    }
+    job = parse_job(manifest, source=path.name)
+    instructions = _parse_instructions(data, path)
     return JobInput(
         job,
-        given.uid,
-        given.generation,
-        given.gone,
-        cause,
-        end,
-        given.exits,
-        given.continuations,
-        given.code,
-        given.on_hub,
+        uid=instructions.uid,
+        generation=instructions.generation,
+        gone=instructions.gone,
+        gone_cause=_as_cause(instructions.gone_cause),
+        end=_as_cause(instructions.end),
+        exits=instructions.exits,
+        continuations=instructions.continuations,
+        code=instructions.code,
+        on_hub=instructions.on_hub,
     )
+
+
+def _read_supervisor_json(path: Path) -> dict[str, Any] | None:
+    """Return the content of a file in a supervisor's format, or None for any other file."""
+    if path.suffix != ".json":
+        return None
+    try:
+        data = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return None  # `load_job` reports the problem
+    # A plain FederatedJob has metadata.
+    if isinstance(data, dict) and "spec" in data and "metadata" not in data:
+        return data
+    return None
+
+
+def _load_plain_job(path: Path) -> FederatedJob:
+    job = load_job(path)
+    message = "required, except on a cluster, where it comes from the FederatedSite"
+    problems = [
+        Problem(path.name, None, f"publicKey of site {site.name}", message)
+        for site in job.spec.workers.sites
+        if site.public_key is None
+    ]
+    if problems:
+        raise InvalidJobError(problems)
+    return job
+
+
+def _parse_instructions(data: dict[str, Any], path: Path) -> _Instructions:
+    # An empty value stands for the default.
+    fields = {key: value for key, value in data.items() if value}
+    try:
+        return _Instructions.model_validate(fields)
+    except ValidationError as error:
+        problems = []
+        for detail in error.errors():
+            field = ".".join(str(step) for step in detail["loc"])
+            problems.append(Problem(path.name, None, field, detail["msg"]))
+        raise InvalidJobError(problems) from None
 
 
 def changes(before: JobInput, after: JobInput) -> list[Input]:
@@ -136,14 +187,14 @@ def changes(before: JobInput, after: JobInput) -> list[Input]:
     inputs: list[Input] = []
     if after.job.spec != before.job.spec:
         inputs.append(ChangeSpec(after.job.spec))
-    # Checked first, because the supervisor's reason is more informative.
+    # The end comes before workers are given up, because its reason is more informative.
     if after.end is not None and after.end != before.end:
-        inputs.append(EndJob(*after.end))
+        inputs.append(EndJob(after.end.reason, after.end.message))
     inputs += [ReviveWorker(index) for index in sorted(before.gone - after.gone)]
     for index in sorted(after.gone - before.gone):
-        reason, message = after.gone_cause or (
-            EndReason.QUORUM_UNREACHABLE,
-            f"worker-{index} has no restarts left",
+        default = SupervisorCause(
+            EndReason.QUORUM_UNREACHABLE, f"worker-{index} has no restarts left"
         )
-        inputs.append(GiveUpWorker(index, message, reason))
+        cause = after.gone_cause or default
+        inputs.append(GiveUpWorker(index, cause.message, cause.reason))
     return inputs

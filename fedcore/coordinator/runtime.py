@@ -1,5 +1,4 @@
-"""Runs the engine: feeds it inputs and carries out its effects, which are replies, files and
-events.
+"""Runs the engine: feeds it inputs, and carries out its effects as replies, files and events.
 
 Everything here runs in the event loop's thread. Transfers and aggregation have threads of their own
 (`fedcore.coordinator.server`, `fedcore.coordinator.aggregator`).
@@ -10,14 +9,13 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-from collections import deque
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.process.log import log_failure
 from fedcore.aggregation.tensors.errors import InvalidResultError
-from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
+from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.assembly import model_selection
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.startup import copy_with_layout, merge_layouts
@@ -44,6 +42,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.aggregation.exact_mean import Mean
+    from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.metrics.counters import Counters
     from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
     from fedcore.coordinator.result import ResultWriter
@@ -55,6 +54,14 @@ if TYPE_CHECKING:
     from fedcore.runs.event_log import EventLog
 
 _MAX_MESSAGE_CHARS = 2000
+_LISTED_SLOW_WORKERS = 3
+
+
+class _RoundTrip(NamedTuple):
+    """How long a worker took for its last update."""
+
+    seconds: float
+    round: int
 
 
 class Runtime:
@@ -117,6 +124,7 @@ class Runtime:
         self.counters = counters
         self.scrapes = scrapes
         self.late = 0
+        """Number of updates that arrived after their round had closed."""
         self.done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         """Resolves to the exit code when the job has ended and all live workers know."""
         self.versions = versions
@@ -125,29 +133,30 @@ class Runtime:
         self.partial_uploads = PartialUploads(spool)
         self.aggregator = aggregator(engine.spec, versions, self._release, held, begin_mean)
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
+        """The calls that wait for a reply from the engine, by ticket."""
         self._tickets = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._following: asyncio.Handle | None = None
+        self._scheduled_follow_up: asyncio.Handle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        opened = deque(event_log.past(RoundOpened), maxlen=1)
-        self._opened_at: dict[int, datetime] = {
-            event.round: event.time for event in opened if isinstance(event, RoundOpened)
-        }
+        self._opened_at: dict[int, datetime] = {}
+        """When the last round was opened, by its number."""
+        for event in event_log.past(RoundOpened):
+            if isinstance(event, RoundOpened):
+                self._opened_at = {event.round: event.time}
         self._result_writer = result_writer
         self._commit_end = commit_end
         self._end_committed: asyncio.Future[None] | None = None
-        self._trips: dict[str, tuple[float, int]] = {}
-        self._initial: Upload | None = None
+        self._round_trips: dict[str, _RoundTrip] = {}
+        self._start_file: Upload | None = None
         self._broken = False
+        """Whether a bug has ended the job, so that the engine must get no more inputs."""
         self._end_recorded = False
 
     # -- inputs ------------------------------------------------------------------------------------
 
     def start(self, resumed: StoredVersion | None, initial: Upload | None) -> None:
-        """Start the job from the checkpoint ``resumed`` if there is one, else from the start file
-        ``initial``, else from scratch.
-        """
-        self._initial = initial
+        """Start the job from a checkpoint, or else from a start file, or else from scratch."""
+        self._start_file = initial
         if resumed is not None:
             self.aggregator.begin(resumed)
         self.carry_out(self.engine.start(self.now()))
@@ -176,6 +185,7 @@ class Runtime:
         self._calls[ticket] = call
         try:
             self.handle(make_input(ticket))
+            # A broken engine will never answer.
             if self._broken and not call.done():
                 call.set_result(msg.Fault(FaultCode.FINISHED, str(EndReason.INTERNAL_ERROR)))
             if not call.done():
@@ -183,6 +193,7 @@ class Runtime:
                     await call
         finally:
             self._calls.pop(ticket, None)
+        # No worker may learn of the end of the job while a crash could still undo it.
         if self._end_committed is not None and not self._end_committed.done():
             with waiting():
                 await asyncio.shield(self._end_committed)
@@ -193,7 +204,7 @@ class Runtime:
         # Cancel first, so that an interrupted step of a strategy is not reported as its failure.
         for task in self._tasks:
             task.cancel()
-        for handle in (self._timer, self._following):
+        for handle in (self._timer, self._scheduled_follow_up):
             if handle is not None:
                 handle.cancel()
         self.aggregator.shut()
@@ -206,7 +217,7 @@ class Runtime:
         """Return the engine's time, in seconds."""
         return asyncio.get_running_loop().time()
 
-    def _arm(self) -> None:
+    def _set_timer(self) -> None:
         """Set the timer to the engine's next deadline.
 
         Keep a timer that fires earlier: its tick will set the next one.
@@ -216,9 +227,9 @@ class Runtime:
             if deadline is not None and self._timer.when() <= deadline:
                 return
             self._timer.cancel()
-        self._timer = (
-            None if deadline is None else asyncio.get_running_loop().call_at(deadline, self._tick)
-        )
+            self._timer = None
+        if deadline is not None:
+            self._timer = asyncio.get_running_loop().call_at(deadline, self._tick)
 
     def _tick(self) -> None:
         self._timer = None
@@ -238,18 +249,18 @@ class Runtime:
                 self._apply(effect)
             except Exception as error:  # noqa: BLE001 - as in `handle`
                 self._break(error)
-        if self._following is None:
-            self._following = asyncio.get_running_loop().call_soon(self._follow_up)
+        if self._scheduled_follow_up is None:
+            self._scheduled_follow_up = asyncio.get_running_loop().call_soon(self._follow_up)
 
     def _follow_up(self) -> None:
         """Set the timer and notify the consumers of events.
 
         This runs once per iteration of the event loop, not once per input.
         """
-        self._following = None
+        self._scheduled_follow_up = None
         self.event_log.mirror()
         try:
-            self._arm()
+            self._set_timer()
             self.event_log.follow()
         except OSError as error:
             if self.engine.end is None:
@@ -265,10 +276,20 @@ class Runtime:
                     call.set_result(reply)
             case Event():
                 self._record(effect)
+            case msg.JobEnd():
+                self.partial_uploads.drop_older(math.inf)
+                self.write_result(effect)
+            case msg.Shutdown():
+                self._finish()
+            case _:
+                self._apply_to_aggregator(effect)
+
+    def _apply_to_aggregator(self, effect: msg.Effect) -> None:
+        match effect:
             case msg.Merge(upload_id, worker, samples, index):
-                upload = self.uploads.by_id(upload_id)
+                upload = self.uploads.take(upload_id)
                 assert upload is not None
-                self.aggregator.merge(upload, worker, samples, index)
+                self.aggregator.add(upload, worker, samples, index)
             case msg.PersistSum(state):
                 self._background(self._hold({**state, "code": self._code}))
             case msg.ResumeSum(updates):
@@ -276,37 +297,21 @@ class Runtime:
             case msg.ForgetUpdates():
                 self.aggregator.forget()
             case msg.DiscardUpload(upload_id):
-                upload = self.uploads.by_id(upload_id)
+                upload = self.uploads.take(upload_id)
                 if upload is not None:
                     self.spool.give_back(upload.file)
             case msg.AdoptInitial(upload_id, checkpoint):
-                self._background(
-                    self._write(
-                        self._adopt(self.uploads.by_id(upload_id), self._with_run(checkpoint))
-                    )
-                )
+                upload = self.uploads.take(upload_id)
+                self._commit_in_background(self._adopt(upload, self._with_run(checkpoint)))
             case msg.RenewRequest(checkpoint):
                 assert isinstance(self.aggregator, StrategyAggregator)
-                self._background(
-                    self._write(
-                        self.aggregator.renew_request(
-                            self._with_run(checkpoint), self.event_log.sync
-                        )
-                    )
-                )
-            case msg.AggregateRound(version, checkpoint, opening):
-                self._background(
-                    self._write(
-                        self.aggregator.close(
-                            version, self._with_run(checkpoint), self.event_log.sync, opening
-                        )
-                    )
-                )
-            case msg.JobEnd():
-                self.partial_uploads.drop_older(math.inf)
-                self.write_result(effect)
-            case msg.Shutdown():
-                self._finish()
+                state = self._with_run(checkpoint)
+                renewing = self.aggregator.renew_request(state, self.event_log.sync)
+                self._commit_in_background(renewing)
+            case msg.AggregateRound(version, checkpoint, masked):
+                state = self._with_run(checkpoint)
+                finishing = self.aggregator.finish(version, state, self.event_log.sync, masked)
+                self._commit_in_background(finishing)
 
     async def confirm_end(self) -> bool:
         """Return whether the job has ended. If so, wait until a crash cannot undo that."""
@@ -324,29 +329,35 @@ class Runtime:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _adopt(self, upload: Upload | None, state: Mapping[str, Any]) -> WrittenVersion:
-        """Store version 0: a worker's upload, the start file, or the start file with the roles and
-        tensor order of the upload.
-        """
-        source = self._initial or upload
-        if upload is not None and source is not None and source is not upload:
-            before, layout = (
-                source.checked.layout,
-                merge_layouts(source.checked.layout, upload.checked.layout),
-            )
+    async def _adopt(self, upload: Upload | None, state: Mapping[str, Any]) -> CheckpointResult:
+        """Store version 0, from the start file if the job has one, or else from an upload."""
+        if self._start_file is None:
+            return await self.aggregator.adopt(upload, state)
+        source = self._start_file
+        # A worker's upload then contributes only the roles and the order of its tensors.
+        if upload is not None:
+            layout = merge_layouts(source.checked.layout, upload.checked.layout)
             self._release(upload)
-            if (layout.names, layout.roles) != (before.names, before.roles):
-                empty = replace(source, file=self.spool.take(layout.file_bytes))
-                original, source = (
-                    source,
-                    await asyncio.to_thread(copy_with_layout, source, layout, empty),
-                )
-                self._release(original)
+            source = await self._with_layout(source, layout)
         return await self.aggregator.adopt(source, state)
 
-    async def _write(self, writing: Awaitable[WrittenVersion]) -> None:
+    async def _with_layout(self, source: Upload, layout: Layout) -> Upload:
+        """Return ``source`` if it has this layout's order and roles, or else a copy that has."""
+        current = source.checked.layout
+        if layout.names == current.names and layout.roles == current.roles:
+            return source
+        empty = replace(source, file=self.spool.take(layout.file_bytes))
+        copy = await asyncio.to_thread(copy_with_layout, source, layout, empty)
+        self._release(source)
+        return copy
+
+    def _commit_in_background(self, writing: Awaitable[CheckpointResult]) -> None:
+        self._background(self._report_commit(writing))
+
+    async def _report_commit(self, writing: Awaitable[CheckpointResult]) -> None:
+        """Wait until a checkpoint is written, and tell the engine how that went."""
         try:
-            self._written(await writing)
+            self._on_committed(await writing)
         except BucketError:
             pass  # the process exits, and its successor repeats the round
         except (OSError, AccountingError) as error:
@@ -364,7 +375,7 @@ class Runtime:
         try:
             await self.aggregator.hold(state)
         except BucketError:
-            pass  # as in `_write`
+            pass  # as in `_report_commit`
         except OSError as error:
             self._write_failed(error)
         except Exception as error:  # noqa: BLE001 - as in `handle`
@@ -373,8 +384,8 @@ class Runtime:
             self.handle(msg.SumIsDurable())
 
     def _release(self, upload: Upload) -> None:
-        # The user's file, which is not part of the spool.
-        if upload is self._initial and isinstance(upload.file, SpoolFile):
+        # The start file is the user's, and not part of the spool.
+        if upload is self._start_file and isinstance(upload.file, SpoolFile):
             os.close(upload.file.descriptor)
         else:
             self.spool.give_back(upload.file)
@@ -384,6 +395,7 @@ class Runtime:
         self.handle(msg.CommitFailed(str(error)))
 
     def _with_run(self, checkpoint: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the engine's state with what identifies the run, the process and the code."""
         return {
             **checkpoint,
             "run_id": self.engine.run_id,
@@ -391,85 +403,98 @@ class Runtime:
             "code": self._code,
         }
 
-    def _written(self, written: WrittenVersion) -> None:
-        stored = written.stored
-        self.uploads.drop_older(stored.version + 1)
-        self.partial_uploads.drop_older(stored.version + 1)
+    def _on_committed(self, result: CheckpointResult) -> None:
+        stored = result.stored
+        next_round = stored.version + 1
+        self.uploads.drop_older(next_round)
+        self.partial_uploads.drop_older(next_round)
+        # The end of the job must remain the last of its events.
         if self.engine.end is None:
-            for compared in written.compared:
+            for compared in result.compared:
                 self._record(UpdateCompared(round=stored.version, **compared._asdict()))
-            if written.precision_lost is not None:
-                self._record(written.precision_lost)
-        seconds = written.aggregation_s, written.checkpoint_s, written.fsync_s
+            if result.precision_lost is not None:
+                self._record(result.precision_lost)
         self.handle(
             msg.ModelCommitted(
                 stored.version,
                 stored.base,
                 stored.size_bytes,
-                *seconds,
-                written.sha256,
+                result.aggregation_s,
+                result.checkpoint_s,
+                result.fsync_s,
+                result.sha256,
                 stored.state,
             )
         )
 
     def _record(self, event: Event) -> None:
-        transferred = {"bytes_sent": self.bytes_sent, "bytes_received": self.bytes_received}
-        match event:
-            case RoundClosed():
-                event = event.model_copy(update={"opened_at": self._opened_at.get(event.round)})
-            case RoundOpened():
-                event = event.model_copy(update=transferred)
-            case RunFinished():
-                event = event.model_copy(update={**transferred, "linger_s": self.linger_seconds})
-            case UpdateReceived():
-                self.late += event.result is Result.STALE
-                if event.round_trip_s is not None:
-                    self._trips[event.worker] = (event.round_trip_s, event.round)
-            case _:
-                pass
+        """Append an event to the log. If the log cannot be written, the job fails."""
+        if isinstance(event, UpdateReceived):
+            self._track_update(event)
+        event = self._with_measurements(event)
         try:
-            written = self.event_log.append(event, more=not self._broken)
+            logged = self.event_log.append(event, more=not self._broken)
         except OSError as error:
+            # The engine is told later, because its current effects are still being carried out.
             if self.engine.end is None:
                 asyncio.get_running_loop().call_soon(self._write_failed, error)
             return
-        if isinstance(written, RunFinished):
+        if isinstance(logged, RunFinished):
             self._end_recorded = True
-        if isinstance(written, RoundOpened):
-            self._opened_at = {written.round: written.time}
+        if isinstance(logged, RoundOpened):
+            self._opened_at = {logged.round: logged.time}
+
+    def _track_update(self, event: UpdateReceived) -> None:
+        if event.result is Result.STALE:
+            self.late += 1
+        if event.round_trip_s is not None:
+            self._round_trips[event.worker] = _RoundTrip(event.round_trip_s, event.round)
+
+    def _with_measurements(self, event: Event) -> Event:
+        """Fill in the fields of an event that the engine cannot know: wall time and traffic."""
+        traffic = {"bytes_sent": self.bytes_sent, "bytes_received": self.bytes_received}
+        match event:
+            case RoundClosed():
+                return event.model_copy(update={"opened_at": self._opened_at.get(event.round)})
+            case RoundOpened():
+                return event.model_copy(update=traffic)
+            case RunFinished():
+                return event.model_copy(update={**traffic, "linger_s": self.linger_seconds})
+            case _:
+                return event
 
     def _finish(self) -> None:
+        if self.done.done():
+            return
         end = self.engine.end
-        if not self.done.done():
-            self.done.set_result(
-                EXIT_CODE[EndReason.INTERNAL_ERROR] if end is None else end.exit_code
-            )
+        exit_code = EXIT_CODE[EndReason.INTERNAL_ERROR] if end is None else end.exit_code
+        self.done.set_result(exit_code)
 
     def _break(self, error: Exception) -> None:
+        """End the job because of a bug, without the help of the engine."""
         log_failure("internal_error", error)
         if self._broken:
             return
         self._broken = True
-        message = f"{type(error).__name__}: {error}"
-        end = msg.JobEnd(
-            Phase.FAILED, EndReason.INTERNAL_ERROR, message, EXIT_CODE[EndReason.INTERNAL_ERROR]
-        )
         try:
+            # An end that is in the log already stays the end of the job.
             if not self._end_recorded:
-                self.engine.state.end = end
-                self._record(
-                    RunFinished(
-                        phase=end.phase,
-                        reason=str(end.reason),
-                        message=message,
-                        exit_code=end.exit_code,
-                    )
-                )
-                self.write_result(end)
+                self._end_with_internal_error(f"{type(error).__name__}: {error}")
         except Exception as another:  # noqa: BLE001 - the process ends anyway
             log_failure("internal_error", another)
         finally:
             self._finish()
+
+    def _end_with_internal_error(self, message: str) -> None:
+        reason = EndReason.INTERNAL_ERROR
+        end = msg.JobEnd(Phase.FAILED, reason, message, EXIT_CODE[reason])
+        self.engine.state.end = end
+        self._record(
+            RunFinished(
+                phase=end.phase, reason=str(reason), message=message, exit_code=end.exit_code
+            )
+        )
+        self.write_result(end)
 
     @property
     def linger_seconds(self) -> int:
@@ -480,13 +505,15 @@ class Runtime:
 
     def progress(self) -> Progress:
         """Return the progress of the job."""
-        engine, now = self.engine, self.now()
-        slowest = sorted(self._trips.items(), key=lambda item: -item[1][0])[:3]
+        engine = self.engine
         selection = model_selection(engine)
-        reports = sorted(
-            engine.dispatcher.sessions.site_reports.values(),
-            key=lambda one: not (one.reason or one.note),
-        )[:MAX_SITE_REPORTS]
+        live_indexes = {worker.index for worker in engine.members.live()}
+        end_reason = ""
+        end_message = ""
+        if engine.end is not None:
+            end_reason = str(engine.end.reason)
+            end_message = engine.end.message
+        accepted = 0 if engine.round is None else engine.round.accepted
         return Progress(
             schema=1,
             uid=self.uid,
@@ -494,23 +521,18 @@ class Runtime:
             run_id=engine.run_id,
             generation=self.generation,
             phase=str(engine.phase),
-            reason="" if engine.end is None else str(engine.end.reason),
-            message="" if engine.end is None else engine.end.message,
+            reason=end_reason,
+            message=end_message,
             round=engine.current_round,
             rounds=engine.spec.rounds,
-            accepted=engine.round.accepted if engine.round is not None else 0,
+            accepted=accepted,
             required=engine.required,
             registered=engine.members.live_count,
-            sites=sorted(
-                engine.spec.workers.site_slots & {worker.index for worker in engine.members.live()}
-            ),
+            sites=sorted(engine.spec.workers.site_slots & live_indexes),
             missing=engine.missing,
-            site_reports=[
-                SiteStatement(site=one.site, reason=one.reason, note=one.note[:NOTE_CHARS])
-                for one in reports
-            ],
+            site_reports=self._site_statements(),
             quorum_met=engine.quorum.met,
-            quorum_lost_seconds=round(engine.quorum.lost_seconds(now), 3),
+            quorum_lost_seconds=round(engine.quorum.lost_seconds(self.now()), 3),
             late=self.late,
             metrics=engine.metrics,
             metrics_version=engine.state.metrics_version,
@@ -518,9 +540,23 @@ class Runtime:
             best_version=selection.best_version,
             best_value=selection.best_value,
             recent_rounds=engine.state.recent,
-            slowest_workers=[
-                {"worker": name, "round_trip_s": trip, "round": number}
-                for name, (trip, number) in slowest
-            ],
+            slowest_workers=self._slowest_workers(),
             checkpoint_version=engine.version,
         )
+
+    def _site_statements(self) -> list[SiteStatement]:
+        reports = self.engine.dispatcher.sessions.site_reports.values()
+        # The list is cut off, so the sites that have something to say come first.
+        ordered = sorted(reports, key=lambda report: not (report.reason or report.note))
+        return [
+            SiteStatement(site=report.site, reason=report.reason, note=report.note[:NOTE_CHARS])
+            for report in ordered[:MAX_SITE_REPORTS]
+        ]
+
+    def _slowest_workers(self) -> list[dict[str, Any]]:
+        trips = self._round_trips
+        slowest = sorted(trips, key=lambda worker: trips[worker].seconds, reverse=True)
+        return [
+            {"worker": worker, "round_trip_s": trips[worker].seconds, "round": trips[worker].round}
+            for worker in slowest[:_LISTED_SLOW_WORKERS]
+        ]

@@ -1,17 +1,17 @@
-"""The coordinator's side of ``spec.strategy``: it reduces the replies as usual, and a separate
-process turns them into the next request.
+"""The coordinator's side of ``spec.strategy``.
+
+It reduces the replies as usual, and a separate process turns the result into the next request.
 """
 
 from __future__ import annotations
 
-import asyncio
 import io
 import socket
 import subprocess
 import sys
 import time
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -25,9 +25,9 @@ from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import CheckedLayout, memory_reader, read_exactly
 from fedcore.aggregation.tensors.request import RequestFile
-from fedcore.aggregation.tensors.validation import PIECE_BYTES, assume_zeros, check_file
+from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, assume_zeros, check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
-from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
+from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat, exact_digits
 from fedcore.protocol.strategy import FILE_NAME, NOTES, ORDER, RoundNotes, StepOrder
@@ -39,11 +39,16 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.model_file import StoredFile, UpdateFile, Write
     from fedcore.coordinator.storage.checkpoints import StoredVersion
 
-_ORDER, _NOTES = TypeAdapter(StepOrder), TypeAdapter(RoundNotes)
+_ORDER = TypeAdapter(StepOrder)
+_NOTES = TypeAdapter(RoundNotes)
 _GRACE_SECONDS = 10.0
 """How long the coordinator waits beyond a step's time limit, so that the strategy's process can
 report where it hangs."""
 _CONNECT_SECONDS = 0.2
+_ATTEMPTS = 2
+_DIGIT_BYTES = 4
+"""Size of one digit of an exact value in a masked upload."""
+_LISTED_TENSORS = 5
 
 
 class StrategyProcess:
@@ -55,10 +60,12 @@ class StrategyProcess:
     """
 
     def __init__(self, entrypoint: str, path: Path | None, descriptor: int | None = None) -> None:
-        self._entrypoint, self._path = entrypoint, path
+        self._entrypoint = entrypoint
+        self._path = path
         self._child: subprocess.Popen[bytes] | None = None
         self._closed = False
         self._received: list[bytearray] = []
+        """The files of the last answer, whose memory is reused for the next."""
         self._connection: socket.socket | None = None
         if descriptor is not None:
             self._connection = socket.socket(fileno=descriptor)
@@ -77,16 +84,10 @@ class StrategyProcess:
         StrategyFailedError
             The step timed out, or the process died twice.
         """
-        limit = order.timeout_seconds + _GRACE_SECONDS
-        for _ in range(2):
+        timeout_seconds = order.timeout_seconds + _GRACE_SECONDS
+        for _ in range(_ATTEMPTS):
             try:
-                connection = self._connection = self._connection or self._connect(
-                    time.monotonic() + limit
-                )
-                connection.settimeout(limit)
-                send_frame(connection, asdict(order), files)
-                head, self._received = receive_frame(connection, self._received)
-                return head, self._received  # noqa: TRY300 - next to the call
+                return self._exchange(order, files, timeout_seconds)
             except TimeoutError:
                 self._disconnect()
                 raise StrategyFailedError(
@@ -98,12 +99,24 @@ class StrategyProcess:
             "its process died twice; it may have run out of memory, or a library may have crashed"
         )
 
+    def _exchange(
+        self, order: StepOrder, files: Sequence[Path | memoryview], timeout_seconds: float
+    ) -> tuple[dict[str, Any], list[bytearray]]:
+        # A local name, because `close` may reset the attribute from another thread.
+        connection = self._connection or self._connect(time.monotonic() + timeout_seconds)
+        self._connection = connection
+        connection.settimeout(timeout_seconds)
+        send_frame(connection, asdict(order), files)
+        header, self._received = receive_frame(connection, self._received)
+        return header, self._received
+
     def close(self) -> None:
         """End the process. Any thread may call this, also during a step."""
         self._closed = True
         self._disconnect()
 
     def _connect(self, deadline: float) -> socket.socket:
+        """Start a process, or wait until the running one accepts a connection."""
         while not self._closed:
             if self._path is None:
                 return self._spawn()
@@ -119,8 +132,8 @@ class StrategyProcess:
         raise ConnectionAbortedError
 
     def _spawn(self) -> socket.socket:
-        own, other = socket.socketpair()
-        with other:
+        parent_end, child_end = socket.socketpair()
+        with child_end:
             command = [
                 sys.executable,
                 "-P",
@@ -130,21 +143,39 @@ class StrategyProcess:
                 "strategy",
                 self._entrypoint,
                 "--socket-fd",
-                str(other.fileno()),
+                str(child_end.fileno()),
             ]
             self._child = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, pass_fds=[other.fileno()]
+                command, stdin=subprocess.DEVNULL, pass_fds=[child_end.fileno()]
             )
-        return own
+        return parent_end
 
     def _disconnect(self) -> None:
-        connection, child, self._connection, self._child = self._connection, self._child, None, None
+        connection = self._connection
+        child = self._child
+        self._connection = None
+        self._child = None
         if connection is not None:
             with connection, suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
         if child is not None:
             child.kill()
             child.wait()
+
+
+@dataclass(frozen=True, slots=True)
+class _StepAnswer:
+    """The validated answer to one step of a strategy."""
+
+    notes: RoundNotes
+    model: memoryview
+    """The file that workers download next."""
+    checked: CheckedLayout
+    request: RequestFile | None
+    """The request in that file; None if it only has a model to train."""
+    strategy_state: memoryview
+    results: dict[str, memoryview]
+    """Files for the folder of results, by name."""
 
 
 class StrategyAggregator(Aggregator):
@@ -168,7 +199,9 @@ class StrategyAggregator(Aggregator):
     ) -> None:
         super().__init__(*arguments)
         keep_freed_memory()  # requests and replies change their size from round to round
-        self._process, self._results, self._seed_secret = process, results, seed_secret
+        self._process = process
+        self._results = results
+        self._seed_secret = seed_secret
         self._aggregate = io.BytesIO()
         """Buffer for the aggregate. It is reused, because allocating fresh memory in each round is
         slow."""
@@ -180,67 +213,62 @@ class StrategyAggregator(Aggregator):
 
     async def renew_request(
         self, state: Mapping[str, Any], sync: Callable[[], None]
-    ) -> WrittenVersion:
-        """Replace the current version by the request that the strategy now makes from the same
-        state, and start the round from it.
+    ) -> CheckpointResult:
+        """Have the strategy make its request again, and start the round from the new one.
+
+        The new request replaces the current version, and is made from the same state.
 
         Raises
         ------
         OSError, StrategyFailedError
             The version cannot be written, or the strategy has failed.
         """
-        old, began, waited = self._stored, time.monotonic(), self._versions.waited_s
-        assert old is not None
-        state = {
-            **state,
-            ORDER: state[ORDER] | {"renews_request": True, "metrics": old.state[NOTES]["metrics"]},
-        }
-
-        def write() -> WrittenVersion:
-            stored = self._step(old.version, state, [old.path, old.optimizer_path], [sync])
-            return WrittenVersion(
-                stored,
-                0.0,
-                time.monotonic() - began,
-                self._versions.waited_s - waited,
-                self._hash(stored.path),
-            )
-
-        written = await asyncio.get_running_loop().run_in_executor(self._thread, write)
-        self.begin(written.stored)
-        return written
+        current = self._stored
+        assert current is not None
+        renewal = {"renews_request": True, "metrics": current.state[NOTES]["metrics"]}
+        state = {**state, ORDER: state[ORDER] | renewal}
+        files = [current.path, current.optimizer_path]
+        result = await self._store_in_thread(
+            lambda: self._step(current.version, state, files, [sync])
+        )
+        self.begin(result.stored)
+        return result
 
     def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any]) -> StoredVersion:
-        return self._step(0, state, [] if file is None else [_read(file)], [])
+        files = [] if file is None else [_read(file)]
+        return self._step(0, state, files, sync=[])
 
-    def _store(
+    def _reduce_and_commit(
         self,
         version: int,
         state: Mapping[str, Any],
-        last: Sequence[UpdateFile],
+        last_files: list[UpdateFile],
         sync: Callable[[], None],
     ) -> tuple[StoredVersion, float]:
-        assert self._aggregation is not None
+        """Write the reducer's result to memory, and commit what the strategy makes of it."""
         assert self._stored is not None
+        plan = self.plan
         self._aggregate.seek(0)
-        if not self.any_length:
-            self._aggregation.finish(self._append, last=last)
-        else:  # nothing is added up, so the blank reply stands in for the aggregate
-            assert self.base is not None
-            self._append(_read(self.base))
-        summed = time.monotonic()
-        each = (
-            sorted([*(one.file for one in self._kept), *last], key=lambda update: update.index)
-            if self._keeps_updates
-            else []
-        )
-        with self._aggregate.getbuffer() as whole, whole[: self._aggregate.tell()] as aggregate:
-            return self._step(
-                version,
-                state,
-                [self._stored.path, self._stored.optimizer_path, aggregate, *map(_read, each)],
-                [sync],
-            ), summed
+        if plan.concatenates:
+            # Nothing is added up, so the blank reply stands in for the aggregate.
+            self._append(_read(plan.base))
+        else:
+            plan.reducer.finish(self._append, last=last_files)
+        aggregated_at = time.monotonic()
+
+        replies = []
+        if plan.keeps_replies:
+            replies = sorted(self._retained_files() + last_files, key=lambda reply: reply.index)
+        # Release both views afterwards, or the buffer could not grow in a later round.
+        with self._aggregate.getbuffer() as buffer, buffer[: self._aggregate.tell()] as aggregate:
+            files: list[Path | memoryview] = [
+                self._stored.path,
+                self._stored.optimizer_path,
+                aggregate,
+            ]
+            files += [_read(reply) for reply in replies]
+            stored = self._step(version, state, files, [sync])
+        return stored, aggregated_at
 
     def _append(self, piece: memoryview) -> None:
         self._aggregate.write(piece)
@@ -252,96 +280,119 @@ class StrategyAggregator(Aggregator):
         files: Sequence[Path | memoryview],
         sync: Sequence[Callable[[], None]],
     ) -> StoredVersion:
-        order = replace(
-            _ORDER.validate_python(state[ORDER]), round=version, seed_secret=self._seed_secret
-        )
-        head, given = self._process.call(order, files)
-        if "error" in head:
-            raise StrategyFailedError(str(head["error"]))
-        try:  # validate the answer: it comes from user code, which must not write arbitrary files
-            notes, (model, own, *contents) = (
-                _NOTES.validate_python(head["notes"]),
-                (memoryview(body) for body in given),
-            )
-            results = dict(zip(head["results"], contents, strict=True))
-            request = RequestFile.read(WeightsFile(given[0]))
-            # Replies to a request are added to its blank reply, so only a plain model is the base
-            # of a sum.
-            checked = (
-                check_file(memory_reader(model), model.nbytes, any_values=True)
-                if request is None
-                else _check_request(request)
-            )
-            if not (isinstance(checked, CheckedLayout) and all(map(FILE_NAME.fullmatch, results))):
-                raise ValueError(getattr(checked, "detail", "invalid file name"))  # noqa: TRY301 - one message for all cases
+        """Run one step of the strategy on these files, and commit its answer as a version."""
+        order = _ORDER.validate_python(state[ORDER])
+        order = replace(order, round=version, seed_secret=self._seed_secret)
+        header, answer_files = self._process.call(order, files)
+        if "error" in header:
+            raise StrategyFailedError(str(header["error"]))
+        try:
+            answer = _parse_answer(header, answer_files)
         except (KeyError, TypeError, ValueError, WeightsFormatError) as error:
             raise StrategyFailedError(f"its answer cannot be stored: {error}") from None
-        if request is not None and notes.needs_all:
-            self._check_exact(request)
-        # Write them before the checkpoint: after it, a restart does not repeat the step.
-        for name, content in results.items():
-            self._results.mkdir(exist_ok=True)
-            write_atomically(self._results / name, content)
-        if results:
-            sync_directory(self._results)
+        if answer.request is not None and answer.notes.needs_all:
+            self._check_exact(answer.request)
+
+        # Write the results before the checkpoint: after it, a restart does not repeat the step.
+        self._write_results(answer.results)
+
+        # The first model and a renewed request have no base for a delta, and the result of Done is
+        # not rounded: workers download these in full.
+        has_base = version > 0 and not order.renews_request
+        is_rounded = self._download is not None and has_base and answer.notes.done is None
 
         def write_body(write: Write, write_state: Write) -> CheckedLayout:
-            # The first model and a renewed request have no base, and the result of Done is not
-            # rounded: workers download these in full.
-            if (
-                self._download is None
-                or version == 0
-                or order.renews_request
-                or notes.done is not None
-            ):
-                # An earlier attempt at this round may have left one.
-                self._versions.step_path(version).unlink(missing_ok=True)
-                written = _write_model(checked, model[: checked.layout.header_bytes], model, write)
-            else:
-                header = memoryview(checked.layout.encode())
-                written = self._write_rounded(
-                    version, checked.layout, partial(_write_model, checked, header, model), write
-                )
-            write_state(own)
-            return written
+            checked = self._write_answer(version, answer, write, is_rounded=is_rounded)
+            write_state(answer.strategy_state)
+            return checked
 
-        kept = {name: value for name, value in state.items() if name != ORDER}
-        return self._versions.create(version, write_body, {**kept, NOTES: asdict(notes)}, sync)
+        new_state = {name: value for name, value in state.items() if name != ORDER}
+        new_state[NOTES] = asdict(answer.notes)
+        return self._versions.commit(version, write_body, new_state, sync)
+
+    def _write_results(self, results: Mapping[str, memoryview]) -> None:
+        if not results:
+            return
+        self._results.mkdir(exist_ok=True)
+        for name, content in results.items():
+            write_atomically(self._results / name, content)
+        sync_directory(self._results)
+
+    def _write_answer(
+        self, version: int, answer: _StepAnswer, write: Write, *, is_rounded: bool
+    ) -> CheckedLayout:
+        """Write the model of an answer, either as it is or rounded for ``transport.download``."""
+        layout = answer.checked.layout
+        if is_rounded:
+            header = memoryview(layout.encode())
+            write_model = partial(_write_model, answer.checked, header, answer.model)
+            return self._write_rounded(version, layout, write_model, write)
+        # An earlier attempt at this round may have left a delta.
+        self._versions.step_path(version).unlink(missing_ok=True)
+        header = answer.model[: layout.header_bytes]
+        return _write_model(answer.checked, header, answer.model, write)
 
     def _check_exact(self, request: RequestFile) -> None:
         """Refuse a sum over all clients that secure aggregation would round.
 
         Its small values would be lost without notice.
         """
-        sections = (
-            ()
-            if self._encoding is None
-            else UploadFormat(request.reply_layout, self._encoding).sections
+        if self._encoding is None:
+            return
+        sections = UploadFormat(request.reply_layout, self._encoding).sections
+        rounded_names = []
+        for section in sections:
+            is_summed = request.call.reply[section.tensor.name].reduce == "sum"
+            if is_summed and section.scale is not None:
+                rounded_names.append(section.tensor.name)
+        if not rounded_names:
+            return
+
+        needed_bytes = 0
+        for section in sections:
+            dtype = dtype_of(section.tensor)
+            if dtype.kind is DtypeKind.FLOAT:
+                needed_bytes += _DIGIT_BYTES * exact_digits(dtype) * section.tensor.values
+        names = first_names(rounded_names, _LISTED_TENSORS)
+        raise StrategyFailedError(
+            f"secure aggregation would round the sum of {names} from {request.call.method}(); "
+            f"start a new run with a transport.exactBytes of at least {needed_bytes}"
         )
-        if rounded := [
-            one.tensor.name
-            for one in sections
-            if one.scale is not None and request.call.reply[one.tensor.name].reduce == "sum"
-        ]:
-            dtypes = ((dtype_of(one.tensor), one.tensor.values) for one in sections)
-            needed = sum(
-                4 * exact_digits(dtype) * values
-                for dtype, values in dtypes
-                if dtype.kind is DtypeKind.FLOAT
-            )
-            raise StrategyFailedError(
-                f"secure aggregation would round the sum of {first_names(rounded, 5)} from "
-                f"{request.call.method}(); start a new run with a transport.exactBytes of at "
-                f"least {needed}"
-            )
+
+
+def _parse_answer(header: Mapping[str, Any], files: Sequence[bytearray]) -> _StepAnswer:
+    """Validate a strategy's answer. It comes from user code, which must not write arbitrary files.
+
+    Raises
+    ------
+    KeyError, TypeError, ValueError, WeightsFormatError
+        The answer is invalid.
+    """
+    notes = _NOTES.validate_python(header["notes"])
+    model_bytes, strategy_state, *contents = files
+    results = dict(zip(header["results"], map(memoryview, contents), strict=True))
+    model = memoryview(model_bytes)
+    request = RequestFile.read(WeightsFile(model_bytes))
+
+    # Replies to a request are added to its blank reply, so only a plain model is the base of a sum,
+    # for which its values have to be scanned.
+    if request is None:
+        checked = check_file(memory_reader(model), model.nbytes, any_values=True)
+    else:
+        checked = _check_request(request)
+    if isinstance(checked, Rejected):
+        raise ValueError(checked.detail)  # noqa: TRY004 - the content is wrong, not a type
+    if not all(FILE_NAME.fullmatch(name) for name in results):
+        raise ValueError("invalid file name")
+    return _StepAnswer(notes, model, checked, request, memoryview(strategy_state), results)
 
 
 def _check_request(request: RequestFile) -> CheckedLayout:
     for tensor in request.file.layout.tensors:
-        if (
-            tensor.dtype == "BOOL"
-            and request.file.tensor(tensor.name).view("u1").max(initial=0) > 1
-        ):
+        if tensor.dtype != "BOOL":
+            continue
+        largest_byte = request.file.tensor(tensor.name).view("u1").max(initial=0)
+        if largest_byte > 1:
             raise ValueError(f"tensor {tensor.name!r} has dtype bool, but bytes other than 0 and 1")
     return assume_zeros(request.file.layout)
 
@@ -349,8 +400,9 @@ def _check_request(request: RequestFile) -> CheckedLayout:
 def _write_model(
     checked: CheckedLayout, header: memoryview, model: memoryview, write: Write
 ) -> CheckedLayout:
-    """Write ``header`` and then the tensors of the file ``model``, in pieces, so that syncing
-    overlaps with writing.
+    """Write ``header`` and then the tensors of the file ``model``.
+
+    They are written in pieces, so that syncing overlaps with writing.
     """
     write(header)
     for start in range(checked.layout.header_bytes, model.nbytes, PIECE_BYTES):

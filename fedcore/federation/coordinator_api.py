@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event, log_repeated
 from fedcore._util.text import one_line
+from fedcore.coordinator.api import parse_struct
 from fedcore.engine import messages as msg
 from fedcore.federation.code_reports import CodeReports
 from fedcore.federation.final_model import FinalModel
-from fedcore.federation.offers import DELIVERING, Offer, sign_offers, sign_results
+from fedcore.federation.offers import DELIVERING, Offer, SiteReport, sign_offers, sign_results
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.events import ModelDelivered, ResultsDelivered, ResultsPromised, RunStarted
 from fedcore.protocol.messages import FaultCode
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.coordinator.runtime import Runtime
-    from fedcore.federation.offers import SiteReport
     from fedcore.protocol.auth.keys import Challenger
     from fedcore.spec import Site
 
@@ -87,11 +87,13 @@ class SiteApi:
         self.has_delivered = False
         """Whether a site has confirmed the results or the final model to this process."""
 
-    def offer(self, hub: Challenger, token: str, report: SiteReport) -> dict[str, Any]:
+    def offer(self, hub: Challenger, token: str, report: Any) -> dict[str, Any]:
         """Handle a site's poll for jobs: record its report, and return a signed offer of
         this job.
         """
-        engine, site = self._runtime.engine, self._identify(hub, token)
+        report = parse_struct(SiteReport.model_validate, report)
+        engine = self._runtime.engine
+        site = self._identify(hub, token)
         self._take_report(site, report)
         offer = Offer.of(
             engine.spec,

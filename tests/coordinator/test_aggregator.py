@@ -58,7 +58,7 @@ def start(tmp_path, bodies, monkeypatch):
         collector = Aggregator(SPEC, versions, released.append)
         made.append(collector)
         base = save({"bias": np.zeros(5, np.float32), "weight": np.ones(SHAPE, np.float32)})
-        collector.begin(versions.create(0, bodies.body(base), {"version": 0}))
+        collector.begin(versions.commit(0, bodies.body(base), {"version": 0}))
         return collector, released
 
     yield start
@@ -68,8 +68,8 @@ def start(tmp_path, bodies, monkeypatch):
 
 async def close_round(collector, uploads, order, version=1):
     for worker in order:
-        collector.merge(uploads[worker], f"worker-{worker}", samples(worker), worker)
-    return await collector.close(version, {"version": version}, lambda: None)
+        collector.add(uploads[worker], f"worker-{worker}", samples(worker), worker)
+    return await collector.finish(version, {"version": version}, lambda: None)
 
 
 def test_mean_is_numpys(start, upload, updates):
@@ -116,7 +116,7 @@ def test_next_round_starts_from_the_version_just_written(start, upload, updates)
 
     async def two_rounds():
         first = await close_round(collector, uploads, [0, 1])
-        assert collector.base.layout == first.stored.checked.layout
+        assert collector.plan.base.layout == first.stored.checked.layout
         return first, await close_round(collector, uploads, [2], version=2)
 
     first, second = asyncio.run(two_rounds())
@@ -138,11 +138,11 @@ def test_small_updates_wait_for_each_other_and_give_the_same_bytes(
     async def add_one_by_one():
         added = []
         for worker, body in enumerate(bodies):
-            aggregator.merge(upload(body), f"worker-{worker}", samples(worker), worker)
-            if aggregator._merging is not None:
-                await aggregator._merging
+            aggregator.add(upload(body), f"worker-{worker}", samples(worker), worker)
+            if aggregator._adding is not None:
+                await aggregator._adding
             added.append(len(released))
-        return added, await aggregator.close(1, {"version": 1}, lambda: None)
+        return added, await aggregator.finish(1, {"version": 1}, lambda: None)
 
     added, written = asyncio.run(add_one_by_one())
     assert (added, len(released)) == ([0, 0, 3, 3, 3, 6, 6, 6], WORKERS)
@@ -173,8 +173,8 @@ def test_events_are_durable_before_the_state_is(start, upload, updates, tmp_path
     seen = []
 
     async def close():
-        collector.merge(upload(save(updates[0])), "worker-0", 1, 0)
-        await collector.close(
+        collector.add(upload(save(updates[0])), "worker-0", 1, 0)
+        await collector.finish(
             1,
             {},
             lambda: seen.extend(path.name for path in (tmp_path / "versions").glob("000001.*")),
@@ -190,11 +190,11 @@ def test_update_that_closes_the_round_is_added_in_the_pass_that_divides(
 ):
     collector, _ = start()
     summed = []
-    monkeypatch.setattr(collector._aggregation, "add", lambda *added: summed.append(added))
+    monkeypatch.setattr(collector.plan.reducer, "add", lambda *added: summed.append(added))
 
     async def close():
-        collector.merge(upload(save(updates[0])), "worker-0", 1, 0)
-        closing = collector.close(1, {}, lambda: None)
+        collector.add(upload(save(updates[0])), "worker-0", 1, 0)
+        closing = collector.finish(1, {}, lambda: None)
         await asyncio.sleep(0)  # as in the service, the loop's next turn is the merge's
         return await closing
 
@@ -236,13 +236,13 @@ def test_update_that_could_not_be_merged_is_never_left_out_in_silence(
     collector, _ = start()
 
     async def close():
-        collector.merge(upload(save(updates[0]), "s0", "u0"), "worker-0", 1, 0)
+        collector.add(upload(save(updates[0]), "s0", "u0"), "worker-0", 1, 0)
         for _ in range(1000):  # let the failure come in before the next update does
             await asyncio.sleep(0.001)
-            if collector._merging.done():
+            if collector._adding.done():
                 break
-        collector.merge(upload(save(updates[1]), "s1", "u1"), "worker-1", 1, 1)
-        await collector.close(1, {}, lambda: None)
+        collector.add(upload(save(updates[1]), "s1", "u1"), "worker-1", 1, 1)
+        await collector.finish(1, {}, lambda: None)
 
     with pytest.raises(type(error)):
         asyncio.run(close())
@@ -255,7 +255,7 @@ def test_first_weights_become_version_0(start, upload, bodies):
     written = asyncio.run(collector.adopt(sent, {"version": 0}))
     assert written.stored.path.read_bytes() == data
     assert written.stored.version == 0
-    assert collector.base.layout == bodies.checked(data).layout
+    assert collector.plan.base.layout == bodies.checked(data).layout
     assert released == [sent]
 
 
@@ -270,10 +270,10 @@ def test_algorithm_that_keeps_updates_gets_their_files_to_the_close(
     sent = upload(save(updates[0]))
 
     async def close():
-        collector.merge(sent, "worker-0", 1, 0)
-        await collector._merging
+        collector.add(sent, "worker-0", 1, 0)
+        await collector._adding
         before = list(released)
-        await collector.close(1, {}, lambda: None)
+        await collector.finish(1, {}, lambda: None)
         return before
 
     assert asyncio.run(close()) == []

@@ -31,10 +31,10 @@ def test_inline_body_whose_sender_disconnects_is_discarded_when_the_thread_has_w
     async def disconnect():
         incoming, api, discarded = SlowUpload(refuse=refuse), Api(None, ""), asyncio.Queue()
 
-        async def begin_upload(*_):
+        async def admit_upload(*_):
             return incoming
 
-        monkeypatch.setattr(api, "begin_upload", begin_upload)
+        monkeypatch.setattr(api, "admit_upload", admit_upload)
         monkeypatch.setattr(api, "discard_upload", discarded.put_nowait)
         call = asyncio.create_task(api._take_inline("s", 1, "base", b"weights"))
         await asyncio.to_thread(incoming.writing.wait, 10)

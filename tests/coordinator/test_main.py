@@ -22,13 +22,14 @@ from safetensors.numpy import load, save
 
 from fedcore.aggregation.tensors.roles import TensorRole
 from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor, header_size
-from fedcore.coordinator import main
+from fedcore.coordinator import serving
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.main import run
 from fedcore.coordinator.result import ResultWriter
 from fedcore.coordinator.storage.checkpoints import StoredVersion
 from fedcore.coordinator.storage.recovery import append_missing_events
 from fedcore.engine.messages import JobEnd
+from fedcore.federation.coordinator_api import SiteApi
 from fedcore.protocol.events import CoordinatorResumed, RunStarted
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS
@@ -99,7 +100,7 @@ def refused(tmp_path, capsys):
             **options,
         }
         end = tmp_path / "end.json"
-        assert run(CoordinatorOptions(**given, termination_file=end)) == 2
+        assert run(CoordinatorOptions(**given, termination_file=end), SiteApi) == 2
         errors = [
             line for line in capsys.readouterr().err.splitlines() if line.startswith("error: ")
         ]
@@ -761,12 +762,13 @@ def test_change_while_the_coordinator_starts_is_not_missed(tmp_path):
     """
     path = tmp_path / "job.yaml"
     path.write_text(job(rounds=2))
-    coordinator = main.Coordinator(
-        CoordinatorOptions(job=path, run_dir=tmp_path / "run", host="127.0.0.1")
+    coordinator = serving.Coordinator(
+        CoordinatorOptions(job=path, run_dir=tmp_path / "run", host="127.0.0.1"), SiteApi
     )
     path.write_text(job(rounds=30))
     handled = []
     coordinator._runtime = SimpleNamespace(generation=0, handle=handled.append)
+    coordinator._sites = SimpleNamespace(recheck=lambda: None)
     coordinator._check_job_file()
     assert [event.spec.rounds for event in handled] == [30]
 
@@ -870,7 +872,7 @@ def test_an_end_that_was_not_told_is_told_by_the_next_attempt(tmp_path, told):
         termination_file=end_file,
     )
     for _ in range(2):
-        assert run(options) == 3
+        assert run(options, SiteApi) == 3
         message = json.loads(end_file.read_text())
         assert (message["final"], message["phase"], message["reason"]) == (
             True,

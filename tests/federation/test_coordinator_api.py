@@ -14,8 +14,8 @@ from safetensors.numpy import load_file
 from fedcore.cli.process_command import load_worker_extensions
 from fedcore.client.options import WorkerOptions
 from fedcore.coordinator.config import CoordinatorOptions
-from fedcore.coordinator.main import Coordinator
 from fedcore.coordinator.runtime import Runtime
+from fedcore.coordinator.serving import Coordinator
 from fedcore.federation.coordinator_api import SiteApi
 from fedcore.federation.final_model import read_part
 from fedcore.federation.offers import read_offers, read_results
@@ -140,7 +140,7 @@ def serve(tmp_path, monkeypatch):
             files[name].write_text(text)
         place = {"run_dir": tmp_path / "run", "host": "127.0.0.1", "port": 0, "metrics_port": 0}
         coordinator = Coordinator(
-            CoordinatorOptions(**place, **files, results_seconds=results_seconds, **more)
+            CoordinatorOptions(**place, **files, results_seconds=results_seconds, **more), SiteApi
         )
 
         def play():

@@ -38,8 +38,10 @@ from fedcore.coordinator.api import Api
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.job_file import read_job_input
-from fedcore.coordinator.main import Coordinator
+from fedcore.coordinator.monitoring import OptionalView
+from fedcore.coordinator.opening import RunOpener, make_storage
 from fedcore.coordinator.server.application import UploadHeaders, UploadRefusal
+from fedcore.coordinator.startup import read_trackers
 from fedcore.engine.messages import EndJob
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.federation.site.approved_files import ApprovedFiles
@@ -325,7 +327,7 @@ class WorkerProcess:
                 digest,
                 part.start,
             )
-            incoming = await api.begin_upload(session, round_number, base_id, body.nbytes, given)
+            incoming = await api.admit_upload(session, round_number, base_id, body.nbytes, given)
             if isinstance(incoming, UploadRefusal):
                 if incoming.offset is not None:
                     raise TransientError(incoming.reply.reason, answered=True)
@@ -338,7 +340,7 @@ class WorkerProcess:
             if stop < body.nbytes:
                 api.pause_upload(incoming)
                 return 204, None
-            status, reply = await api.finish_upload(incoming, "")
+            status, reply = await api.accept_upload(incoming, "")
             if reply.result == "accepted" and NEXT_HEADER in headers:
                 reply = reply.model_copy(
                     update=vars(
@@ -526,9 +528,12 @@ class Cluster:
             if "coordinator.checkpoint.url" in self._scenario.spec:
                 shutil.rmtree(self._options.run_dir)
                 self._options.run_dir.mkdir()
-            coordinator = Coordinator(self._options)
-            coordinator.open_storage()
-            runtime, resumed, initial = coordinator.build()
+            options = self._options
+            job_input = read_job_input(options.job)
+            storage = make_storage(options, job_input)
+            storage.open()
+            opener = RunOpener(options, job_input, storage, OptionalView(None, options))
+            runtime, resumed, initial = opener.open(read_trackers(options.tracker))
             server.api = Api(runtime, self._token_key)
             runtime.start(resumed, initial)
             runtime.done.add_done_callback(lambda _: server.crash.set())
@@ -644,7 +649,7 @@ def run_job(scenario, folder: Path) -> Record:
             source=noise_source(len(read_ledger(run_dir / LEDGER)), total.size),
         )
 
-    def close_round(aggregator, version, state, sync, masked=None, close=Aggregator.close):
+    def close_round(aggregator, version, state, sync, masked=None, close=Aggregator.finish):
         if masked is not None:
             cluster.coordinator.record.cohorts[version] = [
                 list(part.cohort.by_index) for part in masked.parts
@@ -653,8 +658,8 @@ def run_job(scenario, folder: Path) -> Record:
 
     with ExitStack() as stack:
         stack.callback(loop.close)
-        stack.enter_context(patch.object(Aggregator, "close", close_round))
-        stack.enter_context(patch("fedcore.coordinator.main.StrategyProcess", InlineStrategy))
+        stack.enter_context(patch.object(Aggregator, "finish", close_round))
+        stack.enter_context(patch("fedcore.coordinator.opening.StrategyProcess", InlineStrategy))
         stack.enter_context(
             patch("fedcore.runs.object_storage.bucket.open_store", return_value=MemoryStore())
         )

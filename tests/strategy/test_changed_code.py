@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 from obstore.store import MemoryStore
 
-from fedcore.coordinator import main
 from fedcore.coordinator.job_file import read_job_input
 from fedcore.runs.directory import RunCompleteError
 from fedcore.strategy import Done, Request, Strategy
@@ -91,7 +90,7 @@ def run(tmp_path, monkeypatch):
     def run(code, options=None, faults=None, *, rounds=5, strategy=True):
         monkeypatch.setattr(sys.modules[__name__], "CODE", code)
         monkeypatch.setattr(
-            main, "read_job_input", lambda path: replace(read_job_input(path), code=str(code))
+            harness, "read_job_input", lambda path: replace(read_job_input(path), code=str(code))
         )
         own = {"strategy.entrypoint": f"{__name__}:Scaled"} if strategy else {}
         spec = expand(

@@ -87,10 +87,10 @@ class App:
             raise RpcFaultError(FaultCode.UNKNOWN_SESSION, "register again")
         return {"params": len(params)}
 
-    async def begin_upload(self, session, round_number, base, length, headers):
+    async def admit_upload(self, session, round_number, base, length, headers):
         return self.upload_answer or Incoming(self)
 
-    async def finish_upload(self, incoming, sum64):
+    async def accept_upload(self, incoming, sum64):
         return 201, UploadReply(upload="u1", bytes=incoming.size, sum64=sum64)
 
     def discard_upload(self, incoming):

@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import NextReply, NextRequest, UploadReply
 
 
+SITE_CALLS = frozenset({"fedcore.jobs", "fedcore.project", "fedcore.results", "fedcore.model"})
+"""Calls of a site's agent. The application checks their credential."""
+
 Waiting: TypeAlias = Callable[[], AbstractContextManager[None]]
 """A context that the application enters while it waits for a result. Inside it, the call is
 cancelled if the client disconnects."""
@@ -53,11 +56,10 @@ class UploadRefusal:
 
 @dataclass(frozen=True, slots=True)
 class UploadHeaders:
-    """Optional headers of an upload: the report as JSON, the checksum of the body, and its
-    compression.
-    """
+    """Optional headers of an upload."""
 
     report: str = ""
+    """The worker's report, as JSON."""
     sum64: str = ""
     compression: str = ""
     digest: str = ""
@@ -91,29 +93,25 @@ class Application(Protocol):
             The fault to return.
         """
 
-    async def begin_upload(
+    async def admit_upload(
         self, session: str, round_number: int, base: str, length: int, headers: UploadHeaders
     ) -> IncomingUpload | UploadRefusal:
-        """Decide whether to accept an update, before its body is read.
+        """Decide whether to receive an update, before its body is read.
 
         The session exists, and ``length`` is that of the whole body.
 
         `IncomingUpload.write` is then called for each chunk, in a thread, and after that
-        `finish_upload`, `pause_upload` or `discard_upload`.
+        `accept_upload`, `pause_upload` or `discard_upload`.
         """
 
     def pause_upload(self, incoming: IncomingUpload) -> None:
         """Keep a resumable upload whose request has ended before its last byte."""
 
     def upload_offset(self, session: str, round_number: int, digest: str) -> int:
-        """Return how many bytes of a paused upload have been received, which is the offset at which
-        it resumes.
-        """
+        """Return the offset at which a paused upload resumes: the bytes received so far."""
 
-    async def finish_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
-        """Return the status and response for an upload whose body is complete and has this
-        checksum.
-        """
+    async def accept_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
+        """Return the status and response for a complete body with this checksum."""
 
     async def next_task(self, session: str, request: NextRequest, waiting: Waiting) -> NextReply:
         """Wait briefly for the next task of a worker whose update was accepted.
@@ -142,19 +140,13 @@ class Application(Protocol):
         """Return whether this is a valid worker token, in constant time."""
 
     def replaced(self, worker: str) -> None:
-        """Record that a worker started a new upload before finishing the previous one, which is
-        aborted.
-        """
+        """Record that a worker's upload is aborted, because the worker has started a new one."""
 
     def heard(self, session: str) -> None:
-        """Record that the worker is alive; called about once a second while a body
-        is transferred.
-        """
+        """Record that the worker is alive. A transfer calls this about once a second."""
 
     def sent(self, size_bytes: int) -> None:
         """Count bytes of weights that were sent."""
 
     def answered(self, method: str, code: str, seconds: float) -> None:
-        """Count a handled request; see `METHOD_LABELS` and `RPC_CODES` in
-        `fedcore.protocol.methods`.
-        """
+        """Count a handled request. `fedcore.protocol.methods` lists the labels and codes."""

@@ -15,6 +15,7 @@ import re
 import time
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import TYPE_CHECKING, NoReturn
 
 from aiohttp import web
@@ -98,6 +99,7 @@ class TransferEndpoint:
         self._uploads = FairSemaphore(limits.upload_slots, limits.queue_seconds)
         self._downloads = FairSemaphore(limits.download_slots, limits.queue_seconds)
         self._uploading: dict[str, ClientConnection] = {}
+        """For each worker, the connection of its newest upload, which may still wait for a slot."""
         self._receiving: dict[str, asyncio.Event] = {}
         """For each worker, an event that is set when its current upload request ends."""
 
@@ -120,9 +122,9 @@ class TransferEndpoint:
         """Receive an update, or a part of a resumable one."""
         caller = self._identify(request)
         with self._counted("put_upload") as counted:
-            status, reply = await self._accept_upload(request, caller)
+            status, reply = await self._take_upload(request, caller)
             counted.status = status
-        if status == 204:
+        if status == HTTPStatus.NO_CONTENT:  # the upload is incomplete
             return _offset_response(reply.bytes)
 
         # The worker may ask for its next task in the same request. That is a long poll, which has
@@ -136,19 +138,17 @@ class TransferEndpoint:
         content_type = _BINARY if reply.attached else _JSON
         return await send_response(request, reply.to_body(), content_type, status=status)
 
-    async def _accept_upload(
-        self, request: web.Request, caller: _Caller
-    ) -> tuple[int, UploadReply]:
-        """Return the status and the reply.
+    async def _take_upload(self, request: web.Request, caller: _Caller) -> tuple[int, UploadReply]:
+        """Admit, receive and accept an upload, and return the status and the reply.
 
         Status 204 means that the upload is incomplete; ``reply.bytes`` is then its offset.
         """
         body = RequestBody(request)
         round_number = int(request.match_info["round"])
         headers = _upload_headers(request)
-        total_bytes = (
-            byte_count(request, LENGTH_HEADER) if request.method == "PATCH" else body.length
-        )
+        total_bytes = body.length
+        if request.method == "PATCH":  # the body is only a part of the upload
+            total_bytes = byte_count(request, LENGTH_HEADER)
         end = headers.offset + body.length
         if end > total_bytes:
             raise HttpError(
@@ -158,14 +158,12 @@ class TransferEndpoint:
         if not base and round_number:  # only initial weights have no base
             raise HttpError(
                 400,
-                (
-                    "the header Fedcore-Base is missing: the ID of the global model that the "
-                    "update was trained from"
-                ),
+                "the header Fedcore-Base is missing: the ID of the global model that the update "
+                "was trained from",
             )
 
         async with self._exclusive_slot(caller):
-            incoming = await self._app.begin_upload(
+            incoming = await self._app.admit_upload(
                 caller.session, round_number, base, total_bytes, headers
             )
             if isinstance(incoming, UploadRefusal):
@@ -175,8 +173,8 @@ class TransferEndpoint:
                 await self._receive(body, sink)
             if end < total_bytes:
                 self._app.pause_upload(incoming)
-                return 204, UploadReply(bytes=end)
-            return await self._app.finish_upload(incoming, sink.sum64)
+                return HTTPStatus.NO_CONTENT, UploadReply(bytes=end)
+            return await self._app.accept_upload(incoming, sink.sum64)
 
     @asynccontextmanager
     async def _exclusive_slot(self, caller: _Caller) -> AsyncIterator[None]:
@@ -193,6 +191,7 @@ class TransferEndpoint:
         self._uploading[worker] = caller.connection
         try:
             async with self._uploads.taken(worker):
+                # This upload may itself have been replaced while it waited.
                 if self._uploading.get(worker) is not caller.connection:
                     raise IncompleteBodyError("the worker has started a newer upload")
                 self._receiving[worker] = asyncio.Event()
@@ -232,9 +231,8 @@ class TransferEndpoint:
         older_ended = self._receiving.get(caller.worker)
         if older_ended is not None:
             await older_ended.wait()
-        offset = self._app.upload_offset(
-            caller.session, int(request.match_info["round"]), request.match_info["digest"]
-        )
+        round_number = int(request.match_info["round"])
+        offset = self._app.upload_offset(caller.session, round_number, request.match_info["digest"])
         return _offset_response(offset)
 
     # -- downloads ---------------------------------------------------------------------------------
@@ -243,11 +241,10 @@ class TransferEndpoint:
         """Send a global model, or a byte range of it."""
         caller = self._identify(request)
         version = int(request.match_info["version"])
+        is_step = request.path.endswith(STEP_SUFFIX)
         with self._counted("get_weights"):
             async with self._downloads.taken(caller.worker):
-                model = await self._app.weights(
-                    caller.session, version, step=request.path.endswith(STEP_SUFFIX)
-                )
+                model = await self._app.weights(caller.session, version, step=is_step)
                 if isinstance(model, UploadRefusal):
                     _refuse(model)
                 try:
@@ -263,13 +260,16 @@ class TransferEndpoint:
     async def _send_model(
         self, request: web.Request, model: ModelFile, descriptor: int
     ) -> web.StreamResponse:
-        """Send an open file. aiohttp's ``FileResponse`` would not do: it ignores an entity tag in
-        ``If-Range``.
+        """Send an open file, or the byte range of it that the request asks for.
+
+        aiohttp's ``FileResponse`` would not do: it ignores an entity tag in ``If-Range``.
         """
         size = os.fstat(descriptor).st_size
         tag = f'"{model.etag}"'
         is_same_file = request.headers.get("If-Range", tag) == tag
-        start, stop = _byte_range(request.headers.get("Range", "") if is_same_file else "", size)
+        # A client that has the beginning of another file needs all of this one.
+        range_header = request.headers.get("Range", "") if is_same_file else ""
+        start, stop = _byte_range(range_header, size)
 
         response = web.StreamResponse(
             headers={"Content-Type": _BINARY, "ETag": tag, "Accept-Ranges": "bytes"}
@@ -337,20 +337,22 @@ class TransferEndpoint:
         """
         began = time.monotonic()
         counted = _CountedStatus()
+
+        def count(code: str) -> None:
+            self._app.answered(method, code, time.monotonic() - began)
+
         try:
             yield counted
         except HttpError as refusal:
             if not refusal.reason:
-                self._app.answered(
-                    method, _CODES.get(refusal.status, "bad_request"), time.monotonic() - began
-                )
+                count(_CODES.get(refusal.status, "bad_request"))
             raise
         except (BodyInterruptedError, ConnectionError):
             raise
         except Exception:
-            self._app.answered(method, "error", time.monotonic() - began)
+            count("error")
             raise
-        self._app.answered(method, _CODES.get(counted.status, "error"), time.monotonic() - began)
+        count(_CODES.get(counted.status, "error"))
 
 
 class _BodySink:
@@ -382,6 +384,7 @@ class _BodySink:
         """
         buffer = memoryview(bytearray(min(_PIECE_BYTES, body.length)))
         while body.remaining:
+            # Collect a whole piece first, because a handoff to a thread is costly.
             piece = buffer[: body.remaining]
             filled = 0
             try:
@@ -452,12 +455,13 @@ def _byte_range(text: str, size: int) -> tuple[int, int]:
     if match is None or match.groups() == ("", ""):
         return 0, size
     first, last = match.groups()
-    start, stop = 0, size
+    start = 0
+    stop = size
     if not first:  # "-10" means the last ten bytes
         start = max(size - int(last), 0)
-    elif not last:
+    elif not last:  # "10-" means from byte 10 to the end
         start = int(first)
-    elif int(first) <= int(last):
+    elif int(first) <= int(last):  # a range that runs backwards is ignored
         start = int(first)
         stop = min(int(last) + 1, size)
     if start >= stop:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
+from fedcore.coordinator.server.application import SITE_CALLS
 from fedcore.coordinator.server.headers import bearer_credential
 from fedcore.coordinator.server.limits import FairSemaphore
 from fedcore.http_server.bodies import RequestBody, send_response
@@ -39,9 +40,7 @@ if TYPE_CHECKING:
 _XML = "text/xml"
 _REGISTER = "fedcore.register"
 _SUBMIT = "fedcore.submit"
-_SITE_CALLS = frozenset({"fedcore.jobs", "fedcore.project", "fedcore.results", "fedcore.model"})
-"""Calls of a site's agent. The application checks their credential."""
-_WITHOUT_SESSION = _SITE_CALLS | {"fedcore.challenge"}
+_WITHOUT_SESSION = SITE_CALLS | {"fedcore.challenge"}
 _LONG_POLLS = frozenset({"fedcore.next_task", "fedcore.heartbeat"})
 _FAULTS = {413: FaultCode.TOO_LARGE, 503: FaultCode.BUSY}
 """The fault that stands for an HTTP status; any other status is a bad request."""
@@ -73,7 +72,7 @@ class RpcEndpoint:
             async with AsyncExitStack() as slots:
                 return await self._answer(request, slots)
         except HttpError as refusal:
-            if refusal.content_type == _XML:
+            if refusal.content_type == _XML:  # it is a fault already
                 raise
             code = _FAULTS.get(refusal.status, FaultCode.BAD_REQUEST)
             raise _fault(
@@ -81,14 +80,14 @@ class RpcEndpoint:
             ) from None
 
     async def _answer(self, request: web.Request, slots: AsyncExitStack) -> web.StreamResponse:
+        """Read and execute a call, send its value or fault, and count it."""
         began = time.monotonic()
         poll = _LongPoll(connection_of(request))
         call = await self._receive(request, slots)
 
         def count(code: str) -> None:
-            self._app.answered(
-                method_label(call.method), code, time.monotonic() - began - poll.seconds
-            )
+            handling_seconds = time.monotonic() - began - poll.seconds
+            self._app.answered(method_label(call.method), code, handling_seconds)
 
         try:
             value = await self._execute(request, call, slots, poll)
@@ -96,7 +95,7 @@ class RpcEndpoint:
             code = _CODES.get(fault.code, "error")
             body = encode_fault(fault.code, fault.message)
         except HttpError:
-            raise
+            raise  # the server counts refusals
         except Exception:
             count("error")
             raise
@@ -122,9 +121,7 @@ class RpcEndpoint:
 
         # 1. A credential in the header can be checked before anything is read.
         bearer = bearer_credential(request)
-        has_credential = bool(bearer) and (
-            bool(self._app.authenticate(bearer)) or self._app.check_token(bearer)
-        )
+        has_credential = self._is_valid(bearer)
         if bearer and not has_credential and body.length > limits.early_bytes:
             raise _unauthorized(FaultCode.UNKNOWN_SESSION, "unknown session; register again")
 
@@ -137,33 +134,47 @@ class RpcEndpoint:
                     connection.authenticate()
                     parser.feed(bytes(await body.read(limits.early_bytes)))
                 else:
-                    parser.feed(bytes(await body.read(limits.early_bytes - body.received)))
-                    if body.received > SMALL_BODY_BYTES:
-                        has_credential = self._check_early(parser.credential(), body)
-                    if not has_credential:
-                        connection.reserve_memory(body.received)
+                    has_credential = await self._read_anonymously(body, parser, connection)
 
                 # 3. Only a call with weights may be large, and only a few of them are read at a
                 #    time.
                 if needs_slot and parser.method:
-                    if parser.method != _SUBMIT:
-                        raise HttpError(
-                            413,
-                            f"the call has {body.length} bytes; only {_SUBMIT} may be that long",
-                            reason="too_large",
-                        )
+                    _require_submit(parser.method, body.length)
                     if has_credential:
                         connection.authenticate()
-                        credential = parser.credential()
-                        session = bearer if credential is None else credential.secret
-                        await slots.enter_async_context(
-                            self._submits.taken(self._app.authenticate(session))
-                        )
+                        await self._take_submit_slot(parser, bearer, slots)
                         needs_slot = False
             return parser.close()
         except InvalidXmlError as error:
+            # XML-RPC sends faults with status 200, but a call that was cut off is an HTTP error.
             status = 400 if body.remaining else 200
             raise _fault(FaultCode.BAD_REQUEST, error.reason, "bad_xml", status=status) from None
+
+    def _is_valid(self, bearer: str) -> bool:
+        """Return whether the credential in a header is a session or a worker's token."""
+        if not bearer:
+            return False
+        return bool(self._app.authenticate(bearer)) or self._app.check_token(bearer)
+
+    async def _read_anonymously(
+        self, body: RequestBody, parser: CallParser, connection: ClientConnection
+    ) -> bool:
+        """Parse more of a call from an unknown client, and return whether it is now known."""
+        allowed_bytes = self._limits.early_bytes - body.received
+        parser.feed(bytes(await body.read(allowed_bytes)))
+        # A small call takes too little memory to matter, and is checked when it is complete.
+        if body.received > SMALL_BODY_BYTES and self._check_early(parser.credential(), body):
+            return True
+        connection.reserve_memory(body.received)
+        return False
+
+    async def _take_submit_slot(
+        self, parser: CallParser, bearer: str, slots: AsyncExitStack
+    ) -> None:
+        credential = parser.credential()
+        session = bearer if credential is None else credential.secret
+        worker = self._app.authenticate(session)
+        await slots.enter_async_context(self._submits.taken(worker))
 
     def _check_early(self, credential: Credential | None, body: RequestBody) -> bool:
         """Return whether the credential has arrived and is valid.
@@ -197,15 +208,18 @@ class RpcEndpoint:
             return _introspect(call)
         connection = connection_of(request)
         params = self._with_credential(call, bearer_credential(request), connection)
-        if problem := check_params(call.method, params):
+        problem = check_params(call.method, params)
+        if problem:
             raise RpcFaultError(FaultCode.BAD_REQUEST, problem)
+
+        # A response with weights takes several times their size in memory.
         if call.method == "fedcore.weights":
-            await slots.enter_async_context(self._answers.taken(self._app.authenticate(params[0])))
-        is_poll = call.method in _LONG_POLLS or (call.method == _SUBMIT and "next" in params[2])
-        value = await self._app.rpc(
-            call.method, params, poll.waiting if is_poll else connection.watched
-        )
-        if call.method in _SITE_CALLS:
+            session = params[0]
+            await slots.enter_async_context(self._answers.taken(self._app.authenticate(session)))
+        waiting = poll.waiting if _is_long_poll(call.method, params) else connection.watched
+        value = await self._app.rpc(call.method, params, waiting)
+        # The application has not raised, so it has accepted the site's credential.
+        if call.method in SITE_CALLS:
             connection.authenticate()
         return value
 
@@ -227,13 +241,9 @@ class RpcEndpoint:
             return params
 
         if call.method == _REGISTER:
-            hello = params[0] if params and isinstance(params[0], dict) else {}
-            token = hello.get("token") or bearer
-            if not isinstance(token, str) or not self._app.check_token(token):
-                raise _unauthorized(FaultCode.UNAUTHORIZED, "the token is wrong")
-            connection.authenticate()
-            return [{**hello, "token": token}, *params[1:]] if hello else params
+            return self._with_token(params, bearer, connection)
 
+        # A session in the header becomes the first parameter, unless it is there already.
         if bearer and params[:1] != [bearer]:
             params = [bearer, *params]
         if not params or not isinstance(params[0], str):
@@ -241,6 +251,22 @@ class RpcEndpoint:
         if self._app.authenticate(params[0]):
             connection.authenticate()
         return params
+
+    def _with_token(
+        self, params: list[Any], bearer: str, connection: ClientConnection
+    ) -> list[Any]:
+        """Check the token of a registration, and put it into the struct if it came as a header."""
+        hello = {}
+        if params and isinstance(params[0], dict):
+            hello = params[0]
+        token = hello.get("token") or bearer
+        if not isinstance(token, str) or not self._app.check_token(token):
+            raise _unauthorized(FaultCode.UNAUTHORIZED, "the token is wrong")
+        connection.authenticate()
+        # A missing or empty struct is left as it is, for the later checks to describe.
+        if not hello:
+            return params
+        return [{**hello, "token": token}, *params[1:]]
 
 
 class _LongPoll:
@@ -258,6 +284,20 @@ class _LongPoll:
                 yield
         finally:
             self.seconds += time.monotonic() - since
+
+
+def _is_long_poll(method: str, params: list[Any]) -> bool:
+    """Return whether a call with valid parameters waits for the job, so that it is not timed."""
+    if method == _SUBMIT:
+        _session, _round, update = params
+        return "next" in update
+    return method in _LONG_POLLS
+
+
+def _require_submit(method: str, size_bytes: int) -> None:
+    if method != _SUBMIT:
+        message = f"the call has {size_bytes} bytes; only {_SUBMIT} may be that long"
+        raise HttpError(413, message, reason="too_large")
 
 
 def _fault(
@@ -289,4 +329,6 @@ def _introspect(call: MethodCall) -> Any:
     name = call.params[0] if call.params else None
     if call.method not in METHODS or not isinstance(name, str) or name not in METHODS:
         raise RpcFaultError(FaultCode.BAD_REQUEST, "unknown method; see system.listMethods")
-    return METHODS[name].text if call.method == "system.methodHelp" else [METHODS[name].signature]
+    if call.method == "system.methodHelp":
+        return METHODS[name].text
+    return [METHODS[name].signature]

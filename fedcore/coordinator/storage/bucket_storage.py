@@ -43,28 +43,32 @@ coordinator learns that another one has taken over.
 class BucketStorage(RunStorage):
     """A run in a bucket, with the run directory as its working copy. Needs a running event loop."""
 
-    def __init__(self, url: str, options: CoordinatorOptions, given: JobInput) -> None:
+    def __init__(self, url: str, options: CoordinatorOptions, job_input: JobInput) -> None:
         # The termination message tells the supervisor that the job has ended, so it is held back
         # until the results are in the bucket.
         self._held_back = options.run_dir / ".termination.json"
-        super().__init__(options.run_dir, options.termination_file and self._held_back)
-        self._supervisor_file, self._given = options.termination_file, given
-        self._code = given.code if given.uid else None
+        termination_file = None if options.termination_file is None else self._held_back
+        super().__init__(options.run_dir, termination_file)
+        self._supervisor_file = options.termination_file
+        self._input = job_input
+        self._code = job_input.code if job_input.uid else None
         """The code that the prefix is reserved for. A local run may continue with any code."""
-        self._attempt = (given.uid, options.attempt) if given.uid else None
+        self._attempt = (job_input.uid, options.attempt) if job_input.uid else None
         self._copy = WorkingCopy(Bucket(url, options.bucket_retry_seconds), options.run_dir)
         self._loop = asyncio.get_running_loop()
         self._error: BucketError | None = None
         self._failed = asyncio.Event()
         self._started = False
+        """Whether this process has committed its start, and may so have changed the run."""
         self._ending: asyncio.Task[None] | None = None
 
     def open(self) -> None:
         """Take over the run, and restore the run directory."""
         self._held_back.unlink(missing_ok=True)
         with self._committing():
-            self._copy.take_over(self._given.job, self._attempt, self._code)
-        manifest, uid = self._copy.manifest, self._given.uid
+            self._copy.take_over(self._input.job, self._attempt, self._code)
+        manifest = self._copy.manifest
+        uid = self._input.uid
         if uid == manifest.uid:
             self.earlier_continuations = manifest.earlier_continuations
         elif uid and manifest.run_id:  # creating the job again is a request to continue its run
@@ -95,7 +99,9 @@ class BucketStorage(RunStorage):
 
     def commit_end(self) -> asyncio.Future[None]:
         """Commit the whole run directory, and then publish the results."""
-        if self._copy.damaged and not (self._started or self._copy.manifest.published):
+        # A process that repeats an earlier end can publish only what it has restored.
+        publishes_restored_run = not self._started and not self._copy.manifest.published
+        if publishes_restored_run and self._copy.damaged:
             raise BucketError(
                 f"{self._copy.damaged[0]} is missing or damaged, so the results cannot be "
                 "written; restore it from a backup"
@@ -131,9 +137,7 @@ class BucketStorage(RunStorage):
         self._copy.bucket.stop_retrying()
 
     def close(self) -> None:
-        """Commit the last events of an interrupted run, and raise the error of a commit that has
-        failed.
-        """
+        """Commit the last events of an interrupted run, and raise a failed commit's error."""
         if self._started and self._ending is None:
             self._commit_events()
         self._copy.close()
@@ -144,7 +148,7 @@ class BucketStorage(RunStorage):
         with self._committing():
             self._copy.commit(
                 STORED,
-                uid=self._given.uid,
+                uid=self._input.uid,
                 code=self._code,
                 earlier_continuations=self.earlier_continuations,
             )
@@ -162,18 +166,19 @@ class BucketStorage(RunStorage):
                 log_event("events_not_committed", at="warning", error=str(error))
 
     def _publish(self) -> None:
+        """Publish the results, and only then hand the termination message to the supervisor."""
         if not self._copy.manifest.published:
             with self._committing():
                 self._copy.publish()
-        if self._supervisor_file is not None:
-            try:
-                message = json.loads(self._held_back.read_bytes()) | {
-                    "artifact": f"{self._copy.bucket.url}/{MODEL}"
-                }
-                self._supervisor_file.write_text(json.dumps(message), encoding="utf-8")
-                self._held_back.unlink()
-            except (OSError, ValueError) as error:
-                log_event("termination_message_failed", error=str(error))
+        if self._supervisor_file is None:
+            return
+        try:
+            message = json.loads(self._held_back.read_bytes())
+            message["artifact"] = f"{self._copy.bucket.url}/{MODEL}"
+            self._supervisor_file.write_text(json.dumps(message), encoding="utf-8")
+            self._held_back.unlink()
+        except (OSError, ValueError) as error:
+            log_event("termination_message_failed", error=str(error))
 
     @contextmanager
     def _committing(self) -> Iterator[None]:
@@ -184,16 +189,20 @@ class BucketStorage(RunStorage):
         if self._error is not None:
             raise self._error
         try:
-            try:
-                yield
-            except OSError as error:
-                raise BucketUnavailableError(
-                    f"{self._run_dir} cannot mirror {self._copy.bucket.url}: {error}"
-                ) from error
+            yield
         except BucketError as error:
-            self._error = error
-            self._loop.call_soon_threadsafe(self._failed.set)
+            self._fail(error)
             raise
+        except OSError as error:
+            unavailable = BucketUnavailableError(
+                f"{self._run_dir} cannot mirror {self._copy.bucket.url}: {error}"
+            )
+            self._fail(unavailable)
+            raise unavailable from error
+
+    def _fail(self, error: BucketError) -> None:
+        self._error = error
+        self._loop.call_soon_threadsafe(self._failed.set)
 
 
 class _CommittedCheckpoints(CheckpointStore):
@@ -205,9 +214,10 @@ class _CommittedCheckpoints(CheckpointStore):
         committing: Callable[[], AbstractContextManager[None]],
     ) -> None:
         super().__init__(folder, keep)
-        self._copy, self._committing = copy, committing
+        self._copy = copy
+        self._committing = committing
 
-    def create(
+    def commit(
         self,
         version: int,
         write_body: WriteBody,
@@ -225,7 +235,7 @@ class _CommittedCheckpoints(CheckpointStore):
 
             return write_body(write_both, write_state)
 
-        stored = super().create(version, write_and_upload, state, sync_also)
+        stored = super().commit(version, write_and_upload, state, sync_also)
         with self._committing():
             self._copy.commit((VERSIONS, RESULTS), {f"{VERSIONS}/{stored.path.name}": upload})
         return stored
@@ -239,7 +249,8 @@ class _CommittedSums(HeldSums):
         committing: Callable[[], AbstractContextManager[None]],
     ) -> None:
         super().__init__(folder)
-        self._copy, self._committing = copy, committing
+        self._copy = copy
+        self._committing = committing
 
     def write(self, pieces: Iterable[memoryview], state: Mapping[str, Any]) -> None:
         """Replace the stored sum, and commit it."""

@@ -1,6 +1,6 @@
-"""Checkpoints of the global model: ``versions/000007.safetensors``, with the state of the job
-beside it in ``000007.json``.
+"""Checkpoints of the global model.
 
+A checkpoint is ``versions/000007.safetensors``, with the state of the job in ``000007.json``.
 An aggregation algorithm with state, such as a server optimizer, has a third file,
 ``000007.optimizer``.
 
@@ -21,8 +21,9 @@ from __future__ import annotations
 
 import os
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
     from pathlib import Path
 
-    from fedcore.aggregation.tensors.model_file import StoredFile, Write
+    from fedcore.aggregation.tensors.model_file import ReadAt, StoredFile, Write
 
 
 WriteBody: TypeAlias = "Callable[[Write, Write], CheckedLayout]"
@@ -56,6 +57,7 @@ It returns the model's checked layout."""
 _SCHEMA = 3
 """Version of the format. A checkpoint of any other is refused."""
 _DAMAGED = "damaged"
+_NO_VERSION = -1
 _SYNC_BYTES = 32 * 2**20
 """Bytes to write between two syncs of a file that is being written."""
 
@@ -110,7 +112,7 @@ class CheckpointStore:
         self._checksums: dict[str, str] = {}
         """Checksums of the newest checkpoint's weights and of the versions that it retains, by
         version."""
-        self._newest = -1
+        self._newest = _NO_VERSION
         self.damage: list[Damage] = []
         """The damaged versions that `newest` has found."""
         self.waited_s = 0.0
@@ -146,40 +148,43 @@ class CheckpointStore:
         """Return the latest intact checkpoint, and remove incomplete ones; None if no version was
         ever completed.
 
-        Damaged files are listed in `damage`. Report that, and call `set_aside` before `create`.
+        Damaged files are listed in `damage`. Report that, and call `set_aside` before `commit`.
 
         Raises
         ------
         StartupError
             No version is readable, or one has another format. All files are kept.
         """
-        numbers = sorted(
-            (int(path.stem) for path in self._folder.glob("*.json") if path.stem.isdigit()),
-            reverse=True,
-        )
+        numbers = [int(path.stem) for path in self._folder.glob("*.json") if path.stem.isdigit()]
+        numbers.sort(reverse=True)
         for number in numbers:
             _check_schema(self.path(number).with_suffix(".json"))
         for number in numbers:
-            stored = self._load(number)
-            if isinstance(stored, str) and self._is_half_renamed(number):
+            loaded = self._load(number)
+            # A crash has interrupted the replacement of this version: complete it.
+            if isinstance(loaded, Damage) and self._is_half_renamed(number):
                 self._rename_parts(number)
-                stored = self._load(number)
-            if isinstance(stored, StoredVersion):
-                self._newest, self._retained = number, set(stored.state.get("retained", ()))
-                self._checksums = dict(stored.state["retained_bases"])
-                self._check_retained()
-                self._checksums[str(number)] = stored.base
-                self._clean_up(numbers[0])
-                return stored
-            self.damage.append(Damage(number, stored))
+                loaded = self._load(number)
+            if isinstance(loaded, StoredVersion):
+                self._resume_from(loaded)
+                self._clean_up(max(numbers))  # damaged versions stay until `set_aside`
+                return loaded
+            self.damage.append(loaded)
         if self.damage:
             raise StartupError(
                 f"no checkpoint is readable; the newest: {self.damage[0].problem}. Nothing was "
                 "deleted. Restore the files from a backup, or use another run directory to start "
                 "from round 1"
             )
-        self._clean_up(-1)
+        self._clean_up(_NO_VERSION)
         return None
+
+    def _resume_from(self, stored: StoredVersion) -> None:
+        self._newest = stored.version
+        self._retained = set(stored.state.get("retained", ()))
+        self._checksums = dict(stored.state["retained_bases"])
+        self._check_retained()
+        self._checksums[str(stored.version)] = stored.base
 
     def _check_retained(self) -> None:
         for number, checksum in self._checksums.items():
@@ -191,22 +196,23 @@ class CheckpointStore:
                 self.damage.append(Damage(int(number), str(error)))
 
     def set_aside(self) -> None:
-        """Move the files of damaged versions to a folder of their own, where they can
-        be examined.
-        """
+        """Move the files of damaged versions to a folder where they can be examined."""
         for number, _ in self.damage:
             (self._folder / _DAMAGED).mkdir(exist_ok=True)
             self._checksums.pop(str(number), None)
-            # The JSON file first.
+            # Move the JSON file first, so that a crash leaves none without its weights.
             paths = sorted(self._folder.glob(f"{number:06d}.*"), key=lambda path: path.suffix)
-            for path in (*paths, *([] if number > self._newest else [self._retained_path(number)])):
+            # The link of a newer version is removed by `_clean_up`.
+            if number <= self._newest:
+                paths.append(self._retained_path(number))
+            for path in paths:
                 with suppress(FileNotFoundError):
                     path.replace(self._folder / _DAMAGED / path.name)
                     path.unlink()  # renaming does nothing if both are links to the same file
         self.damage = []
         self._clean_up(self._newest)
 
-    def create(
+    def commit(
         self,
         version: int,
         write_body: WriteBody,
@@ -233,106 +239,121 @@ class CheckpointStore:
             The directory cannot be written; earlier versions are intact.
         """
         try:
-            return self._create(version, write_body, state, sync_also)
+            return self._commit(version, write_body, state, sync_also)
         except Exception:
             self._remove_unfinished(version)
             raise
 
-    def _create(
+    def _commit(
         self,
         version: int,
         write_body: WriteBody,
         state: Mapping[str, Any],
         sync_also: Sequence[Callable[[], None]],
     ) -> StoredVersion:
-        path = self.path(version)
+        # 1. Link the versions that this checkpoint retains, before any of them is pruned.
         retained = set(state.get("retained", ()))
-        # It is a link to the version that this one replaces.
+        if self._link_retained(version, retained):
+            sync_also = [*sync_also, partial(sync_directory, self._folder / RETAINED)]
+        checksums = {
+            number: checksum
+            for number, checksum in self._checksums.items()
+            if int(number) in retained
+        }
+
+        # 2. Write and sync the files under temporary names. Renaming them commits the version.
+        stored = self._write_parts(version, write_body, state, checksums, sync_also)
+        self._rename_parts(version)
+
+        # 3. Remove what is no longer needed. The versions that the previous checkpoint retains
+        #    stay, in case a restart has to fall back to it.
+        self._prune(version)
+        if retained != self._retained:
+            needed = retained | self._retained
+            self._remove_retained(lambda number: number not in needed)
+        self._retained = retained
+        self._checksums = checksums | {str(version): stored.base}
+        return stored
+
+    def _link_retained(self, version: int, retained: set[int]) -> bool:
+        """Link the earlier versions that a new one retains, and return whether any link is new."""
+        # A link with the new version's number leads to the version that it replaces.
         if self._retained_path(version).exists():
             self._retained_path(version).unlink()
+        has_linked = False
         for number in retained - {version}:
             if not self._retained_path(number).exists() and self.path(number).exists():
                 (self._folder / RETAINED).mkdir(exist_ok=True)
                 link_or_copy(self.path(number), self._retained_path(number))
-                sync_also = [*sync_also, partial(sync_directory, self._folder / RETAINED)]
-        part, state_part, optimizer_part = (
-            path.with_suffix(f"{suffix}.tmp") for suffix in (".safetensors", ".json", ".optimizer")
-        )
-        with ExitStack() as files:
-            weights = _SyncedFile(files.enter_context(part.open("wb", buffering=0)), self._syncing)
-            state_file = files.enter_context(state_part.open("wb", buffering=0))
-            written = [weights]
+                has_linked = True
+        return has_linked
 
-            def write_optimizer(piece: memoryview) -> None:
-                if len(written) == 1:
-                    written.append(
-                        _SyncedFile(
-                            files.enter_context(optimizer_part.open("wb+", buffering=0)),
-                            self._syncing,
-                        )
-                    )
-                written[1].write(piece)
+    def _write_parts(
+        self,
+        version: int,
+        write_body: WriteBody,
+        state: Mapping[str, Any],
+        retained_checksums: Mapping[str, str],
+        sync_also: Sequence[Callable[[], None]],
+    ) -> StoredVersion:
+        """Write and sync the files of a version under their temporary names."""
+        model = _SyncedFile(self._part_path(version, ".safetensors"), self._syncing)
+        optimizer = _SyncedFile(self._part_path(version, ".optimizer"), self._syncing)
+        # Create the weights before the JSON file, which alone would look half renamed. The
+        # optimizer's file is created only if the algorithm writes to it.
+        model.create()
+        with (
+            closing(model),
+            closing(optimizer),
+            self._part_path(version, ".json").open("wb", buffering=0) as state_file,
+        ):
+            checked = write_body(model.write, optimizer.write)
+            model.wait()
+            optimizer.wait()
 
-            try:
-                checked = write_body(weights.write, write_optimizer)
-            except BaseException:
-                for file in written:
-                    with suppress(OSError):  # the first error is more informative
-                        file.wait()
-                raise
-            for file in written:
-                file.wait()
-            checksums = {
-                number: checksum
-                for number, checksum in self._checksums.items()
-                if int(number) in retained
-            }
-            full = {
+            # The JSON file has the checksums of the others.
+            checksum = model.digest.hexdigest()
+            full_state = {
                 **state,
                 "schema": _SCHEMA,
-                "base": weights.digest.hexdigest(),
-                "size_bytes": weights.size_bytes,
+                "base": checksum,
+                "size_bytes": model.size_bytes,
+                "fedcore": build_version(),
+                "retained_bases": retained_checksums,
             }
-            full |= {"fedcore": build_version(), "retained_bases": checksums}
-            optimizer = None
-            for file in written[1:]:
-                full["optimizer"] = file.digest.hexdigest()
-                optimizer = _check_state(file.descriptor, is_strategy=NOTES in state)
-            _write_all(state_file.fileno(), memoryview(dump_checked(full)))
-            self._sync(
-                *(
-                    partial(sync_file, fd)
-                    for fd in (*(file.descriptor for file in written), state_file.fileno())
-                ),
-                *sync_also,
-            )
-        self._rename_parts(version)
-        self._prune(version)
-        # Keep the previous checkpoint's retained versions too, in case a restart has to fall back
-        # to it.
-        if retained != self._retained:
-            self._remove_retained(lambda number: number not in retained | self._retained)
-        self._retained, self._checksums = retained, checksums | {str(version): full["base"]}
+            descriptors = [model.descriptor]
+            optimizer_layout = None
+            if optimizer.exists:
+                full_state["optimizer"] = optimizer.digest.hexdigest()
+                optimizer_layout = _check_state(optimizer.descriptor, is_strategy=NOTES in state)
+                descriptors.append(optimizer.descriptor)
+            _write_all(state_file.fileno(), memoryview(dump_checked(full_state)))
+            descriptors.append(state_file.fileno())
+
+            file_syncs = [partial(sync_file, descriptor) for descriptor in descriptors]
+            self._sync(*file_syncs, *sync_also)
+        path = self.path(version)
         return StoredVersion(
-            version, path, full["base"], weights.size_bytes, checked, full, optimizer
+            version, path, checksum, model.size_bytes, checked, full_state, optimizer_layout
         )
 
+    def _part_path(self, version: int, suffix: str) -> Path:
+        """Return the temporary name of one file of a version."""
+        return self.path(version).with_suffix(f"{suffix}.tmp")
+
     def _rename_parts(self, version: int) -> None:
-        path = self.path(version)
         for suffix in (".safetensors", ".optimizer", ".json"):
-            if (part := path.with_suffix(f"{suffix}.tmp")).exists():
-                part.rename(path.with_suffix(suffix))
-        self._sync_folder()
+            part = self._part_path(version, suffix)
+            if part.exists():
+                part.rename(self.path(version).with_suffix(suffix))
+        self._sync(partial(sync_directory, self._folder))
 
     def _is_half_renamed(self, version: int) -> bool:
-        """Return whether the weights of an existing version have been replaced, but not yet its
-        JSON file.
-        """
-        exists = [
-            self.path(version).with_suffix(suffix).exists()
-            for suffix in (".json", ".json.tmp", ".safetensors.tmp")
-        ]
-        return exists == [True, True, False]
+        """Return whether an existing version has its new weights, but still its old JSON file."""
+        has_old_state = self.path(version).with_suffix(".json").exists()
+        is_state_pending = self._part_path(version, ".json").exists()
+        are_weights_pending = self._part_path(version, ".safetensors").exists()
+        return has_old_state and is_state_pending and not are_weights_pending
 
     def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any]) -> StoredVersion:
         """Copy a checked file as version 0, byte for byte."""
@@ -348,40 +369,39 @@ class CheckpointStore:
                 offset += count
             return source.checked
 
-        return self.create(0, copy, state)
+        return self.commit(0, copy, state)
 
-    def _load(self, number: int) -> StoredVersion | str:
+    def _load(self, number: int) -> StoredVersion | Damage:
         """Return a version, or which of its files is damaged and how."""
         path = self.path(number)
         try:
             state = read_checkpoint_state(path)
         except (FileNotFoundError, ValueError):
-            return f"{path.with_suffix('.json')} is damaged"
+            return Damage(number, f"{path.with_suffix('.json')} is damaged")
         try:
-            if (size_bytes := path.stat().st_size) != state["size_bytes"]:
-                return f"{path} has {size_bytes} bytes instead of {state['size_bytes']}"
+            size_bytes = path.stat().st_size
+            if size_bytes != state["size_bytes"]:
+                problem = f"{path} has {size_bytes} bytes instead of {state['size_bytes']}"
+                return Damage(number, problem)
             checked = _load_file(path, state["base"])
-            optimizer = (
-                _load_file(path.with_suffix(".optimizer"), state["optimizer"])
-                if "optimizer" in state
-                else None
-            )
+            optimizer = None
+            if "optimizer" in state:
+                optimizer = _load_file(path.with_suffix(".optimizer"), state["optimizer"])
         except FileNotFoundError as error:
-            return f"{error.filename} is missing"
+            return Damage(number, f"{error.filename} is missing")
         except ValueError as error:
-            return str(error)
-        return StoredVersion(
-            number, path, state["base"], state["size_bytes"], checked, state, optimizer
-        )
+            return Damage(number, str(error))
+        return StoredVersion(number, path, state["base"], size_bytes, checked, state, optimizer)
 
     def _remove_unfinished(self, version: int) -> None:
-        """Delete a partly written version, so that the job's last events and its summary fit even
-        on a full disk.
-        """
+        """Delete a partly written version, to leave room for the last events and the summary."""
+        # The next start completes the renames.
         if self._is_half_renamed(version):
             return
         name = f"{version:06d}"
-        pattern = f"{name}.*.tmp" if (self._folder / f"{name}.json").exists() else f"{name}.*"
+        # If a complete version was to be replaced, it stays.
+        is_complete = (self._folder / f"{name}.json").exists()
+        pattern = f"{name}.*.tmp" if is_complete else f"{name}.*"
         for unfinished in list(self._folder.glob(pattern)):
             with suppress(OSError):
                 unfinished.unlink(missing_ok=True)
@@ -399,18 +419,16 @@ class CheckpointStore:
                 path.unlink()
 
     def _prune(self, newest: int) -> None:
-        # JSON files first, so that a crash in between leaves none without its weights.
-        names = [name.partition(".") for name in os.listdir(self._folder)]  # noqa: PTH208 - paths take several times as long
-        for kind, number in sorted(
-            (kind, number)
-            for number, _, kind in names
-            if number.isdigit() and int(number) <= newest - self._keep
-        ):
-            if kind and "." not in kind:
-                (self._folder / f"{number}.{kind}").unlink()
-
-    def _sync_folder(self) -> None:
-        self._sync(partial(sync_directory, self._folder))
+        """Remove the files of all but the last ``keep`` versions."""
+        obsolete = []
+        for name in os.listdir(self._folder):  # noqa: PTH208 - paths take several times as long
+            number, _, extension = name.partition(".")
+            is_final_name = extension != "" and "." not in extension
+            if is_final_name and number.isdigit() and int(number) <= newest - self._keep:
+                obsolete.append((extension, name))
+        # "json" sorts first, so a crash in between leaves no JSON file without its weights.
+        for _, name in sorted(obsolete):
+            (self._folder / name).unlink()
 
     def _sync(self, *calls: Callable[[], None]) -> None:
         """Run the calls concurrently, so that the disk can batch them."""
@@ -424,20 +442,39 @@ class CheckpointStore:
 
 
 class _SyncedFile:
-    """A file that is synced to disk while it is being written, so that little is left to wait for
-    at the end.
+    """A file that is synced while it is being written, so that little is left to wait for.
+
+    It is created by `create`, or else by the first `write`.
     """
 
-    def __init__(self, file: io.FileIO, syncing: ThreadPoolExecutor) -> None:
-        self.descriptor = file.fileno()
+    def __init__(self, path: Path, syncing: ThreadPoolExecutor) -> None:
+        self._path = path
+        self._file: io.FileIO | None = None
         self.size_bytes = 0
         self.digest = xxhash.xxh3_128()
         self._syncing = syncing
         self._pending: list[Future[None]] = []
         self._synced_bytes = 0
 
+    def create(self) -> None:
+        """Create the file, empty."""
+        self._file = self._path.open("wb+", buffering=0)
+
+    @property
+    def exists(self) -> bool:
+        """Whether the file has been created."""
+        return self._file is not None
+
+    @property
+    def descriptor(self) -> int:
+        """The descriptor of the file, once it exists."""
+        assert self._file is not None
+        return self._file.fileno()
+
     def write(self, piece: memoryview) -> None:
         """Append a piece."""
+        if self._file is None:
+            self.create()
         self.size_bytes += piece.nbytes
         self.digest.update(piece)  # while it is in the cache
         _write_all(self.descriptor, piece)
@@ -454,15 +491,40 @@ class _SyncedFile:
             One has failed. The system reports that only once: a later fsync may succeed although
             data is lost.
         """
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         wait_all(pending)
+
+    def close(self) -> None:
+        """Close the file, once no sync uses its descriptor."""
+        # Syncs are still pending only after another error, which is more informative than theirs.
+        with suppress(OSError):
+            self.wait()
+        if self._file is not None:
+            self._file.close()
+
+
+def open_reader(path: Path) -> ReadAt:
+    """Return a function that reads this file.
+
+    The file stays open until the function is garbage collected, because an upload that outlasts its
+    round still reads that round's global model.
+    """
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+
+    def read_at(offset: int, buffer: memoryview) -> int:
+        return os.preadv(descriptor, [buffer], offset)
+
+    weakref.finalize(read_at, os.close, descriptor)
+    return read_at
 
 
 def wait_all(futures: Iterable[Future[Any]]) -> None:
     """Wait for all futures, even if one fails, and then raise the first error."""
-    errors = [error for future in futures if (error := future.exception()) is not None]
-    if errors:
-        raise errors[0]
+    errors = [future.exception() for future in futures]
+    for error in errors:
+        if error is not None:
+            raise error
 
 
 def _check_schema(state_path: Path) -> None:
@@ -507,9 +569,9 @@ def _check_state(descriptor: int, *, is_strategy: bool) -> CheckedLayout:
     problem = "the aggregation algorithm wrote an invalid state"
     if not is_strategy:
         return _check(descriptor, problem)
-    layout = Layout.from_header(
-        os.pread(descriptor, header_size(os.pread(descriptor, PREFIX_BYTES, 0)), 0)
-    )
+    prefix = os.pread(descriptor, PREFIX_BYTES, 0)
+    header = os.pread(descriptor, header_size(prefix), 0)
+    layout = Layout.from_header(header)
     if layout.file_bytes != os.fstat(descriptor).st_size:
         raise ValueError(f"{problem}: its length does not match its header")
     return CheckedLayout(layout, ())
@@ -517,4 +579,5 @@ def _check_state(descriptor: int, *, is_strategy: bool) -> CheckedLayout:
 
 def _write_all(descriptor: int, piece: memoryview) -> None:
     while piece.nbytes:
-        piece = piece[os.write(descriptor, piece) :]
+        written_bytes = os.write(descriptor, piece)
+        piece = piece[written_bytes:]

@@ -1,5 +1,4 @@
-"""Hold updates from arrival to aggregation: in memory up to a fixed budget, and beyond that in one
-file each.
+"""Hold updates from arrival to aggregation: in memory up to a budget, and beyond that in files.
 
 Memory and files are reused, because creating and deleting one per upload costs as much as the rest
 of the round. Uploads are never synced to disk: after a crash the round collects its updates again.
@@ -15,7 +14,6 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import xxhash
 
-from fedcore.aggregation.codecs.codec import PLAIN
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.errors import BodyRefusedError
 
@@ -23,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from fedcore.aggregation.codecs.codec import Codec
-    from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout
+    from fedcore.aggregation.tensors.model_file import CheckedLayout
+    from fedcore.coordinator.reply_plan import ReplyFormat
     from fedcore.protocol.messages import UpdateReport
 
 
@@ -60,7 +58,8 @@ class SpoolFile:
 
     def readinto_at(self, offset: int, buffer: memoryview) -> int:
         """Read bytes from ``offset`` into ``buffer``, and return how many."""
-        return os.preadv(self.descriptor, [buffer[: max(self.position - offset, 0)]], offset)
+        remaining_bytes = max(self.position - offset, 0)
+        return os.preadv(self.descriptor, [buffer[:remaining_bytes]], offset)
 
 
 class SpoolMemory:
@@ -87,9 +86,9 @@ class SpoolMemory:
 
     def readinto_at(self, offset: int, buffer: memoryview) -> int:
         """Read bytes from ``offset`` into ``buffer``, and return how many."""
-        found = self.memory[offset : offset + buffer.nbytes]
-        buffer[: found.nbytes] = found
-        return found.nbytes
+        piece = self.memory[offset : offset + buffer.nbytes]
+        buffer[: piece.nbytes] = piece
+        return piece.nbytes
 
 
 Spooled: TypeAlias = SpoolFile | SpoolMemory
@@ -116,23 +115,19 @@ class IncomingUpload:
         Who sends it, and for which round.
     file : SpoolFile or SpoolMemory
         Where to store it.
-    base : BaseVersion or None
-        The version that it is an update of; None for the initial weights.
+    reply_format : ReplyFormat
+        How to decode and check it.
     size_bytes : int
         Length of the whole body.
-    report : UpdateReport, optional
-        The worker's report, if it was sent with the body.
     sum64 : str
         Checksum of the body, if it was sent.
-    max_norm : float, optional
-        See `UpdateValidator`.
-    codec : Codec
-        How the body is encoded.
     identity : UploadIdentity, optional
         Set if the upload is resumable.
 
     Attributes
     ----------
+    report : UpdateReport or None
+        The worker's report, if it was sent with the current request.
     received : int
         Bytes so far.
     offset : int
@@ -146,30 +141,25 @@ class IncomingUpload:
         session: str,
         round_number: int,
         file: Spooled,
-        base: BaseVersion | None,
+        reply_format: ReplyFormat,
         size_bytes: int,
-        report: UpdateReport | None = None,
-        sum64: str = "",
-        max_norm: float | None = None,
         *,
-        codec: Codec = PLAIN,
+        sum64: str = "",
         identity: UploadIdentity | None = None,
     ) -> None:
         self.session = session
         self.round = round_number
         self.file = file
         self.size_bytes = size_bytes
-        self.report = report
+        self.report: UpdateReport | None = None
         self.sum64 = sum64
         self.identity = identity
-        self.received = self.offset = 0
+        self.received = 0
+        self.offset = 0
         self._hash = None if identity is None else xxhash.xxh3_128()
         self.problem: Rejected | OSError | None = None
-        self._decoder = None if base is None else codec.decoder(base)
-        if base is not None and self._decoder is not None and size_bytes == codec.size(base.layout):
-            # That of the decoded file, which is what is validated.
-            size_bytes = base.layout.file_bytes
-        self._validator = codec.validator(base, size_bytes, max_norm)
+        self._decoder = reply_format.decoder()
+        self._validator = reply_format.validator(size_bytes)
 
     def write(self, piece: memoryview) -> None:
         """Check and store a piece.
@@ -182,15 +172,21 @@ class IncomingUpload:
         self.received += piece.nbytes
         if self._hash is not None:
             self._hash.update(piece)
-        for part in [piece] if self._decoder is None else self._decoder.feed(piece):
-            self.problem = self._validator.feed(part)
-            if self.problem is None:
-                try:
-                    self.file.write(part)
-                except OSError as error:
-                    self.problem = error
-            if self.problem is not None:
-                raise BodyRefusedError
+        if self._decoder is None:
+            self._check_and_store(piece)
+            return
+        for decoded in self._decoder.feed(piece):
+            self._check_and_store(decoded)
+
+    def _check_and_store(self, piece: memoryview) -> None:
+        self.problem = self._validator.feed(piece)
+        if self.problem is not None:
+            raise BodyRefusedError
+        try:
+            self.file.write(piece)
+        except OSError as error:
+            self.problem = error
+            raise BodyRefusedError from None
 
     @property
     def digest(self) -> str:
@@ -237,7 +233,7 @@ class Spool:
             leftover.unlink()
         self._folder = folder
         self._free: list[SpoolFile] = []
-        self._made = 0
+        self._file_count = 0
         self._free_memory: dict[int, list[SpoolMemory]] = {}
         """Free buffers, by capacity. A job's updates come in only two or three sizes at most."""
         self._memory_left = memory_bytes
@@ -253,16 +249,17 @@ class Spool:
         return self._take_memory(size_bytes) or self._take_file()
 
     def _take_memory(self, size_bytes: int) -> SpoolMemory | None:
-        fitting = min(
-            (capacity for capacity in self._free_memory if capacity >= size_bytes), default=None
-        )
-        if fitting is not None:
-            memory = self._pop_memory(fitting)
+        """Return a buffer for a body of this size, or None if the budget does not allow one."""
+        capacities = [capacity for capacity in self._free_memory if capacity >= size_bytes]
+        if capacities:
+            memory = self._pop_memory(min(capacities))
             memory.position = 0
             return memory
-        # The free memory is too small: release it.
+        # All free buffers are too small: release them to make room for a new one.
         while size_bytes > self._memory_left and self._free_memory:
-            self._memory_left += self._pop_memory(next(iter(self._free_memory))).capacity
+            capacity = next(iter(self._free_memory))
+            self._pop_memory(capacity)
+            self._memory_left += capacity
         if size_bytes > self._memory_left:
             return None
         self._memory_left -= size_bytes
@@ -279,9 +276,9 @@ class Spool:
             file = self._free.pop()
             file.position = 0
             return file
-        path = self._folder / f"{self._made:06d}.part"
+        path = self._folder / f"{self._file_count:06d}.part"
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        self._made += 1
+        self._file_count += 1
         return SpoolFile(descriptor)
 
     def give_back(self, file: Spooled, *, discard_bytes: bool = False) -> None:
@@ -297,9 +294,7 @@ class Spool:
         self._free.append(file)
 
     def make_room(self) -> None:
-        """Free the disk space of unused files, so that the last events and the summary fit on a
-        full disk.
-        """
+        """Free the disk space of unused files, for the last events and the summary."""
         for file in self._free:
             with suppress(OSError):
                 os.ftruncate(file.descriptor, 0)
@@ -330,14 +325,12 @@ class PendingUploads:
 
         It was checked only against that round's global model.
         """
-        held = self._by_session.get(session)
-        return (
-            held
-            if held is not None and (held.id, held.round) == (upload_id, round_number)
-            else None
-        )
+        upload = self._by_session.get(session)
+        if upload is None or upload.id != upload_id or upload.round != round_number:
+            return None
+        return upload
 
-    def by_id(self, upload_id: str) -> Upload | None:
+    def take(self, upload_id: str) -> Upload | None:
         """Remove an upload and return it; None if there is none with this id."""
         for session, upload in self._by_session.items():
             if upload.id == upload_id:
@@ -346,19 +339,21 @@ class PendingUploads:
 
     def drop(self, session: str) -> None:
         """Drop the upload of a session, if there is one."""
-        held = self._by_session.pop(session, None)
-        if held is not None:
-            self.spool.give_back(held.file)
+        upload = self._by_session.pop(session, None)
+        if upload is not None:
+            self.spool.give_back(upload.file)
 
     def keep(self, is_current: Callable[[str], object]) -> None:
         """Drop the uploads of the sessions for which ``is_current`` is false."""
-        for session in [session for session in self._by_session if not is_current(session)]:
-            self.drop(session)
+        for session in list(self._by_session):
+            if not is_current(session):
+                self.drop(session)
 
     def drop_older(self, round_number: int) -> None:
         """Drop the uploads for earlier rounds."""
-        for session in [s for s, upload in self._by_session.items() if upload.round < round_number]:
-            self.drop(session)
+        for session, upload in list(self._by_session.items()):
+            if upload.round < round_number:
+                self.drop(session)
 
 
 class PartialUploads:
@@ -378,12 +373,11 @@ class PartialUploads:
     def find(self, worker: str, round_number: int, digest: str) -> IncomingUpload | None:
         """Return a worker's paused upload if it is for this round and has this digest."""
         paused = self._paused.get(worker)
-        identity = None if paused is None else paused.identity
-        return (
-            paused
-            if identity is not None and (identity.round, identity.digest) == (round_number, digest)
-            else None
-        )
+        if paused is None or paused.identity is None:
+            return None
+        if paused.identity.round != round_number or paused.identity.digest != digest:
+            return None
+        return paused
 
     def start(self, incoming: IncomingUpload) -> None:
         """Record that a request adds to a new or paused upload."""
@@ -418,7 +412,6 @@ class PartialUploads:
         self._receiving = {
             incoming for incoming in self._receiving if incoming.round >= round_number
         }
-        for worker in [
-            worker for worker, paused in self._paused.items() if paused.round < round_number
-        ]:
-            self.drop(worker)
+        for worker, paused in list(self._paused.items()):
+            if paused.round < round_number:
+                self.drop(worker)

@@ -636,7 +636,7 @@ def test_upload_of_a_client_that_is_gone_before_it_is_told_to_go_on_is_discarded
         await running.app.release.wait()
         return http_app.Incoming(running.app)
 
-    monkeypatch.setattr(running.app, "begin_upload", upload)
+    monkeypatch.setattr(running.app, "admit_upload", upload)
     client = running.connect()
     client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000, Expect="100-continue")
     running.until(lambda: offered)

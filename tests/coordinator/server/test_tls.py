@@ -303,7 +303,7 @@ def test_cutting_a_body_lets_no_ciphertext_pass_as_weights(files):
     async def upload(*_):
         return Slow(running.app)
 
-    running.app.begin_upload = upload
+    running.app.admit_upload = upload
     piece_bytes = 512 * 1024
     with running.connect() as client:
         client.request(

@@ -31,7 +31,7 @@ def versions(folder):
 def filled(versions, bodies):
     """Versions 0 to 2."""
     for number in range(3):
-        versions.create(number, bodies.body(bodies.weights(number)), {"version": number})
+        versions.commit(number, bodies.body(bodies.weights(number)), {"version": number})
     return versions
 
 
@@ -45,7 +45,7 @@ def test_nothing_is_stored_at_first(versions):
 
 def test_created_version_is_found_again_with_its_state(versions, folder, bodies):
     data = bodies.weights(1.5)
-    created = versions.create(7, bodies.body(data), {"version": 7, "names": {"0": "a"}})
+    created = versions.commit(7, bodies.body(data), {"version": 7, "names": {"0": "a"}})
     found = CheckpointStore(folder, keep=3).newest()
     assert found == created
     assert found.path.read_bytes() == data
@@ -61,7 +61,7 @@ def test_created_version_is_found_again_with_its_state(versions, folder, bodies)
 
 def test_state_of_the_algorithm_is_stored_and_pruned_with_its_version(versions, folder, bodies):
     for number in range(5):
-        created = versions.create(number, bodies.body(bodies.weights(), bodies.weights(number)), {})
+        created = versions.commit(number, bodies.body(bodies.weights(), bodies.weights(number)), {})
     assert versions.newest() == created
     assert created.optimizer == bodies.checked(bodies.weights(4))
     assert created.optimizer_path.read_bytes() == bodies.weights(4)
@@ -78,7 +78,7 @@ def test_invalid_state_of_the_algorithm_leaves_the_versions_before_intact(filled
     with pytest.raises(
         ValueError, match="aggregation algorithm wrote an invalid state: non_finite"
     ):
-        filled.create(3, bodies.body(bodies.weights(), bodies.weights(np.nan)), {})
+        filled.commit(3, bodies.body(bodies.weights(), bodies.weights(np.nan)), {})
     assert filled.newest().version == 2
     assert not list(folder.glob("000003*"))
 
@@ -101,7 +101,7 @@ def test_all_is_durable_before_a_name_is_given_and_the_state_is_named_last(
         ),
     )
     with (folder.parent / "events.jsonl").open("wb") as events:
-        versions.create(1, bodies.body(bodies.weights()), {}, [lambda: os.fsync(events.fileno())])
+        versions.commit(1, bodies.body(bodies.weights()), {}, [lambda: os.fsync(events.fileno())])
     assert sorted(steps[:3]) == [
         ("fsync", "000001.json.tmp"),
         ("fsync", "000001.safetensors.tmp"),
@@ -254,7 +254,7 @@ def test_temporary_files_are_removed_and_foreign_ones_kept(filled, folder):
 def test_only_the_newest_are_kept(folder, bodies, keep):
     versions = CheckpointStore(folder, keep)
     for number in range(8):
-        versions.create(number, bodies.body(bodies.weights(number)), {})
+        versions.commit(number, bodies.body(bodies.weights(number)), {})
     kept = [
         f"{number:06d}{suffix}"
         for number in range(8 - keep, 8)
@@ -268,7 +268,7 @@ def test_weights_whose_state_was_pruned_already_go_too(filled, folder, bodies):
     ever.
     """
     (folder / "000000.json").unlink()
-    filled.create(3, bodies.body(bodies.weights(3)), {})
+    filled.commit(3, bodies.body(bodies.weights(3)), {})
     assert names(folder)[:2] == ["000001.json", "000001.safetensors"]
 
 
@@ -321,7 +321,7 @@ def test_crash_before_any_step_leaves_a_version_to_load(filled, folder, bodies, 
     with monkeypatch.context() as patch:
         arm(patch, step, Crash())
         with pytest.raises(Crash):
-            CheckpointStore(folder, keep=3).create(
+            CheckpointStore(folder, keep=3).commit(
                 3, bodies.body(bodies.weights(3)), {"version": 3}
             )
     found = CheckpointStore(folder, keep=3).newest()
@@ -333,7 +333,7 @@ def test_crash_before_any_step_leaves_a_version_to_load(filled, folder, bodies, 
     ]
     # And the next one is written as if nothing had been.
     after = CheckpointStore(folder, keep=3)
-    after.create(found.version + 1, bodies.body(bodies.weights(9)), {})
+    after.commit(found.version + 1, bodies.body(bodies.weights(9)), {})
     assert after.newest().path.read_bytes() == bodies.weights(9)
     assert len(names(folder)) == 6
 
@@ -346,7 +346,7 @@ def test_error_leaves_the_versions_before_intact_and_frees_the_space(
     with monkeypatch.context() as patch:
         arm(patch, step, OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
         with pytest.raises(OSError, match="No space left"):
-            filled.create(3, bodies.body(bodies.weights(3)), {})
+            filled.commit(3, bodies.body(bodies.weights(3)), {})
     assert {path: path.read_bytes() for path in folder.iterdir()} == before
     assert filled.newest().version == 2
 
@@ -355,7 +355,7 @@ def test_error_after_the_version_is_durable_keeps_it(filled, bodies, monkeypatch
     with monkeypatch.context() as patch:
         arm(patch, "fsync 2", OSError(errno.EIO, os.strerror(errno.EIO)))
         with pytest.raises(OSError, match="Input/output error"):
-            filled.create(3, bodies.body(bodies.weights(3)), {})
+            filled.commit(3, bodies.body(bodies.weights(3)), {})
     assert filled.newest().version == 3
 
 
@@ -365,14 +365,14 @@ def test_body_that_fails_leaves_the_versions_before_intact(filled, folder, bodie
         raise RuntimeError("a bug")
 
     with pytest.raises(RuntimeError):
-        filled.create(3, failing, {})
+        filled.commit(3, failing, {})
     assert filled.newest().version == 2
     assert not list(folder.glob("*.tmp"))
 
 
 def test_state_that_is_no_json_leaves_the_versions_before_intact(filled, bodies):
     with pytest.raises(ValueError, match="not JSON compliant"):
-        filled.create(3, bodies.body(bodies.weights(3)), {"loss": float("nan")})
+        filled.commit(3, bodies.body(bodies.weights(3)), {"loss": float("nan")})
     assert filled.newest().version == 2
 
 

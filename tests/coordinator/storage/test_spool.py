@@ -7,6 +7,7 @@ import pytest
 
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.errors import BodyRefusedError
+from fedcore.coordinator.reply_plan import ReplyFormat
 from fedcore.coordinator.storage.spool import (
     MEMORY_BYTES,
     IncomingUpload,
@@ -162,9 +163,14 @@ def test_no_descriptor_left_is_an_error_and_the_pool_goes_on(spool, monkeypatch)
 # -- a body on its way in --------------------------------------------------------------------------
 
 
+def incoming_upload(spool, base, data):
+    reply_format = ReplyFormat(base, max_bytes=len(data), limit_text="")
+    return IncomingUpload("s", 1, spool.take(FILE_BYTES), reply_format, len(data))
+
+
 def test_body_is_spooled_while_it_is_checked(spool, bodies):
     data = bodies.weights(2.0)
-    incoming = IncomingUpload("s", 1, spool.take(FILE_BYTES), bodies.base(data), len(data))
+    incoming = incoming_upload(spool, bodies.base(data), data)
     for start in range(0, len(data), 777):
         incoming.write(memoryview(data)[start : start + 777])
     assert incoming.received == len(data)
@@ -174,9 +180,7 @@ def test_body_is_spooled_while_it_is_checked(spool, bodies):
 
 def test_refused_body_is_spooled_no_further(spool, bodies):
     data = bodies.weights(float("nan"))
-    incoming = IncomingUpload(
-        "s", 1, spool.take(FILE_BYTES), bodies.base(bodies.weights()), len(data)
-    )
+    incoming = incoming_upload(spool, bodies.base(bodies.weights()), data)
     with pytest.raises(BodyRefusedError):
         incoming.write(memoryview(data))
     assert incoming.problem.reason is Rejection.NON_FINITE
@@ -185,7 +189,7 @@ def test_refused_body_is_spooled_no_further(spool, bodies):
 
 def test_body_that_ends_early_is_refused(spool, bodies):
     data = bodies.weights()
-    incoming = IncomingUpload("s", 1, spool.take(FILE_BYTES), None, len(data))
+    incoming = incoming_upload(spool, None, data)
     incoming.write(memoryview(data)[:-4])
     assert isinstance(incoming.finish(), Rejected)
     assert incoming.problem.reason is Rejection.LENGTH
@@ -193,7 +197,7 @@ def test_body_that_ends_early_is_refused(spool, bodies):
 
 def test_full_spool_is_noted_so_that_the_space_is_freed(spool, bodies, monkeypatch):
     data = bodies.weights()
-    incoming = IncomingUpload("s", 1, spool.take(FILE_BYTES), None, len(data))
+    incoming = incoming_upload(spool, None, data)
 
     def full(*_):
         raise FULL
@@ -259,9 +263,9 @@ def test_one_upload_is_held_per_session_the_last(uploads, upload, bodies, spool)
 def test_upload_is_handed_out_once(uploads, upload, bodies):
     held = upload(bodies.weights(), "s", "u-1")
     uploads.hold(held)
-    assert uploads.by_id("u-2") is None
-    assert uploads.by_id("u-1") is held
-    assert uploads.by_id("u-1") is None
+    assert uploads.take("u-2") is None
+    assert uploads.take("u-1") is held
+    assert uploads.take("u-1") is None
     uploads.drop("s")  # nothing is held any more, so its file must not go back to the pool twice
 
 
@@ -287,9 +291,7 @@ def test_uploads_of_rounds_before_are_dropped(uploads, upload, bodies):
 
 def test_layout_of_another_model_is_refused_with_its_header(spool, bodies):
     data = bodies.weights(values=5)
-    incoming = IncomingUpload(
-        "s", 1, spool.take(FILE_BYTES), bodies.base(bodies.weights(values=6)), len(data)
-    )
+    incoming = incoming_upload(spool, bodies.base(bodies.weights(values=6)), data)
     with pytest.raises(BodyRefusedError):
         incoming.write(memoryview(data))
     assert incoming.problem.reason is Rejection.LAYOUT

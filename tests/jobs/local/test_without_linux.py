@@ -14,7 +14,7 @@ import pytest
 
 from fedcore._util.files.sync import sync_file
 from fedcore._util.process.launcher import Command, Launcher
-from fedcore.coordinator.main import raise_file_limit
+from fedcore.http_server.limits import raise_file_limit
 from support.runs import hold, release
 
 ROOT = Path(__file__).parents[3]

@@ -15,10 +15,11 @@ from obstore.exceptions import GenericError
 from safetensors.numpy import load, save
 
 from fedcore.cli import runs
-from fedcore.coordinator import main
+from fedcore.coordinator import main, serving
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.job_file import read_job_input
 from fedcore.coordinator.storage import bucket_storage, bucket_wait
+from fedcore.federation.coordinator_api import SiteApi
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.progress import Progress
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
@@ -44,7 +45,11 @@ def _in_a_thread(monkeypatch):
         Pod.newest.stopped = asyncio.get_running_loop().create_future()
         return Pod.newest.stopped
 
-    monkeypatch.setattr(main.Coordinator, "_watch_signals", watch_signals)
+    monkeypatch.setattr(serving.Coordinator, "_watch_signals", watch_signals)
+
+
+def coordinate(options):
+    return main.run(options, SiteApi)
 
 
 class Pod:
@@ -87,7 +92,7 @@ class Pod:
     def running(self):
         """Yield a registered worker. ``exit_code`` is a future."""
         with ThreadPoolExecutor(1) as thread:
-            self.exit_code = thread.submit(main.run, self.options)
+            self.exit_code = thread.submit(coordinate, self.options)
             until(
                 lambda: (
                     self.exit_code.done()
@@ -181,7 +186,7 @@ def test_a_coordinator_says_that_its_bucket_is_blocked_and_starts_when_it_is_not
 
     monkeypatch.setattr(obstore, "head", head_if_allowed)
     impatient = Pod(tmp_path / "impatient")
-    assert main.run(impatient.options) == 1
+    assert coordinate(impatient.options) == 1
     assert impatient.termination["reason"] == "BucketUnavailable"
     assert "network policy" in impatient.termination["message"]
     monkeypatch.setattr(bucket_wait, "HttpServer", remember)
@@ -252,10 +257,10 @@ def test_a_supervisor_is_told_of_the_end_only_when_the_results_are_published(tmp
     )
     weights = bucket.get(key)[0]
     bucket.put(key, weights[:-1] + b"!")
-    assert (main.run(Pod(tmp_path / "damaged", rounds=1).options), bucket.get(MODEL)) == (2, None)
+    assert (coordinate(Pod(tmp_path / "damaged", rounds=1).options), bucket.get(MODEL)) == (2, None)
     bucket.put(key, weights)
     new = Pod(tmp_path / "new", rounds=1)
-    assert main.run(new.options) == 0
+    assert coordinate(new.options) == 0
     assert (new.termination["final"], new.termination["artifact"], published_value()) == (
         True,
         f"{URL}/{MODEL}",
@@ -292,8 +297,8 @@ def test_a_job_that_is_created_again_takes_over_an_unfinished_run(tmp_path):
     with Pod(tmp_path / "first").running() as worker:
         assert [answer(worker), answer(worker), worker.task()["round"]] == [0, 1, 2]
     assert complete(Pod(tmp_path / "second", uid="second")) == [2]
-    assert main.run(Pod(tmp_path / "restarted", uid="second").options) == 0
-    assert main.run(Pod(tmp_path / "replaced").options) == 2
+    assert coordinate(Pod(tmp_path / "restarted", uid="second").options) == 0
+    assert coordinate(Pod(tmp_path / "replaced").options) == 2
 
 
 @pytest.mark.parametrize(
@@ -306,7 +311,7 @@ def test_a_new_job_that_would_not_train_is_refused_until_it_has_more_rounds(tmp_
         idle = Pod(
             tmp_path / f"idle-{continuations}", rounds=1, uid="second", continuations=continuations
         )
-        assert (main.run(idle.options), idle.termination["reason"]) == (2, "PrefixInUse")
+        assert (coordinate(idle.options), idle.termination["reason"]) == (2, "PrefixInUse")
         assert f"{URL} contains a run that has completed its 1 round" in idle.termination["message"]
         assert not (idle.options.run_dir / MODEL).exists()
     assert manifest() == before
@@ -323,7 +328,7 @@ def test_a_new_job_does_not_take_over_a_run_that_stopped_early(tmp_path):
         events.replace(tmp_path / EVENTS)
         copy.commit()
     new = Pod(tmp_path / "new", rounds=2, uid="second")
-    assert (main.run(new.options), new.termination["reason"]) == (2, "PrefixInUse")
+    assert (coordinate(new.options), new.termination["reason"]) == (2, "PrefixInUse")
     assert "a run of another job that has stopped early" in new.termination["message"]
 
 
@@ -339,7 +344,7 @@ def test_a_new_job_with_other_code_is_refused(tmp_path, rounds):
             code="image=b",
             continuations=continuations,
         )
-        assert main.run(other.options) == 2
+        assert coordinate(other.options) == 2
         assert (
             f"{URL} contains a run with different code (image=a, not image=b); this job cannot "
             "continue it" in other.termination["message"]
@@ -363,13 +368,15 @@ def test_a_job_continues_its_run_with_other_code_and_the_run_records_that(tmp_pa
     assert [
         (event["round"], event["previous"], event["code"]) for event in last.events("code_changed")
     ] == [(2, "image=a", "image=b")]
-    assert main.run(Pod(tmp_path / "old code", rounds=3, uid="third", code="image=a").options) == 2
+    assert (
+        coordinate(Pod(tmp_path / "old code", rounds=3, uid="third", code="image=a").options) == 2
+    )
 
 
 def test_code_that_would_not_train_does_not_succeed_with_the_old_model(tmp_path):
     complete(Pod(tmp_path / "first", rounds=1, code="image=a"))
     idle = Pod(tmp_path / "idle", rounds=1, code="image=b", continuations=1)
-    assert main.run(idle.options) == 2
+    assert coordinate(idle.options) == 2
     assert (
         f"code would not run, because {URL} contains a run that has completed its 1 round"
         in idle.termination["message"]

@@ -1,0 +1,389 @@
+"""Open a run: begin a new one, resume one after a restart, or find that it has ended.
+
+The result is a `Runtime` that is ready to start. Nothing here listens on a port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from fedcore._util.files.fingerprint import hash_file
+from fedcore._util.files.sync import write_atomically
+from fedcore.coordinator.aggregator import Aggregator
+from fedcore.coordinator.assembly import build_engine
+from fedcore.coordinator.errors import StartupError, UnwritableError
+from fedcore.coordinator.metrics.counters import Counters
+from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
+from fedcore.coordinator.result import ResultWriter, repeat_end
+from fedcore.coordinator.runtime import Runtime
+from fedcore.coordinator.startup import open_curator, open_initial
+from fedcore.coordinator.storage.recovery import append_missing_events, recover
+from fedcore.coordinator.storage.run_storage import RunStorage
+from fedcore.coordinator.storage.spool import Spool
+from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
+from fedcore.engine.checkpoint import EngineState
+from fedcore.engine.messages import JobEnd
+from fedcore.protocol.auth.tokens import read_or_create_key
+from fedcore.protocol.events import (
+    CodeChanged,
+    CoordinatorResumed,
+    RolledBack,
+    RunStarted,
+    SpecChanged,
+)
+from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, RESULTS, SPOOL, STATE
+from fedcore.runs.directory import (
+    RunMismatchError,
+    check_same_job,
+    check_same_run,
+    count_continuations,
+    read_end,
+    read_events,
+    reopen_run,
+)
+from fedcore.runs.event_log import EventLog
+from fedcore.runs.state import RunState
+from fedcore.runs.trackers import RunInfo
+from fedcore.spec.loading import dump_job
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from fedcore.coordinator.config import CoordinatorOptions
+    from fedcore.coordinator.job_file import JobInput
+    from fedcore.coordinator.monitoring import OptionalView
+    from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
+    from fedcore.coordinator.storage.held_sums import HeldSums
+    from fedcore.coordinator.storage.recovery import Recovery
+    from fedcore.coordinator.storage.spool import Upload
+    from fedcore.engine.engine import Engine
+    from fedcore.privacy.client_level.curator import Curator
+    from fedcore.protocol.events import Event
+    from fedcore.runs.trackers import Trackers
+    from fedcore.spec import FederatedJob
+
+
+class OpenedRun(NamedTuple):
+    """A runtime, and the arguments of its `Runtime.start`."""
+
+    runtime: Runtime
+    resumed: StoredVersion | None = None
+    initial: Upload | None = None
+
+
+def make_storage(options: CoordinatorOptions, job_input: JobInput) -> RunStorage:
+    """Return the storage that the job asks for, not opened yet. Needs a running event loop."""
+    url = job_input.job.spec.coordinator.checkpoint.url
+    if url is None:
+        return RunStorage(options.run_dir, options.termination_file)
+    from fedcore.coordinator.storage.bucket_storage import BucketStorage  # needs an extra
+
+    return BucketStorage(url, options, job_input)
+
+
+class RunOpener:
+    """Builds the runtime of a job from its run directory. Needs a running event loop.
+
+    Parameters
+    ----------
+    options : CoordinatorOptions
+    job_input : JobInput
+        The job, and the instructions of its supervisor.
+    storage : RunStorage
+        Where the run is kept. It must be open.
+    view : OptionalView
+        It is opened with the run, and then gets the run's events.
+    """
+
+    def __init__(
+        self,
+        options: CoordinatorOptions,
+        job_input: JobInput,
+        storage: RunStorage,
+        view: OptionalView,
+    ) -> None:
+        self._options = options
+        self._run_dir = options.run_dir
+        self._input = job_input
+        self._job = job_input.job
+        self._storage = storage
+        self._view = view
+        self._continuations = storage.earlier_continuations + job_input.continuations
+        """How many times supervisors have asked to continue the run after it had ended."""
+
+    # -- a run that has ended ----------------------------------------------------------------------
+
+    def repeat_end_if_over(self) -> int | None:
+        """Report the end of the run again if it is not to continue, and return its exit code.
+
+        Return None if the job can run in its directory.
+
+        Raises
+        ------
+        StartupError
+            The directory has a run that this job cannot continue.
+        """
+        run_dir = self._run_dir
+        termination_file = self._storage.termination_file
+        # Only a supervisor is told an end again. A user who starts the job means to continue it.
+        end = None if termination_file is None else read_end(run_dir)
+        if termination_file is None or end is None:
+            self._require_match(check_same_run)
+            return None
+
+        # The supervisor has not asked to continue, so it has missed the end.
+        self._require_match(check_same_job)
+        if self._continuations <= count_continuations(run_dir):
+            return repeat_end(end, run_dir, termination_file)
+
+        try:
+            check_same_run(self._job, run_dir)
+        except RunMismatchError as error:
+            obstacle = self._storage.describe(error)
+        else:
+            return None
+        # The run cannot continue. Other code must not take the credit for its result.
+        if self._input.code != RunState.of(read_events(run_dir / EVENTS)).code:
+            raise StartupError(f"the job's code would not run, because {obstacle}")
+        return repeat_end(end, run_dir, termination_file, f"cannot continue: {obstacle}")
+
+    def _require_match(self, check: Callable[[FederatedJob, Path], object]) -> None:
+        try:
+            check(self._job, self._run_dir)
+        except RunMismatchError as error:
+            raise StartupError(str(error)) from None
+
+    def open_for_delivery(self, trackers: Trackers) -> OpenedRun:
+        """Open a run that has succeeded, without changing its end, to serve its results."""
+        versions = self._storage.checkpoints(self._job.spec.coordinator.checkpoint.keep)
+        final = versions.newest()
+        end = read_end(self._run_dir)
+        event_log = EventLog(self._run_dir, self._options.events_fd)
+
+        # An earlier model is no substitute for the final one.
+        recovery = recover(RunState.of(event_log.past()), versions.damage, final, sums=None)
+        losses = [event.problem for event in recovery.events if isinstance(event, RolledBack)]
+        if losses or final is None or end is None:
+            event_log.close()
+            problem = "; ".join(losses) or "it is missing"
+            raise StartupError(
+                f"the final model cannot be delivered: {problem}; restore it from a backup"
+            )
+
+        run_id = final.state["run_id"]
+        curator = open_curator(self._job, self._run_dir / LEDGER, run_id, final.version)
+        engine = build_engine(
+            self._job.spec,
+            run_id,
+            asyncio.get_running_loop().time(),
+            saved=EngineState.model_validate(final.state),
+            curator=curator,
+        )
+        engine.restore_end(JobEnd(end.phase, EndReason(end.reason), end.message, exit_code=0))
+        self._storage.commit_start()
+        counters = self._observe(engine, event_log)
+        return OpenedRun(self._make_runtime(engine, versions, event_log, counters, trackers))
+
+    # -- a run that begins or continues ------------------------------------------------------------
+
+    def open(self, trackers: Trackers) -> OpenedRun:
+        """Open the run for training, from its newest checkpoint if it has one."""
+        spec = self._job.spec
+
+        # 1. Read the checkpoint or the start file first: if that fails, nothing has changed yet.
+        versions = self._storage.checkpoints(spec.coordinator.checkpoint.keep)
+        resumed = versions.newest()
+        initial = self._open_start_file() if resumed is None else None
+
+        # 2. Open the event log, and find out what has happened so far.
+        reopen_run(self._run_dir, self._continuations)
+        event_log = EventLog(self._run_dir, self._options.events_fd)
+        write_atomically(self._run_dir / JOB, dump_job(self._job))
+        past = RunState.of(event_log.past())
+        run_id = _find_run_id(past, resumed)
+        self._start_trackers(trackers, event_log, run_id)
+
+        # 3. Compare the log with the stored files, to see what can still be used.
+        now = asyncio.get_running_loop().time()
+        sums = None if spec.masking is None else self._storage.held_sums()
+        try:
+            recovery = recover(past, versions.damage, resumed, sums, self._input.code)
+            if recovery.starts_over:
+                resumed = None
+                initial = self._open_start_file()
+        except StartupError:
+            event_log.close()
+            raise
+
+        # 4. Restore the engine.
+        saved = self._saved_state(resumed)
+        version = 0 if resumed is None else resumed.version
+        curator = open_curator(self._job, self._run_dir / LEDGER, run_id, version)
+        engine = build_engine(
+            spec,
+            run_id,
+            now,
+            saved=saved,
+            is_request_outdated=recovery.is_request_outdated,
+            active_seconds=past.active_seconds,
+            lost_seconds=past.lost_seconds,
+            evaluations=recovery.evaluations,
+            held=recovery.held,
+            rollbacks=recovery.rollbacks,
+            curator=curator,
+        )
+        counters = self._observe(engine, event_log)
+
+        # 5. Log the start and any damage, and make that durable before a worker is served.
+        if past.started is None:
+            self._log_start(event_log, engine)
+        else:
+            self._log_resume(event_log, engine, past, resumed)
+        _log_damage(event_log, recovery, versions)
+        self._storage.commit_start()
+
+        runtime = self._make_runtime(
+            engine,
+            versions,
+            event_log,
+            counters,
+            trackers,
+            sums=sums,
+            curator=curator,
+            aggregator=self._choose_aggregator(),
+        )
+        return OpenedRun(runtime, resumed, initial)
+
+    def _open_start_file(self) -> Upload | None:
+        task = self._job.spec.task
+        if not task.initial_weights:
+            return None
+        path = self._options.job.parent / task.initial_weights
+        return open_initial(path, self._run_dir / SPOOL, task.initial_weights_sha256)
+
+    def _start_trackers(self, trackers: Trackers, event_log: EventLog, run_id: str) -> None:
+        event_log.on_round = trackers.log_round
+        spec = self._job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
+        run = RunInfo(self._job.name, run_id, event_log.resume, spec, self._run_dir.absolute())
+        trackers.on_run_start(run)
+
+    def _saved_state(self, resumed: StoredVersion | None) -> EngineState | None:
+        if resumed is None:
+            return None
+        saved = EngineState.model_validate(resumed.state)
+        if self._job.spec.masking is None:
+            return saved
+        # The members of a masked sum compare the SHA-256 of the global model.
+        return saved.model_copy(update={"sha256": hash_file(resumed.path)})
+
+    def _log_start(self, event_log: EventLog, engine: Engine) -> None:
+        spec = self._job.spec
+        fields = {
+            "run_id": engine.run_id,
+            "job": self._job.name,
+            **engine.size,
+            "seed": spec.seed,
+            "aggregation": spec.algorithm_name,
+            "evaluators": spec.workers.evaluators or None,
+            "code": self._input.code,
+        }
+        event_log.append(RunStarted.model_validate(fields))
+
+    def _log_resume(
+        self, event_log: EventLog, engine: Engine, past: RunState, resumed: StoredVersion | None
+    ) -> None:
+        """Log that the run is resumed, and what has changed since the last process."""
+        if resumed is not None:
+            append_missing_events(event_log, resumed)
+        next_round = engine.current_round + 1
+        event_log.append(CoordinatorResumed(round=next_round, version=engine.version))
+        if past.code != self._input.code:
+            event_log.append(
+                CodeChanged(round=next_round, code=self._input.code, previous=past.code)
+            )
+        if past.size is None or engine.size != past.size.model_dump(include=set(engine.size)):
+            event_log.append(SpecChanged(**engine.size))
+
+    def _choose_aggregator(self) -> Callable[..., Aggregator]:
+        """Return what creates the job's aggregator. If the job has a strategy, start that."""
+        strategy = self._job.spec.strategy
+        if strategy is None:
+            return Aggregator
+        try:
+            seed_secret = read_or_create_key(self._run_dir / STATE / ".strategy-seed")
+        except ValueError as error:
+            raise UnwritableError(f"cannot use {error}") from None
+        options = self._options
+        process = StrategyProcess(strategy.entrypoint, options.strategy_socket, options.strategy_fd)
+        return partial(StrategyAggregator, process, self._run_dir / RESULTS, seed_secret)
+
+    # -- both --------------------------------------------------------------------------------------
+
+    def _observe(self, engine: Engine, event_log: EventLog) -> Counters:
+        """Give the view and new counters the past events, and subscribe both to future ones."""
+        self._view.open(engine, self._input, event_log)
+        counters = Counters(event_log.past())
+
+        def watch(event: Event) -> None:
+            counters.take(event)
+            self._view.show(event)
+
+        event_log.watcher = watch
+        return counters
+
+    def _make_runtime(
+        self,
+        engine: Engine,
+        versions: CheckpointStore,
+        event_log: EventLog,
+        counters: Counters,
+        trackers: Trackers,
+        *,
+        sums: HeldSums | None = None,
+        curator: Curator | None = None,
+        aggregator: Callable[..., Aggregator] = Aggregator,
+    ) -> Runtime:
+        begin_mean = None if curator is None else curator.begin_mean
+        runtime = Runtime(
+            engine,
+            versions,
+            event_log,
+            Spool(self._run_dir / SPOOL),
+            ResultWriter(self._run_dir, event_log, self._storage.termination_file, trackers),
+            counters,
+            ScrapeTracker(monitored=self._options.metrics_monitored),
+            uid=self._input.uid,
+            attempt=self._options.attempt,
+            code=self._input.code,
+            held=sums,
+            begin_mean=begin_mean,
+            aggregator=aggregator,
+            commit_end=self._storage.commit_end,
+        )
+        runtime.generation = self._input.generation
+        return runtime
+
+
+def _find_run_id(past: RunState, resumed: StoredVersion | None) -> str:
+    """Return the run's ID from its event log, or else from its checkpoint, or else a new one."""
+    if past.started is not None and past.started.run_id:
+        return past.started.run_id
+    if resumed is not None and resumed.state.get("run_id"):
+        return str(resumed.state["run_id"])
+    return secrets.token_hex(8)
+
+
+def _log_damage(event_log: EventLog, recovery: Recovery, versions: CheckpointStore) -> None:
+    """Log what recovery has found, and then move damaged checkpoints out of the way."""
+    if not recovery.events:
+        return
+    for event in recovery.events:
+        event_log.append(event)
+    # Once the files are gone, the log is the only record of the damage.
+    event_log.sync()
+    versions.set_aside()

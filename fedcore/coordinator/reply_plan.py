@@ -1,0 +1,232 @@
+"""Plan how the replies of a round are received, checked and reduced.
+
+The plan is made once, when the round opens, from the job and the global model. The code that
+handles a reply then follows it, and need not know which options of the job have led to it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from fedcore.aggregation.codecs.codec import PLAIN
+from fedcore.aggregation.codecs.partial_sums import PartialSumCodec
+from fedcore.aggregation.codecs.registry import make_codec
+from fedcore.aggregation.memory_budget import MemoryBudget
+from fedcore.aggregation.tensors.model_file import (
+    BaseVersion,
+    CheckedLayout,
+    StoredFile,
+    memory_reader,
+)
+from fedcore.aggregation.tensors.request import REQUEST, RequestFile
+from fedcore.aggregation.tensors.validation import assume_zeros, check_file
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.coordinator.storage.checkpoints import open_reader
+from fedcore.privacy.secure_aggregation.encoding import SecureCodec
+from fedcore.protocol.messages import DEFAULT_MAX_INITIAL_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from fedcore.aggregation.codecs.codec import Codec, Decoder, Validator
+    from fedcore.aggregation.exact_mean import Workspace
+    from fedcore.aggregation.interface import RoundAggregation
+    from fedcore.coordinator.storage.checkpoints import StoredVersion
+    from fedcore.spec import Spec
+
+_UNCOMPRESSED = ""
+"""The compression of an upload that has no such header."""
+_MAX_CONCAT_BYTES = 256 * 2**20
+"""Maximum size of a reply that is concatenated, which its request does not limit."""
+_MAX_EXTRA_BYTES = 2**20
+"""How far an upload may exceed its expected size. Programs write safetensors headers of different
+lengths."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplyFormat:
+    """One encoding in which a worker may upload its reply: its size limit, decoder and checks."""
+
+    base: BaseVersion | None
+    """The file whose layout the reply must have. None for initial weights, which may have any."""
+    max_bytes: int
+    limit_text: str
+    """Explains the limit to a worker that has exceeded it."""
+    codec: Codec = PLAIN
+    max_norm: float | None = None
+    """Maximum L2 norm of the reply's delta from the base."""
+
+    def decoded_bytes(self, upload_bytes: int) -> int:
+        """Return how much room an upload of this size needs once it is decoded."""
+        if self.base is not None and self.codec.compresses:
+            return self.base.layout.file_bytes
+        return upload_bytes
+
+    def decoder(self) -> Decoder | None:
+        """Return a decoder for one upload, or None if it is stored as it arrives."""
+        if self.base is None:
+            return None
+        return self.codec.decoder(self.base)
+
+    def validator(self, upload_bytes: int) -> Validator:
+        """Return a validator for one upload of this size. It is fed the decoded bytes."""
+        size_bytes = upload_bytes
+        # An upload of the wrong size keeps that size, so that the validator rejects it.
+        if self.base is not None and self.codec.compresses:
+            has_right_size = upload_bytes == self.codec.size(self.base.layout)
+            if has_right_size:
+                size_bytes = self.base.layout.file_bytes
+        return self.codec.validator(self.base, size_bytes, self.max_norm)
+
+
+@dataclass(frozen=True, slots=True)
+class ReplyPlan:
+    """What happens to the replies of one round."""
+
+    base: BaseVersion
+    """The file that replies are compared with: the global model, or a strategy's blank reply."""
+    formats: Mapping[str, ReplyFormat]
+    """The encodings that are accepted, by the value of the compression header."""
+    codec: Codec
+    """The job's codec, which says how a stored upload is read."""
+    clip_norm: float | None
+    """The norm to which the coordinator clips each delta; None if it does not clip."""
+    budget: MemoryBudget | None
+    """Limits the memory of the exact sums; None if that does not depend on the replies."""
+    reducer: RoundAggregation
+    """Adds up the replies, and computes the result of the round."""
+    keeps_replies: bool
+    """Whether the file of each reply is needed until the round is finished."""
+
+    @property
+    def concatenates(self) -> bool:
+        """Whether the replies may differ in length, so that they cannot be added to the reducer."""
+        return self.base.layout.any_length
+
+
+def initial_formats(spec: Spec) -> Mapping[str, ReplyFormat]:
+    """Return the formats of the initial weights, which arrive before any round has a plan."""
+    max_bytes = spec.workers.max_initial_bytes or DEFAULT_MAX_INITIAL_BYTES
+    limit_text = (
+        f"the job allows {max_bytes}; if the model is meant to be this large, raise "
+        "spec.workers.maxInitialBytes"
+    )
+    return {_UNCOMPRESSED: ReplyFormat(None, max_bytes, limit_text)}
+
+
+class ReplyPlanner:
+    """Makes the plan of each round of one job.
+
+    Parameters
+    ----------
+    spec : Spec
+        The job.
+    workspace : Workspace
+        The threads and memory of the reducers.
+    has_custom_mean : bool
+        Whether the workspace replaces the exact mean by one whose memory is constant.
+    """
+
+    def __init__(self, spec: Spec, workspace: Workspace, *, has_custom_mean: bool) -> None:
+        self._spec = spec
+        self._codec = _codec_of_job(spec)
+        self._algorithm = spec.aggregation.rule
+        self._parameters = spec.aggregation.parameters
+        self._workspace = workspace
+        self._has_custom_mean = has_custom_mean
+
+    def plan(self, stored: StoredVersion) -> ReplyPlan:
+        """Return the plan of the round that starts from this global model."""
+        request = self._read_request(stored)
+        if request is None:
+            base = BaseVersion(stored.checked, open_reader(stored.path))
+        else:
+            base = _blank_reply(request)
+
+        strategy_needs_each_reply = request is not None and not request.call.is_additive
+        # A masked update or a sum of updates cannot be clipped.
+        clip_norm = None if self._codec.additive else self._spec.aggregation.clip_norm
+        return ReplyPlan(
+            base=base,
+            formats=self._formats(base),
+            codec=self._codec,
+            clip_norm=clip_norm,
+            budget=self._budget(base),
+            reducer=self._reducer(base, stored),
+            keeps_replies=self._algorithm.keeps_updates or strategy_needs_each_reply,
+        )
+
+    def _read_request(self, stored: StoredVersion) -> RequestFile | None:
+        """Return the strategy's request in a global model, or None if the round just trains it."""
+        if self._spec.strategy is None or REQUEST not in stored.checked.layout.indices:
+            return None
+        return RequestFile.read(WeightsFile(bytearray(stored.path.read_bytes())))
+
+    def _formats(self, base: BaseVersion) -> dict[str, ReplyFormat]:
+        codec = self._codec
+        # Masked updates and partial sums cannot be mixed with plain weights.
+        if codec.additive:
+            return {_UNCOMPRESSED: self._format(base, codec)}
+        # A worker that does not implement the job's compression sends plain weights.
+        formats = {_UNCOMPRESSED: self._format(base, PLAIN)}
+        if codec.compresses:
+            formats[codec.name] = self._format(base, codec)
+        return formats
+
+    def _format(self, base: BaseVersion, codec: Codec) -> ReplyFormat:
+        if codec is not PLAIN:
+            size_bytes = codec.size(base.layout)
+            source = "the job's encoding"
+        elif base.layout.any_length:
+            size_bytes = _MAX_CONCAT_BYTES
+            source = "the reduction concat"
+        else:
+            size_bytes = base.layout.file_bytes
+            source = "the global model"
+        return ReplyFormat(
+            base,
+            max_bytes=size_bytes + _MAX_EXTRA_BYTES,
+            limit_text=f"{source} allows {size_bytes}",
+            codec=codec,
+            max_norm=self._spec.aggregation.max_norm,
+        )
+
+    def _budget(self, base: BaseVersion) -> MemoryBudget | None:
+        # Only the exact sum of decoded updates grows with the range of their values.
+        if self._has_custom_mean or self._codec.additive:
+            return None
+        # These updates are kept as files, and not added as they arrive.
+        if self._algorithm.keeps_updates or base.layout.any_length:
+            return None
+        return MemoryBudget(base.checked)
+
+    def _reducer(self, base: BaseVersion, stored: StoredVersion) -> RoundAggregation:
+        optimizer_state = None
+        if stored.optimizer is not None:
+            optimizer_state = StoredFile(stored.optimizer, open_reader(stored.optimizer_path))
+        seed = f"{self._spec.seed}:{stored.version + 1}"
+        return self._algorithm.begin(base, self._parameters, optimizer_state, self._workspace, seed)
+
+
+def _codec_of_job(spec: Spec) -> Codec:
+    if spec.encoding is not None:
+        return SecureCodec(spec.encoding)
+    if spec.simulation is not None:
+        return PartialSumCodec()
+    return make_codec(spec.compression)
+
+
+def _blank_reply(request: RequestFile) -> BaseVersion:
+    """Return the file that workers overwrite with their reply, as the base of the round."""
+    body = request.blank_reply().body
+    # Only averaged tensors start with the model's values. The others are zeros, and need no scan.
+    if "mean" in request.call.reductions:
+        checked = check_file(memory_reader(body), body.nbytes, any_values=True)
+        assert isinstance(checked, CheckedLayout)
+        # The header, from which this layout was parsed, does not say whether lengths may differ.
+        layout = replace(checked.layout, any_length=request.reply_layout.any_length)
+        checked = replace(checked, layout=layout)
+    else:
+        checked = assume_zeros(request.reply_layout)
+    return BaseVersion(checked, memory_reader(body), memory=body)

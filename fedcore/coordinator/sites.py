@@ -1,0 +1,58 @@
+"""The interface of the service that answers the calls of ``fedcore site run``.
+
+Offers, results and late delivery belong to federations, which training does not import. Whoever
+starts a coordinator passes the service in.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from pathlib import Path
+
+    from fedcore.coordinator.runtime import Runtime
+    from fedcore.protocol.auth.keys import Challenger
+
+
+class SiteService(Protocol):
+    """Serves the sites of one job. It checks the token of each call, or raises `RpcFaultError`."""
+
+    contested: Counter[str]
+    """For each site, how many registrations were refused because another process has its slot."""
+    has_delivered: bool
+    """Whether a site has confirmed the results or the final model to this process."""
+
+    def offer(self, hub: Challenger, token: str, report: Any) -> dict[str, Any]:
+        """Answer ``fedcore.jobs``. ``report`` is the site's struct, which is not validated yet."""
+
+    def project(self, hub: Challenger, token: str) -> bytes:
+        """Answer ``fedcore.project``."""
+
+    async def results(self, hub: Challenger, token: str) -> dict[str, Any]:
+        """Answer ``fedcore.results``."""
+
+    async def model(self, hub: Challenger, token: str, index: int, part: int) -> dict[str, Any]:
+        """Answer ``fedcore.model``."""
+
+    async def wait_for_sites(self, seconds: float, *, include_away: bool = False) -> None:
+        """After the end, wait until the sites have confirmed the results."""
+
+    def recheck(self) -> None:
+        """Make `wait_for_sites` notice a change of the job's sites."""
+
+
+class MakeSiteService(Protocol):
+    """Creates the `SiteService` of a job."""
+
+    def __call__(
+        self,
+        runtime: Runtime,
+        job: str,
+        run_dir: Path,
+        project: Path | None,
+        *,
+        promises_results: bool,
+    ) -> SiteService:
+        """Return the service for the job of this name, with the archive of its project."""
