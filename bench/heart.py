@@ -21,7 +21,7 @@ from bench.figures import spread, tell
 from bench.job import FEDCORE
 from fedcore.protocol.events import SiteEvaluated
 from fedcore.protocol.run_files import EVENTS
-from fedcore.runs.directory import read_events
+from fedcore.runs.event_reader import read_events
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

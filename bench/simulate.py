@@ -25,7 +25,7 @@ from bench.job import FEDCORE, ROOT
 from bench.small_clients import BATCH, WARM_UP, images, network, sgd, sizes, train_epoch
 from fedcore.protocol.events import CheckpointWritten, ClientsUnbatched, RoundOpened
 from fedcore.protocol.run_files import EVENTS
-from fedcore.runs.directory import read_events
+from fedcore.runs.event_reader import read_events
 from fedcore.tasks.torch.task import TorchTask
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from bench.figures import machine, spread, tell
 from bench.job import FEDCORE
 from fedcore.protocol.events import RoundOpened
 from fedcore.protocol.run_files import EVENTS
-from fedcore.runs.directory import read_events
+from fedcore.runs.event_reader import read_events
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1

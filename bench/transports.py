@@ -22,7 +22,7 @@ from fedcore.protocol.events import (
     VersionEvaluated,
 )
 from fedcore.protocol.run_files import EVENTS
-from fedcore.runs.directory import read_events
+from fedcore.runs.event_reader import read_events
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -32,7 +32,7 @@ from fedcore.protocol.events import (
     RunStarted,
 )
 from fedcore.protocol.run_files import EVENTS, MODEL, REPORT, RESULTS, SUMMARY
-from fedcore.runs.directory import read_events
+from fedcore.runs.event_reader import read_events
 
 if TYPE_CHECKING:
     from fedcore.federation.hub.jobs import HubJob

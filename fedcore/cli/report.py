@@ -15,7 +15,7 @@ from fedcore.jobs.hub import as_hub_job
 from fedcore.jobs.local.runs import current_summary, find_run
 from fedcore.protocol.run_files import MODEL
 from fedcore.reporting.html_page import render
-from fedcore.reporting.views.final_message import closing
+from fedcore.reporting.views.final_message import final_lines
 from fedcore.reporting.write_report import (
     INSTALL_HINT,
     NoRunError,
@@ -25,7 +25,7 @@ from fedcore.reporting.write_report import (
     rebuild,
     write_report,
 )
-from fedcore.runs.directory import RunDirectoryLockedError, find_process
+from fedcore.runs.locks import RunDirectoryLockedError, find_process
 from fedcore.spec.loading import InvalidJobError
 from fedcore.tasks.errors import InvalidParameterError
 
@@ -50,7 +50,7 @@ def report(run: str) -> int:
             summary = (
                 read_summary(run_dir) if job.read_status().has_ended else current_summary(run_dir)
             )
-            if not summary["run_id"]:
+            if not summary.run_id:
                 print(
                     f"error: {job.id} has not started; `fedcore why {run}` says why",
                     file=sys.stderr,
@@ -70,7 +70,7 @@ def report(run: str) -> int:
     except OSError as error:
         print(f"error: the report cannot be written: {error}", file=sys.stderr)
         return _USAGE
-    print("\n".join(closing(summary, [], page)))
+    print("\n".join(final_lines(summary, [], page)))
     if page is None:
         print(f"note: plots and report.html need matplotlib; {INSTALL_HINT}", file=sys.stderr)
         return 1

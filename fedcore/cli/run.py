@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from importlib.resources import as_file, files
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 import psutil
 
@@ -21,10 +21,10 @@ from fedcore.jobs.local.job_files import find_job_file, read_project
 from fedcore.jobs.local.resume import resume_command, save_command
 from fedcore.jobs.local.runner import Plan, run_job
 from fedcore.protocol.run_files import STATE
-from fedcore.reporting.views.final_message import closing, short
+from fedcore.reporting.views.choose_view import make_view
+from fedcore.reporting.views.final_message import final_lines, short
 from fedcore.reporting.views.live_state import describe_clients
 from fedcore.reporting.views.plain_view import SilentView
-from fedcore.reporting.views.selection import make_view
 from fedcore.runs.directory import RunDirectoryError, open_run_directory
 from fedcore.runs.trackers import TrackerError, find_trackers
 from fedcore.simulation.job import simulate
@@ -34,10 +34,11 @@ from fedcore.supervision.fault_injection import problems
 from fedcore.supervision.signals import interruptible
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from fedcore._util.process.launcher import Launcher
     from fedcore.jobs.local.runner import View
+    from fedcore.runs.summary import RunSummary
     from fedcore.spec import FederatedJob
     from fedcore.supervision.fault_injection import Kill, Slow
 
@@ -86,21 +87,19 @@ def run(options: RunOptions, launcher: Launcher) -> int:
             summary = run_job(plan, view, launcher)
         page = _report(plan.directory.path, summary) if options.report else None
     if options.json:
-        print(json.dumps(summary, ensure_ascii=False))
+        print(json.dumps(summary.to_json(), ensure_ascii=False))
     else:
         print(
             "\n".join(
-                closing(
-                    summary, _next_commands(options, summary["phase"], summary["run_dir"]), page
-                )
+                final_lines(summary, _next_commands(options, summary.phase, summary.run_dir), page)
             )
         )
     for warning in describe_rejections(plan.directory.path / STATE):
         print(f"warning: {warning}", file=sys.stderr)
-    return int(summary["exit_code"])
+    return summary.exit_code
 
 
-def _report(run_dir: Path, summary: Mapping[str, Any]) -> Path | None:
+def _report(run_dir: Path, summary: RunSummary) -> Path | None:
     """Write the report, while the run directory is still locked. A failure does not change the
     run's exit code.
     """

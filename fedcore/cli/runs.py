@@ -21,19 +21,21 @@ from fedcore.protocol.events import Listening
 from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, JOB, LOGS
+from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.views.explanations import ASK_SITES, WORKER_LOGS, Sentences, span
 from fedcore.reporting.views.final_message import (
-    closing,
     describe_best,
     describe_metrics,
     explain_end,
+    final_lines,
     short,
 )
 from fedcore.reporting.views.live_state import LiveState
 from fedcore.reporting.views.terminal import align, wrapped
+from fedcore.reporting.wording import describe_progress
 from fedcore.reporting.write_report import newest_run, read_summary
-from fedcore.runs.directory import find_process, read_events
-from fedcore.runs.summary import describe_caveats, describe_progress
+from fedcore.runs.event_reader import read_events
+from fedcore.runs.locks import find_process
 from fedcore.spec.loading import load_job
 
 if TYPE_CHECKING:
@@ -62,12 +64,12 @@ def list_runs(folder: Path | None) -> int:
         key=lambda run: (run / EVENTS).stat().st_mtime,
     ):
         summary = read_summary(run)
-        state = "Running" if find_process(run) is not None else summary["phase"]
-        metric = describe_metrics(summary["metrics"] or {}, summary.get("main_metric"), 1)
+        state = "Running" if find_process(run) is not None else summary.phase
+        metric = describe_metrics(summary.metrics or {}, summary.main_metric, 1)
         rounds = (
             "-"
-            if summary["rounds_target"] == 0
-            else f"{summary['rounds_completed']}/{summary['rounds_target'] or '?'}"
+            if summary.rounds_target == 0
+            else f"{summary.rounds_completed}/{summary.rounds_target or '?'}"
         )
         rows.append(
             (
@@ -76,7 +78,7 @@ def list_runs(folder: Path | None) -> int:
                 rounds,
                 "".join(metric),
                 describe_best(summary),
-                span(summary["duration_s"]),
+                span(summary.duration_s),
             )
         )
     if len(rows) == 1:
@@ -91,8 +93,8 @@ def watch(run: str, *, log_format: Literal["text", "json"]) -> int:
     if job := hub_jobs.as_hub_job(run_dir := find_run(run)):
         return hub_jobs.watch(job, log_format)
     summary = follow(run_dir, log_format=log_format)
-    print("\n".join(closing(summary, [])))
-    return int(summary["exit_code"])
+    print("\n".join(final_lines(summary, [])))
+    return summary.exit_code
 
 
 def stop(run: str) -> int:
@@ -124,21 +126,19 @@ def why(run: str) -> int:
     elif queued:
         text.add(
             f"{name} is queued"
-            + (f", and has completed {done}" if summary["rounds_completed"] else "")
+            + (f", and has completed {done}" if summary.rounds_completed else "")
         )
-    elif summary["phase"] == Phase.INTERRUPTED:
-        when = (
-            "before the evaluation finished" if summary["rounds_target"] == 0 else f"after {done}"
-        )
+    elif summary.phase == Phase.INTERRUPTED:
+        when = "before the evaluation finished" if summary.rounds_target == 0 else f"after {done}"
         text.add(f"{name} was interrupted {when}", "continue it with `{resume}`")
     else:
         text = explain_end(
             name,
-            summary["phase"],
-            summary["reason"],
-            summary["message"],
+            summary.phase,
+            summary.reason,
+            summary.message,
             done,
-            summary["duration_s"],
+            summary.duration_s,
         )
     for sentence in [] if running or queued else describe_caveats(summary):
         text.add(sentence, WORKER_LOGS if hub_job is None else "")
@@ -148,7 +148,7 @@ def why(run: str) -> int:
         "again": f"continue it with `{resume}`",
         "resume": resume,
     }
-    print(wrapped(text.paragraphs(job=summary["job"], n="", **commands)))
+    print(wrapped(text.paragraphs(job=summary.job, n="", **commands)))
     if overview is not None:
         print("", *overview.lines, sep="\n")
     return 0
@@ -162,7 +162,7 @@ def _why_in_bucket(url: str) -> int:
         written_at = download(url, Path(name), models=False).written_at or datetime.now(UTC)
         summary, text = read_summary(Path(name)), Sentences()
         done = describe_progress(summary)
-        if summary["phase"] == Phase.INTERRUPTED:
+        if summary.phase == Phase.INTERRUPTED:
             ago = span(max((datetime.now(UTC) - written_at).total_seconds(), 0))
             text.add(f"{url} has completed {done}, and has not ended")
             text.add(
@@ -172,18 +172,18 @@ def _why_in_bucket(url: str) -> int:
         else:
             text = explain_end(
                 url,
-                summary["phase"],
-                summary["reason"],
-                summary["message"],
+                summary.phase,
+                summary.reason,
+                summary.message,
                 done,
-                summary["duration_s"],
+                summary.duration_s,
             )
             for sentence in describe_caveats(summary):
                 text.add(sentence, WORKER_LOGS)
     print(
         wrapped(
             text.paragraphs(
-                job=summary["job"],
+                job=summary.job,
                 n="",
                 logs="fedcore logs RUN_DIR",
                 again="start the job again to continue it",

@@ -19,7 +19,7 @@ from fedcore.jobs.sweep.runner import RUNS, Sweep
 from fedcore.protocol.reasons import Phase
 from fedcore.reporting.views import terminal
 from fedcore.reporting.views.final_message import headline, short
-from fedcore.runs.directory import read_end
+from fedcore.runs.event_reader import read_end
 from fedcore.supervision.signals import interruptible
 
 if TYPE_CHECKING:
@@ -127,10 +127,10 @@ def _run_trials(opened: Sweep, options: SweepOptions, launcher: Launcher) -> int
             print(
                 " ",
                 headline(
-                    summary["phase"],
-                    summary["reason"],
-                    summary["rounds_completed"],
-                    summary["duration_s"],
+                    summary.phase,
+                    summary.reason,
+                    summary.rounds_completed,
+                    summary.duration_s,
                 ),
                 file=sys.stderr,
             )

@@ -8,13 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
-from fedcore.runs.directory import (
-    RunCompleteError,
-    RunMismatchError,
-    check_same_run,
-    find_undelivered,
-    find_without_results,
-)
+from fedcore.runs.continuation import RunCompleteError, RunMismatchError, check_same_run
+from fedcore.runs.event_reader import find_undelivered, find_without_results
 
 if TYPE_CHECKING:
     from pathlib import Path

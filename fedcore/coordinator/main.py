@@ -18,7 +18,7 @@ from fedcore.coordinator.startup import read_certificate
 from fedcore.http_server.limits import raise_file_limit
 from fedcore.protocol.progress import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import PREFIX_IN_USE, EndReason
-from fedcore.runs.directory import RunDirectoryLockedError, lock_run_dir
+from fedcore.runs.locks import RunDirectoryLockedError, lock_run_dir
 from fedcore.runs.object_storage.errors import (
     BucketError,
     BucketUnavailableError,

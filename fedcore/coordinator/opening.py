@@ -36,16 +36,9 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, RESULTS, SPOOL, STATE
-from fedcore.runs.directory import (
-    RunMismatchError,
-    check_same_job,
-    check_same_run,
-    count_continuations,
-    read_end,
-    read_events,
-    reopen_run,
-)
+from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
 from fedcore.runs.event_log import EventLog
+from fedcore.runs.event_reader import count_continuations, read_end, read_events
 from fedcore.runs.state import RunState
 from fedcore.runs.trackers import RunInfo
 from fedcore.spec.loading import dump_job

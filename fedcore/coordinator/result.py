@@ -13,22 +13,19 @@ from fedcore._util.process.log import log_event
 from fedcore.engine.messages import JobEnd
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
-from fedcore.runs.directory import (
-    publish_best_version,
-    publish_newest_version,
-    read_events,
-    write_json,
-)
+from fedcore.runs.directory import write_json
 from fedcore.runs.event_log import EventLog
+from fedcore.runs.event_reader import read_events
+from fedcore.runs.model_files import publish_best_version, publish_newest_version
 from fedcore.runs.summary import End, summarize
 from fedcore.runs.trackers import Trackers
 from fedcore.spec.status import UNDELIVERED_SITES
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
     from pathlib import Path
 
     from fedcore.protocol.events import RunFinished
+    from fedcore.runs.summary import RunSummary
 
 
 _TERMINATION_BYTES = 4096
@@ -64,15 +61,15 @@ class ResultWriter:
             self._event_log.sync,
             lambda: publish_newest_version(self._run_dir),
             lambda: publish_best_version(self._run_dir, summary),
-            lambda: write_json(self._run_dir / SUMMARY, summary),
+            lambda: write_json(self._run_dir / SUMMARY, summary.to_json()),
         ):
             try:
                 write()
             except OSError as error:
                 log_event("last_files_incomplete", error=str(error))
         trackers, self._trackers = self._trackers, Trackers()  # they hear of the end only once
-        trackers.on_run_end(summary)
-        away = [*summary.get("sites_undelivered", ()), *summary.get("sites_without_results", ())]
+        trackers.on_run_end(summary.to_json())
+        away = [*summary.sites_undelivered, *summary.sites_without_results]
         if self._termination_file is not None:
             message = {
                 "schema": 1,
@@ -80,18 +77,18 @@ class ResultWriter:
                 "phase": str(end.phase),
                 "reason": str(end.reason),
                 "message": end.message[:512],
-                "rounds": summary["rounds_completed"],
-                "metrics": summary["metrics"] or {},
+                "rounds": summary.rounds_completed,
+                "metrics": summary.metrics or {},
                 **_selection(summary),
                 **({"undelivered": away[:UNDELIVERED_SITES]} if away else {}),
                 **(
-                    {"workers_with_state": summary["workers_with_state"]}
-                    if "workers_with_state" in summary
+                    {"workers_with_state": summary.workers_with_state}
+                    if summary.workers_with_state
                     else {}
                 ),
                 **(
-                    {"workers_lost_state": len(summary["workers_lost_state"])}
-                    if "workers_lost_state" in summary
+                    {"workers_lost_state": len(summary.workers_lost_state)}
+                    if summary.workers_lost_state
                     else {}
                 ),
                 "artifact": MODEL,
@@ -103,7 +100,7 @@ class ResultWriter:
                 main = {
                     name: value
                     for name, value in message["metrics"].items()
-                    if name == summary.get("main_metric")
+                    if name == summary.main_metric
                 }
                 message |= {"metrics": main, "message": end.message[:256]}
             try:
@@ -119,13 +116,13 @@ class ResultWriter:
             return {}
 
 
-def _selection(summary: Mapping[str, Any]) -> dict[str, Any]:
+def _selection(summary: RunSummary) -> dict[str, Any]:
     """Return the main metric, and its best value and round, where they are known."""
-    main, best = summary.get("main_metric"), summary.get("best")
+    main, best = summary.main_metric, summary.best
     if main is None:
         return {}
     return {"main_metric": main} | (
-        {} if best is None else {"best_round": best["round"], "best_value": best["metrics"][main]}
+        {} if best is None else {"best_round": best.round, "best_value": best.metrics[main]}
     )
 
 

@@ -29,7 +29,7 @@ from fedcore.coordinator.startup import read_token_key, read_trackers
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.auth.tokens import make_viewer_token, new_key
 from fedcore.protocol.events import Listening
-from fedcore.runs.directory import name_process
+from fedcore.runs.locks import name_process
 from fedcore.runs.trackers import END_SECONDS, INTERRUPTED_SECONDS
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from fedcore.protocol.events import ModelDelivered, ResultsDelivered, ResultsPro
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, worker_name
-from fedcore.runs.directory import find_undelivered, find_without_results, read_events
+from fedcore.runs.event_reader import find_undelivered, find_without_results, read_events
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -21,7 +21,8 @@ from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.events import CheckpointWritten
 from fedcore.protocol.messages import Base, FaultCode, Welcome
 from fedcore.protocol.run_files import EVENTS, VERSIONS
-from fedcore.runs.directory import read_checkpoint_state, read_end, read_events
+from fedcore.runs.event_reader import read_end, read_events
+from fedcore.runs.model_files import read_checkpoint_state
 
 if TYPE_CHECKING:
     from pathlib import Path

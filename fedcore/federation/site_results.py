@@ -23,13 +23,15 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import Phase, Result
 from fedcore.protocol.run_files import EVENTS, REPORT, SUMMARY
-from fedcore.reporting.history import RunHistoryBuilder
+from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.html_page import Page, render
-from fedcore.reporting.model import model_plots, model_sections
-from fedcore.reporting.run_page import describe_ending, list_sites
+from fedcore.reporting.model_plots import model_plots
+from fedcore.reporting.model_sections import model_sections
+from fedcore.reporting.report_page import describe_ending, list_sites
+from fedcore.reporting.run_history import RunHistoryBuilder
 from fedcore.reporting.strategy_files import result_files, results_section
-from fedcore.runs.directory import read_end, read_events
-from fedcore.runs.summary import describe_caveats, summarize
+from fedcore.runs.event_reader import read_end, read_events
+from fedcore.runs.summary import RunSummary, summarize
 from fedcore.shipping.archive import pack_files
 
 if TYPE_CHECKING:
@@ -93,7 +95,7 @@ def pack_results(run_dir: Path) -> bytes:
         The run directory cannot be read.
     """
     events = _SharedEvents(run_dir)
-    summary = summarize(events, run_dir=run_dir, job=run_dir.name)
+    summary = summarize(events, run_dir=run_dir, job=run_dir.name).to_json()
     summary = {key: value for key, value in summary.items() if key in _SHARED}
     if (end := read_end(run_dir)) is not None:  # only the supervisor may have recorded it
         summary |= {"phase": str(end.phase), "reason": end.reason}
@@ -101,7 +103,7 @@ def pack_results(run_dir: Path) -> bytes:
         f"{summary['job']}: {summary['phase']}",
         summary["job"],
         summary["phase"],
-        describe_ending(summary),
+        describe_ending(RunSummary.from_json(summary)),
     )
     files: list[Path] = []
     if summary["phase"] == Phase.SUCCEEDED:
@@ -230,7 +232,8 @@ def _with_results(
         from fedcore.reporting.plots import draw_models
 
         pictures = draw_models(plots)
-    notes = describe_caveats(summary)
+    shared = RunSummary.from_json(summary)
+    notes = describe_caveats(shared, summary.get("metrics_omitted", ()))
     if names := summary.get("validation_sites_left_out"):
         notes.append(
             f"The results do not include {first_names(names, 8)}, which sent no metrics for the "
@@ -244,11 +247,11 @@ def _with_results(
     if omitted := summary.get("files_omitted"):
         notes.append(f"Not included: {first_names(omitted, 5)}. Ask the organizer for these files.")
     model = [
-        replace(section, code="") for section in model_sections(summary, history, plots, pictures)
+        replace(section, code="") for section in model_sections(shared, history, plots, pictures)
     ]
     return replace(
         page,
         notes=notes,
-        facts=list_sites(summary),
+        facts=list_sites(shared),
         sections=[results_section(files, folder=""), *model],
     )

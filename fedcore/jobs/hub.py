@@ -17,7 +17,7 @@ from fedcore.federation.hub.jobs import HubJob, list_jobs
 from fedcore.federation.hub.overview import read_overview
 from fedcore.jobs.local.runs import find_run, follow
 from fedcore.protocol.run_files import JOB, REPORT
-from fedcore.reporting.views.final_message import closing, describe_metrics, short
+from fedcore.reporting.views.final_message import describe_metrics, final_lines, short
 from fedcore.reporting.views.terminal import align
 from fedcore.reporting.write_report import INSTALL_HINT, NoRunError, can_draw, read_summary
 from fedcore.spec.loading import InvalidJobError
@@ -170,24 +170,21 @@ def watch(job: HubJob, log_format: Literal["text", "json"] = "text") -> int:
         )
         return _INTERRUPTED
     summary, page = read_summary(job.path), job.path / REPORT
-    lines = closing(
-        summary,
-        [resume_command(job)] if summary["exit_code"] else [],
-        page if page.exists() else None,
-    )
-    quoted = set(summary.get("site_notes", {}).values())  # the closing lines have these
+    # The message already quotes the notes that have reached the coordinator.
     notes = [
-        f"  {site.name} says: {site.note}"
+        f"{site.name} says: {site.note}"
         for site in describe(job).sites
-        if site.note and site.note not in quoted
+        if site.note and site.note not in summary.site_notes.values()
     ]
-    print(lines[0], *notes, *lines[1:], sep="\n")
+    next_commands = [resume_command(job)] if summary.exit_code else []
+    report = page if page.exists() else None
+    print("\n".join(final_lines(summary, next_commands, report, notes=notes)))
     if not page.exists() and not can_draw():
         _say(
             f"note: for plots and report.html, {INSTALL_HINT}, then `fedcore report "
             f"{short(job.path)}`"
         )
-    return int(summary["exit_code"])
+    return summary.exit_code
 
 
 def _show_changes(job: HubJob, log_format: str) -> Iterator[JobOverview]:
@@ -249,12 +246,12 @@ def format_jobs(hub: HubDirectory) -> str:
         except ValueError as error:
             _say(f"warning: {error}")
             continue
-        metric = "".join(describe_metrics(summary["metrics"] or {}, summary.get("main_metric"), 1))
+        metric = "".join(describe_metrics(summary.metrics or {}, summary.main_metric, 1))
         rounds, sites = (
-            f"{summary['rounds_completed']}/{overview.spec.rounds}",
+            f"{summary.rounds_completed}/{overview.spec.rounds}",
             first_names([site.name for site in overview.sites], 5),
         )
-        note = summary["reason"] if overview.status.phase == "Failed" else overview.wait.headline
+        note = summary.reason if overview.status.phase == "Failed" else overview.wait.headline
         rows.append((job.id, overview.status.phase, rounds, metric, sites, note))
     return (
         align(rows)

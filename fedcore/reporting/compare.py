@@ -6,9 +6,10 @@ deviation of those that succeeded.
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from dataclasses import dataclass
+from itertools import chain
+from pathlib import PurePath
 from statistics import fmean, median, stdev
 from typing import TYPE_CHECKING, Any
 
@@ -16,19 +17,20 @@ import yaml
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.text import first_names, one_line, printable
-from fedcore.protocol.reasons import Phase
+from fedcore.protocol.reasons import Outcome, Phase
 from fedcore.protocol.run_files import JOB, MODEL
+from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.html_page import Page, Table, number, picture, size, span
 from fedcore.reporting.write_report import read_history, read_summary
 from fedcore.runs.csv_tables import quantile
-from fedcore.runs.summary import describe_caveats, metric_source
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.reporting.history import RunHistory
+    from fedcore.reporting.run_history import RunHistory
+    from fedcore.runs.summary import RunSummary
 
 _SEED = "spec.seed"
 _TO_TARGET = "rounds to target"
@@ -56,7 +58,7 @@ class ComparedRun:
 
     name: str
     path: Path
-    summary: Mapping[str, Any]
+    summary: RunSummary
     history: RunHistory
     job: Mapping[str, Any]
     """Values of its job by field path, with all defaults."""
@@ -82,7 +84,7 @@ class ComparedSetting:
     @property
     def succeeded(self) -> list[ComparedRun]:
         """The runs that have succeeded."""
-        return [run for run in self.runs if run.summary["phase"] == Phase.SUCCEEDED]
+        return [run for run in self.runs if run.summary.phase == Phase.SUCCEEDED]
 
     @property
     def shown(self) -> list[ComparedRun]:
@@ -96,14 +98,14 @@ class ComparedSetting:
 
 
 def read_settings(paths: Sequence[Path]) -> list[ComparedSetting]:
-    """Read run directories without changing them, and group them by setting, in the order of their
-    first runs.
+    """Read run directories without changing them, and group them by setting.
+
+    The settings are in the order of their first runs.
     """
     settings: list[ComparedSetting] = []
-    for name, path in zip(_names(paths), paths, strict=True):
-        run = ComparedRun(
-            name, path, read_summary(path), read_history(path), _flat(_job(path / JOB))
-        )
+    for name, path in zip(_unique_names(paths), paths, strict=True):
+        job = _flatten(_read_job(path / JOB))
+        run = ComparedRun(name, path, read_summary(path), read_history(path), job)
         for setting in settings:
             if all(_is_another_seed(run, member) for member in setting.runs):
                 setting.runs.append(run)
@@ -122,9 +124,8 @@ def _is_another_seed(run: ComparedRun, other: ComparedRun) -> bool:
     if run.job.get("spec.simulation.clients"):
         # The number of processes, which follows the machine's cores.
         changed.discard("spec.workers.replicas")
-    return {path for path in changed if path.startswith("spec.") or path == "metadata.name"} == {
-        _SEED
-    }
+    relevant = {path for path in changed if path.startswith("spec.") or path == "metadata.name"}
+    return relevant == {_SEED}
 
 
 def figures(run: ComparedRun) -> dict[str, Any]:
@@ -132,47 +133,53 @@ def figures(run: ComparedRun) -> dict[str, Any]:
 
     The keys are public: new ones may be added, but existing ones never change.
     """
-    summary, history = run.summary, run.history
-    metrics = summary["metrics"] or (
-        history.measured[max(history.measured)] if history.measured else {}
-    )
+    summary = run.summary
+    history = run.history
+    metrics = _latest_metrics(run)
     durations = [
         row["duration_s"]
         for row in history.rounds
-        if row["duration_s"] is not None and row["outcome"] != "aborted"
+        if row["duration_s"] is not None and row["outcome"] != Outcome.ABORTED
     ]
     trips = history.trips()
-    parts = history.parts()
     return {
         "run": run.name,
-        **{
-            key: summary[key]
-            for key in ("job", "phase", "reason", "rounds_completed", "rounds_target")
-        },
+        "job": summary.job,
+        "phase": summary.phase,
+        "reason": summary.reason,
+        "rounds_completed": summary.rounds_completed,
+        "rounds_target": summary.rounds_target,
         "workers": history.declared,
-        "required": summary["quorum"]["required"],
-        **{name: metrics.get(name) for name in ("accuracy", "loss")},
+        "required": summary.quorum.required,
+        "accuracy": metrics.get("accuracy"),
+        "loss": metrics.get("loss"),
         "main_metric": history.main_metric,
         "metrics": dict(metrics),
         "metrics_pooled": sorted(metrics.keys() & (history.pooled or ())),
         "best_round": history.best_round,
-        "best_value": None
-        if history.best_round is None
-        else history.curve(history.main_metric or "").get(history.best_round),
-        "duration_s": summary["duration_s"],
+        "best_value": history.best_value,
+        "duration_s": summary.duration_s,
         "round_p50_s": round(median(durations), 3) if durations else None,
         "round_max_s": max(durations, default=None),
-        **{
-            f"round_trip_{name}_s": quantile(trips, share)
-            for name, share in (("p10", 0.1), ("p50", 0.5), ("p90", 0.9))
-        },
-        **{f"updates_{key}": count for key, count in summary["updates"].items()},
-        "updates_missing": sum(part.missing for part in parts),
-        **{key: summary[key] for key in ("worker_restarts", "coordinator_restarts")},
-        "bytes_sent": summary["bytes"]["sent"],
-        "bytes_received": summary["bytes"]["received"],
-        "run_dir": summary["run_dir"],
+        "round_trip_p10_s": quantile(trips, 0.1),
+        "round_trip_p50_s": quantile(trips, 0.5),
+        "round_trip_p90_s": quantile(trips, 0.9),
+        **{f"updates_{result}": count for result, count in summary.updates.items()},
+        "updates_missing": sum(totals.missing for totals in history.worker_totals()),
+        "worker_restarts": summary.worker_restarts,
+        "coordinator_restarts": summary.coordinator_restarts,
+        "bytes_sent": summary.bytes.sent,
+        "bytes_received": summary.bytes.received,
+        "run_dir": summary.run_dir,
     }
+
+
+def _latest_metrics(run: ComparedRun) -> Mapping[str, float]:
+    """Return the metrics of the final model, or else of the last one that was evaluated."""
+    if run.summary.metrics:
+        return run.summary.metrics
+    measured = run.history.measured
+    return measured[max(measured)] if measured else {}
 
 
 def results(run: ComparedRun) -> dict[str, float]:
@@ -182,19 +189,17 @@ def results(run: ComparedRun) -> dict[str, float]:
     averaged with a pooled value.
     """
     history = run.history
-    run_figures = figures(run)
-    values = {}
-    for name in main_first(run_figures["metrics"], history.main_metric):
-        source = metric_source(
-            name, history.pooled, history.evaluators, history.noisy, history.server
-        )
-        values[f"{name} ({source})"] = run_figures["metrics"][name]
-    values[f"best {history.main_metric}"] = run_figures["best_value"]
-    values[_TO_TARGET] = run.summary.get("target_round")
-    values["epsilon"] = run.summary.get("epsilon")
+    metrics = _latest_metrics(run)
+    values: dict[str, float | None] = {}
+    for name in main_first(metrics, history.main_metric):
+        values[f"{name} ({history.describe_source(name)})"] = metrics[name]
+    values[f"best {history.main_metric}"] = history.best_value
+    values[_TO_TARGET] = run.summary.target_round
+    values["epsilon"] = run.summary.epsilon
     for name in main_first(history.trained, None):
-        if curve := history.trained[name]:
-            values[TRAIN_PREFIX + name] = curve[max(curve)]
+        by_round = history.trained[name]
+        if by_round:
+            values[TRAIN_PREFIX + name] = by_round[max(by_round)]
     return {label: value for label, value in values.items() if value is not None}
 
 
@@ -218,46 +223,51 @@ def differences(settings: Sequence[ComparedSetting]) -> dict[str, list[Any]]:
     """
     jobs = [setting.job for setting in settings]
     # In the order of the job file, which begins with what matters most.
-    paths = dict.fromkeys(path for job in jobs for path in job)
-    values = {path: [job.get(path) for job in jobs] for path in paths}
-    return {path: row for path, row in values.items() if any(value != row[0] for value in row)}
+    changed = {}
+    for path in _all_keys(jobs):
+        values = [job.get(path) for job in jobs]
+        if any(value != values[0] for value in values):
+            changed[path] = values
+    return changed
+
+
+def _all_keys(mappings: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the keys of all mappings, in the order of their first appearance."""
+    return list(dict.fromkeys(chain.from_iterable(mappings)))
 
 
 def _describe_changes(settings: Sequence[ComparedSetting]) -> list[str]:
-    """Return up to three fields in which each setting differs from others, for example
-    ``percent 75, replicas 4``.
-    """
+    """Return a few fields that set each setting apart, as in ``percent 75, replicas 4``."""
     changed = differences(settings)
     paths = [path for path in changed if path.startswith("spec.")]
-    paths.sort(key=lambda path: path == _SEED)  # the seed says least
-    return [
-        ", ".join(
-            f"{path.rpartition('.')[2]} {_setting(changed[path][position])}"
-            for path in paths[:_MAX_FIELDS_IN_TITLE]
-        )
-        for position in range(len(settings))
-    ]
+    paths.sort(key=lambda path: path == _SEED)  # the seed says least, so it comes last
+    descriptions = []
+    for position in range(len(settings)):
+        fields = []
+        for path in paths[:_MAX_FIELDS_IN_TITLE]:
+            field_name = path.rpartition(".")[2]
+            fields.append(f"{field_name} {_format_field(changed[path][position])}")
+        descriptions.append(", ".join(fields))
+    return descriptions
 
 
 def headings(settings: Sequence[ComparedSetting]) -> list[str]:
     """Return a distinct name for each setting: that of its only run, or else what sets it apart."""
     names: list[str] = []
-    for position, (setting, changes) in enumerate(
-        zip(settings, _describe_changes(settings), strict=True), 1
-    ):
-        name = setting.runs[0].name
+    for setting, changes in zip(settings, _describe_changes(settings), strict=True):
+        first_run = setting.runs[0]
+        name = first_run.name
         if len(setting.runs) > 1:
-            name = one_line(changes or str(setting.runs[0].summary["job"]))
+            name = one_line(changes or first_run.summary.job)
         if name in names:
-            name += f" ({position})"
+            column = len(names) + 1
+            name += f" ({column})"
         names.append(name)
     return names
 
 
 def titles(settings: Sequence[ComparedSetting]) -> list[str]:
-    """Return the `headings` for a legend, where the name of a single run is followed by what sets
-    it apart.
-    """
+    """Return the `headings` for a legend, with what sets a single run apart after its name."""
     texts = []
     for setting, heading, changes in zip(
         settings, headings(settings), _describe_changes(settings), strict=True
@@ -270,26 +280,22 @@ def titles(settings: Sequence[ComparedSetting]) -> list[str]:
 
 
 def find_warnings(settings: Sequence[ComparedSetting]) -> list[str]:
-    """Return a sentence for each run that is left out of a mean or whose result has a flaw, and for
-    seeds that have no effect.
-    """
+    """Warn of flawed results, of runs that are left out of a mean, and of seeds without effect."""
     sentences = []
     for setting in settings:
         for run in setting.runs:
-            if run.summary["phase"] == Phase.SUCCEEDED:
+            if run.summary.phase == Phase.SUCCEEDED:
                 sentences += [f"{run.name}: {caveat}" for caveat in describe_caveats(run.summary)]
             elif len(setting.runs) > 1:
                 sentences.append(
                     f"{run.name} has not succeeded, and is left out of the mean; see `fedcore why "
                     f"{run.path}`"
                 )
-        if twins := _runs_with_identical_models(setting.succeeded):
-            problem = (
-                f"{first_names(twins, 8)} gave identical models, so they are not independent "
-                "repetitions"
-            )
+        twins = _runs_with_identical_models(setting.succeeded)
+        if twins:
             sentences.append(
-                f"{problem}; if your code sets its own seed, derive it from spec.seed, or pass "
+                f"{first_names(twins, 8)} gave identical models, so they are not independent "
+                "repetitions; if your code sets its own seed, derive it from spec.seed, or pass "
                 "{seed} in task.script.args"
             )
     return [one_line(sentence) for sentence in sentences]
@@ -308,6 +314,7 @@ def as_json(settings: Sequence[ComparedSetting]) -> dict[str, Any]:
 
     A setting's ``results`` cover only its runs that have succeeded.
     """
+    runs = []
     summaries = []
     for setting, name in zip(settings, headings(settings), strict=True):
         spreads = {}
@@ -320,7 +327,7 @@ def as_json(settings: Sequence[ComparedSetting]) -> dict[str, Any]:
         summaries.append(
             {"name": name, "runs": [run.name for run in setting.runs], "results": spreads}
         )
-    runs = [figures(run) for setting in settings for run in setting.runs]
+        runs += [figures(run) for run in setting.runs]
     return {"schema": 1, "runs": runs, "settings": summaries, "differences": differences(settings)}
 
 
@@ -328,8 +335,9 @@ def compare_tables(settings: Sequence[ComparedSetting]) -> list[Table]:
     """Return the comparison as tables with a column for each setting."""
     names = headings(settings)
     tables = []
-    if changed := differences(settings):
-        rows = [(path, *map(_setting, values)) for path, values in changed.items()]
+    changed = differences(settings)
+    if changed:
+        rows = [(path, *map(_format_field, values)) for path, values in changed.items()]
         tables.append(Table("Differences between the jobs", ("field", *names), rows))
     note = ""
     if any(len(setting.runs) > 1 for setting in settings):
@@ -344,12 +352,14 @@ def compare_tables(settings: Sequence[ComparedSetting]) -> list[Table]:
 
 
 def _result_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
+    """Return a row for each of the `results`, with a cell for each setting."""
     columns = [_collect(setting.shown, results) for setting in settings]
     for setting, column in zip(settings, columns, strict=True):
+        # If no run has reached the job's target, the empty list becomes "not reached".
         if setting.shown and setting.job.get("spec.evaluation.target") is not None:
             column.setdefault(_TO_TARGET, [])
     rows = []
-    for label in dict.fromkeys(label for column in columns for label in column):
+    for label in _all_keys(columns):
         cells = []
         for setting, column in zip(settings, columns, strict=True):
             if label not in column:
@@ -363,6 +373,7 @@ def _result_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
 
 
 def _figure_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
+    """Return a row for each of the `figures` that has a value, with a cell for each setting."""
     of_all_runs = [_collect(setting.runs, figures) for setting in settings]
     of_shown_runs = [_collect(setting.shown, figures) for setting in settings]
     rows = []
@@ -373,14 +384,13 @@ def _figure_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
         for setting, all_values, shown_values in zip(
             settings, of_all_runs, of_shown_runs, strict=True
         ):
+            # Words describe all runs, so that failures are seen. Numbers leave those out.
             if key in {"job", "phase", "reason"}:
-                cells.append(
-                    _format_words(all_values[key], counted=key == "phase" and len(setting.runs) > 1)
-                )
+                is_counted = key == "phase" and len(setting.runs) > 1
+                cells.append(_format_words(all_values[key], counted=is_counted))
             else:
-                cells.append(
-                    _format_mean(shown_values.get(key, []), len(setting.shown), _formatter(key))
-                )
+                values = shown_values.get(key, [])
+                cells.append(_format_mean(values, len(setting.shown), _formatter(key)))
         if any(cells):
             rows.append((_label(key), *cells))
     return rows
@@ -422,7 +432,7 @@ def compare_page(
     )
 
 
-def _setting(value: Any) -> str:
+def _format_field(value: Any) -> str:
     return "not set" if value is None else str(value)
 
 
@@ -438,30 +448,31 @@ def _formatter(key: str) -> Callable[[float], str]:
     return number
 
 
-def _names(paths: Sequence[Path]) -> list[str]:
+def _unique_names(paths: Sequence[Path]) -> list[str]:
     """Return the shortest path suffixes that are unique."""
-    parts = [path.absolute().parts for path in paths]
-    for length in range(1, max(map(len, parts)) + 1):
-        names = [os.path.join(*each[-length:]) for each in parts]  # noqa: PTH118 - names, not paths
+    split_paths = [path.absolute().parts for path in paths]
+    for length in range(1, max(map(len, split_paths)) + 1):
+        names = [str(PurePath(*parts[-length:])) for parts in split_paths]
         if len(set(names)) == len(names):
             return names
     # The same run more than once.
-    return [f"{each[-1]} ({position})" for position, each in enumerate(parts, 1)]
+    return [f"{parts[-1]} ({position})" for position, parts in enumerate(split_paths, 1)]
 
 
-def _job(path: Path) -> Mapping[str, Any]:
+def _read_job(path: Path) -> Mapping[str, Any]:
     try:
-        read = yaml.safe_load(path.read_text("utf-8"))
+        content = yaml.safe_load(path.read_text("utf-8"))
     except (OSError, ValueError, yaml.YAMLError):
         return {}
-    return read if isinstance(read, dict) else {}
+    return content if isinstance(content, dict) else {}
 
 
-def _flat(value: Any, path: str = "") -> dict[str, Any]:
+def _flatten(value: Any, path: str = "") -> dict[str, Any]:
+    """Return the leaves of nested dictionaries by their dotted paths."""
     if not isinstance(value, dict):
         return {path: value}
-    return {
-        inner: one
-        for key, below in value.items()
-        for inner, one in _flat(below, f"{path}.{key}" if path else str(key)).items()
-    }
+    leaves: dict[str, Any] = {}
+    for key, child in value.items():
+        child_path = f"{path}.{key}" if path else str(key)
+        leaves |= _flatten(child, child_path)
+    return leaves

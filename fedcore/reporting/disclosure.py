@@ -9,6 +9,8 @@ from fedcore.tasks.disclosure import job_disclosure
 if TYPE_CHECKING:
     from fedcore.spec import Spec
 
+_NOT_FOR_EVALUATORS = "not for the metrics of evaluators"
+
 
 def describe_disclosure(spec: Spec) -> list[str]:
     """Return sentences on what the job's outputs can show. Raises like `job_disclosure`."""
@@ -26,23 +28,38 @@ def list_protections(spec: Spec, epsilon: float | None) -> dict[str, str]:
 
     Raises like `job_disclosure`.
     """
-    masking = noise = "no"
-    exception = "; not for the metrics of evaluators" if spec.workers.evaluators else ""
-    if spec.masking is not None and not spec.only_evaluates:
-        masking = f"yes, in sums of at least {spec.masking.minimum_cohort}{exception}"
-        masking += (
-            "; not for comparisons that sites chose to share" if spec.evaluation.baselines else ""
-        )
-    if (privacy := spec.privacy) is not None:
-        spent = "" if epsilon is None else f" ({epsilon:.3g} spent)"
-        noise = f"per {privacy.unit}, epsilon {privacy.epsilon:g}{spent}, delta {privacy.delta:g}"
-        noise += (
-            "; added by the coordinator, which has to be trusted" if spec.client_privacy else ""
-        )
-        noise += "; not for metrics" if privacy.reveal_metrics else exception
     disclosure = job_disclosure(spec)
-    level = (
-        f"{disclosure.level} "
-        f"({'built-in analysis' if disclosure.is_built_in else 'declared by the author'})"
-    )
-    return {"secure aggregation": masking, "differential privacy": noise, "disclosure level": level}
+    origin = "built-in analysis" if disclosure.is_built_in else "declared by the author"
+    return {
+        "secure aggregation": describe_masking(spec),
+        "differential privacy": describe_noise(spec, epsilon),
+        "disclosure level": f"{disclosure.level} ({origin})",
+    }
+
+
+def describe_masking(spec: Spec) -> str:
+    """Say whether secure aggregation was used, and what it did not cover."""
+    if spec.masking is None or spec.only_evaluates:
+        return "no"
+    parts = [f"yes, in sums of at least {spec.masking.minimum_cohort}"]
+    if spec.workers.evaluators:
+        parts.append(_NOT_FOR_EVALUATORS)
+    if spec.evaluation.baselines:
+        parts.append("not for comparisons that sites chose to share")
+    return "; ".join(parts)
+
+
+def describe_noise(spec: Spec, epsilon: float | None) -> str:
+    """Give the budget of differential privacy, of which ``epsilon`` is spent, and its limits."""
+    privacy = spec.privacy
+    if privacy is None:
+        return "no"
+    spent = "" if epsilon is None else f" ({epsilon:.3g} spent)"
+    parts = [f"per {privacy.unit}, epsilon {privacy.epsilon:g}{spent}, delta {privacy.delta:g}"]
+    if spec.client_privacy:
+        parts.append("added by the coordinator, which has to be trusted")
+    if privacy.reveal_metrics:
+        parts.append("not for metrics")
+    elif spec.workers.evaluators:
+        parts.append(_NOT_FOR_EVALUATORS)
+    return "; ".join(parts)

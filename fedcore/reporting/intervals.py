@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fedcore._util.text import first_names, metric_value
 from fedcore.protocol.intervals import ConfidenceInterval, NoInterval
@@ -15,51 +15,49 @@ if TYPE_CHECKING:
 
 def limits(interval: Uncertainty | None) -> str:
     """Return ``0.751 to 0.862``, or an empty string if there is no interval."""
-    return (
-        f"{metric_value(interval.low)} to {metric_value(interval.high)}"
-        if isinstance(interval, ConfidenceInterval)
-        else ""
-    )
+    if not isinstance(interval, ConfidenceInterval):
+        return ""
+    return f"{metric_value(interval.low)} to {metric_value(interval.high)}"
 
 
 def with_interval(value: float, interval: Uncertainty | None) -> str:
     """Return ``0.810 (0.751 to 0.862)``, or only the value if it has no interval."""
-    return metric_value(value) + (f" ({text})" if (text := limits(interval)) else "")
+    if not isinstance(interval, ConfidenceInterval):
+        return metric_value(value)
+    return f"{metric_value(value)} ({limits(interval)})"
 
 
 def name_method(interval: Uncertainty | None) -> str:
     """Return the method of an interval, or why there is none."""
-    return (
-        interval.method
-        if isinstance(interval, ConfidenceInterval)
-        else f"none: {interval or NoInterval.ONLY_VALUE}"
-    )
+    if isinstance(interval, ConfidenceInterval):
+        return interval.method
+    return f"none: {interval or NoInterval.ONLY_VALUE}"
 
 
 def describe_intervals(intervals: Iterable[tuple[str, Uncertainty | None]]) -> str:
     """Return a table's note on the methods of its intervals, and on the reasons for missing ones.
 
-    Each is given with its metric's name.
+    Each interval is given with its metric's name.
     """
-    methods: dict[str, list[str]] = {}
-    reasons: dict[str, list[str]] = {}
+    names_by_method: dict[str, list[str]] = {}
+    names_by_reason: dict[str, list[str]] = {}
     for name, interval in intervals:
         if isinstance(interval, ConfidenceInterval):
-            methods.setdefault(interval.method, []).append(name)
+            names_by_method.setdefault(interval.method, []).append(name)
         else:
-            reasons.setdefault(interval or NoInterval.ONLY_VALUE, []).append(name)
-    return " ".join(
-        f"{opening} "
-        f"{'; '.join(f'{first_names([*dict.fromkeys(names)], 8)} ({word})' for word, names in groups.items())}."  # noqa: E501
-        for opening, groups in (("95% confidence intervals:", methods), ("No interval:", reasons))
-        if groups
-    )
+            names_by_reason.setdefault(interval or NoInterval.ONLY_VALUE, []).append(name)
+    sentences = []
+    if names_by_method:
+        sentences.append(f"95% confidence intervals: {_list_groups(names_by_method)}.")
+    if names_by_reason:
+        sentences.append(f"No interval: {_list_groups(names_by_reason)}.")
+    return " ".join(sentences)
 
 
-def read_intervals(summary: Mapping[str, Any]) -> dict[str, Uncertainty]:
-    """Return the intervals of a summary's final metrics."""
-    given = summary.get("metrics_intervals", {})
-    return {
-        name: NoInterval(one) if isinstance(one, str) else ConfidenceInterval(**one)
-        for name, one in given.items()
-    }
+def _list_groups(names_by_label: Mapping[str, list[str]]) -> str:
+    """Return ``accuracy, recall (Wilson); roc_auc (DeLong)``."""
+    groups = []
+    for label, names in names_by_label.items():
+        distinct_names = list(dict.fromkeys(names))
+        groups.append(f"{first_names(distinct_names, 8)} ({label})")
+    return "; ".join(groups)

@@ -1,6 +1,4 @@
-"""Results by site, and the comparison of the global model with training alone
-(``evaluation.baselines``).
-"""
+"""Results by site, and the global model compared with training alone (``evaluation.baselines``)."""
 
 from __future__ import annotations
 
@@ -21,13 +19,28 @@ if TYPE_CHECKING:
 
     from fedcore.protocol.events import VersionEvaluated
     from fedcore.protocol.intervals import Uncertainty
+    from fedcore.reporting.run_history import RunHistory
 
 MIN_SAMPLES = 10
 """Results from fewer validation samples are suppressed: they say little about the model, and much
 about the records."""
 ALL_SITES = "all sites"
-_SUPPRESSED, _MISSING = "suppressed", "n/a"
+COMPARISON_TITLE = "Training alone vs. federated training"
+_SUPPRESSED = "suppressed"
+_MISSING = "n/a"
 _MAX_SITES = 100
+_COLUMN_MEANINGS = {
+    "alone": (
+        "Alone: the model that the site trained on its own data, for the same number of epochs."
+    ),
+    "federated": "Federated: the final global model.",
+    "pooled": "Pooled: a model trained on the data of all sites in one place.",
+    "gain": (
+        "Gain: how much better federated is than alone; if its interval includes 0, it may be due "
+        "to chance."
+    ),
+}
+_DIRECTIONS = {"max": " (higher is better)", "min": " (lower is better)"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +53,13 @@ _Key = tuple[str, str | None, str | None]
 """The model, the site that trained it alone, and the site that evaluated it."""
 
 
-class _Shown:
+def _key_at_site(model: str, site: str | None) -> _Key:
+    """Return the key of a result on a site's data, where ``alone`` is that site's own model."""
+    trained_on = site if model == "alone" else None
+    return model, trained_on, site
+
+
+class _CellFormatter:
     """Formats the values of a table, and collects their intervals for its note."""
 
     def __init__(self) -> None:
@@ -77,226 +96,226 @@ class SiteResults:
         min_samples: int = MIN_SAMPLES,
     ) -> None:
         self._events: dict[_Key, SiteEvaluated] = {
-            (one.model, one.trained_on, one.site): one for one in events
+            (event.model, event.trained_on, event.site): event for event in events
         }
         self._min_samples = min_samples
-        names = {name for one in self._events.values() for name in one.metrics}
-        main = (
-            main_metric
-            if main_metric is None or main_metric in names
-            else main_metric.removeprefix(TEST_PREFIX)
-        )
-        self.metric = leading_metric(names, main)
+
+        names: set[str] = set()
+        for event in self._events.values():
+            names.update(event.metrics)
+        if main_metric is not None and main_metric not in names:
+            main_metric = main_metric.removeprefix(TEST_PREFIX)
+        self.metric = leading_metric(names, main_metric)
         self.metrics = main_first(names, self.metric)
-        self._modes: dict[str, str] = {**MODES, **({main: mode} if main and mode else {})}
-        self.sites = sorted(
-            {site for _, _, site in self._events if site is not None}, key=natural_order
-        )
-        self.trainers = sorted(
-            {site for _, site, _ in self._events if site is not None}, key=natural_order
-        )
+        self._modes: dict[str, str] = dict(MODES)
+        if main_metric and mode:
+            self._modes[main_metric] = mode
+
+        sites = {event.site for event in events if event.site is not None}
+        self.sites = sorted(sites, key=natural_order)
+        trainers = {event.trained_on for event in events if event.trained_on is not None}
+        self.trainers = sorted(trainers, key=natural_order)
         """Sites that have trained alone."""
-        self.models = [
-            model
-            for model in ("alone", "federated", "pooled")
-            if any(key[0] == model for key in self._events)
+        models = {event.model for event in events}
+        self.models = [model for model in ("alone", "federated", "pooled") if model in models]
+
+        baseline_sites = {event.site for event in events if event.model != "federated"}
+        self._compared_sites: list[str | None] = [
+            site for site in self.sites if site in baseline_sites
         ]
+        """The sites on whose data a baseline was evaluated. None stands for all sites together."""
+        del self._compared_sites[_MAX_SITES:]
+        if None in baseline_sites:
+            self._compared_sites.append(None)
+
+    @property
+    def compares_one_site(self) -> bool:
+        """Whether the comparison has a row for each metric, instead of one for each site."""
+        return len(self._compared_sites) == 1
 
     def value(self, model: str, site: str | None) -> float | None:
-        """Return the main metric of a model on a site's data, or None if it is unknown or
-        suppressed; see `_compared`.
-        """
-        found = self._compared(model, site, self.metric or "")
-        return None if isinstance(found, _Suppressed) else found
+        """Return a model's main metric on a site's data; None if it is unknown or suppressed."""
+        value = self._compared_value(model, site, self.metric or "")
+        return None if isinstance(value, _Suppressed) else value
 
     def interval(self, model: str, site: str | None, metric: str) -> Uncertainty | None:
-        """Return the confidence interval of a model's result on a site's data, where ``alone`` is
-        the site's own model.
-        """
-        event = self._events.get((model, site if model == "alone" else None, site))
-        return None if event is None else (event.intervals or {}).get(metric)
+        """Return the confidence interval of a model's result on a site's data."""
+        event = self._events.get(_key_at_site(model, site))
+        if event is None or event.intervals is None:
+            return None
+        return event.intervals.get(metric)
 
     def tables(self) -> list[Table]:
         """Return the tables for which there are results."""
         tables = [self.comparison(), self._by_site(), self._matrix()]
         return [self._with_legend(table) for table in tables if table is not None]
 
-    def _get(self, model: str, trained_on: str | None, site: str | None, metric: str) -> _Value:
-        event = self._events.get((model, trained_on, site))
+    def _get(self, key: _Key, metric: str) -> _Value:
+        event = self._events.get(key)
         if event is None:
             return None
-        return (
-            event.metrics[metric]
-            if event.samples >= self._min_samples and metric in event.metrics
-            else _Suppressed()
-        )
+        if event.samples < self._min_samples or metric not in event.metrics:
+            return _Suppressed()
+        return event.metrics[metric]
 
-    def _compared(self, model: str, site: str | None, metric: str) -> _Value:
-        """Return a model's result on a site's data, where ``alone`` is the site's own model.
+    def _compared_value(self, model: str, site: str | None, metric: str) -> _Value:
+        """Return a model's result on a site's data, or without a site, the mean over the sites."""
+        if site is None:
+            return self._mean_of_sites(model, metric)
+        return self._get(_key_at_site(model, site), metric)
 
-        Without a site, return their mean.
-        """
-        if site is not None:
-            return self._get(model, site if model == "alone" else None, site, metric)
-        values, weights = [], []
-        for one in filter(None, self._eval_sites):
-            found = {name: self._compared(name, one, metric) for name in self.models}
-            shown = {name: value for name, value in found.items() if isinstance(value, int | float)}
-            if shown == found:  # all models are averaged over the same sites
-                values.append(shown[model])
-                weights.append(self._events[model, one if model == "alone" else None, one].samples)
+    def _mean_of_sites(self, model: str, metric: str) -> float | None:
+        """Return the mean of a model's results, weighted by samples."""
+        values = []
+        weights = []
+        for site in self._compared_sites:
+            if not site:
+                continue
+            # All models are averaged over the same sites: those at which each has a number.
+            results = [self._get(_key_at_site(other, site), metric) for other in self.models]
+            if all(isinstance(result, int | float) for result in results):
+                event = self._events[_key_at_site(model, site)]
+                values.append(event.metrics[metric])
+                weights.append(event.samples)
         return fmean(values, weights) if sum(weights) else None
-
-    @property
-    def _eval_sites(self) -> list[str | None]:
-        """The sites on whose data a baseline was evaluated, and then None if one was evaluated on
-        all of them together.
-        """
-        eval_sites = {site for model, _, site in self._events if model != "federated"}
-        return [
-            *[site for site in self.sites if site in eval_sites][:_MAX_SITES],
-            *([None] if None in eval_sites else []),
-        ]
 
     def _samples(self, site: str | None) -> str:
         samples = max(event.samples for event in self._events.values() if event.site == site)
         return f"{samples:,}" if samples >= self._min_samples else _SUPPRESSED
 
-    def _gain(self, site: str | None, metric: str, shown: _Shown) -> str:
-        alone, federated = (self._compared(model, site, metric) for model in ("alone", "federated"))
-        if not isinstance(alone, int | float) or not isinstance(federated, int | float):
-            return _MISSING if None in {alone, federated} else _SUPPRESSED
-        if metric not in self._modes:
+    def _gain(self, site: str | None, metric: str, formatter: _CellFormatter) -> str:
+        """Return the cell that says how much better the global model is than training alone."""
+        alone = self._compared_value("alone", site, metric)
+        federated = self._compared_value("federated", site, metric)
+        if alone is None or federated is None:
             return _MISSING
-        gain = federated - alone if self._modes[metric] == "max" else alone - federated
-        interval = (
-            NoInterval.MEAN_OF_SITES
-            if site is None
-            else (self._events["alone", site, site].differences or {}).get(metric)
-        )
-        if isinstance(interval, ConfidenceInterval) and self._modes[metric] == "min":
-            interval = transform(interval, lambda difference: 0 - difference)
-        return ("+" if gain > 0 else "") + shown.text(f"gain in {metric}", gain, interval)
+        if isinstance(alone, _Suppressed) or isinstance(federated, _Suppressed):
+            return _SUPPRESSED
+        if metric not in self._modes:  # it is unknown which direction is better
+            return _MISSING
+
+        # The site has sent the interval of federated minus alone.
+        interval: Uncertainty | None = NoInterval.MEAN_OF_SITES
+        if site is not None:
+            differences = self._events[_key_at_site("alone", site)].differences or {}
+            interval = differences.get(metric)
+        if self._modes[metric] == "max":
+            gain = federated - alone
+        else:
+            gain = alone - federated
+            if isinstance(interval, ConfidenceInterval):
+                # Negation would turn a limit of 0 into -0.
+                interval = transform(interval, lambda difference: 0 - difference)
+        sign = "+" if gain > 0 else ""
+        return sign + formatter.text(f"gain in {metric}", gain, interval)
 
     def comparison(self) -> Table | None:
         """Return the table of the global model against the baselines, or None if there are none."""
-        if self.metric is None or not {"alone", "pooled"} & set(self.models):
+        has_baseline = "alone" in self.models or "pooled" in self.models
+        if self.metric is None or not has_baseline:
             return None
-        models, eval_sites = self.models, self._eval_sites
-        by_metric = len(eval_sites) == 1
-        has_gain = {"alone", "federated"} <= set(models) and any(
-            name in self._modes for name in self.metrics[: None if by_metric else 1]
-        )
+        if self.compares_one_site:
+            return self._comparison_by_metric(self._compared_sites[0])
+        return self._comparison_by_site(self.metric)
 
-        shown = _Shown()
+    def _comparison_by_metric(self, site: str | None) -> Table:
+        columns = self._comparison_columns(self.metrics)
+        formatter = _CellFormatter()
+        rows = []
+        for metric in self.metrics:
+            cells = [self._comparison_cell(column, site, metric, formatter) for column in columns]
+            rows.append((metric, *cells))
+        notes = [f"On the validation data of {site or ALL_SITES} (samples: {self._samples(site)})."]
+        notes += [_COLUMN_MEANINGS[column] for column in columns]
+        note = formatter.explain(" ".join(notes))
+        return Table(COMPARISON_TITLE, ("metric", *columns), rows, note)
 
-        def cells(site: str | None, metric: str) -> list[str]:
-            intervals = {
-                model: NoInterval.MEAN_OF_SITES
-                if site is None
-                else self.interval(model, site, metric)
-                for model in models
-            }
-            values = [
-                shown.text(metric, self._compared(model, site, metric), intervals[model])
-                for model in models
-            ]
-            return [*values, self._gain(site, metric, shown)] if has_gain else values
+    def _comparison_by_site(self, metric: str) -> Table:
+        columns = self._comparison_columns([metric])
+        formatter = _CellFormatter()
+        rows = []
+        for site in self._compared_sites:
+            cells = [self._comparison_cell(column, site, metric, formatter) for column in columns]
+            rows.append((site or "mean of sites", *cells))
+        direction = _DIRECTIONS.get(self._modes.get(metric, ""), "")
+        notes = [f"{metric}{direction} on each site's validation data."]
+        notes += [_COLUMN_MEANINGS[column] for column in columns]
+        if None in self._compared_sites:
+            notes.append("Mean of sites: weighted by samples, over the sites that have all values.")
+        note = formatter.explain(" ".join(notes))
+        return Table(COMPARISON_TITLE, ("site", *columns), rows, note)
 
-        head = [*models, *(["gain"] if has_gain else [])]
-        meanings = {
-            "alone": (
-                "Alone: the model that the site trained on its own data, for the same number of "
-                "epochs."
-            ),
-            "federated": "Federated: the final global model.",
-            "pooled": "Pooled: a model trained on the data of all sites in one place.",
-            "gain": (
-                "Gain: how much better federated is than alone; if its interval includes 0, it "
-                "may be due to chance."
-            ),
-        }
-        note = " ".join(meanings[name] for name in head)
-        if by_metric:
-            note = (
-                f"On the validation data of {eval_sites[0] or ALL_SITES} (samples: "
-                f"{self._samples(eval_sites[0])}). {note}"
-            )
-            rows = [(name, *cells(eval_sites[0], name)) for name in self.metrics]
-            return Table(
-                "Training alone vs. federated training",
-                ("metric", *head),
-                rows,
-                shown.explain(note),
-            )
-        direction = {"max": " (higher is better)", "min": " (lower is better)"}.get(
-            self._modes.get(self.metric, ""), ""
-        )
-        note = f"{self.metric}{direction} on each site's validation data. {note}"
-        if None in eval_sites:
-            note += " Mean of sites: weighted by samples, over the sites that have all values."
-        rows = [(site or "mean of sites", *cells(site, self.metric)) for site in eval_sites]
-        return Table(
-            "Training alone vs. federated training", ("site", *head), rows, shown.explain(note)
-        )
+    def _comparison_columns(self, metrics: Sequence[str]) -> list[str]:
+        """Return the models, and ``gain`` if that can be computed for one of the metrics."""
+        has_both_models = "alone" in self.models and "federated" in self.models
+        if has_both_models and any(metric in self._modes for metric in metrics):
+            return [*self.models, "gain"]
+        return self.models
+
+    def _comparison_cell(
+        self, column: str, site: str | None, metric: str, formatter: _CellFormatter
+    ) -> str:
+        if column == "gain":
+            return self._gain(site, metric, formatter)
+        interval = NoInterval.MEAN_OF_SITES if site is None else self.interval(column, site, metric)
+        return formatter.text(metric, self._compared_value(column, site, metric), interval)
 
     def _by_site(self) -> Table | None:
-        ordered = dict.fromkeys([*self._eval_sites, *self.sites[:_MAX_SITES], None])
-        eval_sites = [site for site in ordered if ("federated", None, site) in self._events]
-        if not eval_sites or (
-            len(eval_sites) == 1 and eval_sites == self._eval_sites and self.metrics
-        ):  # the comparison has the same numbers
+        """Return the table of all metrics of the global model at each site, if it adds anything."""
+        # The sites of the comparison come first, and all sites together at the latest last.
+        candidates = dict.fromkeys([*self._compared_sites, *self.sites[:_MAX_SITES], None])
+        sites = [site for site in candidates if _key_at_site("federated", site) in self._events]
+        if not sites:
             return None
-        shown = _Shown()
+        if self.compares_one_site and sites == self._compared_sites and self.metrics:
+            return None  # the comparison has the same numbers
 
-        def cell(site: str | None, metric: str) -> str:
-            return shown.text(
-                metric,
-                self._get("federated", None, site, metric),
-                self.interval("federated", site, metric),
-            )
-
-        rows = [
-            (self._label(site), self._samples(site), *(cell(site, name) for name in self.metrics))
-            for site in eval_sites
-        ]
+        formatter = _CellFormatter()
+        rows = []
+        for site in sites:
+            cells = []
+            for metric in self.metrics:
+                value = self._get(_key_at_site("federated", site), metric)
+                interval = self.interval("federated", site, metric)
+                cells.append(formatter.text(metric, value, interval))
+            rows.append((self._label(site), self._samples(site), *cells))
         note = "The final global model on each site's validation data."
         if any(event.noisy for event in self._events.values()):
             note += (
                 " With noise: because of differential privacy, the value of a single site can be "
                 "far from the true one."
             )
-        return Table(
-            "Results by site", ("site", "samples", *self.metrics), rows, shown.explain(note)
-        )
+        head = ("site", "samples", *self.metrics)
+        return Table("Results by site", head, rows, formatter.explain(note))
 
     def _label(self, site: str | None) -> str:
-        event = self._events["federated", None, site]
-        return (site or ALL_SITES) + (
-            " (test set)" if event.evaluator else " (with noise)" if event.noisy else ""
-        )
+        event = self._events[_key_at_site("federated", site)]
+        name = site or ALL_SITES
+        if event.evaluator:
+            return f"{name} (test set)"
+        if event.noisy:
+            return f"{name} (with noise)"
+        return name
 
     def _matrix(self) -> Table | None:
-        if self.metric is None or not any(
-            trainer not in {None, site} for _, trainer, site in self._events
-        ):
-            return None
-        models = [(f"{site} alone", "alone", site) for site in self.trainers[:_MAX_SITES]]
-        others = [(model, model, None) for model in self.models if model != "alone"]
-        rows = [
-            (
-                label,
-                *(_text(self._get(model, trainer, site, self.metric)) for site in self._eval_sites),
-            )
-            for label, model, trainer in (*models, *others)
-        ]
-        note = f"{self.metric} of each model (rows) on each site's validation data (columns)."
-        return Table(
-            "Every model on every site",
-            ("model", *(site or ALL_SITES for site in self._eval_sites)),
-            rows,
-            note,
+        """Return the table of every model on every site, if a site's model was tried elsewhere."""
+        has_crossed_sites = any(
+            event.trained_on not in {None, event.site} for event in self._events.values()
         )
+        if self.metric is None or not has_crossed_sites:
+            return None
+        models: list[tuple[str, str | None]] = []
+        models += [("alone", trainer) for trainer in self.trainers[:_MAX_SITES]]
+        models += [(model, None) for model in self.models if model != "alone"]
+        rows = []
+        for model, trainer in models:
+            label = model if trainer is None else f"{trainer} alone"
+            keys = [(model, trainer, site) for site in self._compared_sites]
+            cells = [_text(self._get(key, self.metric)) for key in keys]
+            rows.append((label, *cells))
+        site_names = [site or ALL_SITES for site in self._compared_sites]
+        note = f"{self.metric} of each model (rows) on each site's validation data (columns)."
+        return Table("Every model on every site", ("model", *site_names), rows, note)
 
     def _with_legend(self, table: Table) -> Table:
         notes = [table.note]
@@ -310,24 +329,46 @@ class SiteResults:
         return Table(table.title, table.head, table.rows, " ".join(notes))
 
 
+def site_results(history: RunHistory) -> SiteResults:
+    """Return the results of each model on each site's data."""
+    latest = history.latest
+    # The direction is only known for the job's own main metric, not for a substitute.
+    mode = None
+    if latest is not None and latest.main_metric == history.main_metric:
+        mode = latest.mode
+    return SiteResults(with_global_result(history.sites, latest), history.main_metric, mode)
+
+
 def with_global_result(
     events: Sequence[SiteEvaluated], final: VersionEvaluated | None
 ) -> list[SiteEvaluated]:
-    """Add the final evaluation as the global model's result on all sites, if the baselines have
-    such a result for as many samples.
+    """Add the final evaluation as the global model's result on all sites together.
+
+    It is only added if a baseline has such a result for as many samples.
     """
-    if final is None or not any(
-        one.site is None and (one.version, one.samples) == (final.version, final.samples)
-        for one in events
-    ):
+    if final is None:
         return list(events)
+    is_comparable = any(
+        event.site is None and event.version == final.version and event.samples == final.samples
+        for event in events
+    )
+    if not is_comparable:
+        return list(events)
+    # The test set is not the data of these sites.
     metrics = {
         name: value
         for name, value in final.metrics.items()
         if not (final.test_samples and name.startswith(TEST_PREFIX))
     }
-    fields = final.model_dump(include={"version", "samples", "intervals"})
-    return [SiteEvaluated(model="federated", site=None, metrics=metrics, **fields), *events]
+    result = SiteEvaluated(
+        version=final.version,
+        model="federated",
+        site=None,
+        samples=final.samples,
+        metrics=metrics,
+        intervals=final.intervals,
+    )
+    return [result, *events]
 
 
 def comparison_tables(
@@ -347,10 +388,8 @@ def comparison_tables(
 
 
 def _text(value: _Value, interval: Uncertainty | None = None) -> str:
-    return (
-        _MISSING
-        if value is None
-        else _SUPPRESSED
-        if isinstance(value, _Suppressed)
-        else with_interval(value, interval)
-    )
+    if value is None:
+        return _MISSING
+    if isinstance(value, _Suppressed):
+        return _SUPPRESSED
+    return with_interval(value, interval)

@@ -25,5 +25,7 @@ class SiteNames:
         """Take the next event, and return it with the name to show as its ``worker``."""
         if isinstance(event, RunStarted | SpecChanged):
             self._names = event.sites or {}
-        name = self._names and self._names.get(getattr(event, "worker", ""))
+        if not self._names:
+            return event
+        name = self._names.get(getattr(event, "worker", ""))
         return event.model_copy(update={"worker": name}) if name else event

@@ -7,33 +7,30 @@ from __future__ import annotations
 
 import json
 import os
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.extras import install_hint
 from fedcore._util.files.sync import write_atomically
 from fedcore.protocol.run_files import EVENTS, JOB, PLOTS, REPORT, SUMMARY
-from fedcore.reporting.history import RunHistoryBuilder
-from fedcore.runs.directory import (
-    COORDINATOR_LOCK,
-    RUNNER_LOCK,
-    lock_run_dir,
-    read_events,
-    rebuild_tables,
-    write_json,
-)
-from fedcore.runs.summary import summarize
+from fedcore.reporting.run_history import RunHistoryBuilder
+from fedcore.runs.csv_files import rebuild_tables
+from fedcore.runs.directory import write_json
+from fedcore.runs.event_reader import read_events
+from fedcore.runs.locks import COORDINATOR_LOCK, RUNNER_LOCK, lock_run_dir
+from fedcore.runs.summary import RunSummary, summarize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.reporting.history import RunHistory
+    from fedcore.reporting.run_history import RunHistory
     from fedcore.runs.summary import End
 
 INSTALL_HINT = install_hint("report")
 _FROM_EVENTS = ("run_id", "rounds_completed", "duration_s", "updates", "bytes")
+"""If these keys of two summaries are equal, both describe the same state of a run."""
 _FROM_SUPERVISOR = (
     "phase",
     "reason",
@@ -73,8 +70,9 @@ def check_run_dir(path: Path) -> None:
 
 def newest_run(folder: Path) -> Path | None:
     """Return the most recently written run directory in a folder, or None."""
-    found = [(file.stat().st_mtime, file.parent) for file in folder.glob("*/" + EVENTS)]
-    return max(found)[1] if found else None
+    logs = folder.glob("*/" + EVENTS)
+    newest = max(logs, key=lambda log: (log.stat().st_mtime, log.parent), default=None)
+    return None if newest is None else newest.parent
 
 
 def read_history(run_dir: Path) -> RunHistory:
@@ -85,7 +83,7 @@ def read_history(run_dir: Path) -> RunHistory:
     return builder.history()
 
 
-def read_summary(run_dir: Path, end: End | None = None) -> dict[str, Any]:
+def read_summary(run_dir: Path, end: End | None = None) -> RunSummary:
     """Return a run's summary from its events.
 
     ``end`` is the result, if the events do not contain it.
@@ -93,35 +91,39 @@ def read_summary(run_dir: Path, end: End | None = None) -> dict[str, Any]:
     Values that only the supervisor knew, such as restarts of processes that never registered, are
     taken from summary.json if that belongs to the same state of the run.
     """
-    try:
-        before = json.loads((run_dir / SUMMARY).read_text("utf-8"))
-    except (OSError, ValueError):
-        before = {}
-    before = before if isinstance(before, dict) else {}
-    summary = summarize(
-        read_events(run_dir / EVENTS), run_dir=run_dir, job=before.get("job", run_dir.name), end=end
-    )
-    if (
-        end is None
-        and all(key in before for key in _FROM_SUPERVISOR)
-        and all(before.get(key) == summary[key] for key in _FROM_EVENTS)
-    ):
-        summary |= {key: before[key] for key in _FROM_SUPERVISOR}
+    stored = _read_stored_summary(run_dir)
+    job = stored.get("job", run_dir.name)
+    summary = summarize(read_events(run_dir / EVENTS), run_dir=run_dir, job=job, end=end)
+    if end is not None:
+        return summary
+    current = summary.to_json()
+    is_same_state = all(stored.get(key) == current[key] for key in _FROM_EVENTS)
+    if is_same_state and all(key in stored for key in _FROM_SUPERVISOR):
+        return summary.model_copy(update={key: stored[key] for key in _FROM_SUPERVISOR})
     return summary
 
 
-def rebuild(run_dir: Path, end: End | None = None) -> dict[str, Any]:
+def _read_stored_summary(run_dir: Path) -> dict[str, Any]:
+    """Return the content of summary.json; nothing if it is missing or damaged."""
+    try:
+        content = json.loads((run_dir / SUMMARY).read_text("utf-8"))
+    except (OSError, ValueError):
+        return {}
+    return content if isinstance(content, dict) else {}
+
+
+def rebuild(run_dir: Path, end: End | None = None) -> RunSummary:
     """Rewrite tables and summary from events.jsonl, and return the summary.
 
     ``end`` is passed to `read_summary`.
     """
     summary = read_summary(run_dir, end)
     rebuild_tables(run_dir)
-    write_json(run_dir / SUMMARY, summary)
+    write_json(run_dir / SUMMARY, summary.to_json())
     return summary
 
 
-def write_report(run_dir: Path, summary: Mapping[str, Any], notes: Sequence[str] = ()) -> Path:
+def write_report(run_dir: Path, summary: RunSummary, notes: Sequence[str] = ()) -> Path:
     """Write the plots and the page of a run, and return the page's path.
 
     Raises
@@ -140,7 +142,7 @@ def write_report(run_dir: Path, summary: Mapping[str, Any], notes: Sequence[str]
 
 def write_pages(
     run_dir: Path,
-    summary: Mapping[str, Any],
+    summary: RunSummary,
     history: RunHistory,
     *,
     job: str = "",
@@ -149,51 +151,51 @@ def write_pages(
     """Write the plots and the page from a history."""
     from fedcore.reporting.html_page import render
     from fedcore.reporting.plots import draw
-    from fedcore.reporting.run_page import run_page
+    from fedcore.reporting.report_page import report_page
     from fedcore.reporting.strategy_files import result_files, results_section
 
     pictures = draw(history)
     results = [results_section(result_files(run_dir))]
-    disclosure = _read_disclosure(run_dir, summary.get("epsilon"))
-    page = render(
-        run_page(
-            summary, history, pictures, job=job, notes=notes, results=results, disclosure=disclosure
-        )
+    disclosure = _read_disclosure(run_dir, summary.epsilon)
+    page = report_page(
+        summary, history, pictures, job=job, notes=notes, results=results, disclosure=disclosure
     )
-    folder = run_dir / PLOTS
-    folder.mkdir(exist_ok=True)
-    files = {
-        f"{name}.{kind}": content
-        for name, kinds in pictures.items()
-        for kind, content in kinds.items()
-    }
-    for stale in {path.name for path in folder.iterdir() if path.suffix in {".png", ".svg"}} - set(
-        files
-    ):
-        (folder / stale).unlink()
-    for name, content in files.items():
-        write_atomically(folder / name, content)
-    write_atomically(run_dir / REPORT, page)
+    html = render(page)
+    _write_plots(run_dir / PLOTS, pictures)
+    write_atomically(run_dir / REPORT, html)
     return run_dir / REPORT
 
 
+def _write_plots(folder: Path, pictures: Mapping[str, Mapping[str, bytes]]) -> None:
+    """Write each plot in each format, and remove other plots of an earlier report."""
+    files = {}
+    for name, formats in pictures.items():
+        for suffix, content in formats.items():
+            files[f"{name}.{suffix}"] = content
+    folder.mkdir(exist_ok=True)
+    for path in list(folder.iterdir()):
+        if path.suffix in {".png", ".svg"} and path.name not in files:
+            path.unlink()
+    for name, content in files.items():
+        write_atomically(folder / name, content)
+
+
 def _read_disclosure(run_dir: Path, epsilon: float | None) -> list[str]:
-    """Describe the disclosure level and protections of a run's job, unless its job file is missing
-    or invalid.
-    """
-    from fedcore.reporting.disclosure import describe_disclosure, list_protections
+    """Describe the disclosure level and protections of a run's job, if its file can be loaded."""
+    from fedcore.reporting.disclosure import describe_disclosure, describe_masking, describe_noise
     from fedcore.spec.loading import InvalidJobError, load_job
     from fedcore.tasks.errors import InvalidParameterError
 
-    with suppress(InvalidJobError, InvalidParameterError):
+    try:
         spec = load_job(run_dir / JOB).spec
-        applied = [
-            f"{name.capitalize()}: {text}."
-            for name, text in list_protections(spec, epsilon).items()
-            if name != "disclosure level"
-        ]
-        return [*describe_disclosure(spec), " ".join(applied)]
-    return []
+        sentences = describe_disclosure(spec)
+    except (InvalidJobError, InvalidParameterError):
+        return []
+    sentences.append(
+        f"Secure aggregation: {describe_masking(spec)}. "
+        f"Differential privacy: {describe_noise(spec, epsilon)}."
+    )
+    return sentences
 
 
 @contextmanager
@@ -207,7 +209,7 @@ def locked(run_dir: Path) -> Iterator[None]:
     OSError
         The directory cannot be written to.
     """
-    with ExitStack() as held:
+    with ExitStack() as locks:
         for name in (RUNNER_LOCK, COORDINATOR_LOCK):
-            held.callback(os.close, lock_run_dir(run_dir, name))
+            locks.callback(os.close, lock_run_dir(run_dir, name))
         yield

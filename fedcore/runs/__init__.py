@@ -1,9 +1,13 @@
 """The record of a run: its directory, its events, and what is folded from them.
 
-- `directory`: the files of a run, its lock, and which job may use it
-- `event_log`, `event_tail`: write events.jsonl, and follow it
+- `directory`, `locks`: create or open a run directory, which has one writer at a time
+- `continuation`: which job may continue a run
+- `event_log`, `event_reader`, `event_tail`: write events.jsonl, read it, and follow it
 - `state`: the state of a run, folded from its events
-- `summary`, `csv_tables`: summary.json, rounds.csv and updates.csv
+- `summary`: summary.json
+- `csv_tables`, `csv_files`: the rows of rounds.csv and updates.csv, and their files
+- `model_files`: model.safetensors and best.safetensors
+- `worker_logs`: what only the logs of local workers record
 - `object_storage`: a run in a bucket
 - `trackers`: send each round's metrics to services such as TensorBoard
 

@@ -24,7 +24,8 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import Result
 from fedcore.protocol.run_files import EVENTS
-from fedcore.runs.directory import TableFiles, read_events
+from fedcore.runs.csv_files import TableFiles
+from fedcore.runs.event_reader import read_events
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

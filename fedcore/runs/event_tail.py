@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import sync_file
 from fedcore.protocol.run_files import EVENTS
-from fedcore.runs.directory import read_event
+from fedcore.runs.event_reader import read_event
 
 if TYPE_CHECKING:
     from pathlib import Path

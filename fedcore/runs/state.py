@@ -55,28 +55,30 @@ _MIN_LOST_SECONDS = 0.001
 
 
 class Traffic:
-    """Bytes sent and received in a run, added up from the totals that each coordinator process
-    logs.
-    """
+    """Bytes sent and received in a run, added up from the totals of each coordinator process."""
 
     def __init__(self) -> None:
-        self.sent = self.received = 0
-        self._resume = self._process_sent = self._process_received = 0
+        self.sent = 0
+        self.received = 0
+        self._resume = 0
+        self._process_sent = 0
+        self._process_received = 0
 
     def add(self, event: RoundOpened | RunContinued | RunFinished) -> tuple[int | None, int | None]:
-        """Return the bytes sent and received since the previous event; None where the event has no
-        total.
-        """
-        if event.resume != self._resume:
-            self._resume, self._process_sent, self._process_received = event.resume, 0, 0
-        sent = None if event.bytes_sent is None else event.bytes_sent - self._process_sent
-        received = (
-            None if event.bytes_received is None else event.bytes_received - self._process_received
-        )
-        self._process_sent += sent or 0
-        self._process_received += received or 0
-        self.sent += sent or 0
-        self.received += received or 0
+        """Return the bytes sent and received since the previous event; None if it lacks a total."""
+        if event.resume != self._resume:  # a new process counts from 0
+            self._resume = event.resume
+            self._process_sent = 0
+            self._process_received = 0
+        sent = received = None
+        if event.bytes_sent is not None:
+            sent = event.bytes_sent - self._process_sent
+            self._process_sent = event.bytes_sent
+            self.sent += sent
+        if event.bytes_received is not None:
+            received = event.bytes_received - self._process_received
+            self._process_received = event.bytes_received
+            self.received += received
         return sent, received
 
 
@@ -165,12 +167,27 @@ class RunState:
         return 0 if self.started is None else self.started.evaluators or 0
 
     @property
+    def declared_trainers(self) -> int:
+        """Number of workers that train, according to the job."""
+        return 0 if self.size is None else self.size.workers - self.evaluators
+
+    @property
+    def site_names(self) -> dict[str, str]:
+        """The names to show for workers that belong to sites."""
+        if self.size is None:
+            return {}
+        return self.size.sites or {}
+
+    def display_name(self, worker: str) -> str:
+        """Return the name of a worker's site, or else that of the worker."""
+        return self.site_names.get(worker, worker)
+
+    @property
     def continued_workers(self) -> int:
-        """Number of worker starts that continued the run, including those that failed before
-        registering.
-        """
-        declared = range(0 if self.size is None else self.size.workers)
-        return self._returned_workers + len(self._stopped.intersection(map(worker_name, declared)))
+        """Number of worker starts that continued the run, even if they never registered."""
+        replicas = 0 if self.size is None else self.size.workers
+        declared = {worker_name(index) for index in range(replicas)}
+        return self._returned_workers + len(self._stopped & declared)
 
     @property
     def without_results(self) -> set[str]:
@@ -178,7 +195,7 @@ class RunState:
         return {
             site
             for site, workers in self.promised.items()
-            if not self.attempts.keys().isdisjoint(workers)
+            if any(worker in self.attempts for worker in workers)
         }
 
     @property
@@ -200,25 +217,20 @@ class RunState:
     @property
     def lost_seconds(self) -> float:
         """For how many of the `active_seconds` it has lacked a quorum by now; 0 if it has one."""
-        return (
-            0.0
-            if self._quorum_lost_at is None
-            else max(self._active_seconds - self._quorum_lost_at, _MIN_LOST_SECONDS)
-        )
+        if self._quorum_lost_at is None:
+            return 0.0
+        return max(self._active_seconds - self._quorum_lost_at, _MIN_LOST_SECONDS)
 
     def seconds_until(self, event: Event) -> float:
-        """Return the time from the start to a recent event, without jumps of the clock and the
-        pauses before continuations.
-        """
-        return (
-            0.0
-            if self.started is None
-            else (event.time - self.started.time).total_seconds() - self._skipped_seconds
-        )
+        """Return the time from the start to a recent event, without clock jumps and pauses."""
+        if self.started is None:
+            return 0.0
+        return (event.time - self.started.time).total_seconds() - self._skipped_seconds
 
     def is_continuing(self, event: Event) -> bool:
-        """Return whether the next event reports the first start of a process after a continuation,
-        rather than a restart.
+        """Return whether the next event reports a process's first start after a continuation.
+
+        Such a start is not a restart.
         """
         if isinstance(event, WorkerRegistered):
             return event.worker in self._stopped
@@ -226,20 +238,21 @@ class RunState:
 
     def feed(self, event: Event) -> None:
         """Update the state with the next event."""
+        # These two compare the event with the previous one.
         self._keep_time(event)
         self._count_restarts(event)
         self.last = event
         match event:
             case RunStarted():
-                self.started, self.size, self.code = self.started or event, event, event.code
+                self.started = self.started or event
+                self.size = event
+                self.code = event.code
             case CodeChanged():
                 self.code = event.code
             case SpecChanged():
                 self.size = event
             case WorkerRegistered():
-                self.attempts[event.worker] = max(self.attempts.get(event.worker, 1), event.attempt)
-                if event.samples or not self.evaluators:
-                    self.trainers[event.worker] = None
+                self._register_worker(event)
             case RoundOpened():
                 self._open_round(event)
             case UpdateReceived():
@@ -247,26 +260,23 @@ class RunState:
             case RoundClosed():
                 self._close_round(event)
             case CheckpointWritten():
-                self.checkpointed, self.stopped_early = event.version, False
+                self.checkpointed = event.version
+                self.stopped_early = False
             case VersionEvaluated():
                 self.evaluations.append(event)
-                self.evaluated = self.selectable[event.version] = event
+                self.selectable[event.version] = event
+                self.evaluated = event
             case RolledBack():
                 self._roll_back(event)
             case RunContinued():
-                self.stopped_early |= event.reason in EARLY_STOPS
-                self.unfinished = {}
-                self.traffic.add(event)
+                self._continue_run(event)
             case RunFinished():
                 self.finished = event
                 self.traffic.add(event)
             case FinishFailed():
                 self.unfinished[event.worker] = event.reason
             case ModelDelivered():
-                self.delivered.add(event.site)
-                self.unfinished = {
-                    name: why for name, why in self.unfinished.items() if name not in event.workers
-                }
+                self._deliver_model(event)
             case ResultsPromised():
                 self.promised[event.site] = event.workers
             case ResultsDelivered():
@@ -285,31 +295,65 @@ class RunState:
                 pass
 
     def _count_restarts(self, event: Event) -> None:
+        """Count the starts of processes that an event reveals, as restarts or as continuations."""
         if self.finished is not None:  # later coordinators only deliver the model
             return
-        if (starts := event.resume - (0 if self.last is None else self.last.resume)) > 0:
-            self.coordinator_restarts += starts - self._is_coordinator_stopped
-            self.continued_coordinators += self._is_coordinator_stopped
-            self._is_coordinator_stopped = False
+
+        previous_resume = 0 if self.last is None else self.last.resume
+        coordinator_starts = event.resume - previous_resume
+        if coordinator_starts > 0:
+            if self._is_coordinator_stopped:  # the first of these starts continued the run
+                self._is_coordinator_stopped = False
+                self.continued_coordinators += 1
+                coordinator_starts -= 1
+            self.coordinator_restarts += coordinator_starts
+
         if isinstance(event, RunContinued):
-            self._stopped, self._is_coordinator_stopped = set(self.attempts), self.last is not None
+            # All processes that have run so far will start again.
+            self._stopped = set(self.attempts)
+            self._is_coordinator_stopped = self.last is not None
         elif isinstance(event, WorkerRegistered):
             if event.worker in self._stopped:  # on a cluster, a continuation skips attempt numbers
                 self._returned_workers += 1
                 self._stopped.remove(event.worker)
             else:
-                self.worker_restarts += max(event.attempt - self.attempts.get(event.worker, 1), 0)
+                previous_attempt = self.attempts.get(event.worker, 1)
+                self.worker_restarts += max(event.attempt - previous_attempt, 0)
 
     def _keep_time(self, event: Event) -> None:
+        """Advance the active time to an event, and add up the time that does not count."""
         jump = event.seconds if isinstance(event, ClockJumped) else 0.0
         self._skipped_seconds += jump
+        # The time between two coordinator processes is not active.
         if self.last is not None and event.resume == self.last.resume:
             self._active_seconds += (event.time - self.last.time).total_seconds() - jump
         if isinstance(event, RunContinued):
-            self._skipped_seconds += 0.0 if self.started is None else event.paused_s
-            self._active_seconds, self._quorum_lost_at = 0.0, None
-        elif isinstance(event, QuorumLost | QuorumRegained):
-            self._quorum_lost_at = self._active_seconds if isinstance(event, QuorumLost) else None
+            if self.started is not None:
+                self._skipped_seconds += event.paused_s
+            # The time limits start again.
+            self._active_seconds = 0.0
+            self._quorum_lost_at = None
+        elif isinstance(event, QuorumLost):
+            self._quorum_lost_at = self._active_seconds
+        elif isinstance(event, QuorumRegained):
+            self._quorum_lost_at = None
+
+    def _register_worker(self, event: WorkerRegistered) -> None:
+        self.attempts[event.worker] = max(self.attempts.get(event.worker, 1), event.attempt)
+        # An evaluator has no training samples.
+        if event.samples or not self.evaluators:
+            self.trainers[event.worker] = None
+
+    def _continue_run(self, event: RunContinued) -> None:
+        if event.reason in EARLY_STOPS:
+            self.stopped_early = True
+        self.unfinished = {}
+        self.traffic.add(event)
+
+    def _deliver_model(self, event: ModelDelivered) -> None:
+        self.delivered.add(event.site)
+        for worker in event.workers:
+            self.unfinished.pop(worker, None)
 
     def _open_round(self, event: RoundOpened) -> None:
         before = self._opened
@@ -321,46 +365,54 @@ class RunState:
             # The coordinator was killed before it logged the end.
             self.with_quorum[before.round] = len(self._accepted) >= before.required
             self.contributors |= self._accepted
-        self._opened, self._accepted = event, set()
+        self._opened = event
+        self._accepted = set()
         self.traffic.add(event)
 
     def _receive_update(self, event: UpdateReceived) -> None:
         self.updates[_RESULT_NAMES[event.result]] += 1
-        if (
-            event.result is Result.ACCEPTED
-            and self._opened is not None
-            and event.round == self._opened.round
-        ):
+        is_for_open_round = self._opened is not None and event.round == self._opened.round
+        if event.result is Result.ACCEPTED and is_for_open_round:
             self._accepted.add(event.worker)
 
     def _close_round(self, event: RoundClosed) -> None:
         self.epsilon = event.epsilon
         self.workers_with_state = event.workers_with_state or 0
-        self.updates["rejected"] += event.clients_rejected or 0
-        for name, clients in (
-            ("empty", event.clients_empty),
-            ("budget_spent", event.clients_spent),
-        ):
-            if clients:
-                self.updates[name] = self.updates.get(name, 0) + clients
-        if event.outcome is not Outcome.ABORTED:
-            self.with_quorum[event.round] = event.accepted >= event.required
+        # Simulated clients have no events of their own.
+        self._count_updates("rejected", event.clients_rejected)
+        self._count_updates("empty", event.clients_empty)
+        self._count_updates("budget_spent", event.clients_spent)
+        if event.outcome is Outcome.ABORTED:
+            return
+
+        self.with_quorum[event.round] = event.accepted >= event.required
+        if len(self.with_quorum) < event.round:
             # The log lacks rounds, because files were lost or restored.
-            if len(self.with_quorum) < event.round:
-                self.with_quorum = dict.fromkeys(range(1, event.round), True) | self.with_quorum
-            self.contributors |= self._accepted
-            if self.evaluated is not None and self.evaluated.final:
-                self._select_from(self.selectable.keys() - {self.evaluated.version})
+            self.with_quorum = dict.fromkeys(range(1, event.round), True) | self.with_quorum
+        self.contributors |= self._accepted
+        if self.evaluated is not None and self.evaluated.final:
+            # The run was continued, and model selection forgets its former final evaluation.
+            self._select_from(self.selectable.keys() - {self.evaluated.version})
+
+    def _count_updates(self, result: str, number: int | None) -> None:
+        if number:
+            self.updates[result] = self.updates.get(result, 0) + number
 
     def _roll_back(self, event: RolledBack) -> None:
-        kept = -1 if event.version is None else event.version
+        """Forget the rounds and evaluations after the version that the run has returned to."""
         self.rollbacks.append(event)
-        self.checkpointed, self.stopped_early, self._opened = event.version, False, None
+        self.checkpointed = event.version
+        self.stopped_early = False
+        self._opened = None
+        # Without any checkpoint, even the initial model is gone.
+        newest = -1 if event.version is None else event.version
         self.with_quorum = {
-            number: met for number, met in self.with_quorum.items() if number <= kept
+            number: is_met for number, is_met in self.with_quorum.items() if number <= newest
         }
-        self.evaluations = [one for one in self.evaluations if one.version <= kept]
-        self._select_from(version for version in self.selectable if version <= kept)
+        self.evaluations = [
+            evaluation for evaluation in self.evaluations if evaluation.version <= newest
+        ]
+        self._select_from(version for version in self.selectable if version <= newest)
 
     def _select_from(self, versions: Iterable[int]) -> None:
         self.selectable = {version: self.selectable[version] for version in sorted(versions)}

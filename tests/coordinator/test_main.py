@@ -34,8 +34,9 @@ from fedcore.protocol.events import CoordinatorResumed, RunStarted
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS
 from fedcore.protocol.run_files import JOB as JOB_FILE
-from fedcore.runs.directory import lock_run_dir, read_events
 from fedcore.runs.event_log import EventLog
+from fedcore.runs.event_reader import read_events
+from fedcore.runs.locks import lock_run_dir
 from fedcore.version import build_version
 from fedcore_operator.controller.observation import _parse_result
 from support.checksum import sum64

@@ -18,8 +18,8 @@ from fedcore.engine import messages as msg
 from fedcore.engine.features.model_selection import ModelSelection
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, SUMMARY
-from fedcore.runs.directory import read_events
 from fedcore.runs.event_log import EventLog
+from fedcore.runs.event_reader import read_events
 from fedcore.spec import Spec
 from support.events import make_event
 

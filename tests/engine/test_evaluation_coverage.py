@@ -5,10 +5,11 @@ import pytest
 
 from fedcore import metrics
 from fedcore.protocol.run_files import EVENTS
-from fedcore.reporting.history import RunHistoryBuilder
-from fedcore.reporting.model import model_sections
-from fedcore.reporting.views.final_message import closing
-from fedcore.runs.directory import read_events
+from fedcore.reporting.model_sections import model_sections
+from fedcore.reporting.run_history import RunHistoryBuilder
+from fedcore.reporting.views.final_message import final_lines
+from fedcore.runs.event_reader import read_events
+from fedcore.runs.summary import RunSummary
 from fedcore.tasks import Evaluated, Trained
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
@@ -66,10 +67,10 @@ def run(folder, options):
         builder.feed(event)
     tables = {
         table.title: table
-        for section in model_sections(summary, builder.history(), {}, {})
+        for section in model_sections(RunSummary.from_json(summary), builder.history(), {}, {})
         for table in section.lead
     }
-    return summary, "\n".join(closing(summary, [])), tables
+    return summary, "\n".join(final_lines(RunSummary.from_json(summary), [])), tables
 
 
 @pytest.mark.slow

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from fedcore import metrics
-from fedcore.runs.summary import describe_caveats
+from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.summary import RunSummary
 from fedcore.tasks import Evaluated, Trained
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
@@ -81,7 +82,10 @@ def test_a_model_that_fails_at_one_site_reaches_no_target_and_is_not_the_best(
         {"other": 1.0},
     )
     assert summary["metrics_failed"] == {"rmse": [1, 3]}
-    assert "left rounds 1, 3 without a value of rmse" in describe_caveats(summary)[0]
+    assert (
+        "left rounds 1, 3 without a value of rmse"
+        in describe_caveats(RunSummary.from_json(summary))[0]
+    )
 
 
 def test_a_failed_evaluation_uses_up_patience(tmp_path):
@@ -101,7 +105,7 @@ def test_a_value_without_the_largest_site_is_not_compared(tmp_path, options):
         2,
         [1],
     )
-    assert describe_caveats(summary) == [
+    assert describe_caveats(RunSummary.from_json(summary)) == [
         "rmse covers too little data in round 1 to compare it with earlier rounds"
     ]
 

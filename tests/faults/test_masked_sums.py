@@ -8,7 +8,8 @@ import signal
 
 import pytest
 
-from fedcore.runs.summary import describe_caveats
+from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.summary import RunSummary
 from support.runs import TASK, Runs, children, wait_for_file
 from support.sum_faults_task import FAULTS
 
@@ -121,4 +122,6 @@ def test_a_job_that_loses_the_change_of_a_tensor_says_so(runs):
     done = runs.run(MASKED | changes)
     assert (done.exit_code, done.summary["tensors_imprecise"]) == (0, ["w"])
     assert "precision_lost" in done.stderr
-    assert describe_caveats(done.summary)[0].startswith("secure aggregation lost precision in w; ")
+    assert describe_caveats(RunSummary.from_json(done.summary))[0].startswith(
+        "secure aggregation lost precision in w; "
+    )

@@ -7,9 +7,10 @@ import pytest
 from safetensors.numpy import load_file
 
 from fedcore.protocol.run_files import EVENTS
-from fedcore.reporting.history import RunHistoryBuilder
-from fedcore.reporting.run_page import run_page
-from fedcore.runs.directory import read_events
+from fedcore.reporting.report_page import report_page
+from fedcore.reporting.run_history import RunHistoryBuilder
+from fedcore.runs.event_reader import read_events
+from fedcore.runs.summary import RunSummary
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +22,7 @@ def compared(done):
     builder = RunHistoryBuilder()
     for event in read_events(done.run_dir / EVENTS):
         builder.feed(event)
-    sections = run_page(done.summary, builder.history(), {}).sections
+    sections = report_page(RunSummary.from_json(done.summary), builder.history(), {}).sections
     (table,) = (
         table
         for section in sections

@@ -62,7 +62,8 @@ from fedcore.protocol.messages import (
 )
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LEDGER, MODEL, SUMMARY
-from fedcore.runs.directory import check_same_run, read_end, read_event
+from fedcore.runs.continuation import check_same_run
+from fedcore.runs.event_reader import read_end, read_event
 from fedcore.simulation.baselines.trainer import BaselineTrainer
 from fedcore.simulation.runner import SimulatedClients
 from fedcore.strategy.server import answer

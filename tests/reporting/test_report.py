@@ -22,7 +22,7 @@ from fedcore.reporting.write_report import (
     rebuild,
     write_report,
 )
-from fedcore.runs.directory import lock_run_dir
+from fedcore.runs.locks import lock_run_dir
 from support.browser import opened, references
 from support.events import START
 
@@ -307,7 +307,7 @@ def test_one_worker_is_enough(tmp_path, log):
 
 def test_tables_are_rebuilt_and_what_the_supervisor_knew_is_kept(tmp_path, two_rounds):
     run_of(tmp_path, two_rounds[:-1])
-    before = rebuild(tmp_path) | {
+    before = rebuild(tmp_path).to_json() | {
         "phase": "Interrupted",
         "message": "stopped by Ctrl-C",
         "worker_restarts": 7,
@@ -315,11 +315,11 @@ def test_tables_are_rebuilt_and_what_the_supervisor_knew_is_kept(tmp_path, two_r
     (tmp_path / "summary.json").write_text(json.dumps(before))
     (tmp_path / "rounds.csv").write_text("nonsense")
     again = rebuild(tmp_path)
-    assert (again["message"], again["worker_restarts"]) == ("stopped by Ctrl-C", 7)
+    assert (again.message, again.worker_restarts) == ("stopped by Ctrl-C", 7)
     with (tmp_path / "rounds.csv").open(newline="") as file:
         assert [row["round"] for row in csv.DictReader(file)] == ["1"]
     run_of(tmp_path, two_rounds)  # it has gone on since
-    assert (rebuild(tmp_path)["phase"], rebuild(tmp_path)["worker_restarts"]) == ("Succeeded", 1)
+    assert (rebuild(tmp_path).phase, rebuild(tmp_path).worker_restarts) == ("Succeeded", 1)
 
 
 @pytest.mark.parametrize("text", ["", "[]", "null", "{"])

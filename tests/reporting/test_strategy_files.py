@@ -3,7 +3,7 @@
 import pytest
 
 from fedcore.protocol.run_files import EVENTS, RESULTS
-from fedcore.reporting.views.final_message import closing
+from fedcore.reporting.views.final_message import final_lines
 from fedcore.reporting.write_report import rebuild, write_report
 from support.browser import references
 
@@ -39,7 +39,7 @@ def test_the_report_starts_with_the_results_and_escapes_them(tmp_path, summary):
 
 
 def test_the_terminal_shows_short_tables_and_names_all_files(summary):
-    text = "\n".join(closing(summary, []))
+    text = "\n".join(final_lines(summary, []))
     assert r"  <i>age\x1b  0.1235   007" in text
     assert "9039" not in text
     assert all(name in text for name in FILES)

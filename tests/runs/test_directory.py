@@ -8,7 +8,11 @@ from datetime import UTC, datetime
 import pytest
 
 from fedcore.protocol import run_files
-from fedcore.runs import directory as rundir
+from fedcore.runs.continuation import reopen_run
+from fedcore.runs.csv_files import TableFiles, rebuild_tables
+from fedcore.runs.directory import new_run_dir, write_json
+from fedcore.runs.event_reader import read_end, read_events
+from fedcore.runs.model_files import publish_newest_version
 from fedcore.runs.summary import summarize
 from support.checkpoints import write_checkpoint
 from support.events import event_line
@@ -45,18 +49,18 @@ def read(run_dir):
 
 def test_tables_of_a_run_to_the_letter(tmp_path, two_rounds):
     write_events(tmp_path / run_files.EVENTS, two_rounds)
-    rundir.rebuild_tables(tmp_path)
+    rebuild_tables(tmp_path)
     assert read(tmp_path) == (ROUNDS_CSV, UPDATES_CSV)
 
 
 @pytest.mark.parametrize("cut", range(0, 27, 3))
 def test_a_resume_at_any_event_gives_the_same_files(tmp_path, two_rounds, cut):
-    with rundir.TableFiles(tmp_path) as files:
+    with TableFiles(tmp_path) as files:
         for event in two_rounds[:cut]:
             files.feed(event)
     with (tmp_path / run_files.ROUNDS).open("a") as file:
         file.write("1,0,fu")  # killed half-way through a row
-    with rundir.TableFiles(tmp_path, two_rounds[:cut]) as files:
+    with TableFiles(tmp_path, two_rounds[:cut]) as files:
         for event in two_rounds[cut:]:
             files.feed(event)
     assert read(tmp_path) == (ROUNDS_CSV, UPDATES_CSV)
@@ -83,7 +87,7 @@ def test_no_name_of_a_metric_damages_a_table(tmp_path, log):
         log.closed(number, number, train_metrics=trained)
         log.add(number, "evaluated", version=number, metrics=metrics, main_metric="~main")
     log.add(5, "run_finished")
-    with rundir.TableFiles(tmp_path) as files:
+    with TableFiles(tmp_path) as files:
         for event in log:
             files.feed(event)
     written = read(tmp_path)
@@ -110,13 +114,13 @@ def test_no_name_of_a_metric_damages_a_table(tmp_path, log):
     assert [row["eval_~main"] for row in rounds] == ["", "", "", "7.0"], (
         "the main metric has a column in a full table"
     )
-    rundir.TableFiles(tmp_path, log).close()
+    TableFiles(tmp_path, log).close()
     assert read(tmp_path) == written
     assert {path.name for path in tmp_path.iterdir()} == {run_files.ROUNDS, run_files.UPDATES}
 
 
 def test_rows_are_on_disk_as_soon_as_they_are_complete(tmp_path, two_rounds):
-    files = rundir.TableFiles(tmp_path)
+    files = TableFiles(tmp_path)
     for event in two_rounds[:8]:
         files.feed(event)
     assert read(tmp_path)[1] == "".join(UPDATES_CSV.splitlines(keepends=True)[:3])
@@ -127,16 +131,16 @@ def test_read_events_drops_torn_lines(tmp_path):
     path = tmp_path / run_files.EVENTS
     a, b, c, d = (event_line("worker_left", worker=name) for name in "abcd")
     path.write_bytes(a + b[:20] + b + c + d[:-1])
-    assert [event.worker for event in rundir.read_events(path)] == ["a", "c"]
+    assert [event.worker for event in read_events(path)] == ["a", "c"]
 
 
 def test_read_events_of_no_file_is_empty(tmp_path):
-    assert list(rundir.read_events(tmp_path / run_files.EVENTS)) == []
+    assert list(read_events(tmp_path / run_files.EVENTS)) == []
 
 
 def test_new_run_dir_is_named_by_time_and_job_and_never_shared(tmp_path):
     now = datetime(2026, 11, 24, 9, 11, 3, tzinfo=UTC)
-    names = [rundir.new_run_dir(tmp_path / "runs", "mnist", now).name for _ in range(3)]
+    names = [new_run_dir(tmp_path / "runs", "mnist", now).name for _ in range(3)]
     assert names == ["20261124-091103-mnist", "20261124-091103-mnist-2", "20261124-091103-mnist-3"]
 
 
@@ -145,15 +149,15 @@ def test_new_run_dir_is_named_by_time_and_job_and_never_shared(tmp_path):
     [("Succeeded", True), ("Failed", True), ("Interrupted", False)],
 )
 def test_the_end_is_read_from_its_summary(tmp_path, phase, finished):
-    rundir.write_json(tmp_path / run_files.SUMMARY, {"phase": phase, "reason": "any"})
-    assert (rundir.read_end(tmp_path) is not None) is finished
+    write_json(tmp_path / run_files.SUMMARY, {"phase": phase, "reason": "any"})
+    assert (read_end(tmp_path) is not None) is finished
 
 
 def test_the_end_is_read_from_its_events(tmp_path, two_rounds):
     write_events(tmp_path / run_files.EVENTS, two_rounds[:-1])
-    assert rundir.read_end(tmp_path) is None
+    assert read_end(tmp_path) is None
     write_events(tmp_path / run_files.EVENTS, two_rounds)
-    assert rundir.read_end(tmp_path) == two_rounds[-1]
+    assert read_end(tmp_path) == two_rounds[-1]
 
 
 def test_publish_newest_version_takes_the_last_complete_pair(tmp_path):
@@ -161,28 +165,28 @@ def test_publish_newest_version_takes_the_last_complete_pair(tmp_path):
     for number in (1, 2, 3):
         write_checkpoint(versions, number, str(number).encode())
     (versions / "000003.json").unlink()
-    rundir.publish_newest_version(tmp_path)
-    rundir.publish_newest_version(tmp_path)
+    publish_newest_version(tmp_path)
+    publish_newest_version(tmp_path)
     assert (tmp_path / run_files.MODEL).read_text() == "2"
     assert not (tmp_path / f".{run_files.MODEL}.part").exists()
 
 
 def test_publish_newest_version_without_any_leaves_nothing(tmp_path):
-    rundir.publish_newest_version(tmp_path)
+    publish_newest_version(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
 def test_continuing_a_run_keeps_the_bytes_of_its_last_round(tmp_path, two_rounds):
     write_events(tmp_path / run_files.EVENTS, two_rounds)
-    rundir.reopen_run(tmp_path)
-    events = list(rundir.read_events(tmp_path / run_files.EVENTS))
-    assert summarize(events, run_dir=tmp_path, job="job")["bytes"] == {
+    reopen_run(tmp_path)
+    events = list(read_events(tmp_path / run_files.EVENTS))
+    assert summarize(events, run_dir=tmp_path, job="job").to_json()["bytes"] == {
         "sent": 1610,
         "received": 2020,
     }
     end = two_rounds[-1].model_copy(update={"resume": 1, "bytes_sent": 0, "bytes_received": 0})
     write_events(tmp_path / run_files.EVENTS, [*events, end])
-    rundir.rebuild_tables(tmp_path)
+    rebuild_tables(tmp_path)
     assert read(tmp_path)[0] == ROUNDS_CSV
 
 
@@ -191,14 +195,14 @@ def test_attempts_that_a_continuation_skips_are_not_restarts(tmp_path, two_round
     them has had.
     """
     write_events(tmp_path / run_files.EVENTS, two_rounds)
-    rundir.reopen_run(tmp_path)
+    reopen_run(tmp_path)
     workers = {event.worker: event for event in two_rounds if event.event == "worker_registered"}
-    events = list(rundir.read_events(tmp_path / run_files.EVENTS))
+    events = list(read_events(tmp_path / run_files.EVENTS))
     for attempt, restarts in (3, 1), (4, 3):
         events += [
             event.model_copy(update={"resume": 1, "attempt": attempt}) for event in workers.values()
         ]
-        assert summarize(events, run_dir=tmp_path)["worker_restarts"] == restarts
+        assert summarize(events, run_dir=tmp_path).to_json()["worker_restarts"] == restarts
 
 
 @pytest.mark.parametrize("crashes", [0, 2])
@@ -212,10 +216,10 @@ def test_starting_processes_to_continue_a_run_is_not_a_restart(
     """
     two_rounds = [two_rounds[0].model_copy(update={"workers": workers}), *two_rounds[1:]]
     write_events(tmp_path / run_files.EVENTS, two_rounds)
-    rundir.reopen_run(tmp_path)
+    reopen_run(tmp_path)
     first = next(event for event in two_rounds if event.event == "worker_registered")
     events = [
-        *rundir.read_events(tmp_path / run_files.EVENTS),
+        *read_events(tmp_path / run_files.EVENTS),
         first.model_copy(update={"resume": 1, "attempt": 9}),
     ]
     summary = summarize(
@@ -224,5 +228,5 @@ def test_starting_processes_to_continue_a_run_is_not_a_restart(
         job="job",
         worker_restarts=workers + crashes,
         coordinator_restarts=1 + crashes,
-    )
+    ).to_json()
     assert (summary["worker_restarts"], summary["coordinator_restarts"]) == (crashes, crashes)

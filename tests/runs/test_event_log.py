@@ -12,8 +12,8 @@ import pytest
 
 from fedcore.protocol.run_files import EVENTS
 from fedcore.runs.csv_tables import ROUND_COLUMNS, UPDATE_COLUMNS, Tables
-from fedcore.runs.directory import read_events
 from fedcore.runs.event_log import EventLog
+from fedcore.runs.event_reader import read_events
 from support.events import make_event
 
 UPDATE = {

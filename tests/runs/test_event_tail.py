@@ -10,7 +10,7 @@ import pytest
 
 from fedcore.protocol.events import WorkerLeft
 from fedcore.protocol.run_files import EVENTS
-from fedcore.runs.directory import read_events
+from fedcore.runs.event_reader import read_events
 from fedcore.runs.event_tail import EventTail
 from support.events import event_line
 

@@ -126,4 +126,4 @@ def test_the_summary_and_the_report_both_forget_the_evaluations_that_a_rollback_
     (tmp_path / EVENTS).write_bytes(b"".join(event.to_line() for event in events))
     history = read_history(tmp_path)
     assert history.curve("loss") == {0: 1.0, 1: 2.0}
-    assert history.best_round == read_summary(tmp_path)["best"]["round"] == 1
+    assert history.best_round == read_summary(tmp_path).best.round == 1

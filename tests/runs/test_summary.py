@@ -5,12 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.runs.summary import End, describe_caveats, summarize
+from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.summary import End, RunSummary, summarize
 from support.events import make_event
 
 
 def test_a_finished_run(two_rounds):
-    assert summarize(two_rounds, run_dir=Path("/runs/a")) == {
+    assert summarize(two_rounds, run_dir=Path("/runs/a")).to_json() == {
         "schema": 1,
         "job": "mnist",
         "aggregation": "fedavg",
@@ -35,7 +36,7 @@ def test_a_finished_run(two_rounds):
 
 
 def test_a_failed_run_after_a_resume(resumed):
-    summary = summarize(resumed, run_dir=Path("/runs/a"))
+    summary = summarize(resumed, run_dir=Path("/runs/a")).to_json()
     assert (summary["phase"], summary["reason"], summary["exit_code"]) == (
         "Failed",
         "QuorumLost",
@@ -49,17 +50,17 @@ def test_a_failed_run_after_a_resume(resumed):
 
 def test_a_job_that_grew_while_it_ran(two_rounds):
     two_rounds.insert(-1, make_event("spec_changed", 4, rounds=9, workers=4, required=3))
-    summary = summarize(two_rounds, run_dir=Path("/runs/a"))
+    summary = summarize(two_rounds, run_dir=Path("/runs/a")).to_json()
     assert (summary["rounds_target"], summary["quorum"]["required"]) == (9, 3)
 
 
 def test_metrics_of_an_older_version_are_not_those_of_the_final_model(two_rounds):
     events = [event for event in two_rounds if getattr(event, "version", None) != 2]
-    assert summarize(events, run_dir=Path("/runs/a"))["metrics"] is None
+    assert summarize(events, run_dir=Path("/runs/a")).to_json()["metrics"] is None
 
 
 def test_an_unfinished_run_is_interrupted(two_rounds):
-    summary = summarize(two_rounds[:-1], run_dir=Path("/runs/a"), worker_restarts=5)
+    summary = summarize(two_rounds[:-1], run_dir=Path("/runs/a"), worker_restarts=5).to_json()
     assert (summary["phase"], summary["reason"], summary["exit_code"]) == (
         "Interrupted",
         "Interrupted",
@@ -70,7 +71,7 @@ def test_an_unfinished_run_is_interrupted(two_rounds):
 
 def test_a_run_that_never_started_has_the_supervisors_word():
     end = End(Phase.FAILED, EndReason.COORDINATOR_FAILED, "exit 1")
-    summary = summarize([], run_dir=Path("/runs/a"), job="mnist", end=end)
+    summary = summarize([], run_dir=Path("/runs/a"), job="mnist", end=end).to_json()
     assert (summary["job"], summary["reason"], summary["exit_code"], summary["duration_s"]) == (
         "mnist",
         "CoordinatorFailed",
@@ -81,7 +82,9 @@ def test_a_run_that_never_started_has_the_supervisors_word():
 
 def test_the_events_own_end_wins_over_the_supervisors(two_rounds):
     end = End(Phase.FAILED, EndReason.COORDINATOR_FAILED, "exit 1")
-    assert summarize(two_rounds, run_dir=Path("/runs/a"), end=end)["reason"] == "Completed"
+    assert (
+        summarize(two_rounds, run_dir=Path("/runs/a"), end=end).to_json()["reason"] == "Completed"
+    )
 
 
 def test_a_worker_whose_only_update_was_late_is_left_out():
@@ -95,7 +98,7 @@ def test_a_worker_whose_only_update_was_late_is_left_out():
         make_event("update", round=2, worker="worker-0"),
         make_event("round_closed", round=2, outcome="quorum"),
     ]
-    assert summarize(events, run_dir=Path("/runs/a"))["workers_left_out"] == ["worker-1"]
+    assert summarize(events, run_dir=Path("/runs/a")).to_json()["workers_left_out"] == ["worker-1"]
 
 
 def test_workers_without_an_update_are_named():
@@ -108,23 +111,23 @@ def test_workers_without_an_update_are_named():
         make_event("update", round=1, worker="worker-0", result="accepted"),
         make_event("round_closed", round=1, outcome="quorum", accepted=2, required=2),
     ]
-    summary = summarize(events, run_dir=Path("/runs/a"))
+    summary = summarize(events, run_dir=Path("/runs/a")).to_json()
     assert summary["workers_left_out"] == ["worker-1", "worker-2"]
-    assert describe_caveats(summary) == [
+    assert describe_caveats(RunSummary.from_json(summary)) == [
         "worker-1, worker-2 took part in 0 of 1 round: their data is not in this model"
     ]
-    assert not describe_caveats({**summary, "workers_left_out": []})
+    assert not describe_caveats(RunSummary.from_json({**summary, "workers_left_out": []}))
 
 
 def test_workers_that_could_not_finish_are_named_with_the_reason(two_rounds):
     two_rounds.insert(
         -1, make_event("finish_failed", 4, worker="worker-1", reason="OSError at task.py:9")
     )
-    summary = summarize(two_rounds, run_dir=Path("/runs/a"))
+    summary = summarize(two_rounds, run_dir=Path("/runs/a")).to_json()
     assert (summary["phase"], summary["workers_unfinished"]) == (
         "Succeeded",
         {"worker-1": "OSError at task.py:9"},
     )
-    assert describe_caveats(summary) == [
+    assert describe_caveats(RunSummary.from_json(summary)) == [
         "worker-1 (OSError at task.py:9) could not finish with the final model"
     ]

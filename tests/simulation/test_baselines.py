@@ -12,7 +12,8 @@ from typer.testing import CliRunner
 
 from fedcore.cli.main import app
 from fedcore.protocol.seeds import init_seed, task_seed
-from fedcore.reporting.views.final_message import closing
+from fedcore.reporting.views.final_message import final_lines
+from fedcore.runs.summary import RunSummary
 from fedcore.tasks import TorchTask, Work, to_state
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
@@ -166,5 +167,5 @@ def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, cap
     (tmp_path / "run/logs").mkdir(exist_ok=True)
     (tmp_path / "run/logs/worker-2.log").write_text(record)
     assert "Warning worker-2 evaluated with untrained personal layers" in "".join(
-        closing(summary, [])
+        final_lines(RunSummary.from_json(summary), [])
     )

@@ -12,7 +12,7 @@ import pytest
 from obstore.store import MemoryStore
 
 from fedcore.coordinator.job_file import read_job_input
-from fedcore.runs.directory import RunCompleteError
+from fedcore.runs.continuation import RunCompleteError
 from fedcore.strategy import Done, Request, Strategy
 from fedcore.tasks import Trained
 from tests.reference import harness

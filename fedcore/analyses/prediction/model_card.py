@@ -18,9 +18,10 @@ from jinja2 import Template
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.text import one_line
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, SITE_REPORT
-from fedcore.reporting.intervals import read_intervals, with_interval
+from fedcore.reporting.caveats import describe_caveats
+from fedcore.reporting.intervals import with_interval
+from fedcore.reporting.wording import metric_source
 from fedcore.reporting.write_report import read_summary
-from fedcore.runs.summary import describe_caveats, metric_source
 from fedcore.spec.loading import load_job
 from fedcore.version import build_version
 
@@ -59,10 +60,10 @@ def model_card(model: TableModel, file: Path) -> str:
 
 def _read_run(run_dir: Path, *, is_best: bool) -> _Provenance:
     summary, spec = read_summary(run_dir), load_job(run_dir / JOB).spec
-    message = "" if is_best else summary["message"]  # it describes the last model
+    message = "" if is_best else summary.message  # it describes the last model
     facts: dict[str, object] = {
-        "job": summary["job"],
-        "result": f"{summary['phase']}: {message}".removesuffix(": "),
+        "job": summary.job,
+        "result": f"{summary.phase}: {message}".removesuffix(": "),
     }
     if spec.study is not None:
         facts |= {
@@ -70,11 +71,20 @@ def _read_run(run_dir: Path, *, is_best: bool) -> _Provenance:
             "purpose": spec.study.purpose,
             "contact": spec.study.contact,
         }
-    selected, caveats = summary.get("best", {}) if is_best else summary, describe_caveats(summary)
+    caveats = describe_caveats(summary)
+    rounds = summary.rounds_completed
+    values = summary.metrics or {}
+    intervals = summary.metrics_intervals
+    if is_best:
+        intervals = {}  # only those of the final model are known
+        values = {}
+        if summary.best is not None:
+            rounds = summary.best.round
+            values = summary.best.metrics
     if spec.rounds:
         facts |= {
-            "training sites": ", ".join(summary.get("sites", ())),
-            "rounds": selected.get("round", summary["rounds_completed"]),
+            "training sites": ", ".join(summary.sites),
+            "rounds": rounds,
             "secure aggregation": "no" if spec.masking is None else "yes",
             "differential privacy": "no" if spec.privacy is None else "yes",
         }
@@ -83,22 +93,21 @@ def _read_run(run_dir: Path, *, is_best: bool) -> _Provenance:
             "this job only evaluated the model; export the job that trained it for a record of "
             "the training"
         )
-    facts["validation sites"] = ", ".join(summary.get("validation_sites", ()))
+    facts["validation sites"] = ", ".join(summary.validation_sites)
     if is_best:
         caveats.append(
-            f"this model was selected for its {summary.get('main_metric')}, so that value is "
-            "optimistic"
+            f"this model was selected for its {summary.main_metric}, so that value is optimistic"
         )
     metrics = {}
-    for name, value in (selected.get("metrics") or {}).items():
-        if name not in summary.get("metrics_server", ()):
+    for name, value in values.items():
+        if name not in summary.metrics_server:
             source = metric_source(
                 name,
-                summary.get("metrics_pooled"),
-                summary.get("evaluators", 0),
-                summary.get("metrics_noisy"),
+                summary.metrics_pooled or None,
+                summary.evaluators,
+                summary.metrics_noisy,
             )
-            metrics[f"{name} ({source})"] = with_interval(value, read_intervals(selected).get(name))
+            metrics[f"{name} ({source})"] = with_interval(value, intervals.get(name))
     return _Provenance(facts, metrics, caveats)
 
 

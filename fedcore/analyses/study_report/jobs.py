@@ -9,7 +9,7 @@ import csv
 import io
 from collections import Counter
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore.protocol.events import CodeChanged, SpecChanged, WorkerRegistered
@@ -17,7 +17,7 @@ from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL
 from fedcore.reporting.strategy_files import result_files
 from fedcore.reporting.write_report import read_history
-from fedcore.runs.directory import read_events
+from fedcore.runs.event_reader import read_events
 from fedcore.runs.state import RunState
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import load_job
@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.protocol.events import SiteEvaluated
-    from fedcore.reporting.history import RunHistory
+    from fedcore.reporting.run_history import RunHistory
+    from fedcore.runs.summary import RunSummary
     from fedcore.spec import Spec
 
 
@@ -53,7 +54,7 @@ class StudyJob:
 
     name: str
     spec: Spec
-    summary: Mapping[str, Any]
+    summary: RunSummary
     history: RunHistory
     dates: str
     samples: Mapping[str, int]
@@ -69,12 +70,12 @@ class StudyJob:
     @property
     def has_succeeded(self) -> bool:
         """Whether its results count."""
-        return bool(self.summary["phase"] == Phase.SUCCEEDED)
+        return self.summary.phase == Phase.SUCCEEDED
 
     @property
     def result(self) -> str:
         """Its phase, or that it has not started."""
-        return str(self.summary["phase"]) if self.summary["run_id"] else "Not started"
+        return self.summary.phase if self.summary.run_id else "Not started"
 
     @property
     def kind(self) -> str:
@@ -90,7 +91,7 @@ class StudyJob:
     @property
     def tests(self) -> dict[str, SiteEvaluated]:
         """The final model's result at each site or worker that only evaluates."""
-        final = self.summary["rounds_completed"]
+        final = self.summary.rounds_completed
         return {
             one.site: one
             for one in self.history.sites
@@ -115,7 +116,7 @@ class StudyJob:
         )
 
 
-def read_job(run_dir: Path, summary: Mapping[str, Any], model: DescribedModel | None) -> StudyJob:
+def read_job(run_dir: Path, summary: RunSummary, model: DescribedModel | None) -> StudyJob:
     """Read a run.
 
     Raise `InvalidJobError` without a valid job file, and OSError if another file cannot be read.

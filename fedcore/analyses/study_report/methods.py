@@ -185,7 +185,7 @@ def _training(job: StudyJob) -> Iterator[str]:
         else f"The job ran {code}"
     )
     rounds = count(
-        summary["rounds_completed"], "communication round" if job.kind == "boosting" else "round"
+        summary.rounds_completed, "communication round" if job.kind == "boosting" else "round"
     )
     yield f"{subject} on the data of {_holders(job)} for {rounds}, with seed {spec.seed}."
     if spec.task.initial_weights:
@@ -201,9 +201,9 @@ def _training(job: StudyJob) -> Iterator[str]:
         yield from _aggregation(job)
     yield _settings("Task parameters", spec.task.parameters)
     yield _settings("Strategy parameters", spec.strategy.parameters if spec.strategy else {})
-    if summary["reason"] in {EndReason.TARGET_REACHED, EndReason.NO_IMPROVEMENT}:
+    if summary.reason in {EndReason.TARGET_REACHED, EndReason.NO_IMPROVEMENT}:
         yield (
-            f"Training was stopped early based on {summary.get('main_metric')}, so results on "
+            f"Training was stopped early based on {summary.main_metric}, so results on "
             "that data are optimistic."
         )
 
@@ -267,7 +267,7 @@ def _evaluation(job: StudyJob) -> Iterator[str]:
 
 def _performance(job: StudyJob) -> Iterator[str]:
     latest = job.history.latest
-    if latest is None or not job.summary["metrics"]:
+    if latest is None or not job.summary.metrics:
         return
     if latest.samples:
         yield (

@@ -9,20 +9,17 @@ from fedcore._util.text import count, first_names, metric_value, natural_order
 from fedcore.analyses.study_report.methods import describe_methods, describe_test_data
 from fedcore.analyses.study_report.tripod import checklist
 from fedcore.protocol.run_files import MODEL
+from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.disclosure import list_protections
 from fedcore.reporting.html_page import Page, Picture, Section, Table, picture
-from fedcore.reporting.intervals import limits, name_method, read_intervals
-from fedcore.reporting.model import (
-    ScoreDetail,
-    SiteGains,
-    describe_missing_baselines,
-    model_plots,
-    site_results,
-)
+from fedcore.reporting.intervals import limits, name_method
+from fedcore.reporting.model_plots import ScoreDetail, SiteGains, model_plots
+from fedcore.reporting.model_sections import describe_missing_baselines
+from fedcore.reporting.results_by_site import site_results
 from fedcore.reporting.strategy_files import result_pictures, shown_tables
-from fedcore.reporting.validation import validation_table
+from fedcore.reporting.validation_table import validation_table
+from fedcore.reporting.wording import metric_source
 from fedcore.reporting.write_report import can_draw
-from fedcore.runs.summary import describe_caveats, metric_source
 from fedcore.spec.main_metric import main_first
 
 if TYPE_CHECKING:
@@ -139,8 +136,8 @@ def _results(job: StudyJob, title: str) -> Section:
         ]
         lead += [_coefficients(job)] if files.pop("coefficients.csv", None) else []
         files.pop("survival.csv", None)  # the curves show it
-    elif job.summary["message"]:
-        notes.append(job.summary["message"])
+    elif job.summary.message:
+        notes.append(job.summary.message)
     tables, pictures = shown_tables([*files.values()]), result_pictures([*files.values()])
     if hidden := [
         name
@@ -148,12 +145,12 @@ def _results(job: StudyJob, title: str) -> Section:
         if path.suffix in {".csv", ".png", ".svg"} and path not in {*tables, *pictures}
     ]:
         notes.append(f"Not shown here: {first_names(hidden, 8)}. See the run's results folder.")
-    if job.kind == "boosting" and set(job.summary["metrics"] or ()) == {"trees"}:
+    if job.kind == "boosting" and set(job.summary.metrics or ()) == {"trees"}:
         notes.append(
             "No performance was measured. Set validationFraction, or validate the model at "
             "another site."
         )
-    elif job.summary["metrics"] and not (job.kind == "evaluation" and len(job.tests) == 1):
+    elif job.summary.metrics and not (job.kind == "evaluation" and len(job.tests) == 1):
         lead.append(_performance(job))
     if job.kind == "evaluation":
         lead += (
@@ -169,7 +166,7 @@ def _results(job: StudyJob, title: str) -> Section:
         paragraphs=[("", describe_test_data(job))] if job.kind == "evaluation" else [],
         lead=lead,
         pictures=[
-            replace(one, name=f"{job.summary['run_id']}-{one.name}")
+            replace(one, name=f"{job.summary.run_id}-{one.name}")
             for one in (*pictures.values(), *_plots(job))
         ],
         tables=[*map(_with_symbols, tables.values()), *_predictors(job)],
@@ -224,7 +221,9 @@ def _coefficients(job: StudyJob) -> Table:
 
 
 def _performance(job: StudyJob) -> Table:
-    history, values, intervals = job.history, job.summary["metrics"], read_intervals(job.summary)
+    history = job.history
+    values = job.summary.metrics or {}
+    intervals = job.summary.metrics_intervals
     rows = [
         (
             *(
@@ -240,9 +239,9 @@ def _performance(job: StudyJob) -> Table:
     notes = (
         []
         if job.kind == "evaluation"
-        else [f"The final model, after {count(job.summary['rounds_completed'], 'round')}."]
+        else [f"The final model, after {count(job.summary.rounds_completed, 'round')}."]
     )
-    for name, error in job.summary.get("metrics_resolution", {}).items():
+    for name, error in job.summary.metrics_resolution.items():
         notes.append(
             f"Scores in one bin count as ties, which changes {name} by at most "
             f"{max(error, 1e-4):.4f}."
@@ -288,7 +287,7 @@ def _predictors(job: StudyJob) -> list[Table]:
 
 
 def _protections(jobs: Sequence[StudyJob]) -> Table:
-    found = {job.name: list_protections(job.spec, job.summary.get("epsilon")) for job in jobs}
+    found = {job.name: list_protections(job.spec, job.summary.epsilon) for job in jobs}
     rows = [(name, *own.values()) for name, own in found.items()]
     return Table(
         "Protections by job", ("job", *found[jobs[0].name]), rows, _PROTECTIONS, words=True
@@ -304,7 +303,7 @@ def _provenance(jobs: Sequence[StudyJob]) -> Table:
         ) or ""
 
     rows = [
-        (job.name, job.summary["run_id"], checksum(job)[:16] if job.kind != "statistics" else "")
+        (job.name, job.summary.run_id, checksum(job)[:16] if job.kind != "statistics" else "")
         for job in jobs
     ]
     return Table(

@@ -128,7 +128,7 @@ def _find_evidence(jobs: Sequence[StudyJob]) -> dict[str, bool]:
     evaluations = [
         one
         for job in jobs
-        if job.summary["metrics"]
+        if job.summary.metrics
         for one in (job.history.latest, *job.tests.values())
         if one
     ]

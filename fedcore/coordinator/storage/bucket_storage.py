@@ -17,11 +17,11 @@ from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.coordinator.storage.held_sums import HeldSums
 from fedcore.coordinator.storage.run_storage import RunStorage
 from fedcore.protocol.run_files import MODEL, RESULTS, SUM, VERSIONS
-from fedcore.runs.directory import count_continuations
+from fedcore.runs.event_reader import count_continuations
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.errors import BucketError, BucketUnavailableError
 from fedcore.runs.object_storage.manifest import STORED
-from fedcore.runs.object_storage.working_copy import WorkingCopy, describe_mismatch
+from fedcore.runs.object_storage.working_copy import WorkingCopy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
     from fedcore.coordinator.storage.checkpoints import StoredVersion, WriteBody
-    from fedcore.runs.directory import RunMismatchError
+    from fedcore.runs.continuation import RunMismatchError
 
 EVENTS_SECONDS = 30.0
 """Interval at which events are committed between checkpoints. These commits are also how an idle
@@ -82,7 +82,7 @@ class BucketStorage(RunStorage):
 
     def describe(self, error: RunMismatchError) -> str:
         """Return the message with the bucket's URL."""
-        return describe_mismatch(error, self._run_dir, self._copy.bucket.url)
+        return error.describe(self._copy.bucket.url, "prefix")
 
     def checkpoints(self, keep: int) -> CheckpointStore:
         """Return a store that commits each global model."""

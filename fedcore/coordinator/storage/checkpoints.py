@@ -38,7 +38,7 @@ from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, check_
 from fedcore.coordinator.errors import StartupError
 from fedcore.protocol.run_files import RETAINED
 from fedcore.protocol.strategy import NOTES
-from fedcore.runs.directory import read_checkpoint_state
+from fedcore.runs.model_files import read_checkpoint_state
 from fedcore.version import build_version
 
 if TYPE_CHECKING:

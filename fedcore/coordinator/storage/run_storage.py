@@ -15,7 +15,7 @@ from fedcore.protocol.run_files import SUM, VERSIONS
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from fedcore.runs.directory import RunMismatchError
+    from fedcore.runs.continuation import RunMismatchError
 
 
 class RunStorage:

@@ -22,7 +22,7 @@ from fedcore.protocol.auth.certificates import authority, issue
 from fedcore.protocol.auth.keys import coordinator_key, public_text
 from fedcore.protocol.auth.tokens import create_key, read_key
 from fedcore.protocol.run_files import HUB_JOBS
-from fedcore.runs.directory import COORDINATOR_LOCK, find_process
+from fedcore.runs.locks import COORDINATOR_LOCK, find_process
 from fedcore.spec import Site
 
 if TYPE_CHECKING:

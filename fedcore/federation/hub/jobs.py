@@ -23,22 +23,14 @@ from fedcore.federation.offers import OfferedProject, SiteState  # noqa: TC001 -
 from fedcore.protocol.events import ModelDelivered
 from fedcore.protocol.run_files import EVENTS, SUMMARY, worker_name
 from fedcore.reporting.write_report import can_draw, read_summary, write_report
-from fedcore.runs.directory import (
-    RunDirectoryLockedError,
-    RunMismatchError,
-    check_same_run,
-    find_undelivered,
-    lock_run_dir,
-    publish_best_version,
-    publish_newest_version,
-    read_end,
-    read_events,
-    rebuild_tables,
-    reopen_run,
-    write_json,
-)
+from fedcore.runs.continuation import RunMismatchError, check_same_run, reopen_run
+from fedcore.runs.csv_files import rebuild_tables
+from fedcore.runs.directory import write_json
 from fedcore.runs.event_log import EventLog
+from fedcore.runs.event_reader import find_undelivered, read_end, read_events
 from fedcore.runs.event_tail import EventTail
+from fedcore.runs.locks import RunDirectoryLockedError, lock_run_dir
+from fedcore.runs.model_files import publish_best_version, publish_newest_version
 from fedcore.runs.state import RunState
 from fedcore.runs.summary import end_event
 from fedcore.spec.loading import InvalidJobError, parse_job
@@ -182,10 +174,10 @@ class HubJob:
             try:
                 check_same_run(request.parse(), self.path)
             except RunMismatchError as error:
-                problem = str(error).rpartition("; ")[0] or str(error)
+                problem = error.describe_problem(str(self.path))
                 advice = (
                     "pass a higher --rounds, or submit a new job"
-                    if "spec.rounds" in str(error)
+                    if error.needs_more_rounds
                     else "submit a new job"
                 )
                 raise ValueError(f"{problem}; {advice}") from None
@@ -216,11 +208,12 @@ class HubJob:
                 assert last is not None
                 EventTail(self.path).append_after(last.to_line())
                 state.feed(last)
-            summary = read_summary(self.path) | {"job": name}
+            summary = read_summary(self.path)
+            summary.job = name
             rebuild_tables(self.path)
             publish_newest_version(self.path)
             publish_best_version(self.path, summary)
-            write_json(self.path / SUMMARY, summary)
+            write_json(self.path / SUMMARY, summary.to_json())
             if state.started is not None:
                 write_atomically(self.site_results, pack_results(self.path))
             if state.started is not None and can_draw():
@@ -247,7 +240,7 @@ class HubJob:
                             workers=[worker_name(index) for index in sorted(site.slots)],
                         )
                     )
-                write_json(self.path / SUMMARY, read_summary(self.path) | {"job": name})
+                write_json(self.path / SUMMARY, read_summary(self.path).to_json() | {"job": name})
         except (OSError, RunDirectoryLockedError) as error:
             log_event(
                 "delivery_not_recorded", at="warning", job=self.id, site=site.name, error=str(error)

@@ -34,14 +34,10 @@ from fedcore.protocol.events import Listening
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import JOB_INPUT, LOGS, worker_name
-from fedcore.runs.directory import (
-    RunDirectoryLockedError,
-    count_continuations,
-    find_undelivered,
-    read_end,
-    write_json,
-)
+from fedcore.runs.directory import write_json
+from fedcore.runs.event_reader import count_continuations, find_undelivered, read_end
 from fedcore.runs.event_tail import EventTail
+from fedcore.runs.locks import RunDirectoryLockedError
 from fedcore.runs.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
 from fedcore.supervision.monitor import ProcessMonitor

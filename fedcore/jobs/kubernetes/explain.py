@@ -13,6 +13,7 @@ from fedcore._util.text import count, first_names
 from fedcore.jobs.kubernetes.pods import COORDINATOR
 from fedcore.protocol.progress import Missing
 from fedcore.protocol.reasons import EARLY_STOPS, PREFIX_IN_USE, EndReason
+from fedcore.reporting.caveats import describe_note
 from fedcore.reporting.views.explanations import (
     CONDITIONS,
     ENDS,
@@ -26,7 +27,6 @@ from fedcore.reporting.views.explanations import (
     span,
     startup_limit,
 )
-from fedcore.runs.summary import describe_note
 from fedcore.spec.status import HEARTBEAT_SECONDS
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from fedcore.jobs.kubernetes.watcher import JobSource
 from fedcore.jobs.local.download import download
 from fedcore.protocol.reasons import Outcome, Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SUMMARY
-from fedcore.reporting.history import RunHistory
-from fedcore.reporting.views.final_message import closing
+from fedcore.reporting.run_history import RunHistory
+from fedcore.reporting.views.final_message import final_lines
 from fedcore.reporting.write_report import (
     INSTALL_HINT,
     NoRunError,
@@ -34,7 +34,10 @@ from fedcore.reporting.write_report import (
     write_report,
 )
 from fedcore.runs.csv_tables import ROUND_COLUMNS
-from fedcore.runs.directory import RunDirectoryLockedError, read_run_id, write_json
+from fedcore.runs.directory import write_json
+from fedcore.runs.event_reader import read_run_id
+from fedcore.runs.locks import RunDirectoryLockedError
+from fedcore.runs.summary import RunSummary
 
 if TYPE_CHECKING:
     from fedcore.jobs.kubernetes.api_client import Http
@@ -43,7 +46,7 @@ if TYPE_CHECKING:
     from fedcore.spec.status import RecentRound
 
 
-def summarize_status(snapshot: Snapshot, run_dir: Path) -> tuple[dict[str, Any], RunHistory, str]:
+def summarize_status(snapshot: Snapshot, run_dir: Path) -> tuple[RunSummary, RunHistory, str]:
     """Return summary and history from the job's status, and a note about what is missing.
 
     Unknown numbers are None or 0.
@@ -59,8 +62,7 @@ def summarize_status(snapshot: Snapshot, run_dir: Path) -> tuple[dict[str, Any],
     )
     began = status.start_time or snapshot.created
     ended = status.completion_time or (end.last_transition_time if end is not None else began)
-    summary = {
-        "schema": 1,
+    content = {
         "job": snapshot.name,
         "run_id": snapshot.uid,
         "phase": str(Phase.INTERRUPTED if snapshot.result is None else snapshot.result.phase),
@@ -103,7 +105,7 @@ def summarize_status(snapshot: Snapshot, run_dir: Path) -> tuple[dict[str, Any],
         "this report has only the last five rounds. To keep the directory, do not set "
         "coordinator.checkpoint.ephemeral in your next job"
     )
-    return summary, history, note
+    return RunSummary.from_json(content), history, note
 
 
 def _row(one: RecentRound) -> dict[str, Any]:
@@ -248,16 +250,14 @@ def _move(fetched: Path, run_dir: Path) -> None:
 def _finished(snapshot: Snapshot, run_dir: Path) -> int:
     summary = rebuild(run_dir, snapshot.result)
     notes = []
-    if snapshot.end is None and not snapshot.deleting and summary["phase"] == Phase.INTERRUPTED:
+    if snapshot.end is None and not snapshot.deleting and summary.phase == Phase.INTERRUPTED:
         notes = [
             f"The job was {snapshot.status.phase or 'Pending'} when this was copied, "
             f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC."
         ]
-        summary |= {
-            "phase": str(Phase.RUNNING),
-            "reason": snapshot.status.phase or "Pending",
-            "message": "",
-        }
+        summary.phase = str(Phase.RUNNING)
+        summary.reason = snapshot.status.phase or "Pending"
+        summary.message = ""
     page = write_report(run_dir, summary, notes) if can_draw() else None
     return _print_result(summary, page)
 
@@ -270,20 +270,20 @@ def _status_alone(snapshot: Snapshot, run_dir: Path) -> int:
             f"{run_dir} contains a copy with more details; choose another directory with --run-dir",
             USAGE,
         )
-    write_json(run_dir / SUMMARY, summary)
+    write_json(run_dir / SUMMARY, summary.to_json())
     print(f"note: {note}", file=sys.stderr)
     page = write_pages(run_dir, summary, history, notes=[note]) if can_draw() else None
     return _print_result(summary, page)
 
 
-def _print_result(summary: dict[str, Any], page: Path | None) -> int:
-    lines = closing(summary, [], page)
-    if summary["phase"] == Phase.RUNNING:
-        target = f" of {summary['rounds_target']}" if summary["rounds_target"] else ""
-        lines[0] = (
-            f"{summary['reason']}: {count(summary['rounds_completed'], 'round')}{target} completed"
+def _print_result(summary: RunSummary, page: Path | None) -> int:
+    first_line = ""
+    if summary.phase == Phase.RUNNING:
+        target = f" of {summary.rounds_target}" if summary.rounds_target else ""
+        first_line = (
+            f"{summary.reason}: {count(summary.rounds_completed, 'round')}{target} completed"
         )
-    print("\n".join(line for line in lines if not line.startswith("  Logs ")))
+    print("\n".join(final_lines(summary, [], page, first_line=first_line, has_logs=False)))
     if page is None:
         print(f"note: plots and report.html need matplotlib; {INSTALL_HINT}", file=sys.stderr)
         return _WITHOUT_PLOTS

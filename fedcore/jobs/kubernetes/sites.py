@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import one_line
 from fedcore.jobs.kubernetes.errors import ApiError, CommandError
 from fedcore.jobs.kubernetes.watcher import jobs_path
+from fedcore.reporting.caveats import describe_note
 from fedcore.reporting.views.explanations import span
 from fedcore.reporting.views.terminal import align
-from fedcore.runs.summary import describe_note
 from fedcore.spec import Status, parse_indexes
 from fedcore.spec.federated_site import SiteSpec, SiteStatus
 

@@ -15,9 +15,9 @@ from fedcore.jobs.kubernetes.errors import TIMED_OUT, UNREACHABLE, CommandError
 from fedcore.jobs.kubernetes.status_events import events_between
 from fedcore.jobs.kubernetes.watcher import JobSource, JobWatcher
 from fedcore.protocol.reasons import Phase
+from fedcore.reporting.views.choose_view import make_view
 from fedcore.reporting.views.final_message import headline
 from fedcore.reporting.views.live_state import WorkerState
-from fedcore.reporting.views.selection import make_view
 
 if TYPE_CHECKING:
     from fedcore.jobs.kubernetes.api_client import Http

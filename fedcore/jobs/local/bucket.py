@@ -7,12 +7,8 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.run_files import STATE
-from fedcore.runs.directory import (
-    RunDirectoryError,
-    RunMismatchError,
-    check_same_run,
-    open_run_directory,
-)
+from fedcore.runs.continuation import RunMismatchError, check_same_run
+from fedcore.runs.directory import RunDirectoryError, open_run_directory
 from fedcore.runs.object_storage.errors import BucketError
 
 if TYPE_CHECKING:
@@ -38,7 +34,7 @@ def open_working_copy(
             from fedcore.runs.object_storage.bucket import Bucket
             from fedcore.runs.object_storage.download import INTERACTIVE_RETRY_SECONDS
             from fedcore.runs.object_storage.manifest import Manifest
-            from fedcore.runs.object_storage.working_copy import WorkingCopy, describe_mismatch
+            from fedcore.runs.object_storage.working_copy import WorkingCopy
 
             bucket = Bucket(url, INTERACTIVE_RETRY_SECONDS)
             has_run = bool(Manifest.read(bucket)[0].run_id)
@@ -54,7 +50,7 @@ def open_working_copy(
                     check_same_run(job, path)
                 except RunMismatchError as error:
                     raise BucketError(
-                        describe_mismatch(error, path, url) if has_run else str(error)
+                        error.describe(url, "prefix") if has_run else str(error)
                     ) from None
 
             directory = open_run_directory(job, requested, base, restore)

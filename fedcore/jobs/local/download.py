@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.protocol.run_files import SUMMARY, VERSIONS
 from fedcore.reporting.write_report import NoRunError
-from fedcore.runs.directory import read_run_id
+from fedcore.runs.event_reader import read_run_id
 from fedcore.runs.object_storage.errors import BucketError
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from random import Random
-from typing import TYPE_CHECKING, Any, Protocol, assert_never
+from typing import TYPE_CHECKING, Protocol, assert_never
 
 from fedcore._util.files.project import project_digest
 from fedcore._util.process.ports import LOOPBACK
@@ -35,15 +35,12 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import EVENTS, JOB_INPUT, STATE, SUMMARY, worker_name
-from fedcore.runs.directory import (
-    publish_best_version,
-    publish_newest_version,
-    read_events,
-    rebuild_tables,
-    reopen_run,
-    write_json,
-)
+from fedcore.runs.continuation import reopen_run
+from fedcore.runs.csv_files import rebuild_tables
+from fedcore.runs.directory import write_json
+from fedcore.runs.event_reader import read_events
 from fedcore.runs.event_tail import EventTail
+from fedcore.runs.model_files import publish_best_version, publish_newest_version
 from fedcore.runs.summary import end_event, summarize
 from fedcore.spec import local_tls
 from fedcore.supervision.fault_injection import COORDINATOR, Faults
@@ -65,7 +62,7 @@ if TYPE_CHECKING:
 
     from fedcore._util.process.launcher import Launcher
     from fedcore.runs.directory import RunDirectory
-    from fedcore.runs.summary import End
+    from fedcore.runs.summary import End, RunSummary
     from fedcore.spec import FederatedJob
     from fedcore.supervision.fault_injection import Kill, Slow
     from fedcore.supervision.supervisor import Action
@@ -171,7 +168,7 @@ _STRATEGY = "strategy"
 
 def run_job(
     plan: Plan, view: View, launcher: Launcher, *, on_stop: Callable[[], None] = lambda: None
-) -> dict[str, Any]:
+) -> RunSummary:
     """Run a job until it and all its processes have ended.
 
     Return the summary, which is also written to the run directory.
@@ -419,7 +416,7 @@ class _Runner:
 
     # -- the end -----------------------------------------------------------------------------------
 
-    def conclude(self) -> dict[str, Any]:
+    def conclude(self) -> RunSummary:
         """Complete the run directory, and return the summary."""
         self._take_events()
         path = self._plan.directory.path
@@ -453,7 +450,7 @@ class _Runner:
         with self._reporting_write_errors():
             publish_best_version(path, summary)
         with self._reporting_write_errors():
-            write_json(path / SUMMARY, summary)
+            write_json(path / SUMMARY, summary.to_json())
         return summary
 
     @contextmanager

@@ -8,24 +8,25 @@ import sys
 import time
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 from fedcore.jobs.local.download import S3, copy_from_bucket
 from fedcore.jobs.local.resume import resume_command
 from fedcore.protocol.events import Listening
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, HUB_JOBS, JOB, MODEL
+from fedcore.reporting.views.choose_view import make_view
 from fedcore.reporting.views.final_message import short
 from fedcore.reporting.views.live_state import describe_clients
-from fedcore.reporting.views.selection import make_view
 from fedcore.reporting.write_report import NoRunError, check_run_dir, newest_run, read_summary
-from fedcore.runs.directory import find_process
 from fedcore.runs.event_tail import EventTail
+from fedcore.runs.locks import find_process
 from fedcore.spec.loading import load_job
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from fedcore.runs.summary import RunSummary
     from fedcore.spec import FederatedJob, Quorum
 
 _LOOK_SECONDS = 0.2
@@ -34,14 +35,16 @@ _LATEST = "latest"
 _RUNS = Path("runs")
 
 
-def current_summary(run_dir: Path) -> dict[str, Any]:
+def current_summary(run_dir: Path) -> RunSummary:
     """Return the summary of a run, which may be running."""
     summary = read_summary(run_dir)
     if find_process(run_dir) is not None:
-        summary |= {
-            "phase": str(Phase.RUNNING),
-            "message": f"It was still running at {datetime.now().astimezone():%H:%M:%S}.",
-        }
+        return summary.model_copy(
+            update={
+                "phase": str(Phase.RUNNING),
+                "message": f"It was still running at {datetime.now().astimezone():%H:%M:%S}.",
+            }
+        )
     return summary
 
 
@@ -118,7 +121,7 @@ def follow(
     log_format: Literal["text", "json"] = "text",
     steps: Iterable[object] | None = None,
     page: str | None = None,
-) -> dict[str, Any]:
+) -> RunSummary:
     """Show a run until it ends, and return its summary.
 
     A hub's job has its own ``steps`` instead of `while_running`, and ``page``.

@@ -38,16 +38,12 @@ from fedcore.protocol.run_files import (
     RESULTS,
     TASK_CHECKSUM,
 )
-from fedcore.reporting.views.final_message import closing
+from fedcore.reporting.views.final_message import final_lines
 from fedcore.reporting.views.terminal import align
 from fedcore.runs.csv_tables import Tables, metric_columns, with_all_columns
-from fedcore.runs.directory import (
-    RunDirectoryError,
-    find_process,
-    open_run_directory,
-    read_end,
-    read_events,
-)
+from fedcore.runs.directory import RunDirectoryError, open_run_directory
+from fedcore.runs.event_reader import read_end, read_events
+from fedcore.runs.locks import find_process
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import (
     Draft,
@@ -246,7 +242,7 @@ class Run:
         except KeyboardInterrupt:
             self.stop()
             raise
-        if summary["phase"] != Phase.SUCCEEDED:
+        if summary.phase != Phase.SUCCEEDED:
             raise RunError(str(self))
         print(self)
         return self
@@ -258,7 +254,7 @@ class Run:
     @property
     def summary(self) -> dict[str, Any]:
         """Result, metrics and counts, with the keys of summary.json."""
-        return current_summary(self.run_dir)
+        return current_summary(self.run_dir).to_json()
 
     @property
     def rounds(self) -> Rounds:
@@ -367,7 +363,9 @@ class Run:
 
     def __repr__(self) -> str:
         page = self.run_dir / REPORT
-        return "\n".join(closing(self.summary, [], page if page.exists() else None))
+        return "\n".join(
+            final_lines(current_summary(self.run_dir), [], page if page.exists() else None)
+        )
 
     def _repr_html_(self) -> str:
         return f"<pre>{escape(repr(self))}</pre>{self.rounds._repr_html_()}"

@@ -20,7 +20,8 @@ from fedcore.jobs.sweep.errors import SweepError
 from fedcore.jobs.sweep.inputs import read_inputs
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, JOB
-from fedcore.runs.directory import RunDirectoryError, open_run_directory, read_end, write_json
+from fedcore.runs.directory import RunDirectoryError, open_run_directory, write_json
+from fedcore.runs.event_reader import read_end
 from fedcore.spec.loading import InvalidJobError, load_job
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from fedcore._util.process.launcher import Launcher
     from fedcore.jobs.local.runner import View
     from fedcore.jobs.sweep.grid import Trial
+    from fedcore.runs.summary import RunSummary
     from fedcore.spec import FederatedJob
 
 RUNS = "runs"
@@ -104,7 +106,7 @@ class Sweep:
         launcher: Launcher,
         show: Callable[[Plan], AbstractContextManager[View]],
         arguments: Sequence[str],
-    ) -> dict[str, Any]:
+    ) -> RunSummary:
         """Start or resume a trial, and return the summary of its run, which has succeeded or
         failed.
 
@@ -144,7 +146,7 @@ class Sweep:
                 launcher,
                 on_stop=lambda: stop_requests.append(True),
             )
-        if stop_requests or summary["phase"] == Phase.INTERRUPTED:
+        if stop_requests or summary.phase == Phase.INTERRUPTED:
             raise KeyboardInterrupt
         return summary
 

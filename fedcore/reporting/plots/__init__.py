@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 from typing import TYPE_CHECKING, Any
 
-from fedcore.reporting.model import model_plots
+from fedcore.reporting.model_plots import model_plots
 from fedcore.reporting.plots import comparison, heatmaps, rounds, style
 from fedcore.reporting.plots.model import draw_model
 from fedcore.spec.main_metric import main_first
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
-    from fedcore.reporting.history import RunHistory
-    from fedcore.reporting.model import ModelPlot
+    from fedcore.reporting.model_plots import ModelPlot
+    from fedcore.reporting.run_history import RunHistory
 
 __all__ = ["PLOTS", "draw", "draw_compared", "draw_models", "picture"]
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from matplotlib.colorbar import Colorbar
     from matplotlib.figure import Figure
 
-    from fedcore.reporting.history import RunHistory, WorkerRound, WorkerTotals
+    from fedcore.reporting.run_history import RunHistory, WorkerRound, WorkerTotals
 
 _ALL_WORKERS = 60
 _WORST_WORKERS = 40
@@ -92,7 +92,7 @@ def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
     values = _values(history, everyone, numbers, quantity.value)
     if not numbers or np.isnan(values).all():
         return None
-    parts = history.parts()
+    parts = history.worker_totals()
     bad = [part.worker for part in stragglers(parts)] if quantity.blames else []
     shown = (
         everyone

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 from matplotlib.ticker import MaxNLocator
 
-from fedcore.reporting.model import LearningCurve, ScoreDetail
+from fedcore.reporting.model_plots import LearningCurve, ScoreDetail
 from fedcore.reporting.plots import style
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from fedcore.reporting.model import ModelPlot, SiteGains
+    from fedcore.reporting.model_plots import ModelPlot, SiteGains
 
 _LINES = {"validation": style.SERIES[0], "training": style.SERIES[1], "test set": style.SERIES[2]}
 _MODELS = {

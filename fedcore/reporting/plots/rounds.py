@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from matplotlib.ticker import MaxNLocator
 
 from fedcore.protocol.reasons import Outcome
-from fedcore.reporting.history import FAULTS
+from fedcore.reporting.incidents import FAULTS
 from fedcore.reporting.plots import style
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from fedcore.reporting.history import RunHistory
+    from fedcore.reporting.run_history import RunHistory
 
 _UNITS = ((1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
 _MARKS = {

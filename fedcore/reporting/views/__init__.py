@@ -3,5 +3,5 @@
 The page for browsers is `fedcore.reporting.views.live_page`.
 
 Read `live_state` first: it turns a job's events into the state that the live views draw.
-`selection` picks the view that suits the output.
+`choose_view` picks the view that suits the output.
 """

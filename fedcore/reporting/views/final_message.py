@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import os
-import re
-from contextlib import suppress
+from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, metric_value, printable
 from fedcore.protocol.events import SiteEvaluated
@@ -23,289 +21,282 @@ from fedcore.protocol.run_files import (
     SUMMARY,
     UPDATES,
 )
-from fedcore.reporting.intervals import limits, read_intervals
+from fedcore.reporting.caveats import describe_best_coverage, describe_caveats
+from fedcore.reporting.intervals import limits
 from fedcore.reporting.results_by_site import SiteResults
 from fedcore.reporting.strategy_files import result_files, result_tables
-from fedcore.reporting.validation import validation_table
+from fedcore.reporting.validation_table import validation_table
 from fedcore.reporting.views.explanations import ENDS, Sentences, reasoned, span
 from fedcore.reporting.views.terminal import align
-from fedcore.runs.directory import read_events
-from fedcore.runs.summary import (
-    describe_best_coverage,
-    describe_caveats,
-    describe_phase,
-    metric_source,
-)
+from fedcore.reporting.wording import describe_phase, metric_source
+from fedcore.runs import worker_logs
+from fedcore.runs.event_reader import read_events
 from fedcore.spec.main_metric import leading_metric, main_first
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
-_FEW, _FEW_ROWS = 4, 30
-_ENDED = re.compile(
-    r'\bworker_ended\b.*\b(?:crashed|invalid)\b.*\bmessage"?[=:] ?("(?:[^"\\]|\\.)*")'
-)
-"""The log record, as text or JSON, with which a worker exits after an error."""
-_DROPPED = re.compile(r'\bmetric_dropped\b.*?\bname"?[=:] ?("(?:[^"\\]|\\.)*"|\S+)')
-"""The log record, as text or JSON, of a metric that a worker has left out."""
-_TASK_WARNING = re.compile(r'\btask\b.*?\bmessage"?[=:] ?("warning: (?:[^"\\]|\\.)*")')
-"""The log record, as text or JSON, of a line that a task has logged as a warning."""
+    from fedcore.reporting.html_page import Table
+    from fedcore.runs.summary import RunSummary
+
+_FEW = 4
+_SEVERAL = 8
+"""Lengths at which lists of names, warnings and tables are cut off."""
+_MAX_ROWS = 30
 
 
-def closing(
-    summary: Mapping[str, Any], next_commands: Sequence[str], page: Path | None = None
+def final_lines(
+    summary: RunSummary,
+    next_commands: Sequence[str],
+    page: Path | None = None,
+    *,
+    first_line: str = "",
+    notes: Sequence[str] = (),
+    has_logs: bool = True,
 ) -> list[str]:
-    """Return the lines of the message. ``page`` is the run's report, if there is one."""
-    phase = summary["phase"]
-    completed = summary["rounds_completed"]
-    parts = [headline(phase, summary["reason"], completed, summary["duration_s"])]
-    parts += describe_metrics(summary["metrics"] or {}, summary.get("main_metric"))
-    if "epsilon" in summary:
-        parts.append(f"epsilon {summary['epsilon']:.2f}")
-    if completed:
-        parts.append(
-            f"quorum in {summary['quorum']['rounds_with_quorum']} of {count(completed, 'round')}"
-        )
-    for number, noun in (
-        (summary["updates"]["late"], "late update"),
-        (summary["updates"]["rejected"], "rejected update"),
-        (summary["updates"].get("empty", 0), "empty update"),
-        (summary["updates"].get("budget_spent", 0), "declined update"),
-        (summary["worker_restarts"], "worker restart"),
-        (summary["coordinator_restarts"], "coordinator restart"),
-    ):
-        if number:
-            parts.append(count(number, noun))
-    lines = [" · ".join(parts)]
-    if summary["message"]:
-        lines.append(f"  {summary['message']}")
-    lines += [f"  {sentence}" for sentence in describe_caveats(summary)]
-    run_dir = Path(summary["run_dir"])
-    lines += (
-        _dropped_metrics(run_dir / LOGS)
-        + _untrained_layers(run_dir / LOGS)
-        + _task_warnings(run_dir / LOGS)
-    )
-    if phase in {Phase.FAILED, Phase.INTERRUPTED}:
+    """Return the lines of the message.
+
+    Parameters
+    ----------
+    summary : RunSummary
+        The run.
+    next_commands : sequence of str
+        Commands to suggest.
+    page : Path, optional
+        The run's report, if there is one.
+    first_line : str
+        Replaces the line with the result and the counts.
+    notes : sequence of str
+        Sentences that follow the first line.
+    has_logs : bool
+        Whether the logs of the processes are in the run directory, unlike those of a cluster.
+    """
+    run_dir = Path(summary.run_dir)
+    sentences = list(notes)
+    if summary.message:
+        sentences.append(summary.message)
+    sentences += describe_caveats(summary)
+
+    lines = [first_line or _result_line(summary)]
+    lines += [f"  {sentence}" for sentence in sentences]
+    lines += _worker_warnings(run_dir / LOGS)
+    if summary.phase in {Phase.FAILED, Phase.INTERRUPTED}:
         lines += _task_error(run_dir / LOGS)
-    if phase == Phase.SUCCEEDED:
-        lines += _result_tables(run_dir) + _comparison(summary)
-    if summary.get("rounds_target") == 0 and (
-        table := validation_table(read_events(run_dir / EVENTS))
-    ):
-        lines += [
-            "",
-            *(f"  {line}" for line in [*align([table.head, *table.rows]).splitlines(), table.note]),
-            "",
-        ]
-    lines += _sources(summary) + _intervals(summary)
-    if files := [printable(path.name) for path in result_files(run_dir)]:
-        lines.append(f"  Results {short(run_dir / RESULTS)}/  {first_names(files, 2 * _FEW)}")
+    if summary.phase == Phase.SUCCEEDED:
+        lines += _result_tables(run_dir)
+        lines += _comparison(summary)
+    if summary.rounds_target == 0:
+        lines += _validation(run_dir)
+    lines += _sources(summary)
+    lines += _intervals(summary)
+    lines += _files(summary, page)
+    if has_logs and summary.phase != Phase.SUCCEEDED:
+        lines.append(f"  Logs    {short(run_dir / LOGS)}/")
+    lines += [f"  Next    {command}" for command in next_commands]
+    return lines
+
+
+def _result_line(summary: RunSummary) -> str:
+    """Return the result, the first metrics, and those counts of faults that are not 0."""
+    completed = summary.rounds_completed
+    parts = [headline(summary.phase, summary.reason, completed, summary.duration_s)]
+    parts += describe_metrics(summary.metrics or {}, summary.main_metric)
+    if summary.epsilon is not None:
+        parts.append(f"epsilon {summary.epsilon:.2f}")
+    if completed:
+        with_quorum = summary.quorum.rounds_with_quorum
+        parts.append(f"quorum in {with_quorum} of {count(completed, 'round')}")
+    faults = {
+        "late update": summary.updates["late"],
+        "rejected update": summary.updates["rejected"],
+        "empty update": summary.updates.get("empty"),
+        "declined update": summary.updates.get("budget_spent"),
+        "worker restart": summary.worker_restarts,
+        "coordinator restart": summary.coordinator_restarts,
+    }
+    parts += [count(number, noun) for noun, number in faults.items() if number]
+    return " · ".join(parts)
+
+
+def _files(summary: RunSummary, page: Path | None) -> list[str]:
+    """Say where the results, the report, the models and the data are."""
+    run_dir = Path(summary.run_dir)
+    lines = []
+    results = [printable(path.name) for path in result_files(run_dir)]
+    if results:
+        lines.append(f"  Results {short(run_dir / RESULTS)}/  {first_names(results, _SEVERAL)}")
     if page is not None:
         lines.append(f"  Report  {short(page)}")
     if (run_dir / MODEL).exists():
         lines.append(f"  Model   {short(run_dir / MODEL)}")
-    if best := describe_best(summary):
-        file = f"{short(run_dir / BEST_MODEL)}  " if (run_dir / BEST_MODEL).exists() else ""
-        lines.append(f"  Best    {file}{printable(summary['main_metric'])} {best}")
-        if coverage := describe_best_coverage(summary):
-            lines.append(f"          This value {coverage}")
-        if summary["best"]["round"] != completed and any((run_dir / STATE).glob("*/personal.pt")):
-            lines.append(
-                "          The personal layers of that round are not kept; personal.pt has those "
-                "of the last round"
-            )
-    present = [name for name in (ROUNDS, UPDATES, EVENTS, SUMMARY) if (run_dir / name).exists()]
-    lines.append(f"  Data    {short(run_dir)}/  {'  '.join(present)}")
-    if phase != Phase.SUCCEEDED:
-        lines.append(f"  Logs    {short(run_dir / LOGS)}/")
-    return lines + [f"  Next    {command}" for command in next_commands]
+    lines += _best_model(summary)
+    data = [name for name in (ROUNDS, UPDATES, EVENTS, SUMMARY) if (run_dir / name).exists()]
+    lines.append(f"  Data    {short(run_dir)}/  {'  '.join(data)}")
+    return lines
+
+
+def _best_model(summary: RunSummary) -> list[str]:
+    if summary.best is None or summary.main_metric is None:
+        return []
+    run_dir = Path(summary.run_dir)
+    file = f"{short(run_dir / BEST_MODEL)}  " if (run_dir / BEST_MODEL).exists() else ""
+    lines = [f"  Best    {file}{printable(summary.main_metric)} {describe_best(summary)}"]
+    coverage = describe_best_coverage(summary)
+    if coverage:
+        lines.append(f"          This value {coverage}")
+    is_earlier_round = summary.best.round != summary.rounds_completed
+    if is_earlier_round and any((run_dir / STATE).glob("*/personal.pt")):
+        lines.append(
+            "          The personal layers of that round are not kept; personal.pt has those of "
+            "the last round"
+        )
+    return lines
 
 
 def describe_metrics(
     metrics: Mapping[str, float], main: str | None, limit: int = _FEW
 ) -> list[str]:
     """Return the first metrics with their values, the main metric first: ``roc_auc 0.635``."""
-    return [
-        f"{printable(name)} {metric_value(metrics[name])}"
-        for name in main_first(metrics, leading_metric(metrics, main))[:limit]
-    ]
+    names = main_first(metrics, leading_metric(metrics, main))
+    return [f"{printable(name)} {metric_value(metrics[name])}" for name in names[:limit]]
 
 
-def describe_best(summary: Mapping[str, Any]) -> str:
+def describe_best(summary: RunSummary) -> str:
     """Return the best value of the main metric and its round: ``0.641 in round 7``.
 
     Empty if there is none.
     """
-    best = summary.get("best")
-    return (
-        ""
-        if best is None
-        else f"{metric_value(best['metrics'][summary['main_metric']])} in round {best['round']}"
-    )
+    if summary.best is None or summary.main_metric is None:
+        return ""
+    value = summary.best.metrics[summary.main_metric]
+    return f"{metric_value(value)} in round {summary.best.round}"
+
+
+def _table_lines(table: Table) -> list[str]:
+    text = align([table.head, *table.rows])
+    return [f"  {line}" for line in text.splitlines()]
 
 
 def _result_tables(run_dir: Path) -> list[str]:
     """Return the first short tables that a strategy has written, between empty lines."""
-    lines = []
-    for table in [table for table in result_tables(run_dir) if len(table.rows) <= _FEW_ROWS][
-        : 2 * _FEW
-    ]:
-        lines += [
-            "",
-            *(
-                f"  {line}"
-                for line in [table.title, *align([table.head, *table.rows]).splitlines()]
-            ),
-        ]
-    return [*lines, ""] if lines else []
-
-
-def _comparison(summary: Mapping[str, Any]) -> list[str]:
-    """Return the table that compares the global model with the baselines, between empty lines, if
-    it is short.
-    """
-    events = list(read_events(Path(summary["run_dir"]) / EVENTS, SiteEvaluated))
-    last = [
-        one for one in events if one.version == summary["rounds_completed"] and one.site is not None
-    ]
-    results = SiteResults(last, summary.get("main_metric"), summary.get("mode"))
-    if (table := results.comparison()) is None or len(table.rows) > _FEW_ROWS:
+    tables = [table for table in result_tables(run_dir) if len(table.rows) <= _MAX_ROWS]
+    if not tables:
         return []
-    title = f"{table.title}: {results.metric}" if table.head[0] == "site" else table.title
-    return [
-        "",
-        *(
-            f"  {printable(line)}"
-            for line in [title, *align([table.head, *table.rows]).splitlines()]
-        ),
-        "",
+    lines = [""]
+    for table in tables[:_SEVERAL]:
+        lines += [f"  {table.title}", *_table_lines(table), ""]
+    return lines
+
+
+def _comparison(summary: RunSummary) -> list[str]:
+    """Return the table of the final model against the baselines, if it is short."""
+    events = read_events(Path(summary.run_dir) / EVENTS, SiteEvaluated)
+    final_results = [
+        event
+        for event in events
+        if event.version == summary.rounds_completed and event.site is not None
     ]
+    results = SiteResults(final_results, summary.main_metric, summary.mode)
+    table = results.comparison()
+    if table is None or len(table.rows) > _MAX_ROWS:
+        return []
+    title = table.title if results.compares_one_site else f"{table.title}: {results.metric}"
+    lines = ["", f"  {title}", *_table_lines(table), ""]
+    return [printable(line) for line in lines]
 
 
-def _sources(summary: Mapping[str, Any]) -> list[str]:
-    """Say which of the final metrics are pooled and which are means, and how many simulated clients
-    they cover.
-    """
-    metrics, names = summary["metrics"] or {}, dict[str, list[str]]()
-    for name in main_first(metrics, summary.get("main_metric")):
+def _validation(run_dir: Path) -> list[str]:
+    """Return the table of each site's result in a job that only evaluates."""
+    table = validation_table(read_events(run_dir / EVENTS))
+    if table is None:
+        return []
+    return ["", *_table_lines(table), f"  {table.note}", ""]
+
+
+def _sources(summary: RunSummary) -> list[str]:
+    """Say how the final metrics were computed, and how many simulated clients they cover."""
+    if not summary.metrics:
+        return []
+    names_by_source: dict[str, list[str]] = {}
+    for name in main_first(summary.metrics, summary.main_metric):
         source = metric_source(
             name,
-            summary.get("metrics_pooled", ()),
-            summary.get("evaluators", 0),
-            summary.get("metrics_noisy"),
-            summary.get("metrics_server"),
+            summary.metrics_pooled,
+            summary.evaluators,
+            summary.metrics_noisy,
+            summary.metrics_server,
         )
-        names.setdefault(source, []).append(printable(name))
-    parts = [f"{source}: {first_names(listed, 2 * _FEW)}" for source, listed in names.items()]
-    if parts and summary.get("metrics_clients"):
-        omitted = (
-            ", not on those without training samples" if summary["updates"].get("empty") else ""
-        )
-        parts.append(
-            f"validated on {count(summary['metrics_clients'], 'simulated client')}{omitted}"
-        )
-    return [f"  Metrics {' · '.join(parts)}"] if parts else []
-
-
-def _intervals(summary: Mapping[str, Any]) -> list[str]:
-    known = {name: text for name, one in read_intervals(summary).items() if (text := limits(one))}
+        names_by_source.setdefault(source, []).append(printable(name))
     parts = [
-        f"{printable(name)} {known[name]}"
-        for name in main_first(known, summary.get("main_metric"))[:_FEW]
+        f"{source}: {first_names(names, _SEVERAL)}" for source, names in names_by_source.items()
     ]
-    return [f"  95% CI  {' · '.join(parts)}"] if parts and summary["rounds_completed"] else []
+    if summary.metrics_clients:
+        coverage = f"validated on {count(summary.metrics_clients, 'simulated client')}"
+        if summary.updates.get("empty"):
+            coverage += ", not on those without training samples"
+        parts.append(coverage)
+    return [f"  Metrics {' · '.join(parts)}"]
 
 
-def _dropped_metrics(logs: Path) -> list[str]:
-    """Warn of metrics that workers have left out, for example because they were None or not a
-    number.
-
-    Only their logs have these.
-    """
-    names, workers = set[str](), dict[str, None]()
-    for log in sorted(logs.glob("worker-*.log")):
-        for dropped in filter(None, map(_DROPPED.search, _lines_with(log, "metric_dropped"))):
-            names.add(printable(dropped[1].strip('"')))
-            workers[log.stem] = None
-    if not names:
+def _intervals(summary: RunSummary) -> list[str]:
+    """Return the line with the confidence intervals of the first metrics."""
+    if not summary.rounds_completed:  # the table of the validation has them
         return []
-    what = (
-        f"{first_names(list(workers), _FEW)} left out metrics at least once: "
-        f"{first_names(sorted(names), _FEW)}"
-    )
-    return [f"  Warning {what}. The metric_dropped records in {short(logs)}/ say why"]
+    parts = []
+    for name in main_first(summary.metrics_intervals, summary.main_metric):
+        text = limits(summary.metrics_intervals[name])
+        if text:
+            parts.append(f"{printable(name)} {text}")
+    return [f"  95% CI  {' · '.join(parts[:_FEW])}"] if parts else []
 
 
-def _untrained_layers(logs: Path) -> list[str]:
-    """Warn of workers that only evaluate a model with personal layers. Only their logs say so."""
-    workers = [
-        log.stem
-        for log in sorted(logs.glob("worker-*.log"))
-        if any(_lines_with(log, "personal_untrained"))
-    ]
-    warning = (
-        f"  Warning {first_names(workers, _FEW)} evaluated with untrained personal layers, so the "
-        "test metrics are misleading"
-    )
-    return [warning] if workers else []
+def _worker_warnings(logs: Path) -> list[str]:
+    """Warn of dropped metrics and untrained layers, and repeat the first warnings of tasks."""
+    warnings = []
+    dropped = worker_logs.find_dropped_metrics(logs)
+    if dropped:
+        names = {printable(name) for name in chain.from_iterable(dropped.values())}
+        warnings.append(
+            f"{first_names(list(dropped), _FEW)} left out metrics at least once: "
+            f"{first_names(sorted(names), _FEW)}. The metric_dropped records in {short(logs)}/ "
+            "say why"
+        )
 
+    untrained = worker_logs.find_untrained_evaluators(logs)
+    if untrained:
+        warnings.append(
+            f"{first_names(untrained, _FEW)} evaluated with untrained personal layers, so the "
+            "test metrics are misleading"
+        )
 
-def _task_warnings(logs: Path) -> list[str]:
-    """Return the first warnings that tasks have logged, such as those about rows that they have
-    left out.
-    """
-    found = dict.fromkeys(
-        f"  Warning {log.stem}: {printable(json.loads(warning[1]).removeprefix('warning: '))}"
-        for log in sorted(logs.glob("worker-*.log"))
-        for warning in filter(None, map(_TASK_WARNING.search, _lines_with(log, '"warning: ')))
-    )
-    more = (
-        [f"  Warning {len(found) - 2 * _FEW} more are in {short(logs)}/"]
-        if len(found) > 2 * _FEW
-        else []
-    )
-    return [*found][: 2 * _FEW] + more
-
-
-def _lines_with(log: Path, word: str) -> Iterator[str]:
-    with suppress(OSError), log.open(encoding="utf-8", errors="replace") as lines:
-        yield from (line for line in lines if word in line)
+    of_tasks = worker_logs.find_task_warnings(logs)
+    warnings += [f"{worker}: {printable(text)}" for worker, text in of_tasks[:_SEVERAL]]
+    if len(of_tasks) > _SEVERAL:
+        warnings.append(f"{len(of_tasks) - _SEVERAL} more are in {short(logs)}/")
+    return [f"  Warning {warning}" for warning in warnings]
 
 
 def _task_error(logs: Path) -> list[str]:
-    """Return the full text of the error that ended a worker.
-
-    Only the worker's log has it, because it may contain data.
-    """
-    for log in sorted(logs.glob("worker-*.log")):
-        if ended := _ENDED.search(_last_exit(log)):
-            return [f"  Error   {log.stem}: {' '.join(json.loads(ended[1]).split())}"]
-    return []
-
-
-def _last_exit(log: Path) -> str:
-    """Return the last ``worker_ended`` record of a log, or an empty string.
-
-    The task's libraries may print any amount after it.
-    """
-    return ["", *_lines_with(log, "worker_ended")][-1]
+    """Return the error that ended a worker, in full but on one line."""
+    error = worker_logs.find_fatal_error(logs)
+    if error is None:
+        return []
+    return [f"  Error   {error.worker}: {' '.join(error.text.split())}"]
 
 
 def headline(phase: str, reason: str, completed: int, duration_s: float) -> str:
     """Return the result and the duration."""
+    rounds = count(completed, "round")
+    duration = f"in {duration_s:.1f} s"
     if phase == Phase.RUNNING:
-        return f"Running: {count(completed, 'round')} in {duration_s:.1f} s so far"
-    if phase == Phase.SUCCEEDED:
-        early = f"{reason} after " if reason != EndReason.COMPLETED else ""
-        return (
-            "✔ Succeeded: "
-            f"{early}{count(completed, 'round') if completed or early else 'evaluated'} in "
-            f"{duration_s:.1f} s"
-        )
-    return (
-        f"✖ {describe_phase(phase, reason)} after {count(completed, 'round')} in {duration_s:.1f} s"
-    )
+        return f"Running: {rounds} {duration} so far"
+    if phase != Phase.SUCCEEDED:
+        return f"✖ {describe_phase(phase, reason)} after {rounds} {duration}"
+    if reason != EndReason.COMPLETED:
+        return f"✔ Succeeded: {reason} after {rounds} {duration}"
+    if not completed:
+        return f"✔ Succeeded: evaluated {duration}"
+    return f"✔ Succeeded: {rounds} {duration}"
 
 
 def explain_end(
@@ -317,13 +308,14 @@ def explain_end(
     """
     text = Sentences()
     if phase == Phase.SUCCEEDED:
-        text.add(
-            f"{name} succeeded, with {done} in {span(duration_s)}"
-            + (f": {message}" if message else "")
-        )
+        sentence = f"{name} succeeded, with {done} in {span(duration_s)}"
+        if message:
+            sentence += f": {message}"
+        text.add(sentence)
     else:
-        parts = ENDS[reason]
-        text.add(reasoned(f"{name} failed after {done}", parts, reason, message), parts.do)
+        explanation = ENDS[reason]
+        sentence = reasoned(f"{name} failed after {done}", explanation, reason, message)
+        text.add(sentence, explanation.do)
     return text
 
 

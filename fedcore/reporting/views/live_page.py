@@ -38,7 +38,7 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import Outcome, Phase, Result
 from fedcore.protocol.run_files import REPORT
-from fedcore.reporting.history import describe_incident
+from fedcore.reporting.incidents import describe_incident
 from fedcore.reporting.results_by_site import comparison_tables, with_global_result
 from fedcore.reporting.site_names import SiteNames
 from fedcore.reporting.views.explanations import active_limit, span, startup_limit
@@ -52,7 +52,7 @@ from fedcore.reporting.views.live_state import (
     describe_exit,
     describe_size,
 )
-from fedcore.runs.summary import metric_source
+from fedcore.reporting.wording import metric_source
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 from fedcore.version import build_version
 

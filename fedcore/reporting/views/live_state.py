@@ -44,8 +44,8 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import Outcome, Result
 from fedcore.protocol.run_files import worker_name
+from fedcore.reporting.caveats import describe_note
 from fedcore.reporting.views.explanations import EXIT_CODES
-from fedcore.runs.summary import describe_note
 from fedcore.spec.main_metric import leading_metric
 from fedcore.spec.quorum import required, sample_size
 

@@ -21,12 +21,9 @@ from fedcore.protocol.run_files import (
     SUMMARY,
     VERSIONS,
 )
-from fedcore.runs.directory import (
-    publish_best_version,
-    publish_newest_version,
-    read_events,
-    rebuild_tables,
-)
+from fedcore.runs.csv_files import rebuild_tables
+from fedcore.runs.event_reader import read_events
+from fedcore.runs.model_files import checkpoint_name, publish_best_version, publish_newest_version
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.errors import BucketError
 from fedcore.runs.object_storage.manifest import (
@@ -36,7 +33,7 @@ from fedcore.runs.object_storage.manifest import (
     size_of,
     stored_files,
 )
-from fedcore.runs.summary import summarize
+from fedcore.runs.summary import RunSummary, summarize
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -131,7 +128,8 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
     if (run_dir / SUMMARY).exists() and not in_checkpoints:
         rebuild_tables(run_dir)
         publish_newest_version(run_dir)
-        publish_best_version(run_dir, json.loads((run_dir / SUMMARY).read_bytes()))
+        summary = RunSummary.from_json(json.loads((run_dir / SUMMARY).read_bytes()))
+        publish_best_version(run_dir, summary)
     return in_checkpoints
 
 
@@ -189,7 +187,7 @@ def _download_models(bucket: Bucket, manifest: Manifest, folder: Path) -> list[s
         ),
         default="",
     )
-    best = f"{summary['best']['round']:06d}.safetensors" if "best" in summary else ""
+    best = "" if summary.best is None else checkpoint_name(summary.best.round)
     wanted = {newest, newest.replace(".json", ".safetensors")} & manifest.files.keys()
     wanted.update(
         [

@@ -34,14 +34,9 @@ from fedcore.protocol.run_files import (
     UPDATES,
     VERSIONS,
 )
-from fedcore.runs.directory import (
-    RunMismatchError,
-    check_same_job,
-    check_same_run,
-    publish_newest_version,
-    read_end,
-    read_run_id,
-)
+from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run
+from fedcore.runs.event_reader import read_end, read_run_id
+from fedcore.runs.model_files import publish_newest_version
 from fedcore.runs.object_storage.download import CONCURRENT_REQUESTS, download_file, restore
 from fedcore.runs.object_storage.errors import (
     BucketError,
@@ -247,7 +242,7 @@ class WorkingCopy:
             try:
                 check_same_job(job, Path(folder))
             except RunMismatchError as error:
-                raise PrefixInUseError(describe_mismatch(error, Path(folder), url)) from None
+                raise PrefixInUseError(error.describe(url, "prefix")) from None
         if found.run_id and stored_files(run_dir, [VERSIONS]) and not _is_copy(run_dir, found):
             raise BucketError(
                 f"{run_dir} has checkpoints that are not from {url}, and would lose them; choose "
@@ -273,7 +268,7 @@ class WorkingCopy:
             try:
                 check_same_run(job, Path(folder))
             except RunMismatchError as error:
-                raise PrefixInUseError(describe_mismatch(error, Path(folder), url)) from None
+                raise PrefixInUseError(error.describe(url, "prefix")) from None
 
     def begin_upload(self) -> FileUpload:
         """Return an upload for a file that is about to be written; see `commit`."""
@@ -446,11 +441,6 @@ class WorkingCopy:
             self.bucket.delete(keys)
         except BucketError as error:
             log_event("pruning_failed", at="warning", error=str(error))
-
-
-def describe_mismatch(error: RunMismatchError, copy: Path, url: str) -> str:
-    """Return the message of an error about a working copy as one about its location."""
-    return str(error).replace(str(copy), url).replace("another directory", "another prefix")
 
 
 def _is_copy(run_dir: Path, manifest: Manifest) -> bool:

@@ -70,7 +70,7 @@ def report(folder, *runs):
 def test_it_has_the_results_of_a_finished_job_and_only_lists_an_unfinished_one(run, tmp_path):
     events = shutil.copytree(run, tmp_path / "unfinished") / "events.jsonl"
     events.write_text("".join(events.read_text().splitlines(keepends=True)[:-1]))
-    text, summary = report(tmp_path, run, events.parent, run), read_summary(run)
+    text, summary = report(tmp_path, run, events.parent, run), read_summary(run).to_json()
     assert "on the data of site-0, site-1 and site-2 for 2 rounds" in text
     assert "external validation: site-3 took no part" in text
     assert "yes, in sums of at least 3; not for the metrics of evaluators" in text

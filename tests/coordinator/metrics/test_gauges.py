@@ -26,8 +26,8 @@ from fedcore.protocol.causes import Departure
 from fedcore.protocol.messages import Hello, TaskKind
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, SUMMARY
-from fedcore.runs.directory import read_events
 from fedcore.runs.event_log import EventLog
+from fedcore.runs.event_reader import read_events
 from fedcore.spec import Spec
 from support.events import make_event
 from support.scraped import Scrape

@@ -16,10 +16,12 @@ from fedcore.engine.messages import JobEnd
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS
+from fedcore.reporting.caveats import describe_caveats
 from fedcore.runs import event_log
-from fedcore.runs.directory import RunMismatchError, read_events, reopen_run
+from fedcore.runs.continuation import RunMismatchError, reopen_run
+from fedcore.runs.event_reader import read_events
 from fedcore.runs.state import RunState
-from fedcore.runs.summary import describe_caveats, summarize
+from fedcore.runs.summary import RunSummary, summarize
 from tests.reference.compare import assert_same_tensors
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand
@@ -95,7 +97,7 @@ def test_a_damaged_checkpoint_is_reported_and_its_round_repeated(tmp_path, optio
     assert_same_result(continued, run(tmp_path / "whole", options))
     [caveat] = [
         one
-        for one in describe_caveats(continued.summary)
+        for one in describe_caveats(RunSummary.from_json(continued.summary))
         if "went back to the model after 1 round" in one
     ]
     assert name in caveat
@@ -143,7 +145,10 @@ def test_a_damaged_best_model_is_not_published(tmp_path):
     flip(tmp_path / f"run/versions/retained/{best:06d}.safetensors")
     continued = run(tmp_path, options | {"rounds": 5})
     assert (continued.summary["best"]["round"], continued.best) == (best, None)
-    assert any("best.safetensors is missing" in one for one in describe_caveats(continued.summary))
+    assert any(
+        "best.safetensors is missing" in one
+        for one in describe_caveats(RunSummary.from_json(continued.summary))
+    )
 
 
 def test_client_state_is_not_reset_silently_if_the_run_goes_back_too_far(tmp_path):
@@ -250,7 +255,9 @@ def test_a_clock_jump_is_not_running_time(tmp_path, monkeypatch, jump):
     log.close()
     past = list(read_events(tmp_path / EVENTS))
     assert (
-        RunState.of(past).active_seconds == summarize(past, run_dir=tmp_path)["duration_s"] == 180
+        RunState.of(past).active_seconds
+        == summarize(past, run_dir=tmp_path).to_json()["duration_s"]
+        == 180
     )
     assert RunState.of(past[:3]).lost_seconds == 60
 

@@ -8,7 +8,8 @@ import stat
 import pytest
 
 from fedcore.runs import directory
-from fedcore.runs.directory import RunDirectoryError, lock_run_dir, open_run_directory
+from fedcore.runs.directory import RunDirectoryError, open_run_directory
+from fedcore.runs.locks import lock_run_dir
 from fedcore.spec.loading import load_job
 from support.events import event_line
 

@@ -98,7 +98,7 @@ def test_coordinator_that_died_behind_its_last_word_leaves_the_newest_model_and_
     )
 
     for _ in range(2):
-        summary = runner.conclude()
+        summary = runner.conclude().to_json()
         assert (summary["phase"], summary["rounds_completed"]) == ("Succeeded", 2)
         assert (run / "model.safetensors").read_text() == "version 000002"
         with (run / "rounds.csv").open(newline="") as file:

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from fedcore import Run, RunError, run
-from fedcore.runs.directory import find_process
+from fedcore.runs.locks import find_process
 from fedcore.spec.loading import load_job
 from support.limits import HANG_SECONDS
 from support.runs import assert_no_request_failed, wait_for_end

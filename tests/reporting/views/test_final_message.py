@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fedcore._util.process.log import log_event
-from fedcore.reporting.views.final_message import closing
+from fedcore.reporting.views.final_message import final_lines
+from fedcore.runs.summary import RunSummary
 from tests.reporting.test_results_by_site import result
 
 SUMMARY = {
@@ -22,13 +23,17 @@ SUMMARY = {
 }
 
 
+def message_of(summary, *arguments):
+    return final_lines(RunSummary.from_json(summary), *arguments)
+
+
 def test_a_run_that_succeeded(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     run_dir = tmp_path / "runs" / "a"
     run_dir.mkdir(parents=True)
     (run_dir / "rounds.csv").touch()
     (run_dir / "model.safetensors").touch()
-    assert closing({**SUMMARY, "run_dir": str(run_dir)}, ["fedcore init my-project"]) == [
+    assert message_of({**SUMMARY, "run_dir": str(run_dir)}, ["fedcore init my-project"]) == [
         (
             "✔ Succeeded: 10 rounds in 19.8 s · accuracy 0.974 · loss 0.081 · quorum in 10 of 10 "
             "rounds · 3 late updates · 1 worker restart"
@@ -47,7 +52,7 @@ def test_a_run_that_failed(tmp_path):
         "message": "5 of 16 workers are gone for good",
         "metrics": None,
     }
-    lines = closing(
+    lines = message_of(
         {
             **SUMMARY,
             **failed,
@@ -92,7 +97,7 @@ def test_a_run_that_failed_by_an_error_in_the_task(
         "metrics": None,
         "run_dir": str(tmp_path),
     }
-    lines = closing({**SUMMARY, **failed}, [])
+    lines = message_of({**SUMMARY, **failed}, [])
     assert (
         lines[2]
         == "  Error   worker-1: training failed: KeyError at task.py:3: '\"a\\b\"' " + "x" * 600
@@ -102,7 +107,7 @@ def test_a_run_that_failed_by_an_error_in_the_task(
 def test_a_run_with_a_report(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "rounds.csv").touch()
-    lines = closing({**SUMMARY, "run_dir": str(tmp_path)}, [], tmp_path / "report.html")
+    lines = message_of({**SUMMARY, "run_dir": str(tmp_path)}, [], tmp_path / "report.html")
     assert lines[2:] == ["  Report  report.html", "  Data    ./  rounds.csv"]
 
 
@@ -121,7 +126,7 @@ def test_the_main_metric_is_first_with_its_best_round_and_each_metric_has_its_so
         "metrics_clients": 10,
         "evaluators": 1,
     }
-    lines = closing({**SUMMARY, **selection, **metrics, "run_dir": str(tmp_path)}, [])
+    lines = message_of({**SUMMARY, **selection, **metrics, "run_dir": str(tmp_path)}, [])
     assert " s · roc_auc 0.635 · loss 0.500 · test_loss 2e-05 · " in lines[0]
     assert lines[1:3] == [
         (
@@ -139,7 +144,7 @@ def test_a_metric_that_a_worker_left_out_is_named(tmp_path, monkeypatch, capsys,
         log_event("metric_dropped", at="warning", name=name, value=None)
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs" / "worker-1.log").write_text(capsys.readouterr().err)
-    assert closing({**SUMMARY, "run_dir": str(tmp_path)}, [])[1].startswith(
+    assert message_of({**SUMMARY, "run_dir": str(tmp_path)}, [])[1].startswith(
         "  Warning worker-1 left out metrics at least once: auc, my score."
     )
 
@@ -151,7 +156,7 @@ def test_the_warnings_of_a_task_are_shown_once(tmp_path, monkeypatch, capsys, lo
         log_event("task", message=line)
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs" / "worker-1.log").write_text(capsys.readouterr().err)
-    lines = closing({**SUMMARY, "run_dir": str(tmp_path)}, [])
+    lines = message_of({**SUMMARY, "run_dir": str(tmp_path)}, [])
     assert [line for line in lines if "Warning" in line] == ['  Warning worker-1: "age" is empty']
 
 
@@ -167,7 +172,7 @@ def test_personal_layers_fit_only_the_last_model(tmp_path, best_round, warns):
     assert (
         any(
             "personal layers of that round are not kept" in line
-            for line in closing(SUMMARY | selection, [])
+            for line in message_of(SUMMARY | selection, [])
         )
         == warns
     )
@@ -178,7 +183,7 @@ def test_an_interrupted_run_shows_why_a_worker_kept_crashing(tmp_path):
     (tmp_path / "logs/worker-0.log").write_text(
         '12:00:00 worker_ended reason=crashed exit_code=1 message="no file a.csv"\n'
     )
-    lines = closing(
+    lines = message_of(
         {**SUMMARY, "phase": "Interrupted", "reason": "Interrupted", "run_dir": str(tmp_path)}, []
     )
     assert lines[0].startswith("✖ Interrupted after 10 rounds")
@@ -198,7 +203,7 @@ def test_a_run_with_baselines_shows_the_gain_of_each_site(tmp_path):
             for key, value in values.items()
         )
     )
-    lines = closing(
+    lines = message_of(
         {
             **SUMMARY,
             "metrics": {"error": 0.25},

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from fedcore.reporting.history import RunHistoryBuilder, WorkerRound
 from fedcore.reporting.plots.heatmaps import stragglers
+from fedcore.reporting.run_history import RunHistoryBuilder, WorkerRound
 from support.events import make_event
 
 
@@ -83,7 +83,7 @@ def test_rounds_that_are_not_complete_are_there(two_rounds):
 
 
 def test_who_still_works_for_an_open_round_does_not_lack_an_update(two_rounds):
-    parts = told(two_rounds[:-8]).parts()
+    parts = told(two_rounds[:-8]).worker_totals()
     assert [(part.worker, part.rounds, part.accepted, part.missing) for part in parts] == [
         ("worker-1", 1, 1, 0),
         ("worker-0", 2, 1, 0),
@@ -95,7 +95,7 @@ def test_who_never_answered_in_a_round_that_ended_lacks_one(resumed):
     """Round 2 was aborted: worker-0 had answered, worker-1 had not."""
     end = resumed.pop()
     resumed.add(31, "task_sent", 1, round=2, worker="worker-1", attempt=1, epochs=1.0)
-    assert {part.worker: part.missing for part in told([*resumed, end]).parts()} == {
+    assert {part.worker: part.missing for part in told([*resumed, end]).worker_totals()} == {
         "worker-0": 0,
         "worker-1": 1,
     }
@@ -111,9 +111,9 @@ def test_workers_are_in_the_order_of_their_numbers_and_parts_worst_first(log):
     log.closed(3, 1)
     history = told(log)
     assert list(history.entries) == ["site", "worker-9", "worker-10"]
-    assert [part.worker for part in history.parts()] == ["site", "worker-10", "worker-9"]
+    assert [part.worker for part in history.worker_totals()] == ["site", "worker-10", "worker-9"]
 
 
 def test_nothing_is_a_history_too():
     history = told([])
-    assert (history.rounds, history.parts(), history.incidents) == ([], [], [])
+    assert (history.rounds, history.worker_totals(), history.incidents) == ([], [], [])

@@ -1,70 +1,39 @@
-"""The history of a run for its report, built from events: rounds, each worker's participation, and
-incidents.
-"""
+"""The history of a run for its report: rounds, each worker's participation, and incidents."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from itertools import chain
+from typing import TYPE_CHECKING, Any
 
-from fedcore._util.text import count, first_names, natural_order
+from fedcore._util.text import natural_order
 from fedcore.protocol.events import (
     BaselineMissing,
-    ClientStateLost,
-    CodeChanged,
-    CoordinatorResumed,
     Event,
-    FileDamaged,
-    FinishFailed,
-    PrecisionLost,
-    QuorumLost,
-    QuorumRegained,
-    RolledBack,
     RoundClosed,
-    RoundDeadlineMissed,
     RoundOpened,
     RunContinued,
-    RunFinished,
     RunStarted,
     SiteEvaluated,
-    SpecChanged,
-    SumBlocked,
     TaskSent,
     UpdateCompared,
-    UpdateDeclined,
     UpdateReceived,
     VersionEvaluated,
-    WorkerLeft,
-    WorkerLost,
     WorkerRegistered,
 )
-from fedcore.protocol.reasons import Phase, Result
+from fedcore.protocol.reasons import Result
+from fedcore.reporting.incidents import Incident, describe_incident
 from fedcore.reporting.site_names import SiteNames
+from fedcore.reporting.wording import metric_source
 from fedcore.runs.csv_tables import Tables, quantile, with_all_columns
 from fedcore.runs.state import RunState
 from fedcore.spec.main_metric import leading_metric, main_first
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
     from fedcore.protocol.intervals import Uncertainty
-
-FAULTS = {
-    "coordinator_resumed": "coordinator restarted",
-    "worker_restarted": "worker restarted",
-    "worker_lost": "worker lost",
-    "worker_left": "worker left",
-    "update_rejected": "update rejected",
-    "update_declined": "task declined",
-    "deadline_missed": "deadline missed",
-    "precision_lost": "precision lost",
-    "quorum_lost": "quorum lost",
-    "ended": "job failed",
-}
-"""Incident kinds that plots mark, with their labels, in order of increasing severity."""
-_EXPECTED = {"stopped", "retired", "replaced"}
-"""Exit reasons of workers that were asked to leave."""
 
 
 @dataclass(slots=True)
@@ -85,16 +54,10 @@ class WorkerRound:
         """Whether there was no update."""
         return not (self.accepted or self.late or self.pending)
 
-
-class Incident(NamedTuple):
-    """An event that the report lists."""
-
-    time: datetime
-    round: int
-    """Current or last round, 0 before the first."""
-    kind: str
-    """A key of `FAULTS`, or another name for incidents that plots do not mark."""
-    text: str
+    @property
+    def only_late(self) -> bool:
+        """Whether there was a late update, and no accepted one."""
+        return self.late and not self.accepted
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,20 +125,36 @@ class RunHistory:
     @property
     def main_metric(self) -> str | None:
         """The job's main metric. If that was never reported, another one; None if there is none."""
-        names = {name for metrics in self.measured.values() for name in metrics}
-        return leading_metric(names, None if self.latest is None else self.latest.main_metric)
+        configured = None if self.latest is None else self.latest.main_metric
+        return leading_metric(self._measured_names(), configured)
 
     @property
     def metric_names(self) -> list[str]:
         """Names of the metrics of the global model, the main metric first."""
-        return main_first(
-            {name for metrics in self.measured.values() for name in metrics}, self.main_metric
-        )
+        return main_first(self._measured_names(), self.main_metric)
+
+    def _measured_names(self) -> set[str]:
+        return set(chain.from_iterable(self.measured.values()))
 
     @property
     def best_round(self) -> int | None:
         """The version with the best value of the main metric, if it is known."""
         return None if self.latest is None else self.latest.best_version
+
+    @property
+    def best_value(self) -> float | None:
+        """The value of the main metric in `best_round`, if it is known."""
+        if self.best_round is None:
+            return None
+        return self.curve(self.main_metric or "").get(self.best_round)
+
+    def interval(self, version: int, metric: str) -> Uncertainty | None:
+        """Return the confidence interval of a metric of the global model."""
+        return self.intervals.get(version, {}).get(metric)
+
+    def describe_source(self, metric: str) -> str:
+        """Say how a metric of the global model was computed."""
+        return metric_source(metric, self.pooled, self.evaluators, self.noisy, self.server)
 
     def curve(self, metric: str) -> dict[int, float]:
         """Return the values of a metric of the global model by version, in ascending order."""
@@ -185,24 +164,29 @@ class RunHistory:
             if metric in metrics
         }
 
-    def parts(self) -> list[WorkerTotals]:
-        """Return the totals of each worker, worst first."""
-        parts = [self._part(worker, entries) for worker, entries in self.entries.items()]
-        # Stable, so equal workers stay sorted by index.
-        return sorted(parts, key=lambda part: part.badness, reverse=True)
+    def all_entries(self) -> Iterator[WorkerRound]:
+        """Yield the entries of all workers in all rounds."""
+        for entries in self.entries.values():
+            yield from entries.values()
 
-    def _part(self, worker: str, entries: Mapping[int, WorkerRound]) -> WorkerTotals:
-        trips = sorted(one.trip_s for one in entries.values() if one.trip_s is not None)
-        epochs = [one.epochs for one in entries.values() if one.epochs is not None]
-        late = sum(one.late and not one.accepted for one in entries.values())
+    def worker_totals(self) -> list[WorkerTotals]:
+        """Return the totals of each worker, worst first."""
+        workers = [self._totals_of(worker) for worker in self.entries]
+        # Stable, so equal workers stay sorted by index.
+        return sorted(workers, key=lambda totals: totals.badness, reverse=True)
+
+    def _totals_of(self, worker: str) -> WorkerTotals:
+        entries = self.entries[worker].values()
+        trips = sorted(entry.trip_s for entry in entries if entry.trip_s is not None)
+        epochs = [entry.epochs for entry in entries if entry.epochs is not None]
         return WorkerTotals(
             worker=worker,
             rounds=len(entries),
-            accepted=sum(one.accepted for one in entries.values()),
-            late=late,
-            missing=sum(one.missing for one in entries.values()),
+            accepted=sum(1 for entry in entries if entry.accepted),
+            late=sum(1 for entry in entries if entry.only_late),
+            missing=sum(1 for entry in entries if entry.missing),
             trip_median_s=quantile(trips, 0.5),
-            trip_max_s=trips[-1] if trips else None,
+            trip_max_s=max(trips, default=None),
             epochs=(min(epochs), max(epochs)) if epochs else None,
             restarts=self.restarts.get(worker, 0),
         )
@@ -212,108 +196,15 @@ class RunHistory:
         counts: dict[int, int] = {}
         for entries in self.entries.values():
             for number, entry in entries.items():
-                counts[number] = counts.get(number, 0) + entry.late
+                counts.setdefault(number, 0)
+                if entry.late:
+                    counts[number] += 1
         return counts
 
     def trips(self) -> list[float]:
         """Return the round trips of all accepted updates in ascending order."""
-        found = (one for entries in self.entries.values() for one in entries.values())
-        return sorted(one.trip_s for one in found if one.accepted and one.trip_s is not None)
-
-
-def describe_incident(event: Event) -> tuple[str, str] | None:
-    """Return the kind and description of an event that is an incident, otherwise None; see
-    `Incident`.
-    """
-    match event:
-        case CoordinatorResumed():
-            return (
-                "coordinator_resumed",
-                f"the coordinator was restarted after round {event.version}",
-            )
-        case RunContinued():
-            return (
-                "run_continued",
-                (
-                    "the run was "
-                    f"continued{f' after it ended ({event.reason})' if event.reason else ''}"
-                ),
-            )
-        case CodeChanged():
-            return (
-                "code_changed",
-                (
-                    "the run has used different code since round "
-                    f"{event.round}{f' ({event.code})' if event.code else ''}"
-                ),
-            )
-        case RolledBack():
-            return (
-                "rolled_back",
-                f"the run went back to the model of round {event.version or 0}: {event.problem}",
-            )
-        case ClientStateLost():
-            return (
-                "client_state_lost",
-                f"{event.worker} lost its client state of round {event.round}",
-            )
-        case FileDamaged():
-            return "file_damaged", event.problem
-        case SpecChanged():
-            return (
-                "spec_changed",
-                (
-                    f"the job was changed, and now has {count(event.workers, 'worker')} and "
-                    f"{count(event.rounds, 'round')}"
-                ),
-            )
-        case WorkerRegistered(kind="restart"):
-            return "worker_restarted", f"{event.worker} was restarted (attempt {event.attempt})"
-        case WorkerLost():
-            return "worker_lost", f"{event.worker} was silent for {event.silent_s:.0f} s"
-        case WorkerLeft() if event.reason not in _EXPECTED:
-            return "worker_left", f"{event.worker} left: {event.reason or 'no reason given'}"
-        case UpdateReceived(result=Result.REJECTED):
-            return (
-                "update_rejected",
-                (
-                    f"{event.worker}: an update was "
-                    f"rejected{f' ({event.reason})' if event.reason else ''}"
-                ),
-            )
-        case UpdateDeclined():
-            return "update_declined", f"{event.worker} declined its task: {event.reason}"
-        case FinishFailed():
-            return (
-                "finish_failed",
-                f"{event.worker} could not finish with the final model: {event.reason}",
-            )
-        case SumBlocked():
-            return "sum_blocked", event.reason
-        case PrecisionLost():
-            return (
-                "precision_lost",
-                f"secure aggregation lost precision in {first_names(event.tensors, 5)}",
-            )
-        case RoundDeadlineMissed():
-            return (
-                "deadline_missed",
-                f"the deadline passed with {event.accepted} of {count(event.required, 'update')}",
-            )
-        case QuorumLost():
-            return (
-                "quorum_lost",
-                (
-                    f"the quorum was lost: {count(event.live, 'worker')} live, {event.required} "
-                    "required"
-                ),
-            )
-        case QuorumRegained():
-            return "quorum_regained", f"the quorum was regained after {event.lost_s:.1f} s"
-        case RunFinished() if event.phase is not Phase.SUCCEEDED:
-            return "ended", f"the job ended: {event.reason}"
-        case _:
-            return None
+        accepted = (entry for entry in self.all_entries() if entry.accepted)
+        return sorted(entry.trip_s for entry in accepted if entry.trip_s is not None)
 
 
 class RunHistoryBuilder:
@@ -337,20 +228,20 @@ class RunHistoryBuilder:
 
     def feed(self, event: Event) -> None:
         """Add the next event."""
+        # The start of a process that continues the run is neither an incident nor a restart.
         is_continuing = self._state.is_continuing(event)
         self._state.feed(event)
         event = self._names.apply(event)
         self._rows += (row.values for row in self._tables.feed(event) if row.table == "rounds")
-        if not is_continuing and (found := describe_incident(event)) is not None:
-            self._incidents.append(Incident(event.time, self._round, *found))
+        if not is_continuing:
+            self._note_incident(event)
         match event:
             case RunStarted():
                 self._measured_at[0] = 0.0
             case RunContinued():
                 # They are about a model that is no longer the final one.
-                self._sites, self._missing_baselines = [], []
-            case WorkerRegistered(kind="restart") if not is_continuing:
-                self._restarts[event.worker] = self._restarts.get(event.worker, 0) + 1
+                self._sites = []
+                self._missing_baselines = []
             case RoundOpened():
                 self._open_round(event)
             case TaskSent():
@@ -365,48 +256,64 @@ class RunHistoryBuilder:
                 self._missing_baselines.append(event)
             case RoundClosed():
                 self._close_round(event)
-            case _:
-                pass
 
     def history(self) -> RunHistory:
         """Return the history so far."""
-        rows = with_all_columns([*self._rows, *(row.values for row in self._tables.incomplete())])
-        still_open = {row["round"] for row in rows if row["outcome"] is None}
-        for entries in self._entries.values():
-            for number, entry in entries.items():
-                entry.pending = number in still_open and not (entry.accepted or entry.late)
+        incomplete_rows = [row.values for row in self._tables.incomplete()]
+        rows = with_all_columns(self._rows + incomplete_rows)
+        self._mark_pending({row["round"] for row in rows if row["outcome"] is None})
+        workers = sorted(self._entries, key=natural_order)
         state = self._state
-        last_with = {name: event for event in state.evaluations for name in event.metrics}
+        evaluations = state.evaluations
+
+        # How a metric is computed may change during a run, so its last evaluation counts.
+        is_pooled: dict[str, bool] = {}
+        is_from_strategy: dict[str, bool] = {}
+        noisy: set[str] = set()
+        for event in evaluations:
+            for name in event.metrics:
+                is_pooled[name] = name in (event.pooled or ())
+                is_from_strategy[name] = name in (event.server or ())
+            noisy.update(event.noisy or ())
+
         return RunHistory(
             rounds=rows,
-            entries={
-                worker: self._entries[worker] for worker in sorted(self._entries, key=natural_order)
-            },
+            entries={worker: self._entries[worker] for worker in workers},
             measured=state.measured,
-            intervals={event.version: event.intervals or {} for event in state.evaluations},
+            intervals={event.version: event.intervals or {} for event in evaluations},
             measured_at=self._measured_at,
             incidents=self._incidents,
             outages=self._outages,
             declared=None if state.size is None else state.size.workers,
             restarts=self._restarts,
             trained=self._trained,
-            latest=state.evaluations[-1] if state.evaluations else None,
-            detailed=next((event for event in reversed(state.evaluations) if event.details), None),
-            pooled=frozenset(
-                name for name, event in last_with.items() if name in (event.pooled or ())
-            ),
-            noisy=frozenset(name for event in state.evaluations for name in event.noisy or ()),
-            server=frozenset(
-                name for name, event in last_with.items() if name in (event.server or ())
-            ),
+            latest=evaluations[-1] if evaluations else None,
+            detailed=next((event for event in reversed(evaluations) if event.details), None),
+            pooled=frozenset(name for name in is_pooled if is_pooled[name]),
+            noisy=frozenset(noisy),
+            server=frozenset(name for name in is_from_strategy if is_from_strategy[name]),
             evaluators=state.evaluators,
             sites=self._sites,
             missing_baselines=self._missing_baselines,
         )
 
+    def _mark_pending(self, open_rounds: set[int]) -> None:
+        for entries in self._entries.values():
+            for number, entry in entries.items():
+                entry.pending = number in open_rounds and not (entry.accepted or entry.late)
+
+    def _note_incident(self, event: Event) -> None:
+        description = describe_incident(event)
+        if description is not None:
+            kind, text = description
+            self._incidents.append(Incident(event.time, self._round, kind, text))
+        if isinstance(event, WorkerRegistered) and event.kind == "restart":
+            self._restarts[event.worker] = self._restarts.get(event.worker, 0) + 1
+
     def _close_round(self, event: RoundClosed) -> None:
         self._measured_at[event.round] = self._state.seconds_until(event)
-        for name, value in {**(event.train_metrics or {}), "loss": event.train_loss}.items():
+        metrics = {**(event.train_metrics or {}), "loss": event.train_loss}
+        for name, value in metrics.items():
             if value is not None:
                 self._trained.setdefault(name, {})[event.round] = value
 
@@ -425,9 +332,12 @@ class RunHistoryBuilder:
     def _receive_update(self, event: UpdateReceived) -> None:
         if event.result is Result.ACCEPTED:
             entry = self._entry(event)
-            entry.accepted, entry.trip_s = True, event.round_trip_s
-            entry.epochs = event.epochs if entry.epochs is None else entry.epochs
+            entry.accepted = True
+            entry.trip_s = event.round_trip_s
+            if entry.epochs is None:
+                entry.epochs = event.epochs
         elif event.result is Result.STALE:
             entry = self._entry(event)
             entry.late = True
-            entry.trip_s = event.round_trip_s if entry.trip_s is None else entry.trip_s
+            if entry.trip_s is None:
+                entry.trip_s = event.round_trip_s

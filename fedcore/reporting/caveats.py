@@ -1,0 +1,168 @@
+"""Warnings about the result of a run, made from its summary."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore._util.text import count, first_names, printable
+from fedcore.spec.main_metric import TEST_PREFIX
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from fedcore.runs.summary import RunSummary
+
+_POOR_RESOLUTION = 0.05
+"""Above this, the result has a caveat. The actual error is usually a small part of the
+resolution."""
+_MAX_NAMES = 5
+_MAX_METRICS = 8
+
+
+def describe_caveats(summary: RunSummary, omitted_metrics: Collection[str] = ()) -> list[str]:
+    """Return a sentence for each flaw of the result, such as workers whose data is not in it.
+
+    ``omitted_metrics`` were computed, but are withheld from this summary.
+    """
+    return [
+        *_about_workers(summary),
+        *_about_sites(summary),
+        *_about_missing_metrics(summary, omitted_metrics),
+        *_about_inexact_metrics(summary),
+        *_about_target(summary),
+        *_about_incidents(summary),
+    ]
+
+
+def describe_best_coverage(summary: RunSummary) -> str:
+    """Warn if the best value covers less data than another evaluation; otherwise return nothing."""
+    if summary.best is None or not summary.best.coverage:
+        return ""
+    nouns = {"clients": "simulated clients", "workers": "workers", "samples": "samples"}
+    parts = []
+    for key, noun in nouns.items():
+        if key in summary.best.coverage:
+            covered, widest = summary.best.coverage[key]
+            parts.append(f"{covered:,} of {widest:,} {noun}")
+    return f"covers only {' and '.join(parts)}, so it may be due to chance"
+
+
+def describe_note(site: str, note: str) -> str:
+    """Quote a site's note, which is untrusted text."""
+    return f'{site} says: "{printable(note)}"'
+
+
+def _about_workers(summary: RunSummary) -> Iterator[str]:
+    if summary.workers_left_out and summary.rounds_completed:
+        workers = first_names(summary.workers_left_out, _MAX_NAMES)
+        rounds = count(summary.rounds_completed, "round")
+        whose = "its" if len(summary.workers_left_out) == 1 else "their"
+        yield f"{workers} took part in 0 of {rounds}: {whose} data is not in this model"
+    if summary.workers_unfinished:
+        labels = [f"{name} ({reason})" for name, reason in summary.workers_unfinished.items()]
+        yield f"{first_names(labels, _MAX_NAMES)} could not finish with the final model"
+    if summary.workers_lost_state:
+        labels = [
+            f"{name} (after round {number})" for name, number in summary.workers_lost_state.items()
+        ]
+        yield (
+            f"{first_names(labels, _MAX_NAMES)} lost the client state and continued from the "
+            "initial state, so the result differs from an undisturbed run"
+        )
+
+
+def _about_sites(summary: RunSummary) -> Iterator[str]:
+    if summary.sites_undelivered:
+        sites = first_names(summary.sites_undelivered, _MAX_NAMES)
+        yield f"the final model has not reached {sites} yet"
+    if summary.sites_without_results:
+        sites = first_names(summary.sites_without_results, _MAX_NAMES)
+        yield f"the results have not reached {sites} yet"
+    for site, note in summary.site_notes.items():
+        yield describe_note(site, note)
+
+
+def _about_missing_metrics(summary: RunSummary, omitted_metrics: Collection[str]) -> Iterator[str]:
+    if summary.main_metric and summary.best is None:
+        reported = sorted(summary.metrics or summary.initial_metrics or ["none"])
+        yield (
+            f"no evaluation had {summary.main_metric} (evaluation.metric), so there is no best "
+            f"model; reported: {first_names(reported, _MAX_METRICS)}"
+        )
+    if summary.evaluators and summary.metrics is not None:
+        names = [*summary.metrics, *omitted_metrics]
+        if not any(name.startswith(TEST_PREFIX) for name in names):
+            sites = first_names(summary.validation_sites or ["workers.evaluators"], _MAX_NAMES)
+            yield (
+                f"no worker of {sites} sent metrics for the final model, so there is no result on "
+                "the test set"
+            )
+    if summary.metrics_failed:
+        rounds: set[int] = set()
+        for numbers in summary.metrics_failed.values():
+            rounds.update(numbers)
+        metrics = first_names(list(summary.metrics_failed), _MAX_METRICS)
+        yield (
+            f"NaN or infinity at some worker left {_name_rounds(rounds)} without a value of "
+            f"{metrics}; return None for a metric that is only undefined on a site's data"
+        )
+    if summary.rounds_not_compared:
+        yield (
+            f"{summary.main_metric} covers too little data in "
+            f"{_name_rounds(summary.rounds_not_compared)} to compare it with earlier rounds"
+        )
+
+
+def _about_inexact_metrics(summary: RunSummary) -> Iterator[str]:
+    if not summary.metrics:
+        return
+    for name, error in summary.metrics_resolution.items():
+        if error > _POOR_RESOLUTION:
+            yield (
+                f"{name} may be off by up to {error:.2f}, because many scores share a bin and "
+                "count as ties"
+            )
+    # Metrics that cover the same number of samples share a sentence.
+    by_coverage: dict[tuple[int, int], list[str]] = {}
+    for name, coverage in summary.metrics_partial.items():
+        by_coverage.setdefault(coverage, []).append(name)
+    for (samples, total), names in by_coverage.items():
+        verb = "covers" if len(names) == 1 else "cover"
+        yield (
+            f"{first_names(names, _MAX_METRICS)} {verb} only {samples:,} of the {total:,} "
+            "evaluated samples; at the other sites, the value is withheld or undefined"
+        )
+
+
+def _about_target(summary: RunSummary) -> Iterator[str]:
+    unconfirmed = summary.target_unconfirmed
+    if unconfirmed is None:
+        return
+    earlier_samples, final_samples = unconfirmed.samples
+    yield (
+        f"the final model misses the target: {summary.main_metric} is {unconfirmed.value:.4g} in "
+        f"its final evaluation on {count(final_samples, 'sample')}; it had reached the target on "
+        f"{count(earlier_samples, 'sample')}"
+    )
+
+
+def _about_incidents(summary: RunSummary) -> Iterator[str]:
+    for rollback in summary.rollbacks:
+        rounds = count(rollback.round, "round")
+        yield f"the run went back to the model after {rounds}: {rollback.problem}"
+    if summary.best_damaged:
+        yield f"best.safetensors is missing, because {summary.best_damaged}"
+    for reason in summary.clients_unbatched:
+        yield f"simulated clients trained in turn, not in batches: {printable(reason)}"
+    if summary.tensors_imprecise:
+        tensors = first_names(summary.tensors_imprecise, _MAX_NAMES)
+        yield (
+            f"secure aggregation lost precision in {tensors}; raise transport.exactBytes, or use "
+            "transport.upload: fixed64"
+        )
+
+
+def _name_rounds(numbers: Collection[int]) -> str:
+    noun = "round" if len(numbers) == 1 else "rounds"
+    texts = [str(number) for number in sorted(numbers)]
+    return f"{noun} {first_names(texts, _MAX_NAMES)}"

@@ -1,0 +1,319 @@
+"""Content of a run's report.
+
+To bound its size, only the worst rounds, workers and incidents are shown when there are many.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from statistics import median
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.text import count, first_names
+from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.protocol.run_files import EVENTS, ROUNDS, UPDATES
+from fedcore.reporting.caveats import describe_caveats
+from fedcore.reporting.html_page import Page, Section, Table, number, picture, size, span
+from fedcore.reporting.incidents import FAULTS
+from fedcore.reporting.model_plots import model_plots
+from fedcore.reporting.model_sections import model_sections
+from fedcore.reporting.wording import describe_phase, describe_progress
+from fedcore.runs.csv_tables import metric_columns
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from fedcore.protocol.events import UpdateCompared
+    from fedcore.reporting.run_history import RunHistory
+    from fedcore.runs.summary import RunSummary
+
+_MAX_ROUNDS = 100
+_MAX_METRICS = 4
+_MAX_WORKERS = 25
+_MAX_INCIDENTS = 60
+_ROUND_COLUMNS = {
+    "outcome": "outcome",
+    "duration_s": "duration, s",
+    "accepted": "accepted",
+    "required": "required",
+    "participants": "participants",
+    "late": "late",
+    "stragglers": "stragglers",
+    "round_trip_p50_s": "round trip p50, s",
+    "round_trip_max_s": "round trip max, s",
+    "slowest_worker": "slowest worker",
+    "epsilon": "epsilon",
+}
+"""The columns of rounds.csv that follow the metrics in the table of rounds, with their headings."""
+_CAPTIONS = {
+    "round_trip": (
+        "Time from sending a task to receiving its update. Above: all accepted updates. Below: "
+        "each worker in each round, colored by the adjacent scale; gray means an unknown time, "
+        "and an empty cell means no task. Names in bold are stragglers: late, missing, or twice "
+        "as slow as the median worker."
+    ),
+    "quorum": "Accepted and late updates in each round, and the number required.",
+    "round_duration": "Duration of each round. Marks show incidents.",
+    "epochs": (
+        "Epochs assigned to each worker in each round. If they differ, they are colored by the "
+        "adjacent scale."
+    ),
+    "bytes": (
+        "Bytes of weights sent to the workers and of updates received in each round. The last "
+        "round also includes sending the final model for evaluation."
+    ),
+}
+
+
+def report_page(
+    summary: RunSummary,
+    history: RunHistory,
+    pictures: Mapping[str, Mapping[str, bytes]],
+    *,
+    job: str = "",
+    notes: Sequence[str] = (),
+    results: Sequence[Section] = (),
+    disclosure: Sequence[str] = (),
+) -> Page:
+    """Return the content of the report.
+
+    Parameters
+    ----------
+    summary, history
+        Data of the run.
+    pictures
+        Plots by name, each as ``png`` and ``svg``.
+    job
+        Text of the job file.
+    notes
+        Notes to show at the top, for example about missing data.
+    results
+        Sections that come first.
+    disclosure
+        Sentences on the job's disclosure level.
+    """
+    messages = [summary.message] if summary.message else []
+    messages += describe_caveats(summary)
+    if not history.rounds and summary.rounds_target != 0:
+        messages.append("There are no plots, because no round was started.")
+    plots = model_plots(history, taken=_CAPTIONS)
+    return Page(
+        title=f"{summary.job}: {summary.phase}",
+        heading=summary.job,
+        phase=summary.phase,
+        ending=describe_ending(summary),
+        notes=[*messages, *notes],
+        facts=list_sites(summary),
+        sections=[
+            *results,
+            *model_sections(summary, history, plots, pictures),
+            Section("Disclosure", notes=disclosure),
+            _operations(summary, history, pictures),
+        ],
+        job=job,
+    )
+
+
+def describe_ending(summary: RunSummary) -> str:
+    """Return a run's phase and rounds, and the reason if it has ended early."""
+    progress = describe_progress(summary)
+    is_complete = summary.phase == Phase.SUCCEEDED and summary.reason == EndReason.COMPLETED
+    if is_complete or summary.phase == Phase.RUNNING:
+        return f"{summary.phase}: {progress}"
+    return f"{describe_phase(summary.phase, summary.reason)} after {progress}"
+
+
+def list_sites(summary: RunSummary) -> list[tuple[str, str]]:
+    """Return the sites of a run as facts of a page."""
+    facts = []
+    if summary.sites:
+        facts.append(("sites", first_names(summary.sites, _MAX_WORKERS)))
+    if summary.validation_sites:
+        facts.append(("validation sites", first_names(summary.validation_sites, _MAX_WORKERS)))
+    return facts
+
+
+def _operations(
+    summary: RunSummary, history: RunHistory, pictures: Mapping[str, Mapping[str, bytes]]
+) -> Section:
+    """Return the section on how the run went: its counts, timing and incidents."""
+    tables = [_incidents(history), _workers(history), _compared_updates(history), _rounds(history)]
+    return Section(
+        "Operations",
+        facts=_facts(summary, history),
+        pictures=[
+            picture(name, files, _CAPTIONS[name])
+            for name, files in pictures.items()
+            if name in _CAPTIONS
+        ],
+        tables=[table.without_empty_columns() for table in tables if table.rows],
+    )
+
+
+def _facts(summary: RunSummary, history: RunHistory) -> list[tuple[str, str]]:
+    """Return the run's key figures with their labels. Unknown ones are left out."""
+    facts = {
+        "privacy budget spent, epsilon": number(summary.epsilon),
+        "duration": span(summary.duration_s),
+        "workers": number(history.declared),
+        "of which only evaluate": number(history.evaluators or None),
+        "required for a round": number(summary.quorum.required),
+    }
+    if history.rounds:
+        facts["rounds with quorum"] = (
+            f"{summary.quorum.rounds_with_quorum} of {summary.rounds_completed}"
+        )
+    facts["updates accepted"] = number(summary.updates["accepted"])
+    for result in ("late", "duplicate", "rejected", "empty"):
+        if summary.updates.get(result):
+            facts[f"updates {result}"] = number(summary.updates[result])
+    facts |= {
+        "updates declined, privacy budget spent": number(summary.updates.get("budget_spent")),
+        "worker restarts": number(summary.worker_restarts),
+        "coordinator restarts": number(summary.coordinator_restarts),
+        "sent": size(summary.bytes.sent),
+        "received": size(summary.bytes.received),
+        "run": summary.run_id,
+    }
+    if history.rounds and history.rounds[0]["opened_at"] is not None:
+        facts["first round opened"] = f"{history.rounds[0]['opened_at']:%Y-%m-%d %H:%M:%S} UTC"
+    return [(label, text) for label, text in facts.items() if text]
+
+
+def _incidents(history: RunHistory) -> Table:
+    """Return the table of the first incidents. If there are more, its note counts them by kind."""
+    incidents = history.incidents
+    note = ""
+    if len(incidents) > _MAX_INCIDENTS:
+        totals = []
+        for kind, times in Counter(incident.kind for incident in incidents).most_common():
+            label = FAULTS.get(kind, kind.replace("_", " "))
+            totals.append(f"{label}: {times}")
+        note = (
+            f"The first {_MAX_INCIDENTS} of {len(incidents)} are shown ({', '.join(totals)}). See "
+            f"{EVENTS} for all of them."
+        )
+    rows = [
+        (f"{incident.time:%H:%M:%S}", str(incident.round or ""), incident.text)
+        for incident in incidents[:_MAX_INCIDENTS]
+    ]
+    return Table("Incidents", ("time, UTC", "round", "incident"), rows, note, words=True)
+
+
+def _workers(history: RunHistory) -> Table:
+    """Return the table of the workers' totals, worst first."""
+    workers = history.worker_totals()
+    note = ""
+    if len(workers) > _MAX_WORKERS:
+        missed = sum(totals.late + totals.missing for totals in workers[_MAX_WORKERS:])
+        note = (
+            f"The {_MAX_WORKERS} worst of {len(workers)} workers. The others missed "
+            f"{count(missed, 'round')} in total. See {UPDATES} for all workers."
+        )
+    head = (
+        "worker",
+        "rounds",
+        "accepted",
+        "late",
+        "no update",
+        "median round trip, s",
+        "longest, s",
+        "epochs",
+        "restarts",
+    )
+    rows = [
+        (
+            totals.worker,
+            number(totals.rounds),
+            number(totals.accepted),
+            number(totals.late),
+            number(totals.missing),
+            number(totals.trip_median_s),
+            number(totals.trip_max_s),
+            _range(totals.epochs),
+            number(totals.restarts),
+        )
+        for totals in workers[:_MAX_WORKERS]
+    ]
+    return Table("Workers", head, rows, note)
+
+
+@dataclass(frozen=True, slots=True)
+class _ComparedSender:
+    """The norms and cosines of the updates of a worker, or of a group under secure aggregation."""
+
+    name: str
+    norms: list[float]
+    cosines: list[float]
+
+    def row(self) -> tuple[str, ...]:
+        median_cosine = lowest_cosine = ""
+        if self.cosines:
+            median_cosine = f"{median(self.cosines):.2f}"
+            lowest_cosine = f"{min(self.cosines):.2f}"
+        median_norm = number(median(self.norms))
+        return self.name, median_norm, number(max(self.norms)), median_cosine, lowest_cosine
+
+
+def _compared_senders(history: RunHistory) -> list[_ComparedSender]:
+    """Return the workers or groups whose updates have a norm, largest norm first."""
+    # All members of a group have the same values in a round, which must count only once.
+    by_name_and_round: dict[str, dict[int, UpdateCompared]] = {}
+    for entry in history.all_entries():
+        event = entry.compared
+        if event is not None:
+            name = event.worker if event.group is None else f"group {event.group}"
+            by_name_and_round.setdefault(name, {})[event.round] = event
+    senders = []
+    for name, by_round in by_name_and_round.items():
+        norms = [event.norm for event in by_round.values() if event.norm is not None]
+        cosines = [event.cosine for event in by_round.values() if event.cosine is not None]
+        if norms:
+            senders.append(_ComparedSender(name, norms, cosines))
+    return sorted(senders, key=lambda sender: -max(sender.norms))
+
+
+def _compared_updates(history: RunHistory) -> Table:
+    """Return the table of how each worker's updates differ from the others'."""
+    senders = _compared_senders(history)
+    note = (
+        "Norm: the size of an update. Cosine: 1 if the update points in the same direction as the "
+        "mean of the others, -1 if it points the opposite way."
+    )
+    if len(senders) > _MAX_WORKERS:
+        note += (
+            f" Of {len(senders)} workers, those with the largest norms and the lowest cosines are "
+            f"shown. See {EVENTS} for all workers."
+        )
+        half = _MAX_WORKERS // 2
+        rest_by_cosine = sorted(senders[half:], key=lambda sender: median(sender.cosines or [0.0]))
+        senders = senders[:half] + rest_by_cosine[:half]
+    head = ("worker", "median norm", "largest", "median cosine", "lowest")
+    return Table("Updates compared", head, [sender.row() for sender in senders], note)
+
+
+def _range(between: tuple[float, float] | None) -> str:
+    if between is None:
+        return ""
+    low, high = between
+    return number(low) if low == high else f"{number(low)} to {number(high)}"
+
+
+def _rounds(history: RunHistory) -> Table:
+    """Return the table of the rounds, or of the longest ones if there are many."""
+    rows = history.rounds
+    note = ""
+    if len(rows) > _MAX_ROUNDS:
+        note = f"The {_MAX_ROUNDS} longest of {len(rows)} rounds. See {ROUNDS} for all rounds."
+        longest_first = sorted(rows, key=lambda row: row["duration_s"] or 0.0, reverse=True)
+        rows = sorted(longest_first[:_MAX_ROUNDS], key=lambda row: int(row["round"]))
+    metrics = metric_columns(rows, history.main_metric)[:_MAX_METRICS]
+    columns = ("round", *metrics, *_ROUND_COLUMNS)
+    head = ("round", *metrics, *_ROUND_COLUMNS.values())
+    cells = [tuple(_cell(row[column]) for column in columns) for row in rows]
+    return Table("Rounds", head, cells, note)
+
+
+def _cell(value: Any) -> str:
+    return number(value) if isinstance(value, (int, float)) or value is None else str(value)

@@ -1,0 +1,294 @@
+"""Continue a run: check that a job may use its directory, and remove the run's end.
+
+A run can only be continued by the same job.
+"""
+
+from __future__ import annotations
+
+import os
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal
+
+from fedcore._util.files.sync import sync_file
+from fedcore._util.text import count
+from fedcore.protocol.events import (
+    Event,
+    RunContinued,
+    RunFinished,
+    current_time,
+)
+from fedcore.protocol.reasons import EARLY_STOPS, Phase
+from fedcore.protocol.run_files import (
+    EVENTS,
+    JOB,
+    SUMMARY,
+    VERSIONS,
+)
+from fedcore.protocol.strategy import NOTES
+from fedcore.runs.event_reader import count_continuations, read_end, read_event, read_events
+from fedcore.runs.model_files import read_checkpoint_state
+from fedcore.spec.immutability import DEFINING_PARTS, FIXED_EVALUATION
+from fedcore.spec.loading import InvalidJobError, load_job
+from fedcore.version import build_version
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fedcore.spec import FederatedJob, Spec
+
+
+_TIME_LIMITS = {"strategy": {"timeout_seconds"}, "task": {"stall_seconds"}}
+"""Fields of the spec's defining parts that may change, because they do not affect the result."""
+
+
+class RunMismatchError(Exception):
+    """The directory contains a run that this job cannot resume.
+
+    Attributes
+    ----------
+    path : Path
+        The run directory.
+    problem : str
+        What it contains, as in ``a run that has completed its 3 rounds``.
+    remedy : str
+        The change that would let the job continue the run; empty if there is none.
+    needs_more_rounds : bool
+        Whether ``spec.rounds`` is too low.
+    """
+
+    def __init__(
+        self, path: Path, problem: str, remedy: str = "", *, needs_more_rounds: bool = False
+    ) -> None:
+        super().__init__(path, problem)
+        self.path = path
+        self.problem = problem
+        self.remedy = remedy
+        self.needs_more_rounds = needs_more_rounds
+
+    def __str__(self) -> str:
+        return self.describe(str(self.path), "directory")
+
+    def describe_problem(self, location: str) -> str:
+        """Say what is wrong with the run at ``location``, which is a path or a URL."""
+        return f"{location} contains {self.problem}"
+
+    def describe(self, location: str, kind: Literal["directory", "prefix"]) -> str:
+        """Say what is wrong with the run at ``location``, and what to do."""
+        advice = f"choose another {kind}"
+        if self.remedy:
+            advice = f"{self.remedy}, or {advice}"
+        return f"{self.describe_problem(location)}; {advice}"
+
+
+class RunCompleteError(RunMismatchError):
+    """The directory contains a run of this job that has succeeded, and would not train further."""
+
+
+class RunUnreadableError(RunMismatchError):
+    """The job file of the run cannot be loaded.
+
+    ``problem`` is the loader's message. ``writer`` is the version of FedCore that wrote the run, or
+    empty if that is this version or unknown.
+    """
+
+    def __init__(self, path: Path, problem: str, writer: str = "") -> None:
+        super().__init__(path, problem)
+        self.writer = writer
+
+    def describe_problem(self, location: str) -> str:
+        """Say why the job file at ``location`` cannot be loaded."""
+        # The loader names the file that it has read, which may be a temporary copy.
+        problem = self.problem.replace(str(self.path), location)
+        if not self.writer:
+            return f"{location}/{JOB} is invalid, so this run cannot be resumed: {problem}"
+        return (
+            f"{location} was written by FedCore {self.writer}, and FedCore {build_version()} "
+            f"cannot read its job: {problem}\nContinue it with the former, or start a new run with "
+            "its latest model as task.initialWeights"
+        )
+
+    def describe(self, location: str, kind: Literal["directory", "prefix"]) -> str:  # noqa: ARG002
+        """Return the problem, which includes any advice."""
+        return self.describe_problem(location)
+
+
+def check_same_run(job: FederatedJob, path: Path) -> None:
+    """Check that a run directory is new, or has a run that this job can continue.
+
+    Raises
+    ------
+    RunMismatchError
+        The job cannot be run there.
+    """
+    end = read_end(path)
+    if end is None and not (path / JOB).exists():
+        return
+    before = check_same_job(job, path)
+    if end is not None and end.phase is Phase.SUCCEEDED:
+        _check_trains_further(before.spec, job.spec, end, path)
+
+
+def _check_trains_further(before: Spec, spec: Spec, end: RunFinished, path: Path) -> None:
+    """Raise `RunCompleteError` unless ``spec`` lifts the limit at which a successful run ended."""
+    # The noise was calibrated for the planned rounds.
+    if spec.privacy is not None:
+        raise RunCompleteError(
+            path, "a run that has used the privacy budget that was planned for it"
+        )
+
+    strategy_notes = _read_latest_state(path).get(NOTES, {})
+    if strategy_notes.get("done") is not None:
+        raise RunCompleteError(path, "a run that its strategy has completed")
+
+    if end.reason in EARLY_STOPS:
+        # With the same rule, the run would stop again at once.
+        rule_fields = EARLY_STOPS[end.reason]
+        get_rule = attrgetter(*rule_fields)
+        if get_rule(spec.evaluation) == get_rule(before.evaluation):
+            raise RunCompleteError(
+                path,
+                f"a run that has stopped early ({end.reason})",
+                f"change evaluation.{rule_fields[0]} to continue it",
+            )
+    elif spec.rounds <= before.rounds:
+        raise RunCompleteError(
+            path,
+            f"a run that has completed its {count(before.rounds, 'round')}",
+            "raise spec.rounds to continue it",
+            needs_more_rounds=True,
+        )
+
+
+def _read_latest_state(path: Path) -> dict[str, Any]:
+    """Return the JSON file of the latest checkpoint; nothing if it cannot be read."""
+    try:
+        return read_checkpoint_state(max((path / VERSIONS).glob("*.json")))
+    except (OSError, ValueError):
+        return {}
+
+
+def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
+    """Check that the run in a directory belongs to this job, and return the job of its last start.
+
+    Raises
+    ------
+    RunMismatchError
+        It belongs to another job, or its job file cannot be read.
+    """
+    try:
+        before = load_job(path / JOB)
+    except InvalidJobError as error:
+        state = _read_latest_state(path)
+        if state and state["fedcore"] != build_version():
+            raise RunUnreadableError(path, str(error), writer=state["fedcore"]) from error
+        raise RunUnreadableError(path, str(error)) from error
+
+    if before.metadata.name != job.metadata.name:
+        raise RunMismatchError(
+            path, f'a run of "{before.metadata.name}", not of "{job.metadata.name}"'
+        )
+
+    changes = _forbidden_changes(before, job)
+    if changes:
+        raise RunMismatchError(
+            path,
+            f"a run of this job with a different {' and '.join(changes)}",
+            "undo the change",
+            needs_more_rounds=job.spec.rounds < before.spec.rounds,
+        )
+    return before
+
+
+def _forbidden_changes(before: FederatedJob, job: FederatedJob) -> list[str]:
+    """Return the fields that differ between two jobs, but must stay the same during a run."""
+    spec = job.spec
+    has_other_replicas = spec.workers.replicas != before.spec.workers.replicas
+    changes = [
+        f"spec.{part}"
+        for part in DEFINING_PARTS
+        if _without_time_limits(before.spec, part) != _without_time_limits(spec, part)
+    ]
+    if spec.strategy is not None and spec.clients != before.spec.clients:
+        changes.append("spec.workers.replicas (the strategy knows the number of clients)")
+    for field_path in FIXED_EVALUATION:
+        get_field = attrgetter(field_path)
+        if get_field(before) != get_field(job):
+            changes.append(field_path)
+    if spec.workers.evaluators and has_other_replicas:
+        changes.append("spec.workers.replicas (it defines the indexes of the evaluators)")
+    if spec.masking != before.spec.masking:
+        changes.append("spec.security.secureAggregation")
+    if spec.masking is not None and has_other_replicas:
+        changes.append("spec.workers.replicas (it defines the secure aggregation groups)")
+    if spec.rounds < before.spec.rounds:
+        changes.append(f"spec.rounds (can only be increased, from {before.spec.rounds})")
+    return changes
+
+
+def _without_time_limits(spec: Spec, part: str) -> object:
+    value = getattr(spec, part)
+    if value is None or part not in _TIME_LIMITS:
+        return value
+    return value.model_dump(exclude=_TIME_LIMITS[part])
+
+
+def reopen_run(run_dir: Path, continuations: int = 0) -> None:
+    """Replace the end of a run by ``run_continued``, so that it looks like an interrupted one.
+
+    The caller holds its lock.
+
+    A run without an end is left as it is, unless ``continuations`` is a new request; see
+    `count_continuations`.
+    """
+    end = read_end(run_dir)
+    carried_out = count_continuations(run_dir)
+    if end is None and continuations <= carried_out:
+        return
+    # Sites compare the number of the coordinator's start, so it must not go back.
+    resume = max((event.resume for event in read_events(run_dir / EVENTS)), default=0)
+    (run_dir / SUMMARY).unlink(missing_ok=True)
+
+    # No mode of `open` both creates a file and allows writing in the middle of it.
+    descriptor = os.open(run_dir / EVENTS, os.O_RDWR | os.O_CREAT, 0o666)
+    with os.fdopen(descriptor, "rb+") as file:
+        last, end_offset = _find_end(file)
+        continued = _continuation_event(end, last, resume, max(continuations, carried_out))
+        file.seek(end_offset)
+        file.truncate()
+        file.write(continued.to_line())
+        file.flush()
+        sync_file(file.fileno())
+
+
+def _find_end(log: BinaryIO) -> tuple[Event | None, int]:
+    """Return the last event before the run's end or an incomplete line, and that line's offset."""
+    last = None
+    offset = 0
+    for line in log:
+        event = read_event(line)
+        if isinstance(event, RunFinished) or not line.endswith(b"\n"):
+            break
+        if event is not None:
+            last = event
+        offset += len(line)
+    return last, offset
+
+
+def _continuation_event(
+    end: RunFinished | None, last: Event | None, resume: int, continuations: int
+) -> RunContinued:
+    """Return the event that follows ``last``, with what must be remembered of the removed end."""
+    now = current_time()
+    fields: dict[str, Any] = {"seq": 0}
+    if last is not None:
+        fields["seq"] = last.seq + 1
+        fields["paused_s"] = (now - last.time).total_seconds()
+    if end is not None:
+        fields["reason"] = end.reason
+        fields["message"] = end.message
+        # The totals count from the start of one process, so they would be wrong for a later one
+        # that only delivered the model.
+        if end.resume == resume:
+            fields["bytes_sent"] = end.bytes_sent
+            fields["bytes_received"] = end.bytes_received
+    return RunContinued(time=now, resume=resume, continuations=continuations, **fields)
