@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.integrations.flower.errors import FlowerAppError
 from fedcore.integrations.flower.project import FlowerProject
-from fedcore.integrations.flower.settings import ServerSettings
+from fedcore.integrations.flower.settings import NodeSampling, ServerSettings
 from fedcore.tasks.errors import EntrypointError, describe_error
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ def inspect_server_app(
     with tempfile.TemporaryDirectory(prefix="fedcore-flower-") as folder:
         file = Path(folder) / "settings.json"
         command = [sys.executable, "-P", "-m", __name__, str(project.folder), str(nodes), str(file)]
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             input=json.dumps(run_config),
             capture_output=True,
@@ -36,32 +36,34 @@ def inspect_server_app(
             check=False,
         )
         if not file.exists():
-            last = (done.stderr.strip().splitlines() or ["it printed nothing"])[-1]
+            lines = process.stderr.strip().splitlines()
+            last_line = lines[-1] if lines else "it printed nothing"
             raise FlowerAppError(
-                f"the ServerApp's process ended with exit code {done.returncode}: {last}"
+                f"the ServerApp's process ended with exit code {process.returncode}: {last_line}"
             )
-        found = json.loads(file.read_bytes())
-    if "error" in found:
-        raise FlowerAppError(found["error"])
-    return ServerSettings(**found | {phase: tuple(found[phase]) for phase in ("train", "evaluate")})
+        result = json.loads(file.read_bytes())
+    if "error" in result:
+        raise FlowerAppError(result["error"])
+    for method in ("train", "evaluate"):
+        result[method] = NodeSampling(*result[method])
+    return ServerSettings(**result)
 
 
 def main() -> None:
-    """Inspect the app in the folder of the first argument, and write the result to the file of the
-    last one.
-    """
+    """Inspect the app that `inspect_server_app` names, and write its settings or an error."""
     from fedcore.integrations.flower.server_app import ServerRun
 
     folder, nodes, file = sys.argv[1:]
     try:
-        run = ServerRun(FlowerProject.read(Path(folder)), json.load(sys.stdin), int(nodes))
-        found = asdict(run.begin())
+        project = FlowerProject.read(Path(folder))
+        run = ServerRun(project, json.load(sys.stdin), int(nodes))
+        result = asdict(run.begin())
         run.abandon()
     except (FlowerAppError, EntrypointError) as error:
-        found = {"error": str(error)}
+        result = {"error": str(error)}
     except Exception as error:  # noqa: BLE001 - user code
-        found = {"error": f"the ServerApp failed: {describe_error(error)}: {error}"}
-    Path(file).write_text(json.dumps(found), "utf-8")
+        result = {"error": f"the ServerApp failed: {describe_error(error)}: {error}"}
+    Path(file).write_text(json.dumps(result), "utf-8")
     os._exit(0)  # the app may have started threads
 
 

@@ -1,5 +1,6 @@
-"""Read the ``pyproject.toml`` of a Flower app, and derive its run config and node config from the
-parameters of a job.
+"""Read the ``pyproject.toml`` of a Flower app.
+
+The app's run config and node config follow from it and from the parameters of a job.
 """
 
 from __future__ import annotations
@@ -20,16 +21,20 @@ if TYPE_CHECKING:
 
 NODE_CONFIG = "node-config."
 """Prefix of the task parameters that go into ``node_config``."""
-EVALUATING_NODES, INITIAL_ARRAYS = "flower.evaluating-nodes", "flower.initial-arrays"
-"""Task parameters that are derived from the ServerApp: the size of the sample that evaluates, and
-``node`` if a node provides the model."""
+EVALUATING_NODES = "flower.evaluating-nodes"
+"""Task parameter with the size of the sample that evaluates, unless all nodes do."""
+INITIAL_ARRAYS = "flower.initial-arrays"
+"""Task parameter that is ``node`` if a node provides the initial model."""
 WEIGHT_KEY = "flower.weighted-by"
 """Task parameter with the ``weighted_by_key`` of stock FedAvg, unless it is one of
 `DEFAULT_WEIGHT_KEYS`. Sites approve it with the job."""
 DEFAULT_WEIGHT_KEYS = ("num-examples", "num_examples")
-RUN_ID, SERVER_ID, FIRST_NODE_ID = 1, 1, 2
+RUN_ID = 1
+SERVER_ID = 1
+FIRST_NODE_ID = 2
 """A node's ID is its index plus `FIRST_NODE_ID`, because Flower reserves 1 for the server."""
 
+_DERIVED_PARAMETERS = {EVALUATING_NODES, INITIAL_ARRAYS, WEIGHT_KEY}
 _TYPE_NAMES = {bool: "true or false", int: "a number", float: "a number"}
 
 
@@ -64,14 +69,10 @@ class FlowerProject:
                     f"tool.flwr.app.config.{name} must be a number, a string, true or false"
                 )
         federations = _table(content, "tool", "flwr", "federations")
-        federation = _flatten(_table(federations, str(federations.get("default"))))
-        return cls(
-            folder,
-            str(_table(content, "project").get("name", folder.name)),
-            components,
-            defaults,
-            federation,
-        )
+        default_federation = str(federations.get("default"))
+        federation = _flatten(_table(federations, default_federation))
+        project_name = str(_table(content, "project").get("name", folder.name))
+        return cls(folder, project_name, components, defaults, federation)
 
     @classmethod
     def find(cls, job_dir: Path | None = None) -> Self:
@@ -79,7 +80,8 @@ class FlowerProject:
 
         Raise `FlowerAppError` if there is none.
         """
-        for folder in map(Path, sys.path) if job_dir is None else [job_dir]:
+        folders = map(Path, sys.path) if job_dir is None else [job_dir]
+        for folder in folders:
             if is_flower_app(folder / PYPROJECT):
                 return cls.read(folder)
         raise FlowerAppError(
@@ -88,9 +90,7 @@ class FlowerProject:
         )
 
     def load(self, component: str) -> Any:
-        """Import ``serverapp`` or ``clientapp``, or
-        raise `fedcore.tasks.errors.EntrypointError`.
-        """
+        """Import ``serverapp`` or ``clientapp``, or raise `EntrypointError`."""
         return load_entrypoint(self.components[component], self.folder)
 
     def run_config(self, parameters: Mapping[str, str]) -> dict[str, Any]:
@@ -103,30 +103,23 @@ class FlowerProject:
         """
         config = dict(self.defaults)
         for name, text in parameters.items():
-            if name.startswith(NODE_CONFIG) or name in {
-                EVALUATING_NODES,
-                INITIAL_ARRAYS,
-                WEIGHT_KEY,
-            }:
+            if name.startswith(NODE_CONFIG) or name in _DERIVED_PARAMETERS:
                 continue
             if name not in config:
+                allowed = ", ".join(config) or "none"
                 raise InvalidParameterError(
-                    name, text, ", ".join(config) or "none", "it is not in tool.flwr.app.config"
+                    name, text, allowed, "it is not in tool.flwr.app.config"
                 )
-            value, default = _parse(text), config[name]
-            if isinstance(default, str):
-                value = value if isinstance(value, str) else text
-            elif _TYPE_NAMES.get(type(value)) != _TYPE_NAMES[type(default)]:
-                raise InvalidParameterError(name, text, _TYPE_NAMES[type(default)])
-            config[name] = value
+            config[name] = _parse_like(config[name], name, text)
         return config
 
 
 def node_config(
     parameters: Mapping[str, str], index: int, nodes: int, data_dir: Path | None
 ) -> dict[str, Any]:
-    """Return a node's config: its partition, as in Flower's simulation, and the task parameters
-    that begin with `NODE_CONFIG`.
+    """Return a node's config: its partition, and the task parameters that begin with `NODE_CONFIG`.
+
+    The partition has the same keys as in Flower's simulation.
 
     Raises
     ------
@@ -135,13 +128,25 @@ def node_config(
     """
     config: dict[str, Any] = {"partition-id": index, "num-partitions": nodes}
     for name, text in parameters.items():
-        if name.startswith(NODE_CONFIG):
-            if "{data}" in text and data_dir is None:
-                raise InvalidParameterError(name, text, "{data} only where FEDCORE_DATA is set")
-            config[name.removeprefix(NODE_CONFIG)] = _parse(
-                text.replace("{index}", str(index)).replace("{data}", str(data_dir))
-            )
+        if not name.startswith(NODE_CONFIG):
+            continue
+        if "{data}" in text and data_dir is None:
+            raise InvalidParameterError(name, text, "{data} only where FEDCORE_DATA is set")
+        filled_in = text.replace("{index}", str(index)).replace("{data}", str(data_dir))
+        config[name.removeprefix(NODE_CONFIG)] = _parse(filled_in)
     return config
+
+
+def _parse_like(default: Any, name: str, text: str) -> Any:
+    """Return the value of a parameter, which must be of the same kind as its default."""
+    value = _parse(text)
+    if isinstance(default, str):
+        return value if isinstance(value, str) else text  # a string needs no quotes
+    # By name, so that integers and floats can replace each other.
+    expected = _TYPE_NAMES[type(default)]
+    if _TYPE_NAMES.get(type(value)) != expected:
+        raise InvalidParameterError(name, text, expected)
+    return value
 
 
 def _parse(text: str) -> Any:
@@ -154,17 +159,18 @@ def _parse(text: str) -> Any:
 
 
 def _table(content: Any, *path: str) -> dict[str, Any]:
+    """Return the nested table at a path, or an empty one if there is none."""
     for name in path:
         content = content.get(name) if isinstance(content, dict) else None
     return content if isinstance(content, dict) else {}
 
 
 def _flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return the values of nested tables, with their names joined by dots."""
     flat: dict[str, Any] = {}
     for name, value in table.items():
-        flat |= (
-            _flatten(value, f"{prefix}{name}.")
-            if isinstance(value, dict)
-            else {prefix + name: value}
-        )
+        if isinstance(value, dict):
+            flat |= _flatten(value, f"{prefix}{name}.")
+        else:
+            flat[prefix + name] = value
     return flat

@@ -25,25 +25,28 @@ if TYPE_CHECKING:
 EVALUATION_PREFIX = "eval."
 """Prefix of a node's evaluation metrics, which are reported in the same way as those of its
 training."""
-OWN_LOSS = "app_loss"
+APP_LOSS = "app_loss"
 """Name for a metric that the app calls ``loss``, where that name is taken."""
 _LIST_ITEM = re.compile(r"(.+)\[([0-9]{1,3})\]")
 _TREE = "tree"
+_LENGTH_BYTES = 8
 _NUMPY = "numpy.ndarray"
 _DTYPES = {dtype.name for dtype in CODES if dtype.kind in "biuf"}
-_KINDS = {"arrays": ArrayRecord, "metrics": MetricRecord, "config": ConfigRecord}
+_RECORD_CLASSES = {"arrays": ArrayRecord, "metrics": MetricRecord, "config": ConfigRecord}
 
 
 def to_weights(record: ArrayRecord) -> Weights:
     """Return the arrays of a record with their shapes and dtypes.
 
-    One that is no array of numbers becomes its bytes, as uint8.
+    An array that does not consist of numbers becomes its bytes, as uint8. One without data is left
+    out.
     """
-    return {
-        name: _as_bytes(array.data) if (decoded := _decode(array)) is None else decoded
-        for name, array in record.items()
-        if array.data
-    }
+    weights = {}
+    for name, array in record.items():
+        if array.data:
+            decoded = _decode(array)
+            weights[name] = _as_bytes(array.data) if decoded is None else decoded
+    return weights
 
 
 def to_record(weights: Weights) -> ArrayRecord:
@@ -52,7 +55,7 @@ def to_record(weights: Weights) -> ArrayRecord:
 
 
 # Flower keeps an array in numpy's file format. For a small model, writing and parsing its header
-# takes longer than all the rest.
+# takes longer than all the rest, so headers are cached and compared as bytes.
 
 
 @lru_cache(maxsize=4096)
@@ -65,24 +68,22 @@ def _header(dtype: str, shape: tuple[int, ...]) -> bytes:
 
 
 def _encode(array: NDArray[Any]) -> Array:
-    return Array(
-        dtype := array.dtype.name,
-        array.shape,
-        _NUMPY,
-        _header(dtype, array.shape) + array.tobytes(),
-    )
+    dtype = array.dtype.name
+    data = _header(dtype, array.shape) + array.tobytes()
+    return Array(dtype, array.shape, _NUMPY, data)
 
 
 def _decode(array: Array) -> NDArray[Any] | None:
+    """Return Flower's array as numpy's, or None if it is not an array of numbers."""
     with suppress(TypeError, ValueError, EOFError):
-        if (
-            array.stype == _NUMPY
-            and array.dtype in _DTYPES
-            and array.data.startswith(header := _header(array.dtype, array.shape))
-        ):
-            return np.frombuffer(array.data, array.dtype, offset=len(header)).reshape(array.shape)
+        if array.stype == _NUMPY and array.dtype in _DTYPES:
+            header = _header(array.dtype, array.shape)
+            if array.data.startswith(header):
+                values = np.frombuffer(array.data, array.dtype, offset=len(header))
+                return values.reshape(array.shape)
         decoded: NDArray[Any] = array.numpy()
-        return decoded if decoded.dtype in CODES else None
+        if decoded.dtype in CODES:
+            return decoded
     return None
 
 
@@ -93,7 +94,13 @@ def _as_bytes(data: bytes) -> NDArray[np.uint8]:
 class RecordPacker:
     """Describes records as JSON values, and collects their binary data in `blobs`.
 
-    Equal data is stored once.
+    Equal data is stored once. A record becomes ``[name, kind, values]``. Numbers, strings and lists
+    among its values stay as they are, and the others become dicts:
+
+    - ``{"blob": NAME}``: the bytes of a blob
+    - ``{"model": NAME}``: the bytes of an array of the receiver's model
+    - ``{"dtype", "shape", "stype", "data"}``: an array, whose data is one of the above
+    - ``{"array": NAME}``: an array of the receiver's model, whatever its values are
 
     Parameters
     ----------
@@ -103,11 +110,11 @@ class RecordPacker:
 
     def __init__(self, model: ArrayRecord | None = None) -> None:
         self.blobs: Weights = {}
-        self._known = {
-            array.data: {"model": name}
-            for name, array in (model or {}).items()
-            if _decode(array) is not None
-        }
+        self._references: dict[bytes, dict[str, str]] = {}
+        """What stands for the data that the receiver has or will get."""
+        for name, array in (model or {}).items():
+            if _decode(array) is not None:
+                self._references[array.data] = {"model": name}
 
     def pack(self, content: RecordDict, *, by_name: bool = False) -> list[Any]:
         """Return the description of some records, in their order.
@@ -116,101 +123,110 @@ class RecordPacker:
         """
         packed = []
         for name, record in content.items():
-            kind = next(kind for kind, base in _KINDS.items() if isinstance(record, base))
-            is_named = by_name and kind == "arrays"
-            packed.append(
-                [
-                    name,
-                    kind,
-                    {
-                        key: {"array": key} if is_named else self._pack(value)
-                        for key, value in record.items()
-                    },
-                ]
-            )
+            kind = next(kind for kind, base in _RECORD_CLASSES.items() if isinstance(record, base))
+            if by_name and kind == "arrays":
+                values = {key: {"array": key} for key in record}
+            else:
+                values = {key: self._pack_value(value) for key, value in record.items()}
+            packed.append([name, kind, values])
         return packed
 
-    def _pack(self, value: Any) -> Any:
+    def _pack_value(self, value: Any) -> Any:
         if isinstance(value, Array):
             return {
                 "dtype": value.dtype,
                 "shape": list(value.shape),
                 "stype": value.stype,
-                "data": self._pack(value.data),
+                "data": self._pack_value(value.data),
             }
         if isinstance(value, bytes):
-            if value not in self._known:
-                self._known[value] = {"blob": str(len(self.blobs))}
-                self.blobs[str(len(self.blobs))] = _as_bytes(value)
-            return self._known[value]
-        return [self._pack(item) for item in value] if isinstance(value, list) else value
+            if value not in self._references:
+                blob_name = str(len(self.blobs))
+                self.blobs[blob_name] = _as_bytes(value)
+                self._references[value] = {"blob": blob_name}
+            return self._references[value]
+        if isinstance(value, list):
+            return [self._pack_value(item) for item in value]
+        return value
 
 
 def unpack_records(packed: list[Any], blobs: Weights, model: Weights) -> RecordDict:
-    """Return the records that a `RecordPacker` has described, given its uint8 blobs and the model's
-    arrays of any shape.
+    """Return the records that a `RecordPacker` has described.
+
+    ``blobs`` has the packer's uint8 arrays, and ``model`` the receiver's arrays of any shape.
     """
 
     def unpack(value: Any) -> Any:
+        if isinstance(value, list):
+            return [unpack(item) for item in value]
         if not isinstance(value, dict):
-            return [unpack(item) for item in value] if isinstance(value, list) else value
+            return value
         if "array" in value:
             return _encode(model[value["array"]])
         if "data" in value:
-            return Array(
-                value["dtype"], tuple(value["shape"]), value["stype"], unpack(value["data"])
-            )
-        return (
-            blobs[value["blob"]].tobytes()
-            if "blob" in value
-            else _encode(model[value["model"]]).data
-        )
+            data = unpack(value["data"])
+            return Array(value["dtype"], tuple(value["shape"]), value["stype"], data)
+        if "blob" in value:
+            return blobs[value["blob"]].tobytes()
+        return _encode(model[value["model"]]).data
 
-    return RecordDict(
-        {
-            name: _KINDS[kind]({key: unpack(value) for key, value in items.items()})
-            for name, kind, items in packed
-        }
-    )
+    records = {}
+    for name, kind, values in packed:
+        record_class = _RECORD_CLASSES[kind]
+        records[name] = record_class({key: unpack(value) for key, value in values.items()})
+    return RecordDict(records)
 
 
 def encode_packed(tree: Any, blobs: Weights) -> NDArray[np.uint8]:
-    """Return JSON values and their blobs as one uint8 array of shape (bytes,), which holds a
-    safetensors file.
-    """
-    return np.frombuffer(
-        WeightsFile.encode({**blobs, _TREE: _as_bytes(json.dumps(tree).encode())}).body, np.uint8
-    )
+    """Return JSON values and their blobs as a safetensors file: uint8 of shape (bytes,)."""
+    text = _as_bytes(json.dumps(tree).encode())
+    file = WeightsFile.encode({**blobs, _TREE: text})
+    return np.frombuffer(file.body, np.uint8)
 
 
 def decode_packed(encoded: NDArray[np.uint8]) -> tuple[Any, Weights]:
-    """Return the JSON values and the blobs in a uint8 array of shape (bytes,)
-    from `encode_packed`.
-    """
+    """Undo `encode_packed`, given its uint8 array of shape (bytes,)."""
     blobs = WeightsFile(bytearray(encoded.tobytes())).tensors()
     return json.loads(blobs[_TREE].tobytes()), blobs
+
+
+def frame_reply(encoded: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Put the length in front of a node's reply, both uint8 of shape (bytes,).
+
+    The coordinator concatenates the replies of all nodes.
+    """
+    length = _as_bytes(encoded.size.to_bytes(_LENGTH_BYTES, "little"))
+    return np.concatenate([length, encoded])
+
+
+def split_first_reply(framed: NDArray[np.uint8]) -> tuple[NDArray[np.uint8], NDArray[np.uint8]]:
+    """Return the first of some framed replies, and the rest. All are uint8 of shape (bytes,)."""
+    length = int.from_bytes(framed[:_LENGTH_BYTES].tobytes(), "little")
+    end = _LENGTH_BYTES + length
+    return framed[_LENGTH_BYTES:end], framed[end:]
 
 
 def flatten_metrics(metrics: Mapping[str, Any] | None, prefix: str = "") -> dict[str, Any]:
     """Return metrics with an entry ``name[0]``, ``name[1]`` and so on for each item of a list."""
     flat: dict[str, Any] = {}
     for name, value in (metrics or {}).items():
-        is_list = isinstance(value, list)
-        flat |= (
-            {f"{prefix}{name}[{position}]": item for position, item in enumerate(value)}
-            if is_list
-            else {prefix + name: value}
-        )
+        if isinstance(value, list):
+            for position, item in enumerate(value):
+                flat[f"{prefix}{name}[{position}]"] = item
+        else:
+            flat[prefix + name] = value
     return flat
 
 
 def report_training(metrics: Mapping[str, Any]) -> dict[str, Any]:
-    """Return training metrics as FedCore names them: it puts ``train_`` in front of each, so the
-    app's ``train_loss`` becomes ``loss``.
+    """Return training metrics as FedCore names them.
+
+    FedCore puts ``train_`` in front of each, so the app's ``train_loss`` becomes ``loss``. If the
+    app has ``loss`` itself, a copy under `APP_LOSS` tells `restore_training` not to rename it.
     """
     reported = flatten_metrics(metrics)
     if "loss" in reported:
-        reported[OWN_LOSS] = reported["loss"]
+        reported[APP_LOSS] = reported["loss"]
     elif "train_loss" in reported:
         reported["loss"] = reported.pop("train_loss")
     return reported
@@ -218,8 +234,8 @@ def report_training(metrics: Mapping[str, Any]) -> dict[str, Any]:
 
 def restore_training(reported: Mapping[str, float]) -> dict[str, float]:
     """Undo the renaming of `report_training`."""
-    if OWN_LOSS in reported:
-        return {name: value for name, value in reported.items() if name != OWN_LOSS}
+    if APP_LOSS in reported:
+        return {name: value for name, value in reported.items() if name != APP_LOSS}
     return {"train_loss" if name == "loss" else name: value for name, value in reported.items()}
 
 
@@ -228,24 +244,25 @@ def nest_metrics(flat: Mapping[str, float]) -> dict[str, Any]:
 
     An item that was withheld becomes NaN, so that the following ones keep their positions.
     """
-    scalars: dict[str, Any] = {}
+    nested: dict[str, Any] = {}
     lists: dict[str, dict[int, float]] = {}
     for name, value in flat.items():
-        if item := _LIST_ITEM.fullmatch(name):
-            lists.setdefault(item[1], {})[int(item[2])] = value
+        if match := _LIST_ITEM.fullmatch(name):
+            list_name, position = match.groups()
+            lists.setdefault(list_name, {})[int(position)] = value
         else:
-            scalars[name] = value
-    return scalars | {
-        name: [items.get(position, math.nan) for position in range(max(items) + 1)]
-        for name, items in lists.items()
-    }
+            nested[name] = value
+    for name, items in lists.items():
+        nested[name] = [items.get(position, math.nan) for position in range(max(items) + 1)]
+    return nested
 
 
-def numbers(metrics: object, prefix: str = "") -> dict[str, float]:
-    """Return the numbers among some metrics."""
-    flat = flatten_metrics(metrics if isinstance(metrics, Mapping) else None, prefix)
+def numeric_metrics(metrics: object, prefix: str = "") -> dict[str, float]:
+    """Return the numbers among some metrics, flattened. Anything but a mapping has none."""
+    if not isinstance(metrics, Mapping):
+        return {}
     return {
         name: float(value)
-        for name, value in flat.items()
+        for name, value in flatten_metrics(metrics, prefix).items()
         if isinstance(value, int | float | np.number)
     }

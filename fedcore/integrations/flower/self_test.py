@@ -1,5 +1,6 @@
-"""Check that the installed Flower works as the adapter expects: ``python -m
-fedcore.integrations.flower.self_test``.
+"""Check that the installed Flower works as the adapter expects.
+
+Run it with ``python -m fedcore.integrations.flower.self_test``.
 
 A small app of each API runs with FedCore's mean and with Flower's own aggregation. Both must give
 the known model and metrics.
@@ -32,7 +33,8 @@ from fedcore.integrations.flower.strategy import AnyStrategy, StockFedAvg
 from fedcore.strategy import run_in_process
 from fedcore.tasks.task import Context
 
-_NODES = _ROUNDS = 2
+_NODES = 2
+_ROUNDS = 2
 _EXPECTED = {"model": [1.5], "mean": 2.25, "largest": 2.5}
 """Node i has 1 + 2i examples and adds i to the model, so each round adds 0.75. Its score is the
 model plus i."""
@@ -55,12 +57,14 @@ class _Client(NumPyClient):  # type: ignore[misc]  # Flower is not installed whe
 
 
 def _summarize(results: Any) -> dict[str, float]:
-    examples, scores = zip(*((count, metrics["score"]) for count, metrics in results), strict=True)
+    examples = [count for count, _ in results]
+    scores = [metrics["score"] for _, metrics in results]
     return {"mean": float(np.average(scores, weights=examples)), "largest": max(scores)}
 
 
 def _answer(message: Any, context: Any) -> Any:
-    client, arrays = _Client(context), message.content["arrays"].to_numpy_ndarrays()
+    client = _Client(context)
+    arrays = message.content["arrays"].to_numpy_ndarrays()
     if message.metadata.message_type == "train":
         arrays, examples, metrics = client.fit(arrays, {})
     else:
@@ -74,13 +78,11 @@ def _answer(message: Any, context: Any) -> Any:
 
 def _serve(grid: Any, _context: Any) -> None:
     def summarize(replies: Any, key: str) -> Any:
-        return MetricRecord(
-            _summarize([(reply["metrics"][key], reply["metrics"]) for reply in replies])
-        )
+        results = [(reply["metrics"][key], reply["metrics"]) for reply in replies]
+        return MetricRecord(_summarize(results))
 
-    FedAvg(evaluate_metrics_aggr_fn=summarize).start(
-        grid, ArrayRecord([np.zeros(1)]), num_rounds=_ROUNDS
-    )
+    strategy = FedAvg(evaluate_metrics_aggr_fn=summarize)
+    strategy.start(grid, ArrayRecord([np.zeros(1)]), num_rounds=_ROUNDS)
 
 
 def _components(context: Any) -> Any:  # noqa: ARG001 - Flower checks the signature
@@ -91,36 +93,35 @@ def _components(context: Any) -> Any:  # noqa: ARG001 - Flower checks the signat
     return ServerAppComponents(strategy=strategy, config=ServerConfig(num_rounds=_ROUNDS))
 
 
-message_client, message_server = ClientApp(), ServerApp()
+message_client = ClientApp()
 message_client.train()(_answer)
 message_client.evaluate()(_answer)
+message_server = ServerApp()
 message_server.main()(_serve)
-legacy_client, legacy_server = (
-    ClientApp(lambda context: _Client(context).to_client()),
-    ServerApp(server_fn=_components),
-)
+
+legacy_client = ClientApp(lambda context: _Client(context).to_client())
+legacy_server = ServerApp(server_fn=_components)
 
 
-def _check(project: FlowerProject, kind: type[StockFedAvg | AnyStrategy]) -> None:
+def _check(project: FlowerProject, strategy: type[StockFedAvg | AnyStrategy]) -> None:
     settings = ServerRun(project, {}, _NODES).begin()
-    if settings.needs_each_reply:
-        raise FlowerAppError(f"FedAvg was not recognized: {settings.needs_each_reply}")
+    if not settings.is_stock:
+        raise FlowerAppError(f"FedAvg was not recognized: {settings.each_reply_reason}")
     nodes = [
         FlowerNode(project.load("clientapp"), {}, Context(index, _NODES, seed=0))
         for index in range(_NODES)
     ]
-    run = run_in_process(
-        kind,
-        nodes,
-        parameters={"settings": settings.summarize(_NODES, needs_each_reply=kind.needs_each_reply)},
-    )
-    found = {
+    summary = settings.summarize(_NODES, needs_each_reply=strategy.needs_each_reply)
+    run = run_in_process(strategy, nodes, parameters={"settings": summary})
+    final_metrics = run.metrics[run.rounds]
+    result = {
         "model": run.weights["0"].tolist(),
-        **{name: run.metrics[run.rounds].get(name) for name in ("mean", "largest")},
+        "mean": final_metrics.get("mean"),
+        "largest": final_metrics.get("largest"),
     }
-    if found != _EXPECTED:
+    if result != _EXPECTED:
         raise FlowerAppError(
-            f"{project.components['serverapp']} with {kind.__name__} gives {found} instead of "
+            f"{project.components['serverapp']} with {strategy.__name__} gives {result} instead of "
             f"{_EXPECTED}"
         )
 
@@ -132,8 +133,8 @@ def main() -> None:
         sys.path.insert(0, folder)
         for api in ("message", "legacy"):
             Path(folder, PYPROJECT).write_text(_PROJECT.format(api=api), "utf-8")
-            for kind in (StockFedAvg, AnyStrategy):
-                _check(FlowerProject.find(), kind)
+            for strategy in (StockFedAvg, AnyStrategy):
+                _check(FlowerProject.find(), strategy)
 
 
 if __name__ == "__main__":

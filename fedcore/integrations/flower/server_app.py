@@ -23,7 +23,7 @@ from flwr.supercore.task_identity import TaskIdentity
 from fedcore.integrations.flower.errors import FlowerAppError
 from fedcore.integrations.flower.legacy import run_legacy_strategy
 from fedcore.integrations.flower.project import FIRST_NODE_ID, RUN_ID, SERVER_ID
-from fedcore.integrations.flower.records import numbers, to_weights
+from fedcore.integrations.flower.records import numeric_metrics, to_weights
 from fedcore.integrations.flower.stock import describe_strategy
 from fedcore.spec.main_metric import TEST_PREFIX
 from fedcore.tasks.errors import locate_frame
@@ -65,6 +65,9 @@ class _Abandoned(BaseException):
 class ServerRun:
     """One run of a ServerApp. A process can have only one at a time.
 
+    The caller's thread and the app's take turns. The app puts an event in a queue and waits, and
+    the caller continues it by putting replies in another.
+
     Parameters
     ----------
     project : FlowerProject
@@ -76,6 +79,8 @@ class ServerRun:
     """
 
     current: ClassVar[ServerRun | None] = None
+    settings: ServerSettings
+    """The result of `begin`."""
 
     def __init__(
         self,
@@ -90,20 +95,22 @@ class ServerRun:
         self.node_ids = range(FIRST_NODE_ID, FIRST_NODE_ID + nodes)
         self.initial = initial or {}
         self.strategy: Any = None
-        self.exchanges = 0
-        """Number of exchanges that have been answered."""
+        self.answered_exchanges = 0
+        self.open_exchange: Exchange | None = None
+        """The messages whose replies the app waits for."""
         self.metrics: dict[str, float] = {}
         """Results of the evaluations by the nodes and by ``evaluate_fn``, until the caller clears
         them."""
-        self.tested: dict[int, dict[str, Any] | None] = {}
+        self.server_evaluations: dict[int, dict[str, Any] | None] = {}
         """Results of ``evaluate_fn`` by round. It is not called for a round that is here."""
         self.is_in_strategy = False
-        self._final: Weights = {}
+        self._final_weights: Weights = {}
         self._events: SimpleQueue[ServerSettings | Exchange | Finished | BaseException] = (
             SimpleQueue()
         )
         self._replies: SimpleQueue[Sequence[Message] | None] = SimpleQueue()
-        _intercept()
+        """None tells the app to end."""
+        _intercept_strategies()
         app = project.load("serverapp")
         if not isinstance(app, ServerApp):
             raise FlowerAppError(
@@ -117,21 +124,24 @@ class ServerRun:
     def begin(self) -> ServerSettings:
         """Run the app until it starts its strategy. Errors of the app pass through."""
         self._thread.start()
-        settings: ServerSettings = self._next_event()
-        return settings
+        self.settings = self._next_event()
+        return self.settings
 
     def advance(self, replies: Sequence[Message] | None = None) -> Exchange | Finished:
         """Continue the app after `begin`, or with the replies to its last exchange.
 
         Errors of the app pass through.
         """
-        self.exchanges += replies is not None
+        if replies is not None:
+            self.answered_exchanges += 1
         self._replies.put(replies or ())
         event: Exchange | Finished = self._next_event()
+        self.open_exchange = event if isinstance(event, Exchange) else None
         return event
 
     def abandon(self) -> None:
         """End the app where it waits. Its ``finally`` blocks and its lifespan run."""
+        # There is no thread if the constructor has failed to load the app.
         if hasattr(self, "_thread") and self._thread.is_alive():
             self._replies.put(None)
             self._thread.join()
@@ -149,16 +159,19 @@ class ServerRun:
     def _run(self, app: ServerApp, context: Context) -> None:
         try:
             app(_StrategyGrid(self), context)
-            missing = FlowerAppError(
-                f"the ServerApp ended without starting a strategy; {_SUPPORTED}"
-            )
-            self._events.put(missing if self.strategy is None else Finished(self._final))
+            if self.strategy is None:
+                problem = f"the ServerApp ended without starting a strategy; {_SUPPORTED}"
+                self._events.put(FlowerAppError(problem))
+            else:
+                self._events.put(Finished(self._final_weights))
         except BaseException as error:  # noqa: BLE001 - raised again in the caller's thread
             self._events.put(error)
 
     def _wait(self, event: ServerSettings | Exchange | FlowerAppError) -> Sequence[Message]:
+        """Hand an event to the caller's thread, and return the replies with which it continues."""
         self._events.put(event)
-        if (replies := self._replies.get()) is None:
+        replies = self._replies.get()
+        if replies is None:
             self._replies.put(None)  # in case the app goes on
             raise _Abandoned
         return replies
@@ -170,20 +183,20 @@ class ServerRun:
 
     def exchange(self, messages: Iterable[Message]) -> list[Message]:
         """Send messages, and return their replies."""
-        if not (messages := list(messages)):
+        messages = list(messages)
+        if not messages:
             return []
+        # A type may name an action after the method, as in ``train.custom``.
         methods = sorted({message.metadata.message_type.partition(".")[0] for message in messages})
         if methods not in (["train"], ["evaluate"]):
             self.refuse(
                 "a strategy can send either train or evaluate messages at a time, not "
                 f"{' and '.join(methods)}"
             )
-        if unknown := [
-            message.metadata.dst_node_id
-            for message in messages
-            if message.metadata.dst_node_id not in self.node_ids
-        ]:
-            self.refuse(f"the strategy sent a message to node {unknown[0]}, which does not exist")
+        for message in messages:
+            node_id = message.metadata.dst_node_id
+            if node_id not in self.node_ids:
+                self.refuse(f"the strategy sent a message to node {node_id}, which does not exist")
         return list(self._wait(Exchange(methods[0], messages)))
 
     def announce(self, strategy: Any, rounds: int, timeout: float | None, **changes: Any) -> None:
@@ -194,79 +207,92 @@ class ServerRun:
         if self.strategy is not None:
             self.refuse(f"the ServerApp started a second strategy; {_SUPPORTED}")
         self.strategy = strategy
-        self._wait(replace(describe_strategy(strategy, rounds, timeout), **changes))
+        settings = describe_strategy(strategy, rounds, timeout)
+        self._wait(replace(settings, **changes))
 
-    def test(
+    def evaluate_on_server(
         self, server_round: int, evaluate: Callable[[], Mapping[str, Any] | None]
     ) -> dict[str, Any] | None:
-        """Return and record the server's own evaluation of a round, unless it is known from before
-        a restart.
+        """Return the server's evaluation of a round, and add it to the metrics.
+
+        ``evaluate`` is not called if the result is known from before a restart.
         """
-        if server_round not in self.tested:
+        if server_round not in self.server_evaluations:
             result = evaluate()
-            self.tested[server_round] = None if result is None else dict(result)
-        self.metrics |= numbers(self.tested[server_round], TEST_PREFIX)
-        return self.tested[server_round]
+            self.server_evaluations[server_round] = None if result is None else dict(result)
+        evaluation = self.server_evaluations[server_round]
+        self.metrics |= numeric_metrics(evaluation, TEST_PREFIX)
+        return evaluation
 
     def start_strategy(
         self, start: Callable[..., Any], strategy: Any, *arguments: Any, **keywords: Any
     ) -> Any:
-        """Call the ``start`` method of a strategy, with the grid open."""
+        """Call ``start``, the original method of a strategy, in place of the app.
+
+        Announce the strategy first, record its evaluations, and keep its final arrays.
+        """
         if self.is_in_strategy:  # an overriding method calls the inherited one
             return start(strategy, *arguments, **keywords)
         call = inspect.signature(start).bind(strategy, *arguments, **keywords)
         call.apply_defaults()
-        given = call.arguments | call.kwargs
-        if not isinstance(given.get("num_rounds"), int):
+        by_name = call.arguments | call.kwargs  # an overriding method may take ``**kwargs``
+        if not isinstance(by_name.get("num_rounds"), int):
             self.refuse(f"{type(strategy).__name__}.start() needs the argument num_rounds")
-        self.announce(strategy, given["num_rounds"], given.get("timeout"))
-        if (evaluate_fn := call.arguments.get("evaluate_fn")) is not None:
-            call.arguments["evaluate_fn"] = self._recording_tests(evaluate_fn)
-        aggregate = strategy.aggregate_evaluate
+        self.announce(strategy, by_name["num_rounds"], by_name.get("timeout"))
 
-        def aggregate_evaluate(*arguments: Any, **keywords: Any) -> Any:
-            metrics = aggregate(*arguments, **keywords)
-            self.metrics |= numbers(metrics)
-            return metrics
-
-        strategy.aggregate_evaluate, self.is_in_strategy = aggregate_evaluate, True
+        evaluate_fn = call.arguments.get("evaluate_fn")
+        if evaluate_fn is not None:
+            call.arguments["evaluate_fn"] = self._recording_server_evaluations(evaluate_fn)
+        strategy.aggregate_evaluate = self._recording_node_evaluations(strategy.aggregate_evaluate)
+        self.is_in_strategy = True
         try:
             result = start(*call.args, **call.kwargs)
         finally:
-            del strategy.aggregate_evaluate
+            del strategy.aggregate_evaluate  # the method of its class applies again
             self.is_in_strategy = False
+
         if not isinstance(getattr(result, "arrays", None), ArrayRecord):
             self.refuse(
                 f"{type(strategy).__name__}.start() must return a Result, whose arrays are the "
                 "final model"
             )
-        self._final = to_weights(result.arrays or given.get("initial_arrays") or ArrayRecord())
+        # The result has no arrays if no round has aggregated any.
+        final_arrays = result.arrays or by_name.get("initial_arrays") or ArrayRecord()
+        self._final_weights = to_weights(final_arrays)
         return result
 
-    def _recording_tests(
+    def _recording_server_evaluations(
         self, evaluate_fn: Callable[[int, ArrayRecord], Any]
     ) -> Callable[[int, ArrayRecord], Any]:
-        earlier = set(self.tested)
+        rounds_before_restart = set(self.server_evaluations)
 
         def evaluate(server_round: int, arrays: ArrayRecord) -> Any:
-            if server_round not in earlier:  # a strategy may call it more than once in a round
-                self.tested.pop(server_round, None)
-            result = self.test(server_round, lambda: evaluate_fn(server_round, arrays))
+            # A strategy may call it more than once in a round, and must get a new result each time.
+            if server_round not in rounds_before_restart:
+                self.server_evaluations.pop(server_round, None)
+            result = self.evaluate_on_server(
+                server_round, lambda: evaluate_fn(server_round, arrays)
+            )
             return None if result is None else MetricRecord(result)
 
         return evaluate
 
+    def _recording_node_evaluations(self, aggregate: Callable[..., Any]) -> Callable[..., Any]:
+        def aggregate_evaluate(*arguments: Any, **keywords: Any) -> Any:
+            metrics = aggregate(*arguments, **keywords)
+            self.metrics |= numeric_metrics(metrics)
+            return metrics
+
+        return aggregate_evaluate
+
     def start_legacy_strategy(self, **components: Any) -> None:
         """Run what a ``server_fn`` has returned."""
-        self._final = run_legacy_strategy(
-            self, **{name: value for name, value in components.items() if name != "grid"}
-        )
+        components.pop("grid", None)  # the messages go through `exchange`
+        self._final_weights = run_legacy_strategy(self, **components)
 
 
 class _StrategyGrid(Grid):  # type: ignore[misc]  # Flower is not installed where types are checked
-    """A grid that only a running strategy can use, and only to list nodes and to send
-    and receive.
-    """
+    """A grid that only a running strategy can use, and only to list nodes and exchange messages."""
 
     def __init__(self, run: ServerRun) -> None:
         self._server = run
@@ -317,22 +343,33 @@ def _current() -> ServerRun:
 
 
 def _intercept_start(kind: type[Any], /, **_: Any) -> None:
-    if (start := vars(kind).get("start")) is not None:
-        kind.start = wraps(start)(
-            lambda *arguments, **keywords: _current().start_strategy(start, *arguments, **keywords)
-        )
+    """Route ``start`` of a class of strategies and of its subclasses to the current run."""
+    start = vars(kind).get("start")
+    if start is not None:
+
+        @wraps(start)
+        def start_in_current_run(*arguments: Any, **keywords: Any) -> Any:
+            return _current().start_strategy(start, *arguments, **keywords)
+
+        kind.start = start_in_current_run
     for subclass in kind.__subclasses__():
         _intercept_start(subclass)
 
 
+def _start_legacy_strategy(**components: Any) -> None:
+    _current().start_legacy_strategy(**components)
+
+
 @cache
-def _intercept() -> None:
-    """Route the two ways in which Flower starts a strategy to the current run, and set the identity
-    that its messages need.
-    """
+def _intercept_strategies() -> None:
+    """Patch Flower, once, so that it starts strategies in the current run."""
+    # The Message API: the strategies that exist, and those that the app will define.
     _intercept_start(FlowerStrategy)
     FlowerStrategy.__init_subclass__ = classmethod(_intercept_start)
-    vars(sys.modules[ServerApp.__module__])["start_grid"] = lambda **components: (
-        _current().start_legacy_strategy(**components)
-    )
-    TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, RUN_ID, SERVER_ID
+    # The legacy API: a ServerApp passes the result of its ``server_fn`` to ``start_grid``.
+    server_app_module = sys.modules[ServerApp.__module__]
+    vars(server_app_module)["start_grid"] = _start_legacy_strategy
+    # A message cannot be created without the identity of its sender.
+    TaskIdentity.task_id = 1
+    TaskIdentity.run_id = RUN_ID
+    TaskIdentity.node_id = SERVER_ID

@@ -3,8 +3,25 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from fedcore._util.text import count
+
+
+class NodeSampling(NamedTuple):
+    """How many nodes FedAvg asks in a round: a fraction of them, but at least a minimum."""
+
+    fraction: float
+    minimum: int
+
+    def size(self, nodes: int) -> int:
+        """Return the size of the sample. A fraction of 0 turns the phase off."""
+        if not self.fraction:
+            return 0
+        return max(int(nodes * self.fraction), self.minimum)
+
+
+_ALL_NODES = NodeSampling(fraction=1.0, minimum=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,47 +34,44 @@ class ServerSettings:
     timeout_seconds: float | None
     min_nodes: int
     """Number of nodes without which the strategy would wait forever."""
-    needs_each_reply: str = ""
-    """Why FedCore's mean cannot stand in for the strategy. It is empty for stock FedAvg; only then
-    do the samples below apply."""
-    train: tuple[float, int] = (1.0, 0)
-    """Fraction and minimum number of the nodes that train."""
-    evaluate: tuple[float, int] = (1.0, 0)
+    each_reply_reason: str = ""
+    """Why FedCore's mean cannot stand in for the strategy, so that it needs each reply. It is empty
+    for stock FedAvg; only then do ``train`` and ``evaluate`` apply."""
+    train: NodeSampling = _ALL_NODES
+    evaluate: NodeSampling = _ALL_NODES
     accepts_failures: bool = True
     weight_key: str | None = None
     """The ``weighted_by_key`` of stock FedAvg, if it has one."""
-    own_functions: str = ""
+    metrics_functions: str = ""
     """Names of the arguments of stock FedAvg with which the app aggregates metrics itself."""
     node_initializes: bool = False
     """Whether a node may have to provide the initial arrays."""
 
     @property
+    def is_stock(self) -> bool:
+        """Whether the strategy is stock FedAvg, for which FedCore's mean can stand in."""
+        return not self.each_reply_reason
+
+    @property
     def hidden_replies_note(self) -> str:
-        """What the user has to know if the app has its own functions, and the metrics of individual
-        nodes are not available.
-        """
+        """A note for the user, if ``metrics_functions`` cannot get the metrics of single nodes."""
         return (
             "secure aggregation and simulation hide the metrics of individual nodes, so "
-            f"{self.own_functions} will get their weighted means as the reply of one node; a "
+            f"{self.metrics_functions} will get their weighted means as the reply of one node; a "
             "result that needs more, such as a maximum, differs from Flower's"
         )
 
     def sample_sizes(self, nodes: int) -> tuple[int, int]:
         """Return how many of these nodes train and evaluate in a round."""
-        train, evaluate = (
-            max(int(nodes * fraction), least) if fraction else 0
-            for fraction, least in (self.train, self.evaluate)
-        )
-        return train, evaluate
+        return self.train.size(nodes), self.evaluate.size(nodes)
 
     def summarize(self, nodes: int, *, needs_each_reply: bool) -> str:
-        """Return what a job for this many nodes relies on, to check later that the app still has
-        these settings.
-        """
-        if needs_each_reply or self.needs_each_reply:
-            return f"{self.strategy}, {count(self.rounds, 'round')}, {count(nodes, 'node')}"
+        """Return the settings that a job relies on, to check later that the app still has them."""
+        summary = f"{self.strategy}, {count(self.rounds, 'round')}, {count(nodes, 'node')}"
+        if needs_each_reply or not self.is_stock:
+            return summary
         train, evaluate = self.sample_sizes(nodes)
         return (
-            f"{self.strategy}, {count(self.rounds, 'round')}, {count(nodes, 'node')}, of which "
-            f"{count(train, 'trains', 'train')} and {count(evaluate, 'evaluates', 'evaluate')}"
+            f"{summary}, of which {count(train, 'trains', 'train')} and "
+            f"{count(evaluate, 'evaluates', 'evaluate')}"
         )

@@ -6,7 +6,7 @@ Each exchange of messages between the ServerApp and its nodes is one round.
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
@@ -22,35 +22,30 @@ from fedcore.integrations.flower.records import (
     decode_packed,
     nest_metrics,
     restore_training,
+    split_first_reply,
     to_record,
     to_weights,
     unpack_records,
 )
 from fedcore.integrations.flower.server_app import Exchange, Finished, ServerRun
-from fedcore.integrations.flower.stock import own_function
+from fedcore.integrations.flower.stock import custom_metrics_function
 from fedcore.integrations.flower.versions import check_flwr_version
 from fedcore.strategy import Done, Replies, Request, Strategy
 from fedcore.tasks.seeds import seeded
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
-    from fedcore.integrations.flower.settings import ServerSettings
     from fedcore.tasks.task import Weights
 
-_LENGTH_BYTES = 8
 _Report: TypeAlias = "tuple[int, Mapping[str, float]]"
 """The number of examples and the flat metrics of one node, or of all together."""
 
 
 class _ServerAppStrategy(Strategy):
-    """Drives a `ServerRun`, which outlives the instances of this class, and so does the exchange
-    that it waits for.
-    """
+    """Drives a `ServerRun`, which outlives the instances of this class."""
 
     run: ServerRun
-    pending: ClassVar[dict[str, Any]] = {}
-    """The ``settings`` of the current run, and its open ``exchange``."""
 
     def finish(self, state: Any) -> Done:  # noqa: ARG002 - the signature of the method
         """Fail, because the strategy has not ended."""
@@ -59,20 +54,21 @@ class _ServerAppStrategy(Strategy):
             "evaluation in each of its rounds"
         )
 
-    def _begin(self, initial: Weights, tested: Mapping[int, Any]) -> Exchange | Finished:
-        """Run the app from its beginning to its first exchange."""
+    def _begin(self, initial: Weights, evaluations: Mapping[int, Any]) -> Exchange | Finished:
+        """Run the app from its beginning to its first exchange.
+
+        ``evaluations`` has the server's evaluations from before a restart, by round.
+        """
         context = self.context
         check_flwr_version()
         project = FlowerProject.find()
         with seeded("ServerApp", context.seed):
-            self.run = ServerRun(
-                project, project.run_config(context.task_parameters), context.clients, initial
-            )
-            self.run.tested.update(tested)
-            settings = self.pending["settings"] = self.run.begin()
-            if context.parameters.get("settings") != settings.summarize(
-                context.clients, needs_each_reply=self.needs_each_reply
-            ):
+            run_config = project.run_config(context.task_parameters)
+            self.run = ServerRun(project, run_config, context.clients, initial)
+            self.run.server_evaluations.update(evaluations)
+            settings = self.run.begin()
+            summary = settings.summarize(context.clients, needs_each_reply=self.needs_each_reply)
+            if summary != context.parameters.get("settings"):
                 raise FlowerAppError(
                     "the job does not match the ServerApp's strategy, rounds or samples; create "
                     "it from the app again"
@@ -80,30 +76,29 @@ class _ServerAppStrategy(Strategy):
             return self._advance(None)
 
     def _advance(self, replies: list[Message] | None) -> Exchange | Finished:
-        """Continue the app.
-
-        Its metrics are reported with the model that has been evaluated by both the server and the
-        nodes.
-        """
-        was_training = replies is not None and self._exchange.method == "train"
-        event = self.pending["exchange"] = self.run.advance(replies)
+        """Continue the app with the replies to its open exchange, if any; report its metrics."""
+        has_trained = replies is not None and self._exchange.method == "train"
+        event = self.run.advance(replies)
+        will_evaluate = isinstance(event, Exchange) and event.method == "evaluate"
         self.context.metrics.clear()
-        if not (was_training and isinstance(event, Exchange) and event.method == "evaluate"):
+        # The server's metrics of a new model wait for those of the nodes, to be reported together.
+        if not (has_trained and will_evaluate):
             self.context.metrics.update(self.run.metrics)
             self.run.metrics.clear()
         return event
 
-    def _attach(self, exchanges: int) -> bool:
-        """Return whether this process has a run that has got the replies to this many exchanges."""
-        if ServerRun.current is None or ServerRun.current.exchanges != exchanges:
+    def _attach(self, answered_exchanges: int) -> bool:
+        """Take over this process's run if it has got exactly that far; return whether it has."""
+        run = ServerRun.current
+        if run is None or run.answered_exchanges != answered_exchanges:
             return False
-        self.run = ServerRun.current
+        self.run = run
         return True
 
     @property
     def _exchange(self) -> Exchange:
-        exchange: Exchange = self.pending["exchange"]
-        return exchange
+        assert self.run.open_exchange is not None
+        return self.run.open_exchange
 
 
 class StockFedAvg(_ServerAppStrategy):
@@ -112,8 +107,11 @@ class StockFedAvg(_ServerAppStrategy):
     FedCore samples the nodes and takes the mean, which the app gets as the reply of one node.
 
     A function with which the app aggregates metrics gets those of each node instead, unless they
-    are hidden from the coordinator. The state has the model and the metrics of all rounds. After a
-    restart, the app runs again and gets those replies without any training.
+    are hidden from the coordinator.
+
+    The state has the ``model``, the server's evaluations as ``tested``, and a ``history`` with the
+    pooled report and the nodes' reports of each exchange. After a restart, the app runs again and
+    gets those as replies, without any training.
     """
 
     def start(self, weights: Weights) -> Any:
@@ -123,82 +121,83 @@ class StockFedAvg(_ServerAppStrategy):
         """
         event = self._begin(weights, {})
         assert isinstance(event, Exchange)
-        return {"model": to_weights(_model(event)), "history": [], "tested": self.run.tested}
+        return self._state(to_weights(_model(event)), history=[])
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Ask for the app's next training or evaluation."""
         self._catch_up(state)
-        exchange, packer = self._exchange, RecordPacker()
+        exchange = self._exchange
+        # FedAvg sends the same to all nodes. Its arrays are the model, which they download anyway.
+        packer = RecordPacker()
         message = _pack(exchange.messages[0], packer, by_name=True)
         config = {
             "message": json.dumps(message),
             "weighted_by": getattr(self.run.strategy, "weighted_by_key", WEIGHTED_BY),
         }
-        settings: ServerSettings = self.pending["settings"]
-        train, evaluate = settings.sample_sizes(self.context.clients)
-        if len(exchange.messages) != (planned := train if exchange.method == "train" else evaluate):
+
+        # FedCore samples the nodes, with the sizes that the job was created with.
+        train_size, evaluate_size = self.run.settings.sample_sizes(self.context.clients)
+        planned_size = train_size if exchange.method == "train" else evaluate_size
+        if len(exchange.messages) != planned_size:
             raise FlowerAppError(
                 f"the app's FedAvg now samples {count(len(exchange.messages), 'node')} to "
-                f"{exchange.method}, but it started with {planned}; to change a fraction or a "
+                f"{exchange.method}, but it started with {planned_size}; to change a fraction or a "
                 "minimum during the run, use an empty subclass of FedAvg"
             )
+
+        model = state["model"]
         if exchange.method == "train":
-            return Request(
-                "train", state["model"], extra=packer.blobs, config=config, evaluate=False
-            )
-        reply = {"samples": np.zeros(1, np.int64)}
+            return Request("train", model, extra=packer.blobs, config=config, evaluate=False)
         return Request(
             "evaluate",
-            state["model"],
+            model,
             extra=packer.blobs,
             config=config,
-            reply=reply,
+            reply={"samples": np.zeros(1, np.int64)},
             reduce="sum",
-            partial=evaluate <= train,
+            # The job's sample has the size for training. If more nodes evaluate, all are asked.
+            partial=evaluate_size <= train_size,
         )
 
     def update(self, state: Any, replies: Replies) -> Any:
         """Give the app the mean of the replies."""
-        model, history = state["model"], state["history"]
         self._catch_up(state)
-        # A simulation would go on.
-        if not self.pending["settings"].accepts_failures and replies.count < len(
-            self._exchange.messages
-        ):
+        # The quorum does not ensure this in a simulation, which goes on without rejected clients.
+        asked = len(self._exchange.messages)
+        if replies.count < asked and not self.run.settings.accepts_failures:
             raise FlowerAppError(
-                f"only {replies.count} of {len(self._exchange.messages)} nodes have replied, and "
-                "accept_failures is False"
+                f"only {replies.count} of {asked} nodes have replied, and accept_failures is False"
             )
         if self._exchange.method == "train":
-            model, samples = {name: replies[name] for name in model}, replies.samples
+            model = {name: replies[name] for name in state["model"]}
+            samples = replies.samples
         else:
+            model = state["model"]
             samples = int(replies["samples"][0])
-        pooled, nodes = (
-            (samples, self._restore_names(replies.metrics)),
-            self._reports_of_nodes(replies),
-        )
-        if isinstance(self._answer(model, pooled, nodes), Finished):
+        pooled_report = (samples, self._restore_names(replies.metrics))
+        node_reports = self._node_reports(replies)
+        event = self._answer(model, pooled_report, node_reports)
+        if isinstance(event, Finished):
             return Done(model, evaluate=False)
-        return {"model": model, "history": [*history, (pooled, nodes)], "tested": self.run.tested}
+        return self._state(model, [*state["history"], (pooled_report, node_reports)])
+
+    def _state(self, model: Weights, history: list[Any]) -> dict[str, Any]:
+        return {"model": model, "history": history, "tested": self.run.server_evaluations}
 
     def _restore_names(self, reported: Mapping[str, float]) -> dict[str, float]:
+        """Return metrics under the names that the ClientApp has given them."""
         if self._exchange.method == "train":
             return restore_training(reported)
         return {name.removeprefix(EVALUATION_PREFIX): value for name, value in reported.items()}
 
-    def _reports_of_nodes(self, replies: Replies) -> list[_Report]:
-        """Return what each node has reported, if the app has a function for that and the
-        coordinator knows it.
-        """
+    def _node_reports(self, replies: Replies) -> list[_Report]:
+        """Return each node's report, or none if the app does not need them or they are hidden."""
         method = self._exchange.method
-        if own_function(self.run.strategy, method) is None:
+        if custom_metrics_function(self.run.strategy, method) is None:
             return []
         if replies.client_samples is None or replies.client_metrics is None:
-            log_event(
-                "flower_metrics_pooled",
-                at="warning",
-                message=self.pending["settings"].hidden_replies_note,
-            )
+            note = self.run.settings.hidden_replies_note
+            log_event("flower_metrics_pooled", at="warning", message=note)
             return []
         reports = zip(replies.client_samples, replies.client_metrics, strict=True)
         # A node that is outside the sample of an evaluation, or has no examples, answers without
@@ -211,68 +210,67 @@ class StockFedAvg(_ServerAppStrategy):
 
     def _catch_up(self, state: Any) -> None:
         """Run the app again up to this state, unless this process already has it there."""
-        if not self._attach(len(state["history"])):
-            self._begin(state["model"], state["tested"])
-            for pooled, nodes in state["history"]:
-                self._answer(state["model"], pooled, nodes)
+        if self._attach(len(state["history"])):
+            return
+        self._begin(state["model"], state["tested"])
+        for pooled_report, node_reports in state["history"]:
+            self._answer(state["model"], pooled_report, node_reports)
 
     def _answer(
-        self, model: Weights, pooled: _Report, nodes: Sequence[_Report]
+        self, model: Weights, pooled_report: _Report, node_reports: Sequence[_Report]
     ) -> Exchange | Finished:
-        """Continue the app with the result of its exchange."""
-        if pooled[0] and (name := own_function(self.run.strategy, self._exchange.method)):
-            self._redirect_function(name, nodes or [pooled])
-        return self._advance(self._pooled(model, *pooled))
+        """Continue the app with the result of its exchange, as the reply of one node."""
+        samples, metrics = pooled_report
+        if not samples:
+            return self._advance([])
+        function_name = custom_metrics_function(self.run.strategy, self._exchange.method)
+        if function_name is not None:
+            self._redirect_metrics_function(function_name, node_reports or [pooled_report])
+        return self._advance([self._pooled_reply(model, samples, metrics)])
 
-    def _redirect_function(self, name: str, reports: Sequence[_Report]) -> None:
-        """Have the next call of the strategy's function for metrics get these reports, in place of
-        the pooled reply.
+    def _redirect_metrics_function(self, name: str, reports: Sequence[_Report]) -> None:
+        """Make the next call of the app's function for metrics get these reports.
+
+        The strategy, which holds the function as the attribute ``name``, would pass it only the
+        pooled reply.
         """
-        strategy, arguments = self.run.strategy, tuple[Any, ...]()
+        strategy = self.run.strategy
         function = getattr(strategy, name)
-        if hasattr(strategy, "weighted_by_key"):
-            arguments = [self._records(*report) for report in reports], strategy.weighted_by_key
+        arguments: list[Any]
+        if _uses_message_api(strategy):
+            records = [self._metrics_record(samples, metrics) for samples, metrics in reports]
+            arguments = [records, strategy.weighted_by_key]
         else:
-            arguments = (
-                [
-                    (samples, legacy_metrics(self._exchange.method, metrics))
-                    for samples, metrics in reports
-                ],
-            )
+            method = self._exchange.method
+            results = [(samples, legacy_metrics(method, metrics)) for samples, metrics in reports]
+            arguments = [results]
 
-        def call(*_: Any) -> Any:
+        def call_once_with_reports(*_: Any) -> Any:
             setattr(strategy, name, function)
             try:
                 return function(*arguments)
             except KeyError as error:
                 raise FlowerAppError(
                     f"{name} needs {error}, but with stock FedAvg it gets only the numbers that "
-                    "the nodes reveal, in a record named "
-                    '"metrics"; to get whole replies, use an empty subclass of FedAvg'
+                    'the nodes reveal, in a record named "metrics"; to get whole replies, use an '
+                    "empty subclass of FedAvg"
                 ) from error
 
-        setattr(strategy, name, call)
+        setattr(strategy, name, call_once_with_reports)
 
-    def _records(self, samples: int, metrics: Mapping[str, float]) -> RecordDict:
-        return RecordDict(
-            {
-                "metrics": MetricRecord(
-                    nest_metrics(metrics) | {self.run.strategy.weighted_by_key: samples}
-                )
-            }
-        )
+    def _metrics_record(self, samples: int, metrics: Mapping[str, float]) -> RecordDict:
+        values = nest_metrics(metrics) | {self.run.strategy.weighted_by_key: samples}
+        return RecordDict({"metrics": MetricRecord(values)})
 
-    def _pooled(self, model: Weights, samples: int, metrics: Mapping[str, float]) -> list[Message]:
-        exchange, strategy = self._exchange, self.run.strategy
-        if not samples:
-            return []
-        if hasattr(strategy, "weighted_by_key"):
-            content = self._records(samples, metrics)
+    def _pooled_reply(self, model: Weights, samples: int, metrics: Mapping[str, float]) -> Message:
+        exchange = self._exchange
+        if _uses_message_api(self.run.strategy):
+            content = self._metrics_record(samples, metrics)
             if exchange.method == "train":
                 content["arrays"] = to_record(model)
         else:
             content = legacy_reply(exchange.method, model, samples, metrics)
-        return [Message(content, reply_to=exchange.messages[0])]
+        return Message(content, reply_to=exchange.messages[0])
 
 
 class AnyStrategy(_ServerAppStrategy):
@@ -293,11 +291,13 @@ class AnyStrategy(_ServerAppStrategy):
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Send the app's messages. Arrays that several of them have are sent once."""
         self._require_run(state)
-        exchange, record = self._exchange, _model(self._exchange)
+        exchange = self._exchange
+        record = _model(exchange)
         model = to_weights(record)
-        # They cannot be stored as a global model.
+        # A global model must be finite. Other arrays travel as blobs, like the rest of a message.
         if not all(np.isfinite(array).all() for array in model.values()):
-            model, record = {}, ArrayRecord()
+            record = ArrayRecord()
+            model = {}
         packer = RecordPacker(record)
         messages: dict[int, list[Any]] = {}
         for message in exchange.messages:
@@ -316,7 +316,8 @@ class AnyStrategy(_ServerAppStrategy):
     def update(self, state: Any, replies: Replies) -> Any:
         """Give the app each reply, in the order of the nodes."""
         self._require_run(state)
-        return self._state(self._advance(list(self._unpack(replies))))
+        event = self._advance(self._unpack(replies))
+        return self._state(event)
 
     def _require_run(self, state: Any) -> None:
         if not self._attach(state["exchanges"]):
@@ -325,35 +326,43 @@ class AnyStrategy(_ServerAppStrategy):
                 "new run"
             )
 
-    def _unpack(self, replies: Replies) -> Iterator[Message]:
+    def _unpack(self, replies: Replies) -> list[Message]:
+        """Turn the concatenated bytes of all nodes into their replies to the open exchange."""
+        unpacked = []
         rest = replies["replies"]
         for index in replies.clients or ():
-            end = _LENGTH_BYTES + int.from_bytes(rest[:_LENGTH_BYTES].tobytes(), "little")
-            (answers, blobs), rest = decode_packed(rest[_LENGTH_BYTES:end]), rest[end:]
+            encoded, rest = split_first_reply(rest)
+            answers, blobs = decode_packed(encoded)
             sent = [message for message in self._exchange.messages if _index(message) == index]
             for message, answer in zip(sent, answers, strict=True):
-                body = (
-                    unpack_records(answer["content"], blobs, {})
-                    if "content" in answer
-                    else Error(answer["code"], answer["reason"])
-                )
-                yield Message(body, reply_to=message)
+                if "content" in answer:
+                    body = unpack_records(answer["content"], blobs, model={})
+                else:
+                    body = Error(answer["code"], answer["reason"])
+                unpacked.append(Message(body, reply_to=message))
         if rest.size:  # so that no node can answer for the next one
             raise FlowerAppError("the reply of a node is malformed")
+        return unpacked
 
     def _state(self, event: Exchange | Finished) -> Any:
-        return (
-            Done(event.weights, evaluate=False)
-            if isinstance(event, Finished)
-            else {"exchanges": self.run.exchanges}
-        )
+        if isinstance(event, Finished):
+            return Done(event.weights, evaluate=False)
+        return {"exchanges": self.run.answered_exchanges}
+
+
+def _uses_message_api(fedavg: Any) -> bool:
+    """Return whether a stock FedAvg is that of the Message API, rather than the legacy one."""
+    return hasattr(fedavg, "weighted_by_key")
 
 
 def _model(exchange: Exchange) -> ArrayRecord:
-    return next(iter(exchange.messages[0].content.array_records.values()), ArrayRecord())
+    """Return the first arrays of the first message, which count as the global model."""
+    array_records = exchange.messages[0].content.array_records
+    return next(iter(array_records.values()), ArrayRecord())
 
 
 def _index(message: Message) -> int:
+    """Return the index of the worker that a message is for."""
     return int(message.metadata.dst_node_id) - FIRST_NODE_ID
 
 

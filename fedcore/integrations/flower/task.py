@@ -36,7 +36,13 @@ def _load(job_dir: Path | None) -> tuple[FlowerProject, Any]:
     return project, app
 
 
-@checked_by(lambda context: _load(context.job_dir)[0].run_config(context.parameters))
+def _check(context: Context) -> None:
+    """Raise an error if the app cannot be loaded, or does not accept the task's parameters."""
+    project, _ = _load(context.job_dir)
+    project.run_config(context.parameters)
+
+
+@checked_by(_check)
 def client_app(context: Context) -> FlowerNode:
     """Create the task that runs the ClientApp of the Flower app in the job's folder."""
     try:
@@ -45,5 +51,5 @@ def client_app(context: Context) -> FlowerNode:
         raise TaskSetupError(error.message, error.detail) from error
     from fedcore.integrations.flower.node import FlowerNode, InitializingNode
 
-    kind = InitializingNode if INITIAL_ARRAYS in context.parameters else FlowerNode
-    return kind(app, project.run_config(context.parameters), context)
+    node_class = InitializingNode if INITIAL_ARRAYS in context.parameters else FlowerNode
+    return node_class(app, project.run_config(context.parameters), context)

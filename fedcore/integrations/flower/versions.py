@@ -8,17 +8,24 @@ from importlib import metadata
 
 from fedcore.integrations.flower.errors import FlowerAppError
 
-OLDEST, NEWEST = (1, 40), (1, 42)
-"""Versions of flwr that are tested. Older ones need a version of cryptography that FedCore does not
-accept."""
+OLDEST = (1, 40)
+"""The oldest version of flwr that is tested. Older ones need a version of cryptography that FedCore
+does not accept."""
+NEWEST = (1, 42)
+"""The newest version that is tested."""
 _SELF_TEST_SECONDS = 120
 
 
 def check_flwr_version() -> None:
-    """Raise `FlowerAppError` unless a tested version of Flower is installed, or a newer one that
-    passes a self-test.
+    """Raise `FlowerAppError` unless a version of Flower is installed that works with FedCore.
+
+    A version that is newer than the tested ones has to pass a self-test.
     """
-    install = f'pip install "flwr>={OLDEST[0]}.{OLDEST[1]},<{NEWEST[0]}.{NEWEST[1] + 1}"'
+    oldest_major, oldest_minor = OLDEST
+    newest_major, newest_minor = NEWEST
+    install = (
+        f'pip install "flwr>={oldest_major}.{oldest_minor},<{newest_major}.{newest_minor + 1}"'
+    )
     try:
         version = metadata.version("flwr")
     except metadata.PackageNotFoundError:
@@ -37,15 +44,14 @@ def check_flwr_version() -> None:
 
 @cache
 def run_self_test() -> str:
-    """Run `fedcore.integrations.flower.self_test`, and return why it has failed, or an empty
-    string.
+    """Run the module `self_test`, and return why it has failed, or an empty string.
 
     It gets its own process, because running a ServerApp changes Flower's classes and the global
     random generators.
     """
     command = [sys.executable, "-P", "-m", "fedcore.integrations.flower.self_test"]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             capture_output=True,
             text=True,
@@ -55,8 +61,7 @@ def run_self_test() -> str:
         )
     except subprocess.TimeoutExpired:
         return f"no result within {_SELF_TEST_SECONDS} s"
-    return (
-        (done.stderr.strip().splitlines() or [f"exit code {done.returncode}"])[-1]
-        if done.returncode
-        else ""
-    )
+    if process.returncode == 0:
+        return ""
+    lines = process.stderr.strip().splitlines()
+    return lines[-1] if lines else f"exit code {process.returncode}"
