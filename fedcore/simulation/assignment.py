@@ -1,5 +1,6 @@
-"""Assign simulated clients to worker processes, and sample the clients of a round as if each were a
-worker.
+"""Assign simulated clients to worker processes, and sample the clients of a round.
+
+The sample is the one that the job would draw if each client were a worker.
 """
 
 from __future__ import annotations
@@ -21,21 +22,25 @@ def assigned_clients(spec: Spec, index: int) -> range:
 
     They stay with it for the whole run, and so does their state.
     """
-    clients, replicas = spec.clients, spec.workers.trainers
-    return range(clients * index // replicas, clients * (index + 1) // replicas)
+    processes = spec.workers.trainers
+    start = spec.clients * index // processes
+    stop = spec.clients * (index + 1) // processes
+    return range(start, stop)
 
 
 def sample_clients(spec: Spec, round_number: int) -> Sequence[int]:
     """Return the clients of a round in ascending order."""
     assert spec.simulation is not None
-    count, clients = spec.simulation.sample_size, spec.simulation.clients
-    return (
-        range(clients)
-        if count == clients
-        else sorted(islice(shuffled_indexes(spec.seed, round_number, clients), count))
-    )
+    clients = spec.simulation.clients
+    sample_size = spec.simulation.sample_size
+    if sample_size == clients:
+        return range(clients)
+    shuffled = shuffled_indexes(spec.seed, round_number, clients)
+    return sorted(islice(shuffled, sample_size))
 
 
 def among(sampled: Sequence[int], assigned: range) -> Sequence[int]:
     """Return the sampled clients, given in ascending order, that are assigned to one process."""
-    return sampled[bisect_left(sampled, assigned.start) : bisect_left(sampled, assigned.stop)]
+    start = bisect_left(sampled, assigned.start)
+    stop = bisect_left(sampled, assigned.stop)
+    return sampled[start:stop]

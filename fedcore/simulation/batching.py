@@ -44,7 +44,10 @@ class Batching:
         """The reasons, so far, why clients could not be batched."""
 
     def check(self, client: Client) -> None:
-        """Raise `WorkerExitError` unless a new client's task is a `TorchTask`."""
+        """Raise `WorkerExitError` unless a new client's task is a `TorchTask`.
+
+        The first call creates the trainer, which imports PyTorch.
+        """
         module = sys.modules.get("fedcore.tasks.torch.task")  # other tasks may not have PyTorch
         if module is None or not isinstance(client.task, module.TorchTask):
             message = (
@@ -52,14 +55,14 @@ class Batching:
                 "simulation.batched"
             )
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
-        if self._trainer is None:
-            if not hasattr(module.Tensor, "nbytes"):
-                raise WorkerExitError(
-                    ExitStatus(ExitReason.INVALID, "simulation.batched needs PyTorch 2.1 or later")
-                )
-            from fedcore.simulation.batched.trainer import BatchTrainer
+        if self._trainer is not None:
+            return
+        if not hasattr(module.Tensor, "nbytes"):
+            message = "simulation.batched needs PyTorch 2.1 or later"
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
+        from fedcore.simulation.batched.trainer import BatchTrainer
 
-            self._trainer = BatchTrainer(self._fall_back)
+        self._trainer = BatchTrainer(self._fall_back)
 
     def train_ahead(
         self,
@@ -69,31 +72,30 @@ class Batching:
         activity: Activity,
         request: RequestFile | None,
     ) -> Iterator[tuple[int, Client]]:
-        """Train the clients in batches, and yield each (index, client) once its result is ready for
-        `Client.train`.
+        """Train clients in batches, and yield each (index, client) when its result is ready.
 
-        The other arguments are the same as for that method.
+        The caller then calls `Client.train`, which takes the other arguments too.
         """
-        weights, extra = (file.tensors(), {}) if request is None else request.arguments()
-        if request is not None and (extra or request.call.method != "train"):
-            self._fall_back(
-                "the strategy sends extra arrays, or calls a method other than train()", None
-            )
-            yield from clients
-            return
-        epochs, first = 1.0 if order.work is None else order.work.epochs, list(islice(clients, 1))
+        if request is None:
+            weights = file.tensors()
+        else:
+            weights, extra = request.arguments()
+            if extra or request.call.method != "train":
+                reason = "the strategy sends extra arrays, or calls a method other than train()"
+                self._fall_back(reason, None)
+                yield from clients
+                return
+        # Clients are created on demand, and with the first one the trainer (see `check`).
+        first = list(islice(clients, 1))
         if self._trainer is None:  # no client has data
             return
+        epochs = 1.0 if order.work is None else order.work.epochs
 
         def prepared() -> Iterator[tuple[tuple[int, Client], Any, Work]]:
             for index, client in chain(first, clients):
                 client.prepare(order)
-                work = Work(
-                    epochs,
-                    task_seed(self._seed, index, order.round),
-                    order.round,
-                    activity.superseded.is_set,
-                )
+                seed = task_seed(self._seed, index, order.round)
+                work = Work(epochs, seed, order.round, activity.superseded.is_set)
                 yield (index, client), client.task, work
 
         try:
@@ -109,12 +111,11 @@ class Batching:
             ) from error
 
     def complete(self, report: UpdateReport) -> UpdateReport:
-        """Add the time spent on this round's batches to the report, and the reasons why clients
-        could not be batched.
-        """
+        """Add to a report the time of this round's batches, and why clients trained in turn."""
         seconds = 0.0
         if self._trainer is not None:
-            seconds, self._trainer.seconds = self._trainer.seconds, 0.0
+            seconds = self._trainer.seconds
+            self._trainer.seconds = 0.0
         return report.model_copy(
             update={"seconds": report.seconds + seconds, "unbatched": tuple(self._reasons)}
         )

@@ -1,60 +1,75 @@
-"""Turn a job into a simulation (``fedcore run --simulate``): its workers become clients, which a
-few processes train.
+"""Turn a job into a simulation (``fedcore run --simulate``).
+
+Its workers become clients, which a few processes train.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from fedcore.spec.loading import Draft
 
 
-_WEEK = 604_800
+_WEEK_SECONDS = 604_800
+_MOVED_FIELDS = {
+    "clients": ("workers", "replicas"),
+    "clientsPerRound": ("quorum", "workersPerRound"),
+}
+"""For fields of ``spec.simulation``, the section and the field from which they take their value."""
 
 
 def simulate(draft: Draft, processes: int) -> None:
     """Rewrite a draft so that its workers become clients of up to ``processes`` worker processes.
 
-    Errors in the draft are preserved.
+    The draft is not validated yet, so any value may have the wrong type. Its errors are preserved.
 
     Deadlines and policies for slow workers are dropped, because a process's speed depends on its
     number of clients, and all clients are needed.
     """
     spec = draft.data.get("spec") if isinstance(draft.data, dict) else None
-    workers, quorum, workload = (
-        spec.get(part, {}) if isinstance(spec, dict) else None
-        for part in ("workers", "quorum", "workload")
-    )
-    if not (
-        isinstance(workers, dict)
-        and isinstance(quorum, dict)
-        and isinstance(workload, dict)
-        and "replicas" in workers
-    ):
+    if not isinstance(spec, dict):
         return
-    assert isinstance(spec, dict)
-    moved = {"clients": ("workers", "replicas"), "clientsPerRound": ("quorum", "workersPerRound")}
-    # They remain separate processes.
-    evaluators = given if isinstance(given := workers.get("evaluators", 0), int) else 0
-    if isinstance(own := spec.get("simulation", {}), dict) and own.keys() <= {"batched"}:
-        spec["simulation"] = own | {
-            name: spec[part][field]
-            for name, (part, field) in moved.items()
-            if field in spec.get(part, {})
-        }
-        if evaluators and isinstance(workers["replicas"], int):
-            spec["simulation"]["clients"] -= evaluators
-        draft.locations |= {
-            ("spec", "simulation", name): draft.location(("spec", *path))
-            for name, path in moved.items()
-        }
-    simulation = spec["simulation"]
-    limits = (
-        [value for value in map(simulation.get, moved) if isinstance(value, int) and value > 0]
-        if isinstance(simulation, dict)
-        else []
-    )
-    spec["workers"] = {**workers, "replicas": min([processes, *limits]) + evaluators, "sites": []}
-    spec["quorum"] = {"percent": 100, "roundTimeoutSeconds": _WEEK}
+    workers = spec.get("workers", {})
+    quorum = spec.get("quorum", {})
+    workload = spec.get("workload", {})
+    are_mappings = all(isinstance(section, dict) for section in (workers, quorum, workload))
+    if not are_mappings or "replicas" not in workers:
+        return
+
+    evaluators = workers.get("evaluators", 0)  # they remain separate processes
+    if not isinstance(evaluators, int):
+        evaluators = 0
+    # A job that is a simulation already keeps its clients.
+    simulation = spec.get("simulation", {})
+    if isinstance(simulation, dict) and simulation.keys() <= {"batched"}:
+        _turn_workers_into_clients(draft, evaluators)
+
+    trainers = _limit_processes(processes, spec["simulation"])
+    spec["workers"] = {**workers, "replicas": trainers + evaluators, "sites": []}
+    spec["quorum"] = {"percent": 100, "roundTimeoutSeconds": _WEEK_SECONDS}
     spec["workload"] = {**workload, "policy": "fixed"}
+
+
+def _turn_workers_into_clients(draft: Draft, evaluators: int) -> None:
+    """Fill ``spec.simulation`` with the numbers of workers."""
+    spec = draft.data["spec"]
+    simulation = dict(spec.get("simulation", {}))
+    for name, (section, field) in _MOVED_FIELDS.items():
+        if field in spec.get(section, {}):
+            simulation[name] = spec[section][field]
+        # An error in the value then points to the line that the user wrote.
+        draft.locations["spec", "simulation", name] = draft.location(("spec", section, field))
+    if evaluators and isinstance(simulation["clients"], int):
+        simulation["clients"] -= evaluators
+    spec["simulation"] = simulation
+
+
+def _limit_processes(processes: int, simulation: Any) -> int:
+    """Return at most as many processes as a round has clients."""
+    if isinstance(simulation, dict):
+        for name in _MOVED_FIELDS:
+            clients = simulation.get(name)
+            if isinstance(clients, int) and clients > 0:
+                processes = min(processes, clients)
+    return processes

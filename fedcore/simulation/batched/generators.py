@@ -19,7 +19,8 @@ class ClientGenerators:
     """One client's states of the global generators of PyTorch, numpy and Python."""
 
     def __init__(self, seed: int, device: torch.device) -> None:
-        self._seed, self._device = seed, device
+        self._seed = seed
+        self._device = device
         self._accelerator = None if device.type == "cpu" else getattr(torch, device.type)
         self._states: tuple[Any, ...] | None = None
 
@@ -40,15 +41,14 @@ class ClientGenerators:
 
     def save(self) -> None:
         """Take the current states of the generators as this client's."""
-        accelerator = (
-            None if self._accelerator is None else self._accelerator.get_rng_state(self._device)
-        )
-        self._states = random.getstate(), np.random.get_state(), torch.get_rng_state(), accelerator  # noqa: NPY002 - as above
+        accelerator = None
+        if self._accelerator is not None:
+            accelerator = self._accelerator.get_rng_state(self._device)
+        numpy = np.random.get_state()  # noqa: NPY002 - as above
+        self._states = (random.getstate(), numpy, torch.get_rng_state(), accelerator)
 
 
 def python_generators() -> object:
-    """Return a value that changes whenever a number is drawn from the global generator of Python or
-    numpy.
-    """
+    """Return a value that changes whenever Python's or numpy's global generator is drawn from."""
     _, keys, *position = np.random.get_state()  # noqa: NPY002 - as above
     return random.getstate(), np.asarray(keys).tobytes(), position

@@ -1,15 +1,14 @@
-"""Compute the losses of many clients with one module, by mapping it over their stacked tensors with
-`torch.func.vmap`.
+"""Compute the losses of many clients by mapping one module over their stacked tensors.
 
-Only the forward pass is mapped. Ordinary autograd then differentiates the sum of the losses, which
-is faster than mapping `torch.func.grad`, and tells unused parameters from those whose gradient is
-zero, as optimizers do.
+`torch.func.vmap` maps only the forward pass. Ordinary autograd then differentiates the sum of the
+losses, which is faster than mapping `torch.func.grad`, and tells unused parameters from those whose
+gradient is zero, as optimizers do.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -72,13 +71,19 @@ class Network:
         state = module.state_dict(keep_vars=True)
         if any(tensor.dtype in _HALF or tensor.is_complex() for tensor in state.values()):
             raise NotBatchableError("the module has half-precision or complex tensors")
-        first = {id(tensor): name for name, tensor in reversed(state.items())}
-        self.names = {name: first[id(tensor)] for name, tensor in state.items()}
+        # Tied tensors are one object with several keys. The first key is its name.
+        first_keys: dict[int, str] = {}
+        for key, tensor in state.items():
+            first_keys.setdefault(id(tensor), key)
+        self.names = {key: first_keys[id(tensor)] for key, tensor in state.items()}
         self.tensors: Tensors = {name: state[name] for name in self.names.values()}
         self.trainable = [name for name, tensor in self.tensors.items() if tensor.requires_grad]
         self.nbytes = sum(tensor.nbytes for tensor in self.tensors.values())
-        self._signature, self._hash = signature, hash(signature)
-        self._module = self._original = self._copy(module)
+        self._signature = signature
+        self._hash = hash(signature)
+        self._original = self._copy(module)
+        """A copy that never runs, from which `reset` makes the module that does."""
+        self._module = self._original
         self._slots: list[tuple[dict[str, Any], str, str]] = []
         """Where the module keeps each tensor: a table, its key there, and its name."""
         self.reset()
@@ -91,23 +96,17 @@ class Network:
 
     def reset(self) -> None:
         """Undo what forward passes have done to the module."""
-        self._module, first = (
-            self._copy(self._original),
-            {id(tensor): name for name, tensor in self.tensors.items()},
-        )
-        tables: list[dict[str, Any]] = [
-            vars(part)[kind]
-            for part in self._module.modules()
-            for kind in ("_parameters", "_buffers")
-        ]
-        self._slots = [
-            (table, key, first[id(tensor)])
-            for table in tables
-            for key, tensor in table.items()
-            if id(tensor) in first
-        ]
+        self._module = self._copy(self._original)
+        names = {id(tensor): name for name, tensor in self.tensors.items()}
+        self._slots = []
+        for layer in self._module.modules():
+            for table in (vars(layer)["_parameters"], vars(layer)["_buffers"]):
+                for key, tensor in table.items():
+                    if id(tensor) in names:
+                        self._slots.append((table, key, names[id(tensor)]))
 
     def _copy(self, module: nn.Module) -> nn.Module:
+        """Return a deep copy of a module that shares `tensors` with it."""
         return deepcopy(module, {id(tensor): tensor for tensor in self.tensors.values()})
 
     def check_unchanged(self) -> None:
@@ -134,25 +133,27 @@ class Network:
                 table[key] = self.tensors[name]
 
     def trace(self, objective: Objective, tensors: Tensors, batch: Any) -> Trace:
-        """Run one client's forward pass, which may change its arguments.
+        """Run one client's forward pass, and record what it does.
 
-        They have the shapes and dtypes that `loss` takes.
+        The arguments have the shapes and dtypes that `loss` takes. The pass may change them.
         """
-        trace, saved = Trace(), {}
+        trace = Trace()
+        saved: dict[int, Tensor] = {}
 
-        def count(tensor: Tensor) -> None:
+        def record_saved(tensor: Tensor) -> None:
             saved[tensor.data_ptr()] = tensor.detach()  # keeps its address from being reused
 
         with (
-            torch.autograd.graph.saved_tensors_hooks(count, lambda packed: packed),
-            LayoutTrial() as trial,
+            torch.autograd.graph.saved_tensors_hooks(record_saved, lambda packed: packed),
+            LayoutTrial() as layout_trial,
             _Tracing(trace),
         ):
             self.loss(objective, tensors, batch)
-        trace.channels_last = trial.is_suitable()
-        own = {tensor.data_ptr() for tensor in tensors.values()}
+        trace.channels_last = layout_trial.is_suitable()
+        # Autograd also saves weights, which are no activations.
+        weight_addresses = {tensor.data_ptr() for tensor in tensors.values()}
         trace.saved_bytes = sum(
-            tensor.nbytes for address, tensor in saved.items() if address not in own
+            tensor.nbytes for address, tensor in saved.items() if address not in weight_addresses
         )
         return trace
 
@@ -170,30 +171,39 @@ class Network:
         ``stacks`` have a first axis of clients, and ``common`` holds the other tensors. All
         ``batches`` have the same shapes.
         """
-        masks, on_cpu = [], all(values.is_cpu for values in stacks.values())
-        for own in generators if trace.dropouts else ():
-            with own.active():
-                masks.append([draw() for draw in trace.dropouts])
+        on_cpu = all(values.is_cpu for values in stacks.values())
+        needs_replay = bool(trace.dropouts) or trace.has_indexing
 
-        def one(tensors: Tensors, batch: Any, own_masks: list[Tensor]) -> Tensor:
-            layers = StackedLayers(channels_last=trace.channels_last) if on_cpu else nullcontext()
-            with (
-                layers,
-                _Replaying(iter(own_masks))
-                if trace.dropouts or trace.has_indexing
-                else nullcontext(),
-            ):
+        def client_loss(tensors: Tensors, batch: Any, masks: list[Tensor]) -> Tensor:
+            faster_layers: AbstractContextManager[Any] = nullcontext()
+            if on_cpu:
+                faster_layers = StackedLayers(channels_last=trace.channels_last)
+            replaying = _Replaying(iter(masks)) if needs_replay else nullcontext()
+            with faster_layers, replaying:
                 return self.loss(objective, tensors | common, batch)
 
-        before = python_generators()
-        losses: Tensor = torch.func.vmap(one, randomness="error")(
-            stacks, stack(batches), stack(masks) if masks else []
-        )
-        if python_generators() != before:
+        masks = _draw_dropout_masks(trace, generators)
+        # vmap raises an error if PyTorch's generator is used, but does not know the other two.
+        generators_before = python_generators()
+        all_losses = torch.func.vmap(client_loss, randomness="error")
+        losses: Tensor = all_losses(stacks, stack(batches), masks)
+        if python_generators() != generators_before:
             raise NotBatchableError(
                 "the module or the loss draws random numbers from numpy or Python"
             )
         return losses
+
+
+def _draw_dropout_masks(trace: Trace, generators: Sequence[ClientGenerators]) -> list[Tensor]:
+    """Return, for each call of dropout, the stack of the masks that the clients would draw."""
+    if not trace.dropouts:
+        return []
+    masks_by_client = []
+    for client_generators in generators:
+        with client_generators.active():
+            masks_by_client.append([draw() for draw in trace.dropouts])
+    stacked: list[Tensor] = stack(masks_by_client)
+    return stacked
 
 
 def shapes(batch: Any) -> Hashable:
@@ -217,7 +227,14 @@ def stack(batches: Sequence[Any], join: Callable[[Any], Tensor] = torch.stack) -
     return [stack(parts, join) for parts in zip(*batches, strict=True)]
 
 
+def clone_batch(batch: Any) -> Any:
+    """Return a copy of a batch, whose tensors keep their shapes and dtypes."""
+    return stack([batch], join=lambda tensors: tensors[0].clone())
+
+
 class _Tracing(TorchFunctionMode):
+    """Fills a `Trace` during a forward pass, and refuses what ``vmap`` would get wrong."""
+
     def __init__(self, trace: Trace) -> None:
         super().__init__()
         self._trace = trace
@@ -231,9 +248,11 @@ class _Tracing(TorchFunctionMode):
             self._trace.dropouts.append(
                 lambda: func(torch.ones_like(like, device=device), **kwargs)
             )
-        self._trace.has_indexing |= func in CHECKED_INDEXING
+        if func in CHECKED_INDEXING:
+            self._trace.has_indexing = True
         result = func(*args, **kwargs)
-        if func is Tensor.register_hook or (result is True and func == _REQUIRES_GRAD):
+        sees_requires_grad = result is True and func == _REQUIRES_GRAD
+        if func is Tensor.register_hook or sees_requires_grad:
             raise NotBatchableError("the forward pass registers hooks, or depends on requires_grad")
         if isinstance(result, Tensor) and result.dtype in _HALF:
             raise NotBatchableError("the forward pass uses mixed precision")
@@ -241,6 +260,8 @@ class _Tracing(TorchFunctionMode):
 
 
 class _Replaying(TorchFunctionMode):
+    """Applies masks that were drawn in advance in place of dropout, and checks indexes."""
+
     def __init__(self, masks: Iterator[Tensor]) -> None:
         super().__init__()
         self._masks = masks
@@ -248,9 +269,7 @@ class _Replaying(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func in _DROPOUTS and kwargs["training"]:
-            return (
-                args[0].mul_(next(self._masks))
-                if kwargs["inplace"]
-                else args[0] * next(self._masks)
-            )
+            inputs = args[0]
+            mask = next(self._masks)
+            return inputs.mul_(mask) if kwargs["inplace"] else inputs * mask
         return CHECKED_INDEXING.get(func, func)(*args, **kwargs)

@@ -1,5 +1,6 @@
-"""SGD, Adam and AdamW for stacked parameters, in which each client has its own learning rate and
-number of steps.
+"""SGD, Adam and AdamW for stacked parameters.
+
+Each client has its own learning rate and number of steps.
 
 The updates are those that the documentation of `torch.optim` gives for each optimizer.
 """
@@ -34,6 +35,7 @@ _WITHOUT_EFFECT = {
     "capturable",
     "differentiable",
 }
+"""Settings of PyTorch's optimizers that do not change an update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +51,8 @@ class StackedSgd:
 
     @property
     def slots(self) -> int:
-        """Number of state tensors."""
-        return int(self.momentum != 0)
+        """Number of state tensors: the velocity, if there is momentum."""
+        return 1 if self.momentum else 0
 
     def step(
         self,
@@ -65,12 +67,15 @@ class StackedSgd:
         The float tensors have the shape (clients, ...), and ``state`` starts as zeros. ``steps``,
         which counts from 1, and the schedule's ``factors`` have the shape (clients,).
         """
-        gradient = -gradient if self.maximize else gradient
+        if self.maximize:
+            gradient = -gradient
         if self.weight_decay:
             gradient = gradient.add(values, alpha=self.weight_decay)
         if self.momentum:
             velocity = state[0].mul_(self.momentum)
-            _add_scaled(velocity, gradient, np.where(steps == 1, 1.0, 1.0 - self.dampening))
+            # In PyTorch, the velocity starts as the first gradient, without dampening.
+            gradient_weights = np.where(steps == 1, 1.0, 1.0 - self.dampening)
+            _add_scaled(velocity, gradient, gradient_weights)
             gradient = gradient.add(velocity, alpha=self.momentum) if self.nesterov else velocity
         _add_scaled(values, gradient, -self.lr * factors)
 
@@ -89,8 +94,8 @@ class StackedAdam:
 
     @property
     def slots(self) -> int:
-        """Number of state tensors."""
-        return 2 + self.amsgrad
+        """Number of state tensors: the two moments, and for AMSGrad the largest second one."""
+        return 3 if self.amsgrad else 2
 
     def step(
         self,
@@ -104,18 +109,29 @@ class StackedAdam:
 
         Shapes and dtypes are as in `StackedSgd.step`.
         """
-        rates, (first, second) = self.lr * factors, self.betas
-        gradient = -gradient if self.maximize else gradient
+        rates = self.lr * factors
+        beta1, beta2 = self.betas
+        if self.maximize:
+            gradient = -gradient
         if self.weight_decay and self.decoupled_weight_decay:
             values.mul_(_per_client(1 - rates * self.weight_decay, values))
         elif self.weight_decay:
             gradient = gradient.add(values, alpha=self.weight_decay)
-        mean = state[0].lerp_(gradient, 1 - first)
-        square = state[1].mul_(second).addcmul_(gradient, gradient, value=1 - second)
+
+        # Update the moving averages of the gradient and of its square.
+        first_moment, second_moment = state[:2]
+        first_moment.lerp_(gradient, 1 - beta1)
+        second_moment.mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
         if self.amsgrad:
-            square = torch.maximum(state[2], square, out=state[2])
-        scale = square.sqrt().div_(_per_client(np.sqrt(1 - second**steps), values)).add_(self.eps)
-        _add_scaled(values, torch.div(mean, scale, out=scale), -rates / (1 - first**steps))
+            largest = state[2]
+            second_moment = torch.maximum(largest, second_moment, out=largest)
+
+        # Correct the bias of both towards their initial zeros, and take the step.
+        first_correction = 1 - beta1**steps
+        second_correction = _per_client(np.sqrt(1 - beta2**steps), values)
+        denominator = second_moment.sqrt().div_(second_correction).add_(self.eps)
+        direction = torch.div(first_moment, denominator, out=denominator)
+        _add_scaled(values, direction, -rates / first_correction)
 
 
 Rule: TypeAlias = StackedSgd | StackedAdam
@@ -124,8 +140,7 @@ Rule: TypeAlias = StackedSgd | StackedAdam
 def create_optimizer(
     factory: Callable[[Iterable[Any]], torch.optim.Optimizer], parameters: Mapping[str, Tensor]
 ) -> torch.optim.Optimizer:
-    """Call a client's optimizer factory with its trainable parameters, of any shapes and float
-    dtypes.
+    """Call a client's optimizer factory with its parameters, of any shapes and float dtypes.
 
     Raises
     ------
@@ -133,15 +148,17 @@ def create_optimizer(
         The factory draws from a global generator, or freezes or hooks a parameter, which is undone.
     """
     before = [(tensor, tensor.requires_grad, set(_hooks(tensor))) for tensor in parameters.values()]
-    generators, state = python_generators(), torch.get_rng_state()
+    python_state = python_generators()
+    torch_state = torch.get_rng_state()
     optimizer = factory(parameters.values())
     if any(not tensor.requires_grad or _hooks(tensor) for tensor in parameters.values()):
-        for tensor, requires_grad, hooks in before:
+        # The client will train in turn, and call the factory again.
+        for tensor, requires_grad, earlier_hooks in before:
             tensor.requires_grad_(requires_grad)
-            for key in _hooks(tensor).keys() - hooks:
+            for key in _hooks(tensor).keys() - earlier_hooks:
                 del _hooks(tensor)[key]
         raise NotBatchableError("the optimizer factory freezes parameters or registers hooks")
-    if python_generators() != generators or not torch.equal(torch.get_rng_state(), state):
+    if python_generators() != python_state or not torch.equal(torch.get_rng_state(), torch_state):
         raise NotBatchableError("the optimizer factory draws random numbers")
     return optimizer
 
@@ -149,8 +166,9 @@ def create_optimizer(
 def move_optimizer(
     optimizer: torch.optim.Optimizer, old: Iterable[Tensor], new: Iterable[Tensor]
 ) -> torch.optim.Optimizer:
-    """Return an unused optimizer with ``new`` parameters in place of the ``old`` ones, which have
-    the same order, shapes and dtypes.
+    """Give an unused optimizer the ``new`` parameters in place of the ``old`` ones, and return it.
+
+    Both have the same order, shapes and dtypes.
     """
     replacements = dict(zip(map(id, old), new, strict=True))
     for group in optimizer.param_groups:
@@ -179,45 +197,55 @@ def read_rules(
         raise NotBatchableError(
             f"the optimizer is {kind.__name__}, not PyTorch's SGD, Adam or AdamW"
         )
-    if has_hooks(optimizer) or optimizer.state or {"step", "zero_grad"} & vars(optimizer).keys():
+    # A scheduler replaces ``step`` on the instance.
+    has_replaced_methods = "step" in vars(optimizer) or "zero_grad" in vars(optimizer)
+    if has_hooks(optimizer) or optimizer.state or has_replaced_methods:
         raise NotBatchableError("the optimizer has hooks, a scheduler or initial state")
     names = {id(parameter): name for name, parameter in parameters.items()}
     rules: dict[str, Rule] = {}
     for group in optimizer.param_groups:
-        settings: dict[str, Any] = {
-            key: group[key] for key in optimizer.defaults.keys() - _WITHOUT_EFFECT
-        }
-        if "betas" in settings:
-            settings["betas"] = tuple(settings["betas"])
-        if kind is torch.optim.AdamW:
-            settings.setdefault("decoupled_weight_decay", True)
-        rule = StackedSgd if kind is torch.optim.SGD else StackedAdam
-        if unknown := settings.keys() - rule.__dataclass_fields__.keys():
-            raise NotBatchableError(f"the optimizer has the unknown setting {min(unknown)}")
-        if any(
-            isinstance(value, Tensor) for value in (*settings.values(), *settings.get("betas", ()))
-        ):
-            raise NotBatchableError("a setting of the optimizer is a tensor")
-        common = rule(**settings)
+        rule = _read_rule(optimizer, group)
         for parameter in group["params"]:
-            if id(parameter) not in names or names[id(parameter)] in rules:
+            name = names.get(id(parameter))
+            if name is None or name in rules:
                 raise NotBatchableError(
                     "the optimizer has a parameter twice, or one that is not the module's"
                 )
-            rules[names[id(parameter)]] = common
+            rules[name] = rule
     return rules
+
+
+def _read_rule(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> Rule:
+    """Return the rule for one parameter group of an optimizer."""
+    settings = {key: group[key] for key in optimizer.defaults.keys() - _WITHOUT_EFFECT}
+    if "betas" in settings:
+        settings["betas"] = tuple(settings["betas"])  # a rule must be hashable
+    if type(optimizer) is torch.optim.AdamW:
+        settings.setdefault("decoupled_weight_decay", True)  # older versions lack the setting
+    rule_class = StackedSgd if type(optimizer) is torch.optim.SGD else StackedAdam
+    if unknown := settings.keys() - rule_class.__dataclass_fields__.keys():
+        raise NotBatchableError(f"the optimizer has the unknown setting {min(unknown)}")
+    values = [*settings.values(), *settings.get("betas", ())]
+    if any(isinstance(value, Tensor) for value in values):
+        raise NotBatchableError("a setting of the optimizer is a tensor")
+    return rule_class(**settings)
+
+
+def along_clients(numbers: Tensor, like: Tensor) -> Tensor:
+    """View floats of shape (clients,) as (clients, 1, ...), to broadcast against a stack."""
+    other_axes = (1,) * (like.ndim - 1)
+    return numbers.view(-1, *other_axes)
 
 
 def _per_client(numbers: Numbers, like: Tensor) -> Tensor | float:
     """Return a number for each client, in a form that broadcasts against their stack."""
-    if len(set(numbers.tolist())) == 1:
+    if len(set(numbers.tolist())) == 1:  # the usual case, and a faster one
         return float(numbers[0])
-    return torch.tensor(numbers, dtype=like.dtype, device=like.device).view(
-        -1, *[1] * (like.ndim - 1)
-    )
+    return along_clients(torch.tensor(numbers, dtype=like.dtype, device=like.device), like)
 
 
 def _add_scaled(target: Tensor, source: Tensor, numbers: Numbers) -> None:
+    """Add each client's row of ``source``, times its number, to its row of ``target``."""
     factor = _per_client(numbers, target)
     if isinstance(factor, Tensor):
         target.addcmul_(source, factor)

@@ -49,9 +49,12 @@ _VALUES = (
     torch.device,
     np.dtype,
 )
-_MAX_ITEMS, _MAX_BYTES = 10_000, 2**20
-"""Limit the time that is spent on a function whose closure holds a dataset."""
-_LOADING = (
+"""Types whose instances stand for themselves in a signature."""
+# These limit the time that is spent on a function whose closure holds a dataset.
+_MAX_ITEMS = 10_000
+_MAX_BYTES = 2**20
+_TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
+_STATE_DICT_METHODS = (
     "state_dict",
     "load_state_dict",
     "_save_to_state_dict",
@@ -95,27 +98,34 @@ def isolated_copy(value: Any) -> Any:
 
     Unlike `copy.deepcopy`, it also copies what functions have captured.
     """
+    # Find all that the value refers to.
     describer = _Describer("")
     describer.describe(value)
-    functions = [one for _, one in describer.seen.values() if isinstance(one, FunctionType)]
-    cells = {
-        id(cell): (cell, CellType())
-        for function in functions
-        for cell in function.__closure__ or ()
-    }
-    copies: dict[int, Any] = {
-        id(one): one for _, one in describer.seen.values() if isinstance(one, ModuleType)
-    }
+    objects = [item for _, item in describer.seen.values()]
+    functions = [item for item in objects if isinstance(item, FunctionType)]
+
+    # ``copies`` is the memo of deepcopy: what it has for an object's id replaces that object.
+    # Python modules cannot be copied, so they replace themselves.
+    copies: dict[int, Any] = {id(item): item for item in objects if isinstance(item, ModuleType)}
+
+    # Create the functions with empty cells first, because they may capture each other. Functions
+    # that share a variable share its new cell too.
+    cells: dict[int, tuple[CellType, CellType]] = {}
     for function in functions:
-        closure = tuple(cells[id(cell)][1] for cell in function.__closure__ or ())
+        closure = []
+        for cell in function.__closure__ or ():
+            _, new_cell = cells.setdefault(id(cell), (cell, CellType()))
+            closure.append(new_cell)
         copies[id(function)] = FunctionType(
-            function.__code__, function.__globals__, function.__name__, None, closure
+            function.__code__, function.__globals__, function.__name__, closure=tuple(closure)
         )
+
+    # Fill in their defaults, attributes and captured variables.
     for function in functions:
         for name in ("__defaults__", "__kwdefaults__", "__dict__"):
             setattr(copies[id(function)], name, deepcopy(getattr(function, name), copies))
-    for cell, copy in cells.values():
-        copy.cell_contents = deepcopy(cell.cell_contents, copies)
+    for cell, new_cell in cells.values():
+        new_cell.cell_contents = deepcopy(cell.cell_contents, copies)
     return deepcopy(value, copies)
 
 
@@ -128,15 +138,24 @@ def has_hooks(owner: object) -> bool:
 
 
 class _Describer:
+    """Builds one signature. ``subject`` names its value in errors.
+
+    If the value is a ``model``, the tensors of its ``state_dict`` are described without their
+    values, and its size is not limited.
+    """
+
     def __init__(self, subject: str, model: nn.Module | None = None) -> None:
         self._subject = subject
-        self._parts = set() if model is None else set(map(id, model.modules()))
-        self._state = (
-            set() if model is None else set(map(id, model.state_dict(keep_vars=True).values()))
-        )
+        self._is_limited = model is None
+        self._layer_ids: set[int] = set()
+        self._state_ids: set[int] = set()
+        if model is not None:
+            self._layer_ids = set(map(id, model.modules()))
+            self._state_ids = set(map(id, model.state_dict(keep_vars=True).values()))
         self.seen: dict[int, tuple[int, object]] = {}
-        """Numbers the objects, so that ties and cycles are part of the signature."""
-        self._items = 0
+        """Each object so far and its number, by its id. An object that comes again is described by
+        its number, so that ties and cycles are part of the signature."""
+        self._item_count = 0
 
     def describe(self, value: Any) -> Hashable:
         if isinstance(value, _VALUES):
@@ -144,31 +163,34 @@ class _Describer:
         if isinstance(value, (float, complex, np.generic, slice)):
             return type(value), repr(value)  # NaN is not equal to itself
         if isinstance(value, (tuple, list, set, frozenset)):
-            return type(value), self._each(value), self._attributes(value)
+            return type(value), self._items(value), self._attributes(value)
         if isinstance(value, dict):
-            return (
-                type(value),
-                self._each(value),
-                self._each(value.values()),
-                self._attributes(value),
-            )
+            keys = self._items(value)
+            values = self._items(value.values())
+            return type(value), keys, values, self._attributes(value)
         if isinstance(value, (Tensor, np.ndarray)):
             return self._constant(value)
         if id(value) in self.seen:
-            return self.seen[id(value)][0]
-        self.seen[id(value)] = len(self.seen), value
-        return self._module(value) if isinstance(value, nn.Module) else self._object(value)
+            number, _ = self.seen[id(value)]
+            return number
+        self.seen[id(value)] = (len(self.seen), value)
+        if isinstance(value, nn.Module):
+            return self._module(value)
+        return self._object(value)
 
     def _attributes(self, container: object) -> Hashable:
         """Describe what an instance of a container's subclass holds besides its items."""
         attributes = getattr(container, "__dict__", None)
-        return self.describe(attributes) if attributes and attributes is not container else None
+        # Some dicts are their own ``__dict__``, to offer their items as attributes.
+        if not attributes or attributes is container:
+            return None
+        return self.describe(attributes)
 
-    def _each(self, values: Iterable[Any]) -> Hashable:
+    def _items(self, values: Iterable[Any]) -> Hashable:
         described = []
         for value in values:
-            self._items += not self._parts  # a model may have any size
-            if self._items > _MAX_ITEMS:
+            self._item_count += 1
+            if self._item_count > _MAX_ITEMS and self._is_limited:
                 raise NotBatchableError(
                     f"{self._subject} refers to too much data to be compared between clients"
                 )
@@ -176,27 +198,23 @@ class _Describer:
         return tuple(described)
 
     def _object(self, value: Any) -> Hashable:
+        """Describe a callable or an instance, provided that all of its state is visible."""
         if isinstance(value, FunctionType):
             captured = [cell.cell_contents for cell in value.__closure__ or ()]
-            return (
-                value.__code__,
-                id(value.__globals__),
-                self._each([captured, value.__defaults__, value.__kwdefaults__, vars(value)]),
-            )
-        if isinstance(value, ModuleType):
-            return value
-        if isinstance(value, BuiltinFunctionType) and isinstance(
-            value.__self__, (ModuleType, type, type(None))
-        ):
+            state = self._items([captured, value.__defaults__, value.__kwdefaults__, vars(value)])
+            return value.__code__, id(value.__globals__), state
+        # All clients have the very same Python modules and built-in functions.
+        if isinstance(value, ModuleType) or _is_unbound_builtin(value):
             return value
         if isinstance(value, MethodType):
-            return MethodType, self._each([value.__func__, value.__self__])
+            return MethodType, self._items([value.__func__, value.__self__])
         if isinstance(value, partial):
-            return partial, self._each([value.func, value.args, value.keywords])
+            return partial, self._items([value.func, value.args, value.keywords])
+        # A task's context differs between clients, and holds their state.
         if is_dataclass(value) and not isinstance(value, Context):
-            attributes = getattr(value, "__dict__", None) or {
-                field.name: getattr(value, field.name) for field in fields(value)
-            }
+            attributes = getattr(value, "__dict__", None)
+            if not attributes:  # it has slots
+                attributes = {field.name: getattr(value, field.name) for field in fields(value)}
             return type(value), self.describe(attributes)
         if isinstance(value, SimpleNamespace) or _has_only_attributes(type(value)):
             return type(value), self.describe(vars(value))
@@ -206,11 +224,12 @@ class _Describer:
         )
 
     def _constant(self, value: Any) -> Hashable:
-        if isinstance(value, Tensor) and (value.requires_grad or id(value) in self._state):
+        """Describe an array or a tensor by a hash of its values."""
+        if isinstance(value, Tensor) and (value.requires_grad or id(value) in self._state_ids):
             raise NotBatchableError(
                 f"{self._subject} keeps a parameter or buffer outside the model's state_dict"
             )
-        if not self._parts and value.nbytes > _MAX_BYTES:
+        if self._is_limited and value.nbytes > _MAX_BYTES:
             raise NotBatchableError(
                 f"{self._subject} refers to too much data to be compared between clients"
             )
@@ -218,6 +237,7 @@ class _Describer:
         return type(value), tensor.device, hash_tensors({"": tensor})
 
     def _module(self, module: nn.Module) -> Hashable:
+        """Describe a layer of the model, or another module, such as a loss."""
         kind = type(module)
         if isinstance(module, nn.RNNBase):
             raise NotBatchableError(
@@ -225,35 +245,44 @@ class _Describer:
             )
         if has_hooks(module):
             raise NotBatchableError(f"{self._subject} has hooks")
-        if any(not getattr(kind, name).__module__.startswith("torch.nn.") for name in _LOADING):
-            raise NotBatchableError(f"{self._subject} customizes its state_dict")
+        for name in _STATE_DICT_METHODS:
+            if not getattr(kind, name).__module__.startswith("torch.nn."):
+                raise NotBatchableError(f"{self._subject} customizes its state_dict")
+        # Most attributes are empty tables of hooks, and describing those would only take time.
         attributes = {
             name: value
             for name, value in vars(module).items()
-            if not (isinstance(value, dict) and not value)
+            if not isinstance(value, dict) or value
         }
-        tensors = attributes.pop("_parameters", {}) | attributes.pop("_buffers", {})
-        describe = self._model_tensor if id(module) in self._parts else self.describe
-        return (
-            kind,
-            tuple((name, describe(tensor)) for name, tensor in tensors.items()),
-            self.describe(attributes),
-        )
+        parameters = attributes.pop("_parameters", {})
+        buffers = attributes.pop("_buffers", {})
+        is_layer = id(module) in self._layer_ids
+        describe = self._model_tensor if is_layer else self.describe
+        tensors = tuple((name, describe(tensor)) for name, tensor in (parameters | buffers).items())
+        return kind, tensors, self.describe(attributes)
 
     def _model_tensor(self, tensor: Tensor | None) -> Hashable:
-        if tensor is None or id(tensor) not in self._state:
+        """Describe a tensor of a layer, without its values if it is in the ``state_dict``."""
+        if tensor is None or id(tensor) not in self._state_ids:
             return self.describe(tensor)
-        if getattr(tensor, "_backward_hooks", None) or getattr(
-            tensor, "_post_accumulate_grad_hooks", None
-        ):
-            raise NotBatchableError(f"{self._subject} has hooks")
+        for name in _TENSOR_HOOKS:
+            if getattr(tensor, name, None):
+                raise NotBatchableError(f"{self._subject} has hooks")
         number, _ = self.seen.setdefault(id(tensor), (len(self.seen), tensor))
         return number, type(tensor), tensor.shape, tensor.dtype, tensor.device, tensor.requires_grad
 
 
+def _is_unbound_builtin(value: object) -> bool:
+    """Return whether a value is a function written in C, and not a method of some instance."""
+    if not isinstance(value, BuiltinFunctionType):
+        return False
+    return value.__self__ is None or isinstance(value.__self__, (ModuleType, type))
+
+
 def _has_only_attributes(kind: Any) -> bool:
-    """Return whether ``vars`` shows all the state of an instance: no base class is written in C or
-    has slots.
+    """Return whether ``vars`` shows all the state of this class's instances.
+
+    It does unless a base class is written in C or has slots.
     """
     return (
         kind.__new__ is object.__new__

@@ -32,7 +32,7 @@ from fedcore.simulation.batched.witness import CHANGED, Witness, has_code_betwee
 from fedcore.tasks.torch.task import TorchTask
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable, Iterator
+    from collections.abc import Callable, Generator, Hashable, Iterable, Iterator
     from contextlib import AbstractContextManager
 
     from fedcore.simulation.batched.network import Trace
@@ -42,13 +42,19 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 _Rules: TypeAlias = "tuple[tuple[str, Rule], ...]"
+_OptimizerFactories: TypeAlias = "dict[Hashable, tuple[object, _Rules]]"
+"""Optimizer factories without state and their rules, by network and the factory's signature."""
 
-_CPU_BYTES, _GPU_BYTES = 64 * 2**20, 2 * 2**30
+_CPU_BYTES = 64 * 2**20
 """Memory for the tensors, gradients, optimizer state and activations of a batch. On a CPU, larger
 batches are no faster."""
-_WAITING_CLIENTS, _WAITING_BYTES = 256, 512 * 2**20
-"""Maximum number of clients that wait for their batch, and the size of their modules and data."""
-_KEPT = 8
+_GPU_BYTES = 2 * 2**30
+_MIN_BATCH_CLIENTS = 2
+_MAX_WAITING_CLIENTS = 256
+"""Maximum number of clients that wait for their batch."""
+_MAX_WAITING_BYTES = 512 * 2**20
+"""Maximum size of their modules and data."""
+_CACHE_ENTRIES = 8
 """Number of modules that are kept for later clients."""
 _TOO_LARGE = "the module and its activations are too large for a batch"
 _TRAINING_METHODS = frozenset(name for name in vars(TorchTask) if not name.startswith("__"))
@@ -63,17 +69,19 @@ class _Kind(NamedTuple):
     settings: Hashable
 
 
-class _Waiting(NamedTuple):
-    client: Any
+class _WaitingClient(NamedTuple):
+    handle: Any
+    """What the caller knows the client by."""
     task: TorchTask
-    member: PendingClient
-    own_optimizer: AbstractContextManager[None]
+    pending: PendingClient
+    reusing_optimizer: AbstractContextManager[None]
     """Keeps training in turn from calling an optimizer factory that may have state a second
     time."""
 
-    def in_turn(self) -> Iterator[Any]:
-        with self.own_optimizer:
-            yield self.client
+    def take_turn(self) -> Iterator[Any]:
+        """Yield the client to the caller, who calls its task's ``train`` before resuming."""
+        with self.reusing_optimizer:
+            yield self.handle
 
 
 class BatchTrainer:
@@ -103,11 +111,10 @@ class BatchTrainer:
     def train(
         self, clients: Iterable[tuple[_T, TorchTask, Work]], weights: Weights
     ) -> Iterator[_T]:
-        """Yield each client when it is time to call its task's ``train``, which returns at once if
-        it was trained in a batch.
+        """Yield each client when it is time to call its task's ``train``.
 
-        ``weights`` is the global model, with the names, shapes and dtypes that `TorchTask.train`
-        takes.
+        That call returns at once if the client was trained in a batch. ``weights`` is the global
+        model, with the names, shapes and dtypes that `TorchTask.train` takes.
 
         Raises
         ------
@@ -115,202 +122,158 @@ class BatchTrainer:
             A batch does not fit. Training it in turn instead would make the result depend on free
             memory.
         """
-        waiting: dict[_Kind, list[_Waiting]] = {}
-        known: dict[Hashable, tuple[object, _Rules]] = {}
-        count = size = 0
-        for client, task, work in clients:
+        waiting: dict[_Kind, list[_WaitingClient]] = {}
+        waiting_count = 0
+        waiting_bytes = 0
+        factories: _OptimizerFactories = {}
+        for handle, task, work in clients:
             try:
-                recipe = _recipe(task)
-                kind, own_optimizer = self._kind(task, recipe, known)
+                recipe = _batchable_recipe(task)
+                kind, reusing_optimizer = self._classify(task, recipe, factories)
             except Exception as error:  # noqa: BLE001 - if the task is at fault, it raises the error again in its turn
-                self._explain(error)
-                yield client
+                self._fall_back_after(error)
+                yield handle
                 continue
-            waiting.setdefault(kind, []).append(
-                _Waiting(client, task, PendingClient(recipe, work), own_optimizer)
-            )
-            count, size = count + 1, size + (recipe.data_bytes or 0) + kind.modules.nbytes
-            if count == _WAITING_CLIENTS or size >= _WAITING_BYTES:
-                if count == 1:
+            client = _WaitingClient(handle, task, PendingClient(recipe, work), reusing_optimizer)
+            waiting.setdefault(kind, []).append(client)
+            waiting_count += 1
+            waiting_bytes += (recipe.data_bytes or 0) + kind.modules.nbytes
+            if waiting_count == _MAX_WAITING_CLIENTS or waiting_bytes >= _MAX_WAITING_BYTES:
+                if waiting_count == 1:
                     self._fall_back("a client's module and data are too large for a batch", None)
                 yield from self._train_waiting(waiting, weights)
-                waiting, count, size = {}, 0, 0
+                waiting = {}
+                waiting_count = 0
+                waiting_bytes = 0
         yield from self._train_waiting(waiting, weights)
 
     def _train_waiting(
-        self, waiting: dict[_Kind, list[_Waiting]], weights: Weights
+        self, waiting: dict[_Kind, list[_WaitingClient]], weights: Weights
     ) -> Iterator[Any]:
+        """Train the waiting clients, one kind after the other."""
         for kind, group in waiting.items():
-            if len(group) > 1:
-                yield from self._train_group(
-                    kind, sorted(group, key=lambda one: -one.member.recipe.samples), weights
-                )
+            if len(group) >= _MIN_BATCH_CLIENTS:
+                largest_first = sorted(group, key=lambda client: -client.pending.recipe.samples)
+                yield from self._train_group(kind, largest_first, weights)
                 continue
-            if other := next((other for other in waiting if other is not kind), None):
-                part = next(
-                    name
-                    for name, one, two in zip(_Kind._fields, kind, other, strict=True)
-                    if one != two
-                )
-                self._fall_back(f"their {part} differ", None)
-            yield from group[0].in_turn()
+            # A client that is the only one of its kind trains in turn.
+            other_kind = next((other for other in waiting if other is not kind), None)
+            if other_kind is not None:
+                self._fall_back(f"their {_first_difference(kind, other_kind)} differ", None)
+            yield from group[0].take_turn()
 
-    def _train_group(self, kind: _Kind, group: list[_Waiting], weights: Weights) -> Iterator[Any]:
+    def _train_group(
+        self, kind: _Kind, group: list[_WaitingClient], weights: Weights
+    ) -> Iterator[Any]:
         """Train a witness in turn, and then the others in batches.
 
-        The largest clients come first in ``group``.
+        The largest clients come first in ``group``. The witness is removed from it.
         """
-        witness, recipe = None, self._common_recipe(kind, group[0].member.recipe)
-        while (
-            recipe is not None
-            and group
-            and (witness is None or not (witness.steps or witness.error))
-        ):
-            # The largest client shows the most side effects. If there can be none, a typical one
-            # costs less.
-            chosen = group.pop(
-                next(
-                    (
-                        row
-                        for row, one in enumerate(group)
-                        if has_code_between_steps(one.member.recipe)
-                    ),
-                    len(group) // 2,
-                )
-            )
-            witness = Witness(chosen.member.recipe, dict(kind.optimizers))
-            with replacing(chosen.task, "_backward", witness.backward):
-                yield from chosen.in_turn()
-        done, members = 0, [one.member for one in group]
-        for results in (
-            self._results(kind, recipe, witness, members, weights)
-            if recipe and witness and members
-            else ()
-        ):
-            for one, result in zip(group[done:], results, strict=False):
-                with replacing(one.task, "trained_ahead", result):
-                    yield from one.in_turn()
-            done += len(results)
-        for one in group[done:]:
-            yield from one.in_turn()
+        trained = 0
+        recipe = self._common_recipe(kind, group[0].pending.recipe)
+        if recipe is not None:
+            witness = yield from _train_witness(kind, group)
+            pending = [client.pending for client in group]
+            for results in self._train_batches(kind, recipe, witness, pending, weights):
+                for client, result in zip(group[trained:], results, strict=False):
+                    with replacing(client.task, "trained_ahead", result):
+                        yield from client.take_turn()
+                trained += len(results)
+        # Those that no batch has trained.
+        for client in group[trained:]:
+            yield from client.take_turn()
 
     def _common_recipe(self, kind: _Kind, recipe: Recipe) -> Recipe | None:
-        """Return the recipe for the batches, or None if there can be none."""
+        """Return the recipe for the batches, given one client's, or None if there can be none."""
         try:
-            if any(
-                has_hooks(sys.modules[owner.__module__])
-                for owner in (torch.nn.Module, torch.optim.Optimizer)
-            ):
-                raise NotBatchableError("PyTorch has global hooks")  # noqa: TRY301 - handled like the other reasons
-            # Two, with gradients.
-            if 4 * sum(
-                kind.modules.tensors[name].nbytes for name in kind.modules.trainable
-            ) > _budget(recipe):
-                raise NotBatchableError(_TOO_LARGE)  # noqa: TRY301 - as above
-            # If they turn out to keep state, the client's own is untouched.
+            _check_no_global_hooks()
+            _check_room_for_a_batch(kind.modules, recipe)
+            # If these functions turn out to keep state, the client's own are untouched.
             forward, loss = isolated_copy((recipe.forward, recipe.loss))
         except Exception as error:  # noqa: BLE001 - as in `train`
-            self._explain(error)
+            self._fall_back_after(error)
             return None
         return recipe._replace(forward=forward, loss=loss)
 
-    def _results(
+    def _train_batches(
         self,
         kind: _Kind,
         recipe: Recipe,
         witness: Witness,
-        members: list[PendingClient],
+        clients: list[PendingClient],
         weights: Weights,
     ) -> Iterator[list[TrainedAhead | None]]:
-        """Yield the results of each batch, until one cannot be trained."""
+        """Yield the results of each batch of these clients, until one cannot be trained."""
+        if not clients:
+            return
         try:
             traces = _cached(self._traces, (kind.modules, kind.losses), dict)
             training = BatchTraining(kind.modules, dict(kind.optimizers), recipe, weights, traces)
             _verify(training, witness, kind, recipe)
-            capacity = _budget(recipe) // max(
-                training.client_bytes(witness.steps[0], members[0].recipe.samples), 1
-            )
-            if capacity < 2:
+
+            # Use as few batches as the memory allows, of about the same size.
+            most_samples = clients[0].recipe.samples
+            client_bytes = training.client_bytes(witness.steps[0], most_samples)
+            capacity = _memory_budget(recipe) // max(client_bytes, 1)
+            if capacity < _MIN_BATCH_CLIENTS:
                 self._fall_back(_TOO_LARGE, None)
                 return
-            size = math.ceil(len(members) / math.ceil(len(members) / capacity))
-            for start in range(0, len(members), size):
+            batch_count = math.ceil(len(clients) / capacity)
+            size = math.ceil(len(clients) / batch_count)
+
+            for start in range(0, len(clients), size):
                 began = time.monotonic()
-                results = training.train(members[start : start + size])
+                results = training.train(clients[start : start + size])
                 self.seconds += time.monotonic() - began
                 _check_stateless(kind, recipe)
-                if None in results and not members[0].work.superseded():
-                    # Some kernels multiply the other clients' values by zero, which would spread a
-                    # NaN.
+                # A client without a result trains again in turn. Its NaN may not be its own: some
+                # kernels multiply the other clients' values by zero, which spreads one.
+                if None in results and not clients[0].work.superseded():
                     self._fall_back("their results in a batch were not finite", None)
                 yield results
         except Exception as error:  # noqa: BLE001 - as in `train`
             kind.modules.reset()
-            self._explain(error)
+            self._fall_back_after(error)
 
-    def _explain(self, error: Exception) -> None:
-        if isinstance(
-            error, (MemoryError, torch.cuda.OutOfMemoryError)
-        ) or "can't allocate memory" in str(error):
+    def _fall_back_after(self, error: Exception) -> None:
+        """Report an error as the reason for training in turn, or raise `MemoryError`."""
+        if _is_out_of_memory(error):
             raise MemoryError(str(error)) from error
         if isinstance(error, NotBatchableError):
             self._fall_back(str(error), None)
-        elif "data-dependent" in str(error) or ".item()" in str(error):
-            self._fall_back(
-                "the module or the loss has control flow that depends on the data", error
-            )
-        elif "randomness" in str(error):
-            self._fall_back(
-                "the module or the loss draws random numbers other than those of dropout layers",
-                error,
-            )
         else:
-            self._fall_back(
-                (
-                    f"training them with torch.func.vmap raised {type(error).__name__}; see the "
-                    "worker's log"
-                ),
-                error,
-            )
+            self._fall_back(_describe_vmap_error(error), error)
 
-    def _kind(
-        self, task: TorchTask, recipe: Recipe, known: dict[Hashable, tuple[object, _Rules]]
+    def _classify(
+        self, task: TorchTask, recipe: Recipe, factories: _OptimizerFactories
     ) -> tuple[_Kind, AbstractContextManager[None]]:
-        """Return what a client must have in common with others, and its `_Waiting.own_optimizer`.
-
-        ``known`` holds this round's optimizer factories without state, and their rules. Only the
-        very same object is not called again.
-        """
+        """Return a client's kind, and its `_WaitingClient.reusing_optimizer`."""
         losses = loss_signature(recipe)
         if task not in self._by_task:
-            described = _signature_or_none(recipe.module_factory) if recipe.shared is None else None
-            # Creating a module takes longer than training it in a batch, so equal factories are
-            # called only once.
-            create = partial(self._network, recipe)
-            self._by_task[task] = (
-                create() if described is None else _cached(self._by_factory, described, create),
-                described is None,
-            )
-        network, has_own = self._by_task[task]
+            self._by_task[task] = self._find_network(recipe)
+        network, needs_own_module = self._by_task[task]
+
+        # Only the very same factory is not called again in a round, and only if it has no state.
         factory = recipe.optimizer_factory
-        before = _signature_or_none(factory)
-        called, rules = known.get((network, before), (None, ()))
-        own_optimizer: AbstractContextManager[None] = nullcontext()
-        if called is not factory:
-            # The factory may refer to its module.
-            source = recipe.module().state_dict(keep_vars=True) if has_own else network.tensors
-            trainable = {name: source[name] for name in network.trainable}
+        factory_signature = _signature_or_none(factory)
+        earlier_factory, rules = factories.get((network, factory_signature), (None, ()))
+        reusing_optimizer: AbstractContextManager[None] = nullcontext()
+        if factory is not earlier_factory:
+            tensors = network.tensors
+            if needs_own_module:  # the factory may refer to it
+                tensors = recipe.module().state_dict(keep_vars=True)
+            trainable = {name: tensors[name] for name in network.trainable}
             optimizer = create_optimizer(factory, trainable)
             rules = tuple(read_rules(optimizer, trainable).items())
-            if before is not None and _signature_or_none(factory) == before:
-                known[network, before] = factory, rules
+            if factory_signature is not None and _signature_or_none(factory) == factory_signature:
+                factories[network, factory_signature] = (factory, rules)
             else:
-                own_optimizer = replacing(
-                    task, "_make_optimizer", partial(move_optimizer, optimizer, trainable.values())
-                )
-        if (recipe.clip_norm is not None or recipe.proximal_mu) and len(rules) < len(
-            network.trainable
-        ):
+                reuse = partial(move_optimizer, optimizer, trainable.values())
+                reusing_optimizer = replacing(task, "_make_optimizer", reuse)
+
+        # In turn, the gradients of such parameters are never reset, and still take part in these.
+        adjusts_gradients = recipe.clip_norm is not None or recipe.proximal_mu
+        if adjusts_gradients and len(rules) < len(network.trainable):
             raise NotBatchableError("the optimizer leaves out parameters that are not frozen")
         settings = (
             recipe.batch_size,
@@ -319,12 +282,85 @@ class BatchTrainer:
             recipe.device,
             recipe.shared,
         )
-        return _Kind(network, losses, rules, settings), own_optimizer
+        return _Kind(network, losses, rules, settings), reusing_optimizer
+
+    def _find_network(self, recipe: Recipe) -> tuple[Network, bool]:
+        """Return a client's network, and whether its own module was needed to find it."""
+        # Creating a module takes longer than training it in a batch, so equal factories are called
+        # only once. But a client that does not share all tensors has its own values for the others.
+        factory_signature = None
+        if recipe.shared is None:
+            factory_signature = _signature_or_none(recipe.module_factory)
+        if factory_signature is None:
+            return self._network(recipe), True
+        network = _cached(self._by_factory, factory_signature, partial(self._network, recipe))
+        return network, False
 
     def _network(self, recipe: Recipe) -> Network:
         module = recipe.unused_module()
-        described = module_signature(module)
-        return _cached(self._networks, described, lambda: Network(module, described))
+        key = module_signature(module)
+        return _cached(self._networks, key, lambda: Network(module, key))
+
+
+def _first_difference(kind: _Kind, other: _Kind) -> str:
+    """Return the name of the first field in which two kinds differ."""
+    return next(name for name in _Kind._fields if getattr(kind, name) != getattr(other, name))
+
+
+def _train_witness(kind: _Kind, group: list[_WaitingClient]) -> Generator[Any, None, Witness]:
+    """Take a client out of a group and train it in turn; return the witness that has watched it.
+
+    If the witness could record no finite step, try the next client, as long as there is one.
+    """
+    while True:
+        client = group.pop(_choose_witness(group))
+        witness = Witness(client.pending.recipe, dict(kind.optimizers))
+        with replacing(client.task, "_backward", witness.backward):
+            yield from client.take_turn()
+        if witness.steps or witness.error is not None or not group:
+            return witness
+
+
+def _choose_witness(largest_first: list[_WaitingClient]) -> int:
+    """Return the position of the client to watch."""
+    # The largest client shows the most side effects.
+    for position, client in enumerate(largest_first):
+        if has_code_between_steps(client.pending.recipe):
+            return position
+    # If there can be none, a typical client costs less.
+    return len(largest_first) // 2
+
+
+def _check_no_global_hooks() -> None:
+    # PyTorch keeps them in the Python modules that define these classes.
+    for owner in (torch.nn.Module, torch.optim.Optimizer):
+        if has_hooks(sys.modules[owner.__module__]):
+            raise NotBatchableError("PyTorch has global hooks")
+
+
+def _check_room_for_a_batch(network: Network, recipe: Recipe) -> None:
+    parameter_bytes = sum(network.tensors[name].nbytes for name in network.trainable)
+    client_bytes = 2 * parameter_bytes  # the parameters, and their gradients
+    if _MIN_BATCH_CLIENTS * client_bytes > _memory_budget(recipe):
+        raise NotBatchableError(_TOO_LARGE)
+
+
+def _is_out_of_memory(error: Exception) -> bool:
+    if isinstance(error, (MemoryError, torch.cuda.OutOfMemoryError)):
+        return True
+    # On a CPU, PyTorch raises a plain RuntimeError, which only its text tells from others.
+    return "can't allocate memory" in str(error)
+
+
+def _describe_vmap_error(error: Exception) -> str:
+    """Return a reason without data for an error that PyTorch or the user's code has raised."""
+    # vmap raises a plain RuntimeError for all that it cannot do, so only the text has the cause.
+    text = str(error)
+    if "data-dependent" in text or ".item()" in text:
+        return "the module or the loss has control flow that depends on the data"
+    if "randomness" in text:
+        return "the module or the loss draws random numbers other than those of dropout layers"
+    return f"training them with torch.func.vmap raised {type(error).__name__}; see the worker's log"
 
 
 def _verify(training: BatchTraining, witness: Witness, kind: _Kind, recipe: Recipe) -> None:
@@ -332,6 +368,7 @@ def _verify(training: BatchTraining, witness: Witness, kind: _Kind, recipe: Reci
     if witness.error is not None:
         raise witness.error
     matches = all(training.reproduces(step) for step in witness.steps)
+    # These come first, because they explain a mismatch.
     _check_stateless(kind, recipe)
     if witness.has_changed:
         raise NotBatchableError(CHANGED)
@@ -344,13 +381,15 @@ def _check_stateless(kind: _Kind, recipe: Recipe) -> None:
         raise NotBatchableError("the loss or forward function keeps state")
 
 
-def _budget(recipe: Recipe) -> int:
+def _memory_budget(recipe: Recipe) -> int:
     return _CPU_BYTES if recipe.device.type == "cpu" else _GPU_BYTES
 
 
-def _recipe(task: TorchTask) -> Recipe:
-    """Return how a task trains, unless it does something that a batch cannot."""
-    for owner in (task, *type(task).__mro__[: type(task).__mro__.index(TorchTask)]):
+def _batchable_recipe(task: TorchTask) -> Recipe:
+    """Return how a task trains, or raise `NotBatchableError` if a batch cannot do the same."""
+    classes = type(task).__mro__
+    subclasses = classes[: classes.index(TorchTask)]
+    for owner in (task, *subclasses):
         if overridden := _TRAINING_METHODS.intersection(vars(owner)):
             raise NotBatchableError(f"the task overrides {min(overridden)}()")
     recipe = task.recipe()
@@ -367,8 +406,11 @@ def _signature_or_none(factory: object) -> Hashable:
 
 
 def _cached(cache: OrderedDict[Hashable, _T], key: Hashable, create: Callable[[], _T]) -> _T:
-    if (value := cache.get(key)) is None:
-        value = cache[key] = create()
-        if len(cache) > _KEPT:
+    """Return the cache's value for a key, creating it if need be. The oldest entry makes room."""
+    value = cache.get(key)
+    if value is None:
+        value = create()
+        cache[key] = value
+        if len(cache) > _CACHE_ENTRIES:
             cache.popitem(last=False)
     return value

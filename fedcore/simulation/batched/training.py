@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from fedcore.simulation.batched.errors import NotBatchableError
 from fedcore.simulation.batched.generators import ClientGenerators
-from fedcore.simulation.batched.network import shapes, stack
+from fedcore.simulation.batched.network import clone_batch, shapes
+from fedcore.simulation.batched.optimizers import along_clients
 from fedcore.simulation.batched.signature import loss_signature
-from fedcore.simulation.batched.witness import CHANGED, has_code_between_steps
+from fedcore.simulation.batched.witness import CHANGED, has_code_between_steps, is_frozen
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.torch.task import TrainedAhead
 
@@ -26,12 +27,14 @@ if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Sequence
 
     from fedcore.simulation.batched.network import Network, Tensors, Trace
-    from fedcore.simulation.batched.optimizers import Rule
+    from fedcore.simulation.batched.optimizers import Numbers, Rule
     from fedcore.simulation.batched.witness import Step
     from fedcore.tasks.task import Weights, Work
     from fedcore.tasks.torch.task import Recipe
 
 _MAX_TRACES = 256
+_CLIP_EPSILON = 1e-6
+"""As in `torch.nn.utils.clip_grad_norm_`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,36 +48,62 @@ class PendingClient:
 class _Progress:
     """A client's position in its batches."""
 
-    def __init__(self, member: PendingClient) -> None:
-        self.recipe, self._round = member.recipe, member.work.round
-        self._indices = Batches(
-            self.recipe.samples, self.recipe.batch_size, member.work.epochs, member.work.seed
-        )
-        self._loaded = self.recipe.load(self._indices, member.work.seed)
-        self.generators = ClientGenerators(member.work.seed, self.recipe.device)
-        self._losses = loss_signature(self.recipe) if has_code_between_steps(self.recipe) else None
-        self.done, self.seen, self.count = -1, 0, 0
+    def __init__(self, client: PendingClient) -> None:
+        recipe = client.recipe
+        work = client.work
+        self.recipe = recipe
+        self._round = work.round
+        self._indices = Batches(recipe.samples, recipe.batch_size, work.epochs, work.seed)
+        self._batches = recipe.load(self._indices, work.seed)
+        self.generators = ClientGenerators(work.seed, recipe.device)
+        self._initial_loss = loss_signature(recipe) if has_code_between_steps(recipe) else None
+        """The signature of the loss, if the user's code could change it between steps."""
+        self._steps_done = 0
+        self.samples_done = 0
         self.batch: Any = None
+        self.count = 0
+        """Number of samples in the next batch; 0 after the last."""
         self.shapes: Hashable = None
-        """Those of the next batch; None after the last."""
-        self.advance()
+        """The shapes of the next batch; None after the last."""
+        self._load_batch()
 
     def advance(self) -> None:
-        self.done, self.seen = self.done + 1, self.seen + self.count
+        """Count the current batch as trained, and load the next."""
+        self._steps_done += 1
+        self.samples_done += self.count
+        self._load_batch()
+
+    def _load_batch(self) -> None:
         if self.recipe.data_bytes is None:  # a dataset may augment its samples at random
             with self.generators.active():
-                self.count, self.batch = next(self._loaded, (0, None))
+                self.count, self.batch = next(self._batches, (0, None))
         else:
-            self.count, self.batch = next(self._loaded, (0, None))
-        self.shapes = shapes(self.batch) if self.count else None
-        if self.count and self._losses is not None and loss_signature(self.recipe) != self._losses:
+            self.count, self.batch = next(self._batches, (0, None))
+        if not self.count:
+            self.shapes = None
+            return
+        self.shapes = shapes(self.batch)
+        if self._initial_loss is not None and loss_signature(self.recipe) != self._initial_loss:
             raise NotBatchableError(CHANGED)
 
-    def factor(self) -> float:
-        schedule = self.recipe.schedule
-        return (
-            1.0 if schedule is None else schedule(self._round - 1 + self.done / len(self._indices))
-        )
+    def learning_rate_factor(self) -> float:
+        """Return the factor that the client's schedule gives for the next step."""
+        if self.recipe.schedule is None:
+            return 1.0
+        rounds_done = self._round - 1 + self._steps_done / len(self._indices)
+        return self.recipe.schedule(rounds_done)
+
+
+@dataclass(frozen=True, slots=True)
+class _Stacks:
+    """What changes while a batch trains. Every tensor and array has a row for each client."""
+
+    tensors: Tensors
+    optimizer_state: dict[str, list[Tensor]]
+    steps: dict[str, Numbers]
+    """How often each parameter has been updated. A step may leave out some."""
+    loss_sums: Tensor
+    """The losses so far, each weighted by its number of samples."""
 
 
 class _StackRows:
@@ -82,19 +111,20 @@ class _StackRows:
 
     def __init__(self, rows: list[int], device: torch.device) -> None:
         self._slice = slice(rows[0], rows[-1] + 1)
-        self._index = (
-            None if rows[-1] - rows[0] == len(rows) - 1 else torch.tensor(rows, device=device)
-        )
+        are_adjacent = rows[-1] - rows[0] + 1 == len(rows)
+        self._index = None if are_adjacent else torch.tensor(rows, device=device)
 
     def read(self, values: Tensor) -> Tensor:
         """Return the rows of a stack: a view if they are adjacent, and otherwise a copy."""
-        return values[self._slice] if self._index is None else values.index_select(0, self._index)
+        if self._index is None:
+            return values[self._slice]
+        return values.index_select(0, self._index)
 
     def write(self, stacks: Iterable[Tensor], changed: Iterable[Tensor]) -> None:
         """Put back what `read` has returned, after it was changed in place."""
         if self._index is not None:
-            for values, own in zip(stacks, changed, strict=True):
-                values.index_copy_(0, self._index, own)
+            for values, rows in zip(stacks, changed, strict=True):
+                values.index_copy_(0, self._index, rows)
 
 
 class BatchTraining:
@@ -122,31 +152,25 @@ class BatchTraining:
         weights: Weights,
         traces: dict[Hashable, Trace],
     ) -> None:
-        self._network, self._rules, self._recipe, self._weights, self._traces = (
-            network,
-            rules,
-            recipe,
-            weights,
-            traces,
-        )
-        tensors, names = network.tensors, network.names
-        shared = set(names) if recipe.shared is None else set(recipe.shared)
-        fits = weights.keys() <= shared and all(
-            array.shape == tensors[names[name]].shape for name, array in weights.items()
-        )
-        if not fits or {names[name] for name in weights} != {names[name] for name in shared}:
-            raise NotBatchableError("the global model does not match the module")
+        self._network = network
+        self._rules = rules
+        self._recipe = recipe
+        self._weights = weights
+        self._traces = traces
+        self._check_global_model()
+
         self._global = {
-            names[name]: self._tensor(name, weights[name]) for name in names if name in weights
+            name: self._to_tensor(key, weights[key])
+            for key, name in network.names.items()
+            if key in weights
         }
+        # Tensors that are not sent start as they are in the module.
+        tensors = network.tensors
         self._start = {name: tensor.detach() for name, tensor in tensors.items()} | self._global
         self._trainable = [name for name, tensor in tensors.items() if tensor.requires_grad]
-        self._stacked = [
-            name
-            for name, tensor in tensors.items()
-            if tensor.requires_grad or not isinstance(tensor, nn.Parameter)
-        ]
-        self._common = {
+        self._stacked = [name for name, tensor in tensors.items() if not is_frozen(tensor)]
+        """Names of the tensors of which each client has its own copy."""
+        self._frozen = {
             name: tensor for name, tensor in self._start.items() if name not in self._stacked
         }
         self._is_contiguous = all(self._start[name].is_contiguous() for name in self._stacked)
@@ -154,203 +178,220 @@ class BatchTraining:
         depend."""
         self._changes = self._count_changes()
 
+    def _check_global_model(self) -> None:
+        """Raise `NotBatchableError` unless the global model has the module's shared tensors."""
+        names = self._network.names
+        shared_keys = set(names if self._recipe.shared is None else self._recipe.shared)
+        mismatch = "the global model does not match the module"
+        for key, array in self._weights.items():
+            if key not in shared_keys or array.shape != self._network.tensors[names[key]].shape:
+                raise NotBatchableError(mismatch)
+        # By name, because one key is enough for tied tensors.
+        if {names[key] for key in self._weights} != {names[key] for key in shared_keys}:
+            raise NotBatchableError(mismatch)
+
     def reproduces(self, step: Step) -> bool:
-        """Return whether a batch gives the loss and the gradients of a step that was taken
-        in turn.
-        """
+        """Return whether a batch of one client gives the loss and gradients of a step in turn."""
         trace = self._trace(step.batch, shapes(step.batch))
         stacks = {name: step.tensors[name].unsqueeze(0).contiguous() for name in self._stacked}
         leaves = {name: stacks[name].requires_grad_() for name in self._rules}
         losses = self._network.losses(
-            self._recipe.objective, stacks, self._common, [step.batch], trace, [step.generators]
+            self._recipe.objective, stacks, self._frozen, [step.batch], trace, [step.generators]
         )
         self._check_unchanged()
-        gradients: Sequence[Tensor | None] = torch.autograd.grad(
-            losses.sum(), list(leaves.values()), allow_unused=True
-        )
-        return step.matches(
-            losses.item(),
-            {
-                name: one[0].to_dense()
-                for name, one in zip(leaves, gradients, strict=True)
-                if one is not None
-            },
-        )
+        stacked_gradients = _differentiate(losses, leaves)
+        gradients = {name: rows[0].to_dense() for name, rows in stacked_gradients.items()}
+        return step.matches(losses.item(), gradients)
 
     def client_bytes(self, step: Step, samples: int) -> int:
-        """Estimate from a step the memory that each client of a batch needs, if none has more than
-        ``samples``.
-        """
-        copies = {
-            name: 2 + (self._rules[name].slots if name in self._rules else 0)
-            for name in self._trainable
-        }
-        tensors = sum(self._start[name].nbytes * copies.get(name, 1) for name in self._stacked)
-        saved = (
-            self._trace(step.batch, shapes(step.batch)).saved_bytes
-            * min(samples, self._recipe.batch_size)
-            // step.count
-        )
-        return tensors + 2 * saved  # the activations, and their gradients
+        """Estimate from a step the memory that a client with up to ``samples`` needs in a batch."""
+        tensor_bytes = 0
+        for name in self._stacked:
+            copies = 1
+            if name in self._trainable:
+                copies += 1  # the gradient
+            if name in self._rules:
+                copies += self._rules[name].slots
+            tensor_bytes += copies * self._start[name].nbytes
+        # The step may have had a smaller batch than the largest one.
+        trace = self._trace(step.batch, shapes(step.batch))
+        largest_batch = min(samples, self._recipe.batch_size)
+        activation_bytes = trace.saved_bytes * largest_batch // step.count
+        return tensor_bytes + 2 * activation_bytes  # the activations, and their gradients
 
-    def train(self, members: Sequence[PendingClient]) -> list[TrainedAhead | None]:
+    def train(self, pending: Sequence[PendingClient]) -> list[TrainedAhead | None]:
         """Return each client's result; None if it is not finite, or if the work was superseded.
 
         Larger clients should come first.
         """
-        clients, size = list(map(_Progress, members)), len(members)
-        stacks = {
-            name: self._start[name]
-            .expand(size, *self._start[name].shape)
-            .clone(memory_format=torch.contiguous_format)
-            for name in self._stacked
-        }
-        for row, member in enumerate(members):
-            for name, array in member.recipe.personal.items():
-                stacks[self._network.names[name]][row] = self._tensor(name, array)
-        state = {
-            name: [torch.zeros_like(stacks[name]) for _ in range(rule.slots)]
+        clients = [_Progress(client) for client in pending]
+        stacks = self._initial_stacks(clients)
+        while groups := _next_steps(clients, self._recipe.batch_size):
+            for rows in groups:
+                self._step([clients[row] for row in rows], rows, stacks)
+            if pending[0].work.superseded():
+                return [None] * len(clients)
+        self._check_unchanged()
+        return self._results(clients, stacks)
+
+    def _initial_stacks(self, clients: Sequence[_Progress]) -> _Stacks:
+        """Give each client a copy of the global model, its personal tensors and a new optimizer."""
+        size = len(clients)
+        tensors = {}
+        for name in self._stacked:
+            repeated = self._start[name].expand(size, *self._start[name].shape)
+            tensors[name] = repeated.clone(memory_format=torch.contiguous_format)
+        for row, client in enumerate(clients):
+            for key, array in client.recipe.personal.items():
+                tensors[self._network.names[key]][row] = self._to_tensor(key, array)
+        optimizer_state = {
+            name: [torch.zeros_like(tensors[name]) for _ in range(rule.slots)]
             for name, rule in self._rules.items()
         }
         steps = {name: np.zeros(size) for name in self._rules}
         loss_sums = torch.zeros(size, device=self._recipe.device)
-        while groups := _next_steps(clients, self._recipe.batch_size):
-            for rows in groups:
-                self._step([clients[row] for row in rows], rows, stacks, state, steps, loss_sums)
-            if members[0].work.superseded():
-                return [None] * size
-        self._check_unchanged()
-        finite = (
-            sum((stacks[name].reshape(size, -1).sum(1) for name in self._trainable), loss_sums)
-            .isfinite()
-            .tolist()
-        )
-        arrays, sums = (
-            {name: values.cpu().numpy() for name, values in stacks.items()},
-            loss_sums.tolist(),
-        )
-        sent = {
-            name: arrays[own]
-            for name in self._weights
-            if (own := self._network.names[name]) in arrays
-        }
+        return _Stacks(tensors, optimizer_state, steps, loss_sums)
 
-        def result(row: int) -> TrainedAhead:
-            personal = {
-                name: np.array(arrays[self._network.names[name]][row])
-                for name in members[row].recipe.personal
-            }
-            return TrainedAhead(
-                {name: values[row] for name, values in sent.items()},
-                personal,
-                sums[row] / clients[row].seen,
-            )
+    def _results(self, clients: Sequence[_Progress], stacks: _Stacks) -> list[TrainedAhead | None]:
+        """Split the trained stacks into each client's result; None if that is not finite."""
+        # A sum is finite only if all its terms are.
+        totals = stacks.loss_sums
+        for name in self._trainable:
+            totals = totals + stacks.tensors[name].reshape(len(clients), -1).sum(1)
+        is_finite = totals.isfinite().tolist()
 
-        return [result(row) if finite[row] else None for row in range(size)]
+        names = self._network.names
+        arrays = {name: values.cpu().numpy() for name, values in stacks.tensors.items()}
+        shared_arrays = {key: arrays[names[key]] for key in self._weights if names[key] in arrays}
+        loss_sums = stacks.loss_sums.tolist()
+        results: list[TrainedAhead | None] = []
+        for row, client in enumerate(clients):
+            if not is_finite[row]:
+                results.append(None)
+                continue
+            shared = {key: values[row] for key, values in shared_arrays.items()}
+            # These are copied, because the client keeps them, and a view would keep the stack.
+            personal = {key: np.array(arrays[names[key]][row]) for key in client.recipe.personal}
+            results.append(TrainedAhead(shared, personal, loss_sums[row] / client.samples_done))
+        return results
 
-    def _step(
-        self,
-        clients: list[_Progress],
-        rows: list[int],
-        stacks: Tensors,
-        state: dict[str, list[Tensor]],
-        steps: dict[str, Any],
-        loss_sums: Tensor,
-    ) -> None:
+    def _step(self, clients: list[_Progress], rows: list[int], stacks: _Stacks) -> None:
         """Train the clients in these rows of the stacks on their next batches."""
-        chosen = _StackRows(rows, loss_sums.device)
-        tensors = {name: chosen.read(values) for name, values in stacks.items()}
+        selection = _StackRows(rows, stacks.loss_sums.device)
+        tensors = {name: selection.read(values) for name, values in stacks.tensors.items()}
         losses, gradients = self._gradients(clients, tensors)
-        self._adjust(gradients, tensors)
-        factors = np.array([client.factor() for client in clients], np.float64)
+        self._add_proximal_term(gradients, tensors)
+        self._clip(gradients)
+
+        factors = np.array([client.learning_rate_factor() for client in clients], np.float64)
         for name, rule in self._rules.items():
-            if name in gradients:
-                steps[name][rows] += 1
-                own = list(map(chosen.read, state[name]))
-                rule.step(tensors[name], gradients[name], own, steps[name][rows], factors)
-                chosen.write(state[name], own)
-        chosen.write(stacks.values(), tensors.values())
-        chosen.write([loss_sums], [chosen.read(loss_sums).add_(losses.float() * clients[0].count)])
+            if name not in gradients:  # as in PyTorch, not even weight decay applies
+                continue
+            steps = stacks.steps[name]
+            steps[rows] += 1
+            state = [selection.read(values) for values in stacks.optimizer_state[name]]
+            rule.step(tensors[name], gradients[name], state, steps[rows], factors)
+            selection.write(stacks.optimizer_state[name], state)
+        selection.write(stacks.tensors.values(), tensors.values())
+
+        loss_sums = selection.read(stacks.loss_sums)
+        loss_sums.add_(losses.float() * clients[0].count)  # their batches have the same size
+        selection.write([stacks.loss_sums], [loss_sums])
         for client in clients:
             client.advance()
 
     def _gradients(self, clients: list[_Progress], tensors: Tensors) -> tuple[Tensor, Tensors]:
-        """Return the clients' losses, and the stacked gradients of the parameters that these depend
-        on.
-        """
+        """Return the clients' losses, and the stacked gradients of the parameters that they use."""
         leaves = {name: tensors[name].detach().requires_grad_() for name in self._trainable}
-        objective, first = self._recipe.objective, clients[0]
+        stacks = tensors | leaves
+        objective = self._recipe.objective
+        first = clients[0]
         if len(clients) == 1 and self._is_contiguous:  # faster without vmap
             with first.generators.active():
-                own = {name: values.squeeze(0) for name, values in (tensors | leaves).items()}
-                losses = self._network.loss(objective, own | self._common, first.batch).unsqueeze(0)
+                unstacked = {name: values.squeeze(0) for name, values in stacks.items()}
+                loss = self._network.loss(objective, unstacked | self._frozen, first.batch)
+                losses = loss.unsqueeze(0)
         else:
-            batches, generators = (
-                [client.batch for client in clients],
-                [client.generators for client in clients],
-            )
+            batches = [client.batch for client in clients]
+            generators = [client.generators for client in clients]
             trace = self._trace(first.batch, first.shapes)
             losses = self._network.losses(
-                objective, tensors | leaves, self._common, batches, trace, generators
+                objective, stacks, self._frozen, batches, trace, generators
             )
-        gradients: Sequence[Tensor | None] = torch.autograd.grad(
-            losses.sum(), list(leaves.values()), allow_unused=True
-        )
-        return losses.detach(), {
-            name: gradient
-            for name, gradient in zip(leaves, gradients, strict=True)
-            if gradient is not None
-        }
+        gradients = _differentiate(losses, leaves)
+        return losses.detach(), gradients
 
-    def _adjust(self, gradients: Tensors, tensors: Tensors) -> None:
-        """Add the proximal term to each client's gradient, and clip it."""
-        if self._recipe.proximal_mu:
-            for name in gradients.keys() & self._global.keys():
-                gradients[name] = gradients[name].add(
-                    tensors[name] - self._global[name], alpha=self._recipe.proximal_mu
-                )
-        if self._recipe.clip_norm is not None:
-            norms = torch.stack(
-                [gradient.reshape(len(gradient), -1).norm(dim=1) for gradient in gradients.values()]
-            ).norm(dim=0)
-            # As in clip_grad_norm_.
-            scales = (self._recipe.clip_norm / (norms + 1e-6)).clamp(max=1.0)
-            for name, gradient in gradients.items():
-                gradients[name] = gradient * scales.to(gradient.dtype).view(
-                    -1, *[1] * (gradient.ndim - 1)
-                )
+    def _add_proximal_term(self, gradients: Tensors, tensors: Tensors) -> None:
+        """Add the gradient of FedProx's penalty on the distance from the global model."""
+        mu = self._recipe.proximal_mu
+        if not mu:
+            return
+        for name in gradients.keys() & self._global.keys():
+            gradients[name] = gradients[name].add(tensors[name] - self._global[name], alpha=mu)
 
-    def _trace(self, batch: Any, key: Hashable) -> Trace:
-        if key not in self._traces:
+    def _clip(self, gradients: Tensors) -> None:
+        """Limit the norm of each client's gradient, taken over all parameters together."""
+        max_norm = self._recipe.clip_norm
+        if max_norm is None:
+            return
+        norms_by_parameter = [
+            gradient.reshape(len(gradient), -1).norm(dim=1) for gradient in gradients.values()
+        ]
+        norms = torch.stack(norms_by_parameter).norm(dim=0)
+        scales = (max_norm / (norms + _CLIP_EPSILON)).clamp(max=1.0)
+        for name, gradient in gradients.items():
+            gradients[name] = gradient * along_clients(scales.to(gradient.dtype), gradient)
+
+    def _trace(self, batch: Any, batch_shapes: Hashable) -> Trace:
+        """Return what the forward pass does with batches of these shapes, trying it if need be."""
+        if batch_shapes not in self._traces:
             if len(self._traces) >= _MAX_TRACES:
                 self._traces.clear()
+            # Copies, because the forward pass may change its tensors and its batch.
             tensors = {
                 name: self._start[name].clone().requires_grad_(name in self._trainable)
                 for name in self._stacked
             }
-            batch = stack([batch], lambda parts: parts[0].clone())
-            trace = self._network.trace(self._recipe.objective, tensors | self._common, batch)
+            objective = self._recipe.objective
+            trace = self._network.trace(objective, tensors | self._frozen, clone_batch(batch))
             self._check_unchanged()
-            self._traces[key] = trace
-        return self._traces[key]
+            self._traces[batch_shapes] = trace
+        return self._traces[batch_shapes]
 
     def _count_changes(self) -> int:
-        return sum(tensor._version for tensor in self._common.values())  # noqa: SLF001 - counts the changes in place
+        return sum(tensor._version for tensor in self._frozen.values())  # noqa: SLF001 - counts the changes in place
 
     def _check_unchanged(self) -> None:
         self._network.check_unchanged()
         if self._count_changes() != self._changes:
             raise NotBatchableError("the module changes a frozen parameter")
 
-    def _tensor(self, name: str, array: Any) -> Tensor:
-        like = self._network.tensors[self._network.names[name]]
+    def _to_tensor(self, key: str, array: Any) -> Tensor:
+        """Copy an array to the dtype and the device that a key of the ``state_dict`` has."""
+        like = self._network.tensors[self._network.names[key]]
         return torch.tensor(array, dtype=like.dtype, device=like.device)
 
 
+def _differentiate(losses: Tensor, leaves: Tensors) -> Tensors:
+    """Return the stacked gradients of the clients' losses, leaving out unused parameters."""
+    # Each loss depends only on its client's row, so the gradient of the sum has them all.
+    gradients: Sequence[Tensor | None] = torch.autograd.grad(
+        losses.sum(), list(leaves.values()), allow_unused=True
+    )
+    return {
+        name: gradient
+        for name, gradient in zip(leaves, gradients, strict=True)
+        if gradient is not None
+    }
+
+
 def _next_steps(clients: Sequence[_Progress], batch_size: int) -> list[list[int]]:
-    """Return the rows of the clients that take their next step together."""
-    full = [row for row, client in enumerate(clients) if client.count == batch_size]
+    """Return the rows of the clients that take a step now, grouped by the shapes of the batches."""
+    rows = [row for row, client in enumerate(clients) if client.count == batch_size]
+    if not rows:  # short batches wait until no client has a full one
+        rows = [row for row, client in enumerate(clients) if client.count]
     groups: dict[Hashable, list[int]] = {}
-    for row in full or (row for row, client in enumerate(clients) if client.count):
-        groups.setdefault((clients[row].count, clients[row].shapes), []).append(row)
+    for row in rows:
+        client = clients[row]
+        groups.setdefault((client.count, client.shapes), []).append(row)
     return list(groups.values())
