@@ -109,6 +109,8 @@ class ExitStatus:
     """The value of ``--approve-rollback`` or ``--approve-failures`` that lets the worker go on."""
     first_repeated_round: int | None = None
     """For `PublicCause.ROLLBACK`: the first round that the coordinator wants to repeat."""
+    end_reason: str = ""
+    """For `ExitReason.STOPPED`: the reason or the phase with which the job has ended."""
 
     @property
     def fixed_message(self) -> str:
@@ -144,7 +146,9 @@ def after_stop(reason: str) -> ExitStatus:
     if reason == _RETIRED:
         return ExitStatus(ExitReason.RETIRED, "the job continues with fewer workers")
     quorum_failed = reason in {EndReason.QUORUM_LOST, EndReason.QUORUM_UNREACHABLE}
-    return ExitStatus(ExitReason.STOPPED, f"the job has ended: {reason}", quorum_failed)
+    return ExitStatus(
+        ExitReason.STOPPED, f"the job has ended: {reason}", quorum_failed, end_reason=str(reason)
+    )
 
 
 def rollback_approval(rollbacks: int, first_round: int) -> str:
@@ -209,6 +213,8 @@ def write_termination(file: Path | None, status: ExitStatus, *, with_detail: boo
         fields["approval"] = status.approval
     if status.first_repeated_round is not None:
         fields["first_repeated_round"] = status.first_repeated_round
+    if status.end_reason:
+        fields["end_reason"] = _shorten(status.end_reason)
     if with_detail and status.detail:
         fields["detail"] = status.detail[:_MAX_DETAIL_CHARS]
     with contextlib.suppress(OSError):  # the exit code must suffice

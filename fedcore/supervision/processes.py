@@ -111,6 +111,7 @@ class Process:
             deviated=report.get("deviated") is True,
             approval=str(report.get("approval", ""))[:_MESSAGE_CHARS],
             first_repeated_round=first_round if isinstance(first_round, int) else None,
+            end_reason=str(report.get("end_reason", ""))[:_MESSAGE_CHARS],
         )
 
 

@@ -54,6 +54,7 @@ class Exited:
     deviated: bool = False
     approval: str = ""
     first_repeated_round: int | None = None
+    end_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -203,7 +203,7 @@ def _describe_outcome(job: JobRecord) -> str:
             why and f" {sentence(why).rstrip('.')}."
         )
     return (
-        f"{describe_end(why).detail} "
+        f"{describe_end(job.end_reason, why).detail} "
         f"{'' if job.ended_at is None else f'It ended on {when(job.ended_at)}.'}"
     ).strip()
 

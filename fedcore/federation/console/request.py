@@ -144,7 +144,7 @@ class JobRequest:
         """The state for lists and headings."""
         job = self.job
         if job.state == "ended":
-            return describe_end(job.why)
+            return describe_end(job.end_reason, job.why)
         if self._is_behind:
             return Tag("Decision recorded", "plain")
         match job.state:

@@ -36,9 +36,8 @@ class Tag(NamedTuple):
     detail: str = ""
 
 
-def describe_end(why: str) -> Tag:
-    """Return how a job has ended, given its `JobRecord.why`."""
-    reason = why.removeprefix("the job has ended: ")
+def describe_end(reason: str, why: str) -> Tag:
+    """Return how a job has ended, given its `JobRecord.end_reason` and `JobRecord.why`."""
     if reason == EndReason.INTERRUPTED:
         return Tag("Stopped", "plain", "The organizer stopped the job.")
     if reason in {
@@ -56,7 +55,8 @@ def describe_end(why: str) -> Tag:
                 "can tell you why."
             ),
         )
-    return Tag("Ended", "plain", reason and f"{sentence(reason).rstrip('.')}.")
+    text = reason or why
+    return Tag("Ended", "plain", text and f"{sentence(text).rstrip('.')}.")
 
 
 class _Work(NamedTuple):

@@ -138,6 +138,8 @@ class JobRecord(_Record):
     state: JobState = "waiting"
     why: str = ""
     """The reason for the state, or how the job has ended."""
+    end_reason: str = ""
+    """The reason or the phase with which the organizer's job has ended, if the site knows it."""
     code_differs: bool = False
     """Whether it was last refused because its code differs from that of the other sites."""
     needs: tuple[Step, ...] = ()

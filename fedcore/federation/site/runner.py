@@ -24,7 +24,7 @@ from fedcore._util.files.lock import lock_file
 from fedcore._util.files.sync import append_durably
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.text import printable
-from fedcore.client.exit_status import ExitReason, PublicCause, after_stop
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, after_stop
 from fedcore.engine.restart_policy import RestartPolicy
 from fedcore.federation.offers import (
     DELIVERING,
@@ -220,6 +220,8 @@ class _Job:
     """Set if the files that a worker needs to start could not be written."""
     result: str = ""
     """How the job has ended, as its coordinator has told a worker."""
+    end_reason: str = ""
+    """The reason or the phase that ``result`` describes."""
     just_ended: bool = False
     """Whether the job ended so recently that the hub's next answer may not reflect it yet."""
     reopened: bool = False
@@ -529,10 +531,15 @@ class SiteRunner:
             is_open = job.record.state != "ended" or job.record.why == _WITHDRAWN
             # Killed before it had updated its records.
             if is_open and not job.record.continued and (job.folder / SITE_REPORT).exists():
-                self._end(job, _describe_end(offer))
+                end = _end_of(offer)
+                self._end(job, end.message, end.end_reason)
             elif is_open and offer.phase in _ENDED and not job.running:
                 # No worker has learned of the end.
-                job.result, job.restarts = job.result or _describe_end(offer), offer.restarts
+                if not job.result:
+                    end = _end_of(offer)
+                    job.result = end.message
+                    job.end_reason = end.end_reason
+                job.restarts = offer.restarts
                 self._conclude(job)
         for job in [job for job in self._jobs.values() if job.record.hub == hub]:
             job.offered = job.id in offered
@@ -993,7 +1000,9 @@ class SiteRunner:
             message=exited.message or None,
         )
         if exited.reason == ExitReason.STOPPED:
-            job.result, job.just_ended = exited.message, True
+            job.result = exited.message
+            job.end_reason = exited.end_reason
+            job.just_ended = True
         if job.result:
             if not job.running:
                 with suppress(OSError):  # `_look` tries again
@@ -1135,10 +1144,11 @@ class SiteRunner:
         if job.record.runs and not job.record.continued:
             failure = write_report(job.folder, job.record, self._audit, job.result, job.restarts)
             job.record.error = "" if (job.folder / MODEL).exists() else job.record.error or failure
-        self._end(job, job.result)
+        self._end(job, job.result, job.end_reason)
 
-    def _end(self, job: _Job, why: str) -> None:
+    def _end(self, job: _Job, why: str, end_reason: str = "") -> None:
         record = job.record
+        record.end_reason = end_reason
         self._trials.cancel(record)
         (job.folder / RECEIPT).unlink(missing_ok=True)
         record.state, record.why, record.needs, record.ended_at = "ended", why, (), time.time()
@@ -1214,8 +1224,8 @@ def _describe_error(exited: Exited) -> str:
     return exited.message or f"exit code {exited.exit_code}"
 
 
-def _describe_end(offer: Offer) -> str:
-    return after_stop(Phase.INTERRUPTED if offer.stopped else offer.phase).message
+def _end_of(offer: Offer) -> ExitStatus:
+    return after_stop(Phase.INTERRUPTED if offer.stopped else offer.phase)
 
 
 def _index(worker: str) -> int:

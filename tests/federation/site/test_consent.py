@@ -40,7 +40,7 @@ BASE = Offer(
     algorithm="x",
 )
 REVIEWER = "Head of Research IT"
-ENDED = Exited("worker-0", 0, "stopped", "the job has ended: Completed")
+ENDED = Exited("worker-0", 0, "stopped", "the job has ended: Completed", end_reason="Completed")
 TASK = """
 import json, os, pathlib, numpy as np
 from fedcore.tasks import Evaluated, Trained

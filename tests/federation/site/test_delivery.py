@@ -16,7 +16,15 @@ def test_a_site_with_a_report_asks_once_more_unless_it_has_the_model(site, tmp_p
         (folder / "model.safetensors").write_text("final")
     for _ in range(3):
         if not (folder / "report.json").exists():
-            site.end(Exited("worker-0", 0, ExitReason.STOPPED, "the job has ended: Completed"))
+            site.end(
+                Exited(
+                    "worker-0",
+                    0,
+                    ExitReason.STOPPED,
+                    "the job has ended: Completed",
+                    end_reason="Completed",
+                )
+            )
         site.hub.answer = ((OFFER.model_copy(update={"phase": DELIVERING}),), "")
         site.look()
         site.hub.answer = (site.hub.answer[0], "")
@@ -45,7 +53,15 @@ def test_the_model_from_before_a_missed_continuation_does_not_pass_for_the_final
     site.look()
     (folder,) = (tmp_path / "state").glob("study-*")
     (folder / "model.safetensors").write_text("earlier")
-    site.end(Exited("worker-0", 0, ExitReason.STOPPED, "the job has ended: Completed"))
+    site.end(
+        Exited(
+            "worker-0",
+            0,
+            ExitReason.STOPPED,
+            "the job has ended: Completed",
+            end_reason="Completed",
+        )
+    )
     site.offer(phase="Succeeded")
     assert site.offer(phase=DELIVERING, restarts=1) == "approved"
     assert "--finish-only" in site.commands[-1]

@@ -201,7 +201,15 @@ def test_a_private_site_stops_retrying_before_its_budget_is_gone(site, tmp_path)
 def test_a_site_rejoins_a_continued_run_but_not_on_an_answer_from_before_its_end(site):
     site.look()
     site.offer(restarts=1)  # the worker has outlived a coordinator
-    site.end(Exited("worker-0", 0, "stopped", "the job has ended: CheckpointFailed"))
+    site.end(
+        Exited(
+            "worker-0",
+            0,
+            "stopped",
+            "the job has ended: CheckpointFailed",
+            end_reason="CheckpointFailed",
+        )
+    )
     assert [site.offer(restarts=1), site.offer(restarts=1, phase="Failed")] == ["ended", "ended"]
     assert (site.offer(restarts=2, phase="Running"), site.started) == (
         "approved",
