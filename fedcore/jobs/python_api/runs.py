@@ -443,7 +443,7 @@ def _read_job(
             checked = check_draft(draft)
     except InvalidJobError as error:
         raise RunError(
-            "\n".join(str(problem).removeprefix("--set ") for problem in error.problems)
+            "\n".join(problem.describe(override_prefix="") for problem in error.problems)
         ) from None
     return folder, checked
 

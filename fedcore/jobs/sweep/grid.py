@@ -171,9 +171,8 @@ def expand(
         except InvalidJobError as error:
             for problem in error.problems:
                 is_axis = any(problem.file == f"--set {axis.path}" for axis in axes)
-                problems.setdefault(
-                    str(problem).replace("--set", "--grid", 1) if is_axis else str(problem), []
-                ).append(setting)
+                text = problem.describe(override_prefix="--grid ") if is_axis else str(problem)
+                problems.setdefault(text, []).append(setting)
     if problems:
         lines = [
             problem

@@ -10,6 +10,9 @@ from fedcore._util.text import printable
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+OVERRIDE_PREFIX = "--set "
+"""In the source of an override, before its field."""
+
 
 @dataclass(frozen=True, slots=True)
 class SourceLocation:
@@ -46,9 +49,20 @@ class Problem:
     def __str__(self) -> str:
         location = SourceLocation(self.file, self.line)
         # The source of an override already names the field.
-        if not self.field or str(location) == f"--set {self.field}":
+        if not self.field or str(location) == OVERRIDE_PREFIX + self.field:
             return printable(f"{location}: {self.message}")
         return printable(f"{location}: {self.field}: {self.message}")
+
+    def describe(self, override_prefix: str) -> str:
+        """Like ``str``, for callers whose overrides do not come from ``--set``.
+
+        ``override_prefix`` replaces that option in front of the field of an override.
+        """
+        if not self.file.startswith(OVERRIDE_PREFIX):
+            return str(self)
+        overridden = self.file.removeprefix(OVERRIDE_PREFIX)
+        field = "" if self.field == overridden else self.field
+        return str(Problem(override_prefix + overridden, self.line, field, self.message))
 
 
 class InvalidJobError(Exception):
