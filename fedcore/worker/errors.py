@@ -2,7 +2,8 @@
 
 Exception
 ├── SessionLostError  the coordinator does not know the session; register again
-└── ModelGoneError    the model to download no longer exists; ask for the next task
+├── ModelGoneError    the model to download no longer exists; ask for the next task
+└── TrialFailedError  a trial of the task has shown that it could not train in a job
 """
 
 from __future__ import annotations
@@ -18,3 +19,7 @@ class SessionLostError(Exception):
 
 class ModelGoneError(Exception):
     """The requested global model no longer exists, because its round is over."""
+
+
+class TrialFailedError(Exception):
+    """A trial of the task has shown that it could not train in a job."""

@@ -32,6 +32,7 @@ from fedcore.strategy.step import take_step
 from fedcore.tasks.errors import describe_error
 from fedcore.tasks.task import temporary_state_dir
 from fedcore.worker.entrypoint import import_entrypoint
+from fedcore.worker.errors import TrialFailedError
 
 if TYPE_CHECKING:
     from fedcore.client.task_runner import TaskRunner
@@ -96,7 +97,7 @@ def _main() -> None:
     except WorkerExitError as error:
         status = error.status
         sys.exit(f"error: {status.message}{f': {status.detail}' if status.detail else ''}")
-    except (OSError, WeightsFormatError, InvalidResultError) as error:
+    except (OSError, WeightsFormatError, InvalidResultError, TrialFailedError) as error:
         sys.exit(f"error: {error}")
 
 
@@ -176,11 +177,11 @@ def train_briefly(
     began = time.monotonic()
     report = runner.train(order, file, Activity(1), request)
     if is_permanently_declined(report):
-        sys.exit(f"error: worker 0 has {report.declined}")
+        raise TrialFailedError(f"worker 0 has {report.declined}")
     # A job would skip the record.
     if isinstance(runner, PrivateTaskRunner) and runner.record_error is not None:
-        sys.exit(
-            f"error: training failed: {describe_error(runner.record_error)}: {runner.record_error}"
+        raise TrialFailedError(
+            f"training failed: {describe_error(runner.record_error)}: {runner.record_error}"
         )
     loss = "" if report.train_loss is None else f", loss {report.train_loss:.4g}"
     did = (

@@ -306,16 +306,10 @@ class _SiteTrial:
                 if self._grant.disclosure.is_built_in
                 else _lacks_module(module)
             )
-        text = (
-            f"{error.status.message}: {error.status.detail}".removesuffix(": ")
-            if isinstance(error, WorkerExitError)
-            else str(error)
-        )
-        text = (
-            text.removeprefix("error: ")
-            .removeprefix("creating the task failed: ")[:_MAX_PROBLEM_CHARS]
-            .rstrip(".")
-        )
+        text = str(error)
+        if isinstance(error, WorkerExitError):
+            text = ": ".join(filter(None, (error.status.message, error.status.detail)))
+        text = text.removeprefix("creating the task failed: ")[:_MAX_PROBLEM_CHARS].rstrip(".")
         if module := _module_missing_in_script(text):
             return _lacks_module(module)
         if unreadable := next((one for one in chain if isinstance(one, TableError)), None):
