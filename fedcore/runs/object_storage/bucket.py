@@ -45,6 +45,9 @@ _MIN_BYTES_PER_SECOND = 2**20
 """Slowest transfer of a result file that is not aborted."""
 _MAX_SINGLE_PUT_BYTES = 5 * 10**9
 """S3 takes larger objects only in parts."""
+_CHUNK_BYTES = 2**25
+_ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+"""The first one that is set counts."""
 _DENIED = (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError)
 
 
@@ -53,12 +56,7 @@ def open_store(url: str, timeout_seconds: float) -> S3Store | MemoryStore:
 
     Raise BucketError if the URL or the environment is invalid.
     """
-    endpoint = next(
-        filter(
-            None, map(os.environ.get, ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"))
-        ),
-        "",
-    )
+    endpoint = next((os.environ[name] for name in _ENDPOINT_VARIABLES if os.environ.get(name)), "")
     try:
         return S3Store.from_url(
             url,
@@ -109,6 +107,7 @@ class Bucket:
             try:
                 response = obstore.get(self._store, key)
             except FileNotFoundError as error:
+                # obstore tells a missing bucket from a missing object only in its text.
                 if "NoSuchBucket" in str(error):
                     raise
                 return None
@@ -144,29 +143,27 @@ class Bucket:
         store = self._store
         mode: PutMode = "create" if tag is None else {"e_tag": tag}
         if not isinstance(content, bytes):
+            # A large file needs a client with a longer timeout.
             size = content.stat().st_size
             store = open_store(self.url, _REQUEST_SECONDS + size / _MIN_BYTES_PER_SECOND)
-            mode = "overwrite" if size > _MAX_SINGLE_PUT_BYTES else mode
+            if size > _MAX_SINGLE_PUT_BYTES:
+                mode = "overwrite"
 
         def write() -> str | None:
             try:
-                return (
-                    obstore.put(
-                        store, key, content, mode=mode, chunk_size=2**25, max_concurrency=4
-                    )["e_tag"]
-                    or ""
+                result = obstore.put(
+                    store, key, content, mode=mode, chunk_size=_CHUNK_BYTES, max_concurrency=4
                 )
             except (exceptions.AlreadyExistsError, exceptions.PreconditionError):
                 return None
+            return result["e_tag"] or ""
 
         return self._retry(write)
 
     def keys(self, folder: str = "") -> list[str]:
         """Return the keys of all objects in a folder, at any depth."""
-        return [
-            found["path"]
-            for found in self._retry(lambda: obstore.list(self._store, folder or None).collect())
-        ]
+        objects = self._retry(lambda: obstore.list(self._store, folder or None).collect())
+        return [metadata["path"] for metadata in objects]
 
     def delete(self, keys: Collection[str]) -> None:
         """Delete objects. Those that do not exist are ignored."""
@@ -174,18 +171,19 @@ class Bucket:
             self._retry(lambda: obstore.delete(self._store, list(keys)))
 
     def check_conditional_writes(self, folder: str) -> None:
-        """Check with a temporary object in ``folder`` that the store applies the conditions of
-        `replace`.
+        """Check that the store applies the conditions of `replace`, which some silently ignore.
 
-        Some silently ignore them.
+        This writes a temporary object in ``folder``.
         """
         key = f"{folder}/{secrets.token_hex(8)}"
         self.put(key, b"first")
         outdated = self.tag(key)
         self.put(key, b"second")
-        ignored = [self.replace(key, b"third", tag) is not None for tag in (outdated, None)]
+        # Both must be refused: the ETag is outdated, and the object exists.
+        ignores_if_match = self.replace(key, b"third", outdated) is not None
+        ignores_if_none_match = self.replace(key, b"third", None) is not None
         self.delete([key])
-        if any(ignored):
+        if ignores_if_match or ignores_if_none_match:
             raise BucketError(
                 f"{self.url}: this store ignores conditional writes (If-Match and If-None-Match), "
                 "so two coordinators could overwrite each other's checkpoints; upgrade it, or "
@@ -195,6 +193,7 @@ class Bucket:
         self._transient += _DENIED
 
     def _retry(self, request: Callable[[], Reply]) -> Reply:
+        """Repeat a request after transient errors, and turn its final error into a BucketError."""
         retrying = Retrying(
             retry=retry_if_exception_type(self._transient),
             stop=stop_after_delay(self._retry_seconds) | stop_when_event_set(self._stopping),
@@ -221,7 +220,7 @@ class Bucket:
 
     def _log_retry(self, state: RetryCallState) -> None:
         error = None if state.outcome is None else state.outcome.exception()
-        if state.attempt_number.bit_count() == 1:
+        if state.attempt_number.bit_count() == 1:  # only attempts 1, 2, 4, 8 and so on
             log_event(
                 "bucket_retry",
                 at="warning",
@@ -232,13 +231,16 @@ class Bucket:
 
 
 def _describe(error: BaseException | None) -> str:
-    """Return one line: the store's own explanation if it has sent one."""
+    """Return an error of obstore in one line: the store's own explanation if it has sent one."""
+    # obstore's errors have no fields, only a text that includes the response.
     text = str(error)
-    if found := re.search(r"<Code>(.*?)</Code>\s*<Message>(.*?)</Message>", text):
-        return f"{found[1]}: {found[2]}"
+    response = re.search(r"<Code>(?P<code>.*?)</Code>\s*<Message>(?P<message>.*?)</Message>", text)
+    if response:
+        return f"{response['code']}: {response['message']}"
     line = text.partition("\n")[0].removeprefix("Generic S3 error: ")
-    return (
-        f"no credentials in the environment, and none from the instance's metadata service: {line}"
-        if "/latest/" in line
-        else line
-    )
+    if "/latest/" in line:  # the path of the metadata service, which is asked last for credentials
+        return (
+            "no credentials in the environment, and none from the instance's metadata service: "
+            f"{line}"
+        )
+    return line

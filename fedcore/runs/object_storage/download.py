@@ -27,9 +27,10 @@ from fedcore.runs.model_files import checkpoint_name, publish_best_version, publ
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.errors import BucketError
 from fedcore.runs.object_storage.manifest import (
-    PARTS,
     Manifest,
+    entry_of,
     leading_parts,
+    newest_checkpoint_state,
     size_of,
     stored_files,
 )
@@ -46,8 +47,7 @@ INTERACTIVE_RETRY_SECONDS = 5.0
 
 
 def download_file(bucket: Bucket, parts: Sequence[ObjectPart], path: Path) -> list[str]:
-    """Replace a file by the content of these parts, and return the URLs of those that are missing
-    or damaged.
+    """Replace a file by the content of these parts. Return the URLs of missing or damaged ones.
 
     A part of the wrong length becomes a line of null bytes, as on a damaged disk, so that the other
     lines of a log stay readable.
@@ -59,26 +59,32 @@ def download_file(bucket: Bucket, parts: Sequence[ObjectPart], path: Path) -> li
         temporary.open("wb") as file,
         ThreadPoolExecutor(CONCURRENT_REQUESTS, thread_name_prefix="bucket") as pool,
     ):
+        # In batches, so that only a few parts are in memory.
         for start in range(0, len(parts), CONCURRENT_REQUESTS):
             batch = parts[start : start + CONCURRENT_REQUESTS]
-            for part, found in zip(
-                batch, pool.map(bucket.get, [f"{PARTS}/{part.key}" for part in batch]), strict=True
-            ):
-                content = b"" if found is None else found[0]
+            contents = pool.map(lambda part: _download_part(bucket, part), batch)
+            for part, content in zip(batch, contents, strict=True):
                 if not part.matches(content):
-                    damaged.append(f"{bucket.url}/{PARTS}/{part.key}")
-                file.write(
-                    content
-                    if len(content) == part.size_bytes
-                    else bytes(part.size_bytes - 1) + b"\n"
-                )
+                    damaged.append(f"{bucket.url}/{part.path}")
+                if len(content) == part.size_bytes:
+                    file.write(content)
+                else:
+                    file.write(bytes(part.size_bytes - 1) + b"\n")
     temporary.replace(path)
     return damaged
 
 
+def _download_part(bucket: Bucket, part: ObjectPart) -> bytes:
+    """Return the content of a part; nothing if it is missing."""
+    response = bucket.get(part.path)
+    if response is None:
+        return b""
+    content, _tag = response
+    return content
+
+
 def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
-    """Make a run directory equal to the bucket, and return the URLs of damaged parts of
-    checkpoints.
+    """Make a run directory equal to the bucket. Return the URLs of damaged parts of checkpoints.
 
     Equal files are not downloaded.
 
@@ -94,37 +100,22 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
         The directory cannot be written.
     """
     generated = [run_dir / MODEL, run_dir / BEST_MODEL, *(run_dir / VERSIONS).glob("*.step")]
-    for path in (
-        *generated,
-        *(run_dir / name for name in stored_files(run_dir) if name not in manifest.files),
-    ):
+    unlisted = [run_dir / name for name in stored_files(run_dir) if name not in manifest.files]
+    for path in generated + unlisted:
         path.unlink(missing_ok=True)
-    restored: dict[tuple[ObjectPart, ...], Path] = {}
-    damaged: dict[str, str] = {}
-    for name, parts in sorted(manifest.files.items()):
-        path = run_dir / name
-        if (
-            path.is_file()
-            and (name == LEDGER or path.stat().st_size == size_of(parts))
-            and leading_parts(path, parts) == parts
-        ):
-            pass
-        elif parts and parts in restored:  # a retained version
-            path.parent.mkdir(exist_ok=True)
-            link_or_copy(restored[parts], path)
-        elif urls := download_file(bucket, parts, path):
-            damaged[name] = urls[0]
-            log_event("object_damaged", at="warning", file=name, object=urls[0])
-        restored[parts] = path
+
+    damaged = _restore_files(bucket, manifest, run_dir)
     if LEDGER in damaged:
         raise BucketError(
             f"{damaged[LEDGER]}, a part of the privacy ledger, is missing or damaged; restore it "
             "from a backup"
         )
     for name in damaged:
-        if name.partition("/")[0] in {SUMMARY, RESULTS}:
+        if entry_of(name) in {SUMMARY, RESULTS}:
             (run_dir / name).unlink()
-    in_checkpoints = [url for name, url in damaged.items() if name.startswith(f"{VERSIONS}/")]
+    in_checkpoints = [url for name, url in damaged.items() if entry_of(name) == VERSIONS]
+
+    # No coordinator will generate the tables and models of a run that has ended.
     if (run_dir / SUMMARY).exists() and not in_checkpoints:
         rebuild_tables(run_dir)
         publish_newest_version(run_dir)
@@ -133,11 +124,39 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
     return in_checkpoints
 
 
+def _restore_files(bucket: Bucket, manifest: Manifest, run_dir: Path) -> dict[str, str]:
+    """Bring each file up to date. Return the URL of the first damaged part of each damaged file."""
+    restored: dict[tuple[ObjectPart, ...], Path] = {}
+    damaged = {}
+    for name, parts in sorted(manifest.files.items()):
+        path = run_dir / name
+        if _is_up_to_date(path, parts, may_be_longer=name == LEDGER):
+            pass
+        elif parts and parts in restored:  # a retained version has the parts of its checkpoint
+            path.parent.mkdir(exist_ok=True)
+            link_or_copy(restored[parts], path)
+        else:
+            urls = download_file(bucket, parts, path)
+            if urls:
+                damaged[name] = urls[0]
+                log_event("object_damaged", at="warning", file=name, object=urls[0])
+        restored[parts] = path
+    return damaged
+
+
+def _is_up_to_date(path: Path, parts: tuple[ObjectPart, ...], *, may_be_longer: bool) -> bool:
+    if not path.is_file():
+        return False
+    if not may_be_longer and path.stat().st_size != size_of(parts):
+        return False
+    return leading_parts(path, parts) == parts
+
+
 def download_run(url: str, folder: Path, *, models: bool) -> Manifest:
-    """Copy job, events, summary and a strategy's results into an empty folder, without disturbing a
-    coordinator that is running.
+    """Copy job, events, summary and a strategy's results into an empty folder.
 
     With ``models``, also copy the latest and the best global model, even if the run has not ended.
+    A running coordinator is not disturbed.
 
     Raises
     ------
@@ -151,20 +170,19 @@ def download_run(url: str, folder: Path, *, models: bool) -> Manifest:
     while True:
         if EVENTS not in manifest.files:
             raise BucketError(f"{bucket.url} contains no run")
-        names = [
-            name
-            for name in manifest.files
-            if name.partition("/")[0] in {JOB, EVENTS, SUMMARY, RESULTS}
-        ]
-        damaged = _download_all(bucket, manifest, names, folder) or (
-            _download_models(bucket, manifest, folder) if models else []
-        )
+        entries = {JOB, EVENTS, SUMMARY, RESULTS}
+        names = [name for name in manifest.files if entry_of(name) in entries]
+        damaged = _download_all(bucket, manifest, names, folder)
+        if models and not damaged:
+            damaged = _download_models(bucket, manifest, folder)
         if not damaged:
             return manifest
-        before, (manifest, _) = manifest, Manifest.read(bucket)
-        # Otherwise the coordinator may have pruned it in the meantime.
-        if manifest.files == before.files:
+
+        # If the coordinator has committed in the meantime, it may have pruned the part: start over.
+        latest, _ = Manifest.read(bucket)
+        if latest.files == manifest.files:
             raise BucketError(f"{damaged[0]} is missing or damaged")
+        manifest = latest
         for name in names:
             (folder / name).unlink()
 
@@ -172,33 +190,31 @@ def download_run(url: str, folder: Path, *, models: bool) -> Manifest:
 def _download_all(
     bucket: Bucket, manifest: Manifest, names: Iterable[str], folder: Path
 ) -> list[str]:
-    return [
-        url for name in names for url in download_file(bucket, manifest.files[name], folder / name)
-    ]
+    """Download files into a folder, and return the URLs of missing or damaged parts."""
+    damaged = []
+    for name in names:
+        damaged += download_file(bucket, manifest.files[name], folder / name)
+    return damaged
 
 
 def _download_models(bucket: Bucket, manifest: Manifest, folder: Path) -> list[str]:
+    """Add the latest and the best model to a copy of a run. Return the URLs of damaged parts."""
     summary = summarize(read_events(folder / EVENTS), run_dir=folder)
-    newest = max(
-        (
-            name
-            for name in manifest.files
-            if name.startswith(f"{VERSIONS}/") and name.endswith(".json")
-        ),
-        default="",
-    )
-    best = "" if summary.best is None else checkpoint_name(summary.best.round)
-    wanted = {newest, newest.replace(".json", ".safetensors")} & manifest.files.keys()
-    wanted.update(
-        [
-            name
-            for name in (f"{VERSIONS}/{best}", f"{VERSIONS}/{RETAINED}/{best}")
-            if name in manifest.files
-        ][:1]
-    )
-    with TemporaryDirectory(dir=folder) as name:
-        checkpoints = Path(name)
-        if damaged := _download_all(bucket, manifest, wanted, checkpoints):
+    state_name = newest_checkpoint_state(manifest)
+    weights_name = state_name.replace(".json", ".safetensors")
+    names = {state_name, weights_name} & manifest.files.keys()
+    if summary.best is not None:
+        best = checkpoint_name(summary.best.round)
+        for name in (f"{VERSIONS}/{best}", f"{VERSIONS}/{RETAINED}/{best}"):
+            if name in manifest.files:
+                names.add(name)
+                break
+
+    # The models are published in a temporary run directory, so that the copy has no checkpoints.
+    with TemporaryDirectory(dir=folder) as temporary:
+        checkpoints = Path(temporary)
+        damaged = _download_all(bucket, manifest, names, checkpoints)
+        if damaged:
             return damaged
         publish_newest_version(checkpoints)
         publish_best_version(checkpoints, summary)

@@ -1,5 +1,4 @@
-"""The manifest: the one object that says which files a run consists of, and which coordinator may
-change them.
+"""The manifest: the object that lists a run's files, and names the one writer of them.
 
 The content of the files is in parts. Each part is an object with a unique key, and is never
 overwritten. So replacing the manifest changes all files at once, and a conditional put of the
@@ -10,6 +9,7 @@ from __future__ import annotations
 
 import re
 from datetime import datetime  # noqa: TC003 - pydantic reads the annotations
+from itertools import chain
 from typing import TYPE_CHECKING, Annotated, NamedTuple, Self
 
 import xxhash
@@ -62,6 +62,11 @@ class ObjectPart(NamedTuple):
     checksum: str
     """XXH3, 128 bits in hex."""
 
+    @property
+    def path(self) -> str:
+        """Its key in the bucket, below the run's prefix."""
+        return f"{PARTS}/{self.key}"
+
     def matches(self, content: bytes) -> bool:
         """Return whether this is the part's content."""
         return xxhash.xxh3_128_hexdigest(content) == self.checksum
@@ -96,7 +101,7 @@ class Manifest(BaseModel):
     @property
     def keys(self) -> set[str]:
         """Keys of all parts."""
-        return {f"{PARTS}/{part.key}" for parts in self.files.values() for part in parts}
+        return {part.path for part in chain.from_iterable(self.files.values())}
 
     def encode(self) -> bytes:
         """Return the content of the object."""
@@ -111,17 +116,18 @@ class Manifest(BaseModel):
         BucketError
             It is damaged, was written by a newer FedCore, or cannot be read.
         """
-        found = bucket.get(MANIFEST)
-        if found is None:
+        response = bucket.get(MANIFEST)
+        if response is None:
             return cls(), None
+        encoded, tag = response
         try:
-            content = load_checked(found[0])
+            content = load_checked(encoded)
             if content["schema"] > _SCHEMA:
                 raise BucketError(
                     f"{bucket.url} was written by a newer FedCore. Nothing was changed. Upgrade "
                     "FedCore to use it"
                 )
-            return cls.model_validate(content), found[1]
+            return cls.model_validate(content), tag
         except (ValueError, KeyError, TypeError):
             pass
         raise BucketError(
@@ -131,35 +137,46 @@ class Manifest(BaseModel):
 
 
 def stored_files(run_dir: Path, entries: Sequence[str] = STORED) -> list[str]:
-    """Return the paths, relative to a run directory, of the files in these entries of it that
-    belong in the bucket.
+    """Return the files that belong in the bucket, as paths relative to the run directory.
+
+    ``entries`` are the files and folders of the run directory to look at.
     """
-    paths = (
-        path
-        for entry in entries
-        for path in (
-            (run_dir / entry).rglob("*") if (run_dir / entry).is_dir() else [run_dir / entry]
-        )
-    )
-    return sorted(
-        name
-        for path in paths
-        if re.fullmatch(_NAME, name := path.relative_to(run_dir).as_posix()) and path.is_file()
-    )
+    paths: list[Path] = []
+    for entry in entries:
+        if (run_dir / entry).is_dir():
+            paths += (run_dir / entry).rglob("*")
+        else:
+            paths.append(run_dir / entry)
+    names = []
+    for path in paths:
+        name = path.relative_to(run_dir).as_posix()
+        if re.fullmatch(_NAME, name) and path.is_file():
+            names.append(name)
+    return sorted(names)
+
+
+def entry_of(name: str) -> str:
+    """Return the file or folder at the top of the run directory that a stored file belongs to."""
+    return name.partition("/")[0]
+
+
+def newest_checkpoint_state(manifest: Manifest) -> str:
+    """Return the name of the newest checkpoint's JSON file; an empty string if there is none."""
+    names = [
+        name for name in manifest.files if entry_of(name) == VERSIONS and name.endswith(".json")
+    ]
+    return max(names, default="")
 
 
 def leading_parts(path: Path, parts: Sequence[ObjectPart]) -> tuple[ObjectPart, ...]:
     """Return the parts with which a local file starts."""
+    matching = []
     with path.open("rb") as file:
-        count = next(
-            (
-                index
-                for index, part in enumerate(parts)
-                if not part.matches(file.read(part.size_bytes))
-            ),
-            len(parts),
-        )
-    return tuple(parts[:count])
+        for part in parts:
+            if not part.matches(file.read(part.size_bytes)):
+                break
+            matching.append(part)
+    return tuple(matching)
 
 
 def size_of(parts: Sequence[ObjectPart]) -> int:

@@ -1,5 +1,4 @@
-"""A run directory as the working copy of a run in a bucket: take the run over, commit changes, and
-publish the results.
+"""A run directory as the working copy of a run in a bucket: take over, commit, and publish.
 
 Only one process can write. Each write of the manifest is conditional on the ETag of the previous
 one, so after a successor has replaced it, every commit of its predecessor fails. Nothing else that
@@ -52,7 +51,9 @@ from fedcore.runs.object_storage.manifest import (
     STORED,
     Manifest,
     ObjectPart,
+    entry_of,
     leading_parts,
+    newest_checkpoint_state,
     size_of,
     stored_files,
 )
@@ -80,14 +81,15 @@ class FileUpload:
     ----------
     send : callable
         Starts to upload a part.
-    kept : sequence of ObjectPart
+    stored : sequence of ObjectPart
         Parts in the bucket with which the file starts.
     """
 
     def __init__(
-        self, send: Callable[[bytes], Future[ObjectPart]], kept: Sequence[ObjectPart] = ()
+        self, send: Callable[[bytes], Future[ObjectPart]], stored: Sequence[ObjectPart] = ()
     ) -> None:
-        self._send, self._kept = send, kept
+        self._send = send
+        self._stored = stored
         self._sent: list[Future[ObjectPart]] = []
         self._rest = bytearray()
 
@@ -96,7 +98,9 @@ class FileUpload:
 
         Wait if the bucket lags behind, so that only a few parts are in memory.
         """
-        data = memoryview(piece).cast("B") if len(piece) else memoryview(b"")
+        if len(piece) == 0:  # an empty view cannot be cast
+            return
+        data = memoryview(piece).cast("B")
         while data:
             room = PART_BYTES - len(self._rest)
             self._rest += data[:room]
@@ -106,6 +110,7 @@ class FileUpload:
 
     def flush(self) -> None:
         """Send what has been written as a part, even if it is short."""
+        # Wait for an earlier part, so that only a few are in flight.
         if len(self._sent) > CONCURRENT_REQUESTS:
             self._sent[-CONCURRENT_REQUESTS - 1].result()
         if self._rest:
@@ -115,7 +120,7 @@ class FileUpload:
     def finish(self) -> tuple[ObjectPart, ...]:
         """Wait until all parts are in the bucket, and return them."""
         self.flush()
-        return (*self._kept, *(sending.result() for sending in self._sent))
+        return (*self._stored, *(sending.result() for sending in self._sent))
 
 
 class WorkingCopy:
@@ -153,8 +158,7 @@ class WorkingCopy:
     def take_over(
         self, job: FederatedJob, attempt: tuple[str, int] | None = None, code: str | None = None
     ) -> None:
-        """Become the only writer of the location, and replace the content of the run directory by
-        that of the bucket.
+        """Become the only writer of the location, and make the run directory equal to the bucket.
 
         If the location is empty, the directory stays as it is, so the first commit moves a local
         run to the bucket. If it belongs to another job, nothing is changed and its coordinator
@@ -166,75 +170,95 @@ class WorkingCopy:
         rounds: it would report a model that it has not trained.
         """
         self.bucket.check_conditional_writes(PROBES)
-        checked = None
+        self.manifest, self._tag = self._become_writer(job, attempt, code)
+        if self.manifest.run_id:
+            self.damaged = restore(self.bucket, self.manifest, self._run_dir)
+        self._prune_unlisted()
+        # The predecessor may have died between committing the end and publishing the results.
+        has_ended = SUMMARY in self.manifest.files
+        if has_ended and not self.manifest.published and (self._run_dir / MODEL).exists():
+            self.publish()
+
+    def _become_writer(
+        self, job: FederatedJob, attempt: tuple[str, int] | None, code: str | None
+    ) -> tuple[Manifest, str | None]:
+        """Write a manifest that names this process as the writer, and return it with its ETag."""
+        checked_run = None
         for _ in range(_TRIES):
-            found, tag = Manifest.read(self.bucket)
-            if found.writer == self._writer:  # the response was lost
-                self.manifest, self._tag = found, tag
-                break
-            if (
-                attempt is not None
-                and found.attempt is not None
-                and attempt[0] == found.attempt[0]
-                and attempt < found.attempt
-            ):
+            current, tag = Manifest.read(self.bucket)
+            if current.writer == self._writer:  # the write succeeded, but its response was lost
+                return current, tag
+            if _is_superseded(attempt, current):
                 raise SupersededError(
                     f"a later coordinator has taken over {self.bucket.url}; this one stops "
                     "without writing to it"
                 )
-            if checked != (checked := (found.run_id, found.files.get(JOB), SUMMARY in found.files)):
-                self._check_location(job, found)
-                is_same_job = (
-                    attempt is not None
-                    and found.attempt is not None
-                    and attempt[0] == found.attempt[0]
-                )
-                if code and found.code and code != found.code and not is_same_job:
-                    advice = (
-                        "this job cannot continue it, so replace it with one that has another "
-                        "prefix in spec.coordinator.checkpoint.url"
-                    )
-                    raise PrefixInUseError(
-                        f"{self.bucket.url} contains a run with different code ({found.code}, not "
-                        f"{code}); {advice}"
-                    )
-                if attempt is not None and attempt[0] != found.uid:
-                    self._check_rounds_left(job, found)
-                continue  # that took time, in which the predecessor may have committed
-            writer = {"epoch": found.epoch + 1, "writer": self._writer, "attempt": attempt}
-            taken = found.model_copy(update={**writer, "serial": found.serial + 1})
-            if (tag := self.bucket.replace(MANIFEST, taken.encode(), tag)) is not None:
-                self.manifest, self._tag = taken, tag
-                break
-        else:
-            raise BucketUnavailableError(
-                f"{self.bucket.url} cannot be taken over, because another process keeps writing "
-                "to it"
-            )
-        if self.manifest.run_id:
-            self.damaged = restore(self.bucket, self.manifest, self._run_dir)
-        self._prune_unlisted()
-        if (
-            SUMMARY in self.manifest.files
-            and not self.manifest.published
-            and (self._run_dir / MODEL).exists()
-        ):
-            self.publish()
 
-    def _check_location(self, job: FederatedJob, found: Manifest) -> None:
-        url, run_dir = self.bucket.url, self._run_dir
-        if not found.epoch and (
-            other := [key for key in self.bucket.keys() if not key.startswith((PROBES, MANIFEST))]  # noqa: SIM118
-        ):
-            if Manifest.read(self.bucket)[0].epoch:  # a run has just started there
-                return
-            raise PrefixInUseError(
-                f"{url} is not empty ({other[0]}) and has no {MANIFEST}; choose another prefix"
+            # The checks are only repeated if the run, its job or its end has changed.
+            run = (current.run_id, current.files.get(JOB), SUMMARY in current.files)
+            if run != checked_run:
+                self._check_may_continue(job, attempt, code, current)
+                checked_run = run
+                continue  # that took time, in which the predecessor may have committed
+
+            claimed = current.model_copy(
+                update={
+                    "epoch": current.epoch + 1,
+                    "writer": self._writer,
+                    "attempt": attempt,
+                    "serial": current.serial + 1,
+                }
             )
-        if JOB not in found.files:
+            new_tag = self.bucket.replace(MANIFEST, claimed.encode(), tag)
+            if new_tag is not None:
+                return claimed, new_tag
+        raise BucketUnavailableError(
+            f"{self.bucket.url} cannot be taken over, because another process keeps writing to it"
+        )
+
+    def _check_may_continue(
+        self,
+        job: FederatedJob,
+        attempt: tuple[str, int] | None,
+        code: str | None,
+        current: Manifest,
+    ) -> None:
+        """Raise `BucketError` unless this job may use the location; see `take_over`."""
+        if not current.epoch:  # no coordinator has written to it yet
+            self._check_empty()
+        if JOB in current.files:
+            self._check_same_job(job, current)
+            self._check_nothing_is_lost(current)
+
+        has_other_code = code and current.code and code != current.code
+        if has_other_code and not _is_same_cluster_job(attempt, current):
+            raise PrefixInUseError(
+                f"{self.bucket.url} contains a run with different code ({current.code}, not "
+                f"{code}); this job cannot continue it, so replace it with one that has another "
+                "prefix in spec.coordinator.checkpoint.url"
+            )
+        if attempt is not None:
+            uid, _number = attempt
+            if uid != current.uid:
+                self._check_rounds_left(job, current)
+
+    def _check_empty(self) -> None:
+        """Raise `PrefixInUseError` if a location without a manifest has objects."""
+        keys = self.bucket.keys()
+        foreign = [key for key in keys if not key.startswith((PROBES, MANIFEST))]
+        if not foreign:
             return
-        with TemporaryDirectory(dir=run_dir) as folder:
-            if damaged := download_file(self.bucket, found.files[JOB], Path(folder, JOB)):
+        latest, _ = Manifest.read(self.bucket)
+        if not latest.epoch:  # otherwise a run has just started there
+            raise PrefixInUseError(
+                f"{self.bucket.url} is not empty ({foreign[0]}) and has no {MANIFEST}; choose "
+                "another prefix"
+            )
+
+    def _check_same_job(self, job: FederatedJob, current: Manifest) -> None:
+        with TemporaryDirectory(dir=self._run_dir) as folder:
+            damaged = download_file(self.bucket, current.files[JOB], Path(folder, JOB))
+            if damaged:
                 raise BucketError(
                     f"{damaged[0]}, the run's {JOB}, is missing or damaged; restore it from a "
                     "backup"
@@ -242,22 +266,24 @@ class WorkingCopy:
             try:
                 check_same_job(job, Path(folder))
             except RunMismatchError as error:
-                raise PrefixInUseError(error.describe(url, "prefix")) from None
-        if found.run_id and stored_files(run_dir, [VERSIONS]) and not _is_copy(run_dir, found):
+                raise PrefixInUseError(error.describe(self.bucket.url, "prefix")) from None
+
+    def _check_nothing_is_lost(self, current: Manifest) -> None:
+        """Raise `BucketError` if restoring the run would replace the checkpoints of another one."""
+        run_dir = self._run_dir
+        if current.run_id and stored_files(run_dir, [VERSIONS]) and not _is_copy(run_dir, current):
             raise BucketError(
-                f"{run_dir} has checkpoints that are not from {url}, and would lose them; choose "
-                "another directory"
+                f"{run_dir} has checkpoints that are not from {self.bucket.url}, and would lose "
+                "them; choose another directory"
             )
 
-    def _check_rounds_left(self, job: FederatedJob, found: Manifest) -> None:
-        """Raise `PrefixInUseError` if the run of another job has succeeded, and this one might not
-        train any further.
-        """
+    def _check_rounds_left(self, job: FederatedJob, current: Manifest) -> None:
+        """Raise `PrefixInUseError` if this job might add no round to another job's finished run."""
         url = self.bucket.url
-        states = sorted(name for name in found.files if Path(name).match(f"{VERSIONS}/*.json"))
+        needed = {JOB, EVENTS, SUMMARY, newest_checkpoint_state(current)}
         with TemporaryDirectory(dir=self._run_dir) as folder:
-            for name in found.files.keys() & {JOB, EVENTS, SUMMARY, *states[-1:]}:
-                download_file(self.bucket, found.files[name], Path(folder, name))
+            for name in needed & current.files.keys():
+                download_file(self.bucket, current.files[name], Path(folder, name))
             end = read_end(Path(folder))
             # With another rule, it may stop again at once.
             if end is not None and end.reason in EARLY_STOPS:
@@ -295,58 +321,68 @@ class WorkingCopy:
             Other fields of the manifest.
         """
         with self._lock:
-            before, scope = self.manifest, list({*entries, *LOGS})
+            before = self.manifest
+            scope = list({*entries, *LOGS})
+
+            # Start an upload for each file, unless its content is in the bucket or on its way.
             pending = dict(uploads or {})
-            by_fingerprint: dict[Fingerprint, FileUpload] = {}
+            checkpoint_uploads: dict[Fingerprint, FileUpload] = {}
             for name in stored_files(self._run_dir, scope):
-                identity = (
-                    fingerprint(self._run_dir / name) if name.startswith(f"{VERSIONS}/") else None
-                )
-                if identity in self._checkpoints:
+                identity = None
+                if entry_of(name) == VERSIONS:
+                    identity = fingerprint(self._run_dir / name)
+                if identity in self._checkpoints:  # committed before, maybe under another name
                     pending.setdefault(name, FileUpload(self._send, self._checkpoints[identity]))
-                elif identity is not None and identity in by_fingerprint:
-                    pending[name] = by_fingerprint[identity]
+                elif identity in checkpoint_uploads:  # a hard link to a file of this commit
+                    pending[name] = checkpoint_uploads[identity]
                 elif name not in pending:
-                    pending[name] = self._upload(name, grown=name in LOGS and name not in entries)
-                by_fingerprint[identity] = pending[name]
+                    has_only_grown = name in LOGS and name not in entries
+                    pending[name] = self._upload(name, has_only_grown=has_only_grown)
+                if identity is not None:
+                    checkpoint_uploads[identity] = pending[name]
+
+            # Wait for the uploads, then replace the manifest. Files outside the scope stay listed.
             files = {
-                name: parts
-                for name, parts in before.files.items()
-                if name.partition("/")[0] not in scope
+                name: parts for name, parts in before.files.items() if entry_of(name) not in scope
             }
             files |= {name: upload.finish() for name, upload in pending.items()}
-            fields |= {
-                "run_id": before.run_id or read_run_id(self._run_dir),
-                "published": before.published and files == before.files,
-            }
+            fields["run_id"] = before.run_id or read_run_id(self._run_dir)
+            fields["published"] = before.published and files == before.files
             self._write_manifest(files=files, **fields)
+
+            # Remember the checkpoints, and delete the parts that are no longer listed.
             if VERSIONS in scope:
                 self._checkpoints = {
-                    identity: upload.finish()
-                    for identity, upload in by_fingerprint.items()
-                    if identity is not None
+                    identity: upload.finish() for identity, upload in checkpoint_uploads.items()
                 }
             self._pruning.submit(self._prune, before.keys - self.manifest.keys)
 
-    def _upload(self, name: str, *, grown: bool) -> FileUpload:
-        path, parts = self._run_dir / name, self.manifest.files.get(name, ())
+    def _upload(self, name: str, *, has_only_grown: bool) -> FileUpload:
+        """Start to upload a file, except for its beginning if that is already in the bucket."""
+        path = self._run_dir / name
+        committed = self.manifest.files.get(name, ())
         with path.open("rb") as file:
             end = path.stat().st_size
-            kept = list(parts if grown else leading_parts(path, parts))
+            reused = list(committed if has_only_grown else leading_parts(path, committed))
+            start = size_of(reused)
+
             # A part ends with a line, so that its loss does not affect other lines.
             if name in LOGS:
-                file.seek(size_of(kept))
-                end = size_of(kept) + file.read(end - size_of(kept)).rfind(b"\n") + 1
+                file.seek(start)
+                added = file.read(end - start)
+                end = start + added.rfind(b"\n") + 1
+
             # Merge short parts as a binary counter carries: a log of n commits has about log n
             # parts, and is sent about log n times.
-            while (
-                kept
-                and end > size_of(kept)
-                and kept[-1].size_bytes < min(2 * (end - size_of(kept)), PART_BYTES // 2)
-            ):
-                kept.pop()
-            upload = FileUpload(self._send, kept)
-            file.seek(size_of(kept))
+            while reused and start < end:
+                smallest_reused = min(2 * (end - start), PART_BYTES // 2)
+                if reused[-1].size_bytes >= smallest_reused:
+                    break
+                merged = reused.pop()
+                start -= merged.size_bytes
+
+            upload = FileUpload(self._send, reused)
+            file.seek(start)
             while piece := file.read(min(PART_BYTES, end - file.tell())):
                 upload.write(piece)
         upload.flush()
@@ -362,85 +398,93 @@ class WorkingCopy:
         return self._requests.submit(send)
 
     def _write_manifest(self, **fields: Any) -> None:
+        """Replace the manifest by one with these fields, if this process is still the writer."""
         fields |= {"serial": self.manifest.serial + 1, "written_at": datetime.now(UTC)}
         manifest = self.manifest.model_copy(update=fields)
         for _ in range(_TRIES):
             tag = self.bucket.replace(MANIFEST, manifest.encode(), self._tag)
             if tag is None:
-                found, tag = Manifest.read(self.bucket)
-                if tag is None:
-                    raise BucketError(
-                        f"{self.bucket.url}/{MANIFEST} has been deleted, so this run cannot "
-                        "continue"
-                    )
-                if found.writer != self._writer:
-                    raise SupersededError(
-                        f"another coordinator has taken over {self.bucket.url}; this one stops "
-                        "without writing to it"
-                    )
-                if found != manifest:  # an earlier write has arrived although it seemed to fail
+                # A refusal may also be caused by a write of this process that only seemed to fail.
+                current, tag = self._read_own_manifest()
+                if current != manifest:  # it was an earlier write, so repeat this one on top of it
                     self._tag = tag
                     continue
-            self.manifest, self._tag = manifest, tag
+            self.manifest = manifest
+            self._tag = tag
             return
         raise BucketUnavailableError(f"{self.bucket.url} keeps refusing to replace {MANIFEST}")
 
+    def _read_own_manifest(self) -> tuple[Manifest, str]:
+        """Return the manifest and its ETag. Raise `BucketError` unless this process wrote it."""
+        current, tag = Manifest.read(self.bucket)
+        if tag is None:
+            raise BucketError(
+                f"{self.bucket.url}/{MANIFEST} has been deleted, so this run cannot continue"
+            )
+        if current.writer != self._writer:
+            raise SupersededError(
+                f"another coordinator has taken over {self.bucket.url}; this one stops without "
+                "writing to it"
+            )
+        return current, tag
+
     def publish(self) -> None:
-        """Copy the results of a run that has ended and is committed to objects with their plain
-        names, the summary last.
+        """Copy the results of a run to objects with their plain names, the summary last.
+
+        The run must have ended and be committed.
         """
         if not (self._run_dir / MODEL).exists():  # the disk may have been full
             publish_newest_version(self._run_dir)
-        names = [
-            JOB,
-            EVENTS,
-            ROUNDS,
-            UPDATES,
-            *stored_files(self._run_dir, [RESULTS]),
-            BEST_MODEL,
-            MODEL,
-            SUMMARY,
-        ]
-        names = [name for name in names if (self._run_dir / name).is_file()]
+        results = stored_files(self._run_dir, [RESULTS])
+        names = [JOB, EVENTS, ROUNDS, UPDATES, *results, BEST_MODEL, MODEL, SUMMARY]
+        remaining = [name for name in names if (self._run_dir / name).is_file()]
         with self._lock:
+            # Each pass copies files until one is refused. The last pass finds none remaining.
             for _ in range(_TRIES):
                 # The ETags are read before the manifest confirms the ownership, so they do not
                 # match anything that a successor publishes.
-                tags = dict(zip(names, self._requests.map(self.bucket.tag, names), strict=True))
-                self._write_manifest(published=not names)
-                if not names:
+                tags = list(self._requests.map(self.bucket.tag, remaining))
+                self._write_manifest(published=not remaining)
+                if not remaining:
                     self._prune_unlisted()
                     return
-                while (
-                    names
-                    and self.bucket.replace(names[0], self._run_dir / names[0], tags[names[0]])
-                    is not None
-                ):
-                    del names[0]
-        raise BucketUnavailableError(f"{self.bucket.url} keeps refusing to replace {names[0]}")
+                for name, tag in zip(remaining.copy(), tags, strict=True):
+                    if self.bucket.replace(name, self._run_dir / name, tag) is None:
+                        break
+                    remaining.remove(name)
+        raise BucketUnavailableError(f"{self.bucket.url} keeps refusing to replace {remaining[0]}")
 
     def _prune_unlisted(self) -> None:
-        """Delete what crashes and failed requests have left behind.
-
-        The parts of successors have a higher epoch.
-        """
-        epochs = {
-            key: key.removeprefix(f"{PARTS}/").partition("-")[0]
-            for key in set(self.bucket.keys(PARTS)) - self.manifest.keys
-        }
-        self._prune(
-            [
-                key
-                for key, epoch in epochs.items()
-                if epoch.isdigit() and int(epoch) <= self.manifest.epoch
-            ]
-        )
+        """Delete the parts that crashes and failed requests have left behind."""
+        abandoned = []
+        for key in set(self.bucket.keys(PARTS)) - self.manifest.keys:
+            epoch, _, _serial = key.removeprefix(f"{PARTS}/").partition("-")
+            # Parts with a higher epoch belong to a successor.
+            if epoch.isdigit() and int(epoch) <= self.manifest.epoch:
+                abandoned.append(key)
+        self._prune(abandoned)
 
     def _prune(self, keys: Collection[str]) -> None:
         try:
             self.bucket.delete(keys)
         except BucketError as error:
             log_event("pruning_failed", at="warning", error=str(error))
+
+
+def _is_same_cluster_job(attempt: tuple[str, int] | None, manifest: Manifest) -> bool:
+    """Return whether this process and the manifest's writer are pods of the same FederatedJob."""
+    if attempt is None or manifest.attempt is None:
+        return False
+    uid, _number = attempt
+    writer_uid, _writer_number = manifest.attempt
+    return uid == writer_uid
+
+
+def _is_superseded(attempt: tuple[str, int] | None, manifest: Manifest) -> bool:
+    """Return whether the manifest's writer is a later attempt of the same FederatedJob."""
+    if attempt is None or manifest.attempt is None:
+        return False
+    return _is_same_cluster_job(attempt, manifest) and attempt < manifest.attempt
 
 
 def _is_copy(run_dir: Path, manifest: Manifest) -> bool:
