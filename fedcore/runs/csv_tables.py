@@ -1,5 +1,6 @@
-"""Build the rows of rounds.csv and updates.csv from events, deterministically, so that a resumed
-run and ``fedcore report`` agree.
+"""Build the rows of rounds.csv and updates.csv from events.
+
+They depend on nothing else, so a resumed run and ``fedcore report`` agree.
 
 A row of rounds.csv is complete when the *next* round ends or the job ends, because the new global
 model is evaluated one round later. A row of updates.csv is complete at once. Both tables have fixed
@@ -36,59 +37,61 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
 ROUND_COLUMNS = (
-    *(
-        "round",
-        "resume",
-        "outcome",
-        "opened_at",
-        "duration_s",
-        "overhead_s",
-        "participants",
-        "required",
-        "accepted",
-        "late",
-        "duplicate",
-    ),
-    *(
-        "rejected",
-        "stragglers",
-        "lost",
-        "deadlines_missed",
-        "quorum_wait_s",
-        "round_trip_p50_s",
-        "round_trip_p95_s",
-        "round_trip_max_s",
-    ),
-    *(
-        "slowest_worker",
-        "aggregation_s",
-        "checkpoint_s",
-        "samples",
-        "epochs_min",
-        "epochs_median",
-        "epochs_max",
-        "bytes_sent",
-    ),
-    *("bytes_received", "train_loss", "accuracy", "loss", "epsilon"),
+    "round",
+    "resume",
+    "outcome",
+    "opened_at",
+    "duration_s",
+    "overhead_s",
+    "participants",
+    "required",
+    "accepted",
+    "late",
+    "duplicate",
+    "rejected",
+    "stragglers",
+    "lost",
+    "deadlines_missed",
+    "quorum_wait_s",
+    "round_trip_p50_s",
+    "round_trip_p95_s",
+    "round_trip_max_s",
+    "slowest_worker",
+    "aggregation_s",
+    "checkpoint_s",
+    "samples",
+    "epochs_min",
+    "epochs_median",
+    "epochs_max",
+    "bytes_sent",
+    "bytes_received",
+    "train_loss",
+    "accuracy",
+    "loss",
+    "epsilon",
 )
 UPDATE_COLUMNS = (
-    *(
-        "time",
-        "resume",
-        "round",
-        "worker",
-        "attempt",
-        "result",
-        "reason",
-        "round_trip_s",
-        "train_s",
-        "epochs",
-        "samples",
-        "bytes",
-    ),
-    *("staleness_rounds", "base_version", "train_loss", "eval_accuracy", "eval_loss", "epsilon"),
+    "time",
+    "resume",
+    "round",
+    "worker",
+    "attempt",
+    "result",
+    "reason",
+    "round_trip_s",
+    "train_s",
+    "epochs",
+    "samples",
+    "bytes",
+    "staleness_rounds",
+    "base_version",
+    "train_loss",
+    "eval_accuracy",
+    "eval_loss",
+    "epsilon",
 )
 _COUNTED = {Result.STALE: "late", Result.DUPLICATE: "duplicate", Result.REJECTED: "rejected"}
+_COUNT_COLUMNS = ("late", "duplicate", "rejected", "lost", "deadlines_missed")
 _EVAL_PREFIX = "eval_"
 _MAX_METRIC_COLUMNS = 100
 _MAX_NAME_CHARS = 128
@@ -126,34 +129,37 @@ class _MetricColumns:
 
     def add(self, names: Iterable[str], *, training: bool = False, main: str | None = None) -> None:
         """Add columns for new names. The main metric gets one even if the table is full."""
-        for name in main_first(
-            [name for name in names if (training, name) not in self._columns], main
-        ):
-            if not (0 < len(name) <= _MAX_NAME_CHARS and name.isprintable()) or (
-                len(self._taken) >= self._limit and name != main
-            ):
+        new_names = [name for name in names if (training, name) not in self._columns]
+        for name in main_first(new_names, main):
+            is_valid = 0 < len(name) <= _MAX_NAME_CHARS and name.isprintable()
+            has_room = len(self._taken) < self._limit or name == main
+            if not (is_valid and has_room):
                 continue
-            is_plain = (
-                name[0].isalnum()
-                and name not in self._taken
-                and not name.startswith((TRAIN_PREFIX, _EVAL_PREFIX))
-            )
-            column = (
-                TRAIN_PREFIX if training else self._prefix if is_plain else _EVAL_PREFIX
-            ) + name
+            column = TRAIN_PREFIX + name if training else self._evaluation_column(name)
             while column in self._taken:
                 column += "_"
             self._taken.add(column)
             self._columns[training, name] = column
 
+    def _evaluation_column(self, name: str) -> str:
+        could_start_formula = not name[0].isalnum()
+        looks_like_other_column = name in self._taken or name.startswith(
+            (TRAIN_PREFIX, _EVAL_PREFIX)
+        )
+        if could_start_formula or looks_like_other_column:
+            return _EVAL_PREFIX + name
+        return self._prefix + name
+
     def values(
         self, evaluated: Mapping[str, float], trained: Mapping[str, float] | None
     ) -> dict[str, float | None]:
         """Return the value of each column."""
-        return {
-            column: ((trained or {}) if training else evaluated).get(name)
-            for (training, name), column in self._columns.items()
-        }
+        trained = trained or {}
+        values = {}
+        for (training, name), column in self._columns.items():
+            metrics = trained if training else evaluated
+            values[column] = metrics.get(name)
+        return values
 
 
 @dataclass(slots=True)
@@ -176,11 +182,7 @@ class _Round:
     next_opened_at: datetime | None = None
     skipped_s: float = 0.0
     """Seconds since the last opening in which the run had ended, or that the clock has skipped."""
-    counts: dict[str, int] = field(
-        default_factory=lambda: dict.fromkeys(
-            ("late", "duplicate", "rejected", "lost", "deadlines_missed"), 0
-        )
-    )
+    counts: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_COUNT_COLUMNS, 0))
     bytes_sent: int | None = None
     bytes_received: int | None = None
     checkpoint: CheckpointWritten | None = None
@@ -188,15 +190,25 @@ class _Round:
 
     def reopen(self, event: RoundOpened) -> None:
         """Reset the updates, which are collected again, and keep the counts."""
-        self.resume, self.opened_at, self.skipped_s, self.outcome, self.closed = (
-            event.resume,
-            event.time,
-            0.0,
-            None,
-            None,
-        )
-        self.participants, self.required = event.participants, event.required
-        self.accepted, self.round_trips, self.longest_train_s, self.epochs = 0, [], None, {}
+        self.resume = event.resume
+        self.opened_at = event.time
+        self.participants = event.participants
+        self.required = event.required
+        self.skipped_s = 0.0
+        self.outcome = None
+        self.closed = None
+        self.accepted = 0
+        self.round_trips = []
+        self.longest_train_s = None
+        self.epochs = {}
+
+    def accept(self, event: UpdateReceived) -> None:
+        """Count an accepted update, and note its times."""
+        self.accepted += 1
+        if event.round_trip_s is not None:
+            self.round_trips.append((event.round_trip_s, event.worker))
+        if event.train_s is not None:
+            self.longest_train_s = max(self.longest_train_s or 0.0, event.train_s)
 
     def add_bytes(self, sent: int | None, received: int | None) -> None:
         """Add transferred bytes. The totals are None until they are known."""
@@ -207,57 +219,57 @@ class _Round:
 
     def row(self, columns: _MetricColumns) -> TableRow:
         """Return the row of rounds.csv, with None for unknown values."""
-        closed, checkpoint = self.closed, self.checkpoint
-        overhead = None
-        if self.next_opened_at is not None and self.longest_train_s is not None:
-            overhead = round(
-                (self.next_opened_at - self.opened_at).total_seconds()
-                - self.skipped_s
-                - self.longest_train_s,
-                6,
-            )
-        trips = sorted(seconds for seconds, _ in self.round_trips)
-        epochs = sorted(self.epochs.values())
-        values = {
-            "round": self.number,
-            "resume": self.resume,
-            "outcome": self.outcome,
-            "opened_at": self.opened_at,
-            "duration_s": self.duration_s,
-            "overhead_s": overhead,
-            "participants": self.participants
-            if closed is None or closed.participants is None
-            else closed.participants,
-            "required": self.required if closed is None else closed.required,
-            "accepted": self.accepted if closed is None else closed.accepted,
-            "late": self.counts["late"],
-            "duplicate": self.counts["duplicate"],
-            "rejected": self.counts["rejected"],
-            "stragglers": None if closed is None else closed.stragglers,
-            "lost": self.counts["lost"],
-            "deadlines_missed": self.counts["deadlines_missed"],
-            "quorum_wait_s": None if closed is None else closed.quorum_wait_s,
-            "round_trip_p50_s": quantile(trips, 0.5),
-            "round_trip_p95_s": quantile(trips, 0.95),
-            "round_trip_max_s": trips[-1] if trips else None,
-            "slowest_worker": max(self.round_trips)[1] if trips else None,
-            "aggregation_s": None if checkpoint is None else checkpoint.aggregation_s,
-            "checkpoint_s": None if checkpoint is None else checkpoint.duration_s,
-            "samples": None if closed is None else closed.samples,
-            "epochs_min": epochs[0] if epochs else None,
-            "epochs_median": median(epochs) if epochs else None,
-            "epochs_max": epochs[-1] if epochs else None,
-            "bytes_sent": self.bytes_sent,
-            "bytes_received": self.bytes_received,
-            "train_loss": None if closed is None else closed.train_loss,
-            "accuracy": None,
-            "loss": None,
-            "epsilon": None if closed is None else closed.epsilon,
-        }
-        return TableRow(
-            "rounds",
-            values | columns.values(self.metrics, None if closed is None else closed.train_metrics),
+        values: dict[str, Any] = dict.fromkeys(ROUND_COLUMNS)
+        values.update(
+            self.counts,
+            round=self.number,
+            resume=self.resume,
+            outcome=self.outcome,
+            opened_at=self.opened_at,
+            duration_s=self.duration_s,
+            overhead_s=self._overhead_seconds(),
+            participants=self.participants,
+            required=self.required,
+            accepted=self.accepted,
+            bytes_sent=self.bytes_sent,
+            bytes_received=self.bytes_received,
         )
+        if self.round_trips:
+            trips = sorted(seconds for seconds, _worker in self.round_trips)
+            values["round_trip_p50_s"] = quantile(trips, 0.5)
+            values["round_trip_p95_s"] = quantile(trips, 0.95)
+            values["round_trip_max_s"], values["slowest_worker"] = max(self.round_trips)
+        if self.epochs:
+            values["epochs_min"] = min(self.epochs.values())
+            values["epochs_median"] = median(self.epochs.values())
+            values["epochs_max"] = max(self.epochs.values())
+        if self.checkpoint is not None:
+            values["aggregation_s"] = self.checkpoint.aggregation_s
+            values["checkpoint_s"] = self.checkpoint.duration_s
+
+        train_metrics = None
+        if self.closed is not None:
+            # The round's own account replaces what was counted from single events.
+            if self.closed.participants is not None:
+                values["participants"] = self.closed.participants
+            values.update(
+                required=self.closed.required,
+                accepted=self.closed.accepted,
+                stragglers=self.closed.stragglers,
+                quorum_wait_s=self.closed.quorum_wait_s,
+                samples=self.closed.samples,
+                train_loss=self.closed.train_loss,
+                epsilon=self.closed.epsilon,
+            )
+            train_metrics = self.closed.train_metrics
+        return TableRow("rounds", values | columns.values(self.metrics, train_metrics))
+
+    def _overhead_seconds(self) -> float | None:
+        """Return the time until the next round that the slowest worker did not spend training."""
+        if self.next_opened_at is None or self.longest_train_s is None:
+            return None
+        elapsed = (self.next_opened_at - self.opened_at).total_seconds()
+        return round(elapsed - self.skipped_s - self.longest_train_s, 6)
 
 
 class Tables:
@@ -278,40 +290,25 @@ class Tables:
         """Add the next event, and return the rows that it completes."""
         match event:
             case RoundOpened():
-                self._current.add_bytes(*self._traffic.add(event))
+                self._count_traffic(event)
                 return self._open_round(event)
             case TaskSent():
                 if event.round in self._rounds:
                     self._rounds[event.round].epochs[event.worker] = event.epochs
             case UpdateReceived():
                 return [self._receive_update(event)]
-            case ClockJumped():
-                self._current.skipped_s += event.seconds
-            case RunContinued():
-                self._current.skipped_s += event.paused_s
-                self._current.add_bytes(*self._traffic.add(event))
-            case WorkerLost():
-                self._current.counts["lost"] += 1
-            case RoundDeadlineMissed():
-                self._current.counts["deadlines_missed"] += 1
-            case SpecChanged():
-                if self._latest is not None and self._latest.outcome is None:
-                    self._latest.required = event.required
             case RoundClosed():
                 return self._close_round(event)
             case VersionEvaluated():
-                self._main_metric = event.main_metric
-                self._round_columns.add(event.metrics, main=event.main_metric)
-                if event.version in self._rounds:
-                    self._rounds[event.version].metrics = event.metrics
+                self._add_evaluation(event)
             case CheckpointWritten():
                 if event.version in self._rounds:
                     self._rounds[event.version].checkpoint = event
             case RunFinished():
-                self._current.add_bytes(*self._traffic.add(event))
+                self._count_traffic(event)
                 return self._finish(event)
             case _:
-                pass
+                self._note_disturbance(event)
         return []
 
     def incomplete(self) -> list[TableRow]:
@@ -323,64 +320,92 @@ class Tables:
         """The round to which counts are added: the last one that was opened."""
         return self._latest or self._before_first
 
+    def _count_traffic(self, event: RoundOpened | RunContinued | RunFinished) -> None:
+        sent, received = self._traffic.add(event)
+        self._current.add_bytes(sent, received)
+
+    def _note_disturbance(self, event: Event) -> None:
+        """Add a pause, a fault or a change of the quorum to the current round."""
+        match event:
+            case ClockJumped():
+                self._current.skipped_s += event.seconds
+            case RunContinued():
+                self._current.skipped_s += event.paused_s
+                self._count_traffic(event)
+            case WorkerLost():
+                self._current.counts["lost"] += 1
+            case RoundDeadlineMissed():
+                self._current.counts["deadlines_missed"] += 1
+            case SpecChanged() if self._latest is not None and self._latest.outcome is None:
+                self._latest.required = event.required
+            case _:
+                pass
+
+    def _add_evaluation(self, event: VersionEvaluated) -> None:
+        self._main_metric = event.main_metric
+        self._round_columns.add(event.metrics, main=event.main_metric)
+        if event.version in self._rounds:
+            self._rounds[event.version].metrics = event.metrics
+
     def _open_round(self, event: RoundOpened) -> list[TableRow]:
+        """Start or restart a round. Rows are only returned if the previous one lacks its end."""
         if event.round in self._rounds:
             self._rounds[event.round].reopen(event)
             return []
-        previous, current = self._latest, _Round(event.round, event.time)
+        previous = self._latest
+        current = _Round(event.round, event.time)
         current.reopen(event)
-        self._rounds[event.round] = self._latest = current
+        self._rounds[event.round] = current
+        self._latest = current
         if previous is None:
-            first = self._before_first
-            current.counts, current.bytes_sent, current.bytes_received = (
-                first.counts,
-                first.bytes_sent,
-                first.bytes_received,
-            )
+            current.counts = self._before_first.counts
+            current.add_bytes(self._before_first.bytes_sent, self._before_first.bytes_received)
             return []
         previous.next_opened_at = current.opened_at
         if previous.outcome is not None:
             return []
         # The coordinator was killed after writing the checkpoint and before logging the end of the
         # round.
-        previous.outcome = (
-            Outcome.FULL if previous.accepted == previous.participants else Outcome.QUORUM
-        )
+        had_all_updates = previous.accepted == previous.participants
+        previous.outcome = Outcome.FULL if had_all_updates else Outcome.QUORUM
         return self._take_rows_before(previous.number)
 
     def _receive_update(self, event: UpdateReceived) -> TableRow:
+        """Count an update in its round, and return its row of updates.csv."""
         if event.result is Result.ACCEPTED:
             current = self._rounds.get(event.round)
+            # A restarted coordinator collects the updates of a round again.
             if current is not None and event.resume == current.resume:
-                current.accepted += 1
-                if event.round_trip_s is not None:
-                    current.round_trips.append((event.round_trip_s, event.worker))
-                if event.train_s is not None:
-                    current.longest_train_s = max(current.longest_train_s or 0.0, event.train_s)
+                current.accept(event)
         else:
             self._current.counts[_COUNTED[event.result]] += 1
-        values = dict(zip(UPDATE_COLUMNS, map(vars(event).get, UPDATE_COLUMNS), strict=True))
+        # A rejected update must not use up the limited columns.
         if event.result is not Result.REJECTED:
             self._update_columns.add(event.metrics, main=self._main_metric)
             self._update_columns.add(event.train_metrics or (), training=True)
-        return TableRow(
-            "updates", values | self._update_columns.values(event.metrics, event.train_metrics)
-        )
+        fields = vars(event)
+        values = {column: fields.get(column) for column in UPDATE_COLUMNS}
+        values |= self._update_columns.values(event.metrics, event.train_metrics)
+        return TableRow("updates", values)
 
     def _close_round(self, event: RoundClosed) -> list[TableRow]:
         current = self._rounds.get(event.round)
         if current is None:
             return []
         self._round_columns.add(event.train_metrics or (), training=True)
-        current.closed, current.outcome, current.duration_s = event, event.outcome, event.duration_s
+        current.closed = event
+        current.outcome = event.outcome
+        current.duration_s = event.duration_s
         return [] if event.outcome is Outcome.ABORTED else self._take_rows_before(event.round)
 
-    def _take_rows_before(self, closed: int) -> list[TableRow]:
-        return [
-            self._rounds.pop(number).row(self._round_columns)
-            for number in sorted(self._rounds)
-            if number < closed
-        ]
+    def _take_rows_before(self, closed_round: int) -> list[TableRow]:
+        """Remove the rounds before one that has ended, and return their rows."""
+        rows = []
+        for number in sorted(self._rounds):
+            if number < closed_round:
+                complete = self._rounds.pop(number)
+                rows.append(complete.row(self._round_columns))
+        return rows
 
     def _finish(self, event: RunFinished) -> list[TableRow]:
         for current in self._rounds.values():
@@ -388,7 +413,8 @@ class Tables:
                 current.outcome = Outcome.ABORTED
                 current.duration_s = round((event.time - current.opened_at).total_seconds(), 3)
         rows = self.incomplete()
-        self._rounds, self._latest = {}, None
+        self._rounds = {}
+        self._latest = None
         return rows
 
 
@@ -398,25 +424,20 @@ def with_all_columns(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
 
 
 def metric_columns(rows: Sequence[Mapping[str, Any]], main: str | None) -> list[str]:
-    """Return the columns of rounds.csv that have values of a metric: those of evaluation, the main
-    metric first, then those of training.
+    """Return the columns of rounds.csv that have values of a metric.
+
+    Those of evaluation come first, led by the main metric, and then those of training.
     """
-    names = [
-        "accuracy",
-        "loss",
-        "train_loss",
-        *(name for name in (rows[-1] if rows else ()) if name not in ROUND_COLUMNS),
-    ]
-    filled = main_first(
-        [name for name in names if any(row.get(name) is not None for row in rows)], main
-    )
-    return sorted(filled, key=lambda name: name.startswith(TRAIN_PREFIX))
+    if not rows:
+        return []
+    names = ["accuracy", "loss", "train_loss"]
+    names += [name for name in rows[-1] if name not in ROUND_COLUMNS]
+    filled = [name for name in names if any(row.get(name) is not None for row in rows)]
+    return sorted(main_first(filled, main), key=lambda name: name.startswith(TRAIN_PREFIX))
 
 
 def quantile(ordered: Sequence[float], share: float) -> float | None:
-    """Return a quantile of an ascending sequence, linearly interpolated, or None if the sequence is
-    empty.
-    """
+    """Return a linearly interpolated quantile of an ascending sequence; None if that is empty."""
     if not ordered:
         return None
     position = share * (len(ordered) - 1)

@@ -1,12 +1,9 @@
-"""events.jsonl: append events in order, keep the tables up to date, and read the log back after a
-restart.
-"""
+"""Append events to events.jsonl, keep the tables up to date, and read them back after a restart."""
 
 from __future__ import annotations
 
 import os
 import select
-from collections import deque
 from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -28,7 +25,7 @@ from fedcore.runs.csv_files import TableFiles
 from fedcore.runs.event_reader import read_events
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
     from datetime import datetime
     from pathlib import Path
 
@@ -39,6 +36,7 @@ _NOT_LOGGED = (TaskSent, TaskSuperseded, UpdateCompared, CheckpointWritten)
 """Events that go to the file but not to stderr, because they occur for every worker in every round,
 or duplicate another event."""
 _MIN_JUMP_SECONDS = 10.0
+_SEARCH_BYTES = 65_536
 
 
 class EventLog:
@@ -62,22 +60,27 @@ class EventLog:
     """
 
     def __init__(self, run_dir: Path, mirror: int | None = None) -> None:
-        self._path = path = run_dir / EVENTS
+        self._path = run_dir / EVENTS
         self._mirror = mirror
         self._unmirrored = b""
         self._unfollowed: list[Event] = []
         self._clock_offset: float | None = None
         self.watcher: Callable[[Event], None] | None = None
         self.on_round: Callable[[Mapping[str, Any]], None] | None = None
-        self._file = path.open("ab", buffering=0)
-        _remove_incomplete_line(path)
-        self._past_bytes = path.stat().st_size
-        last: deque[Event] = deque(maxlen=1)
-        self._tables = TableFiles(run_dir, _noting(self.past(), last))
-        self.last = last[0] if last else None
+        self._file = self._path.open("ab", buffering=0)
+        _remove_incomplete_line(self._path)
+        self._past_bytes = self._path.stat().st_size
+        self.last: Event | None = None
         """The last event of earlier coordinators."""
+        self._tables = TableFiles(run_dir, self._replay())
         self.resume = 0 if self.last is None else self.last.resume + 1
         self._seq = 0 if self.last is None else self.last.seq + 1
+
+    def _replay(self) -> Iterator[Event]:
+        """Yield the past events and set ``last``, so that the log is read only once."""
+        for event in self.past():
+            self.last = event
+            yield event
 
     def past(self, *kinds: type[Event]) -> Iterator[Event]:
         """Yield the events of earlier coordinators, or only those of some kinds.
@@ -110,37 +113,29 @@ class EventLog:
         """
         if time is None:
             time = self._read_clock()
-        event = event.model_copy(
-            update={
-                "time": time,
-                "seq": self._seq,
-                "resume": self.resume if resume is None else resume,
-            }
-        )
+        if resume is None:
+            resume = self.resume
+        event = event.model_copy(update={"time": time, "seq": self._seq, "resume": resume})
         line = event.to_line()
         self._write(line)
         self._seq += 1
+
         is_routine = isinstance(event, TaskSent) or (
             isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED
         )
         self._unfollowed.append(event)
         if not (more and is_routine):
             self.follow()
+
         # Pipe writes up to this size are atomic.
         if len(self._unmirrored) + len(line) > select.PIPE_BUF:
             self.mirror()
         self._unmirrored += line
         if not more:
             self.mirror()
+
         if not (is_routine or isinstance(event, _NOT_LOGGED)):
-            log_event(
-                event.event,
-                **{
-                    key: value
-                    for key, value in event.fields().items()
-                    if not isinstance(value, dict)
-                },
-            )
+            _log_to_stderr(event)
         return event
 
     def follow(self) -> None:
@@ -151,7 +146,8 @@ class EventLog:
         OSError
             A table cannot be written.
         """
-        events, self._unfollowed = self._unfollowed, []
+        events = self._unfollowed
+        self._unfollowed = []
         rows = self._tables.feed(*events)
         if self.watcher is not None:
             for event in events:
@@ -168,11 +164,10 @@ class EventLog:
         """
         now = current_time()
         offset = now.timestamp() - monotonic()
-        if (
-            self._clock_offset is not None
-            and abs(jump := offset - self._clock_offset) > _MIN_JUMP_SECONDS
-        ):
-            self.append(ClockJumped(seconds=round(jump, 3)), time=now, more=True)
+        if self._clock_offset is not None:
+            jump = offset - self._clock_offset
+            if abs(jump) > _MIN_JUMP_SECONDS:
+                self.append(ClockJumped(seconds=round(jump, 3)), time=now, more=True)
         self._clock_offset = offset
         return now
 
@@ -195,21 +190,22 @@ class EventLog:
 
         A full disk may accept the first part of a line, which is then removed.
         """
-        rest = memoryview(line)
+        content = memoryview(line)
+        written = 0
         try:
-            while rest:
-                rest = rest[self._file.write(rest) :]
+            while written < len(line):
+                written += self._file.write(content[written:])
         except OSError:
-            if len(rest) < len(line):
+            if written:
                 with suppress(OSError):
-                    self._file.truncate(
-                        os.fstat(self._file.fileno()).st_size - len(line) + len(rest)
-                    )
+                    size = os.fstat(self._file.fileno()).st_size
+                    self._file.truncate(size - written)
             raise
 
     def mirror(self) -> None:
         """Flush the pending lines to the mirror."""
-        lines, self._unmirrored = self._unmirrored, b""
+        lines = self._unmirrored
+        self._unmirrored = b""
         if self._mirror is None or not lines:
             return
         try:
@@ -220,24 +216,25 @@ class EventLog:
             self._mirror = None
 
 
-def _noting(events: Iterable[Event], seen: deque[Event]) -> Iterator[Event]:
-    for event in events:
-        seen.append(event)
-        yield event
+def _log_to_stderr(event: Event) -> None:
+    """Log an event without its nested fields, such as metrics, which would make the line long."""
+    fields = {key: value for key, value in event.fields().items() if not isinstance(value, dict)}
+    log_event(event.event, **fields)
 
 
 def _remove_incomplete_line(path: Path) -> None:
+    """Cut a file off after its last newline."""
     with path.open("rb+") as file:
-        content_end = file.seek(0, os.SEEK_END)
-        step = 65_536
-        at = content_end
-        while at > 0:
-            start = max(at - step, 0)
+        size = file.seek(0, os.SEEK_END)
+        # Search backwards in blocks, because the log may be large.
+        end = size
+        while end > 0:
+            start = max(end - _SEARCH_BYTES, 0)
             file.seek(start)
-            newline = file.read(at - start).rfind(b"\n")
+            newline = file.read(end - start).rfind(b"\n")
             if newline >= 0:
-                at = start + newline + 1
+                end = start + newline + 1
                 break
-            at = start
-        if at < content_end:
-            file.truncate(at)
+            end = start
+        if end < size:
+            file.truncate(end)

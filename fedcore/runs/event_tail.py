@@ -23,7 +23,7 @@ class EventTail:
 
     def __init__(self, run_dir: Path, *, from_start: bool = False) -> None:
         self._path = run_dir / EVENTS
-        self._at = 0
+        self._offset = 0
         self._last_line = b""
         if not from_start:
             self.read()
@@ -32,22 +32,32 @@ class EventTail:
         """Return the new events, oldest first."""
         try:
             with self._path.open("rb") as file:
-                file.seek(self._at - len(self._last_line))
+                # If the last line that was read is no longer in its place, the log was replaced.
+                file.seek(self._offset - len(self._last_line))
                 is_replaced = file.read(len(self._last_line)) != self._last_line
                 if is_replaced:
-                    self._at = file.seek(0)
+                    file.seek(0)
                 added = file.read()
         except FileNotFoundError:
             return []
-        lines = added[: added.rfind(b"\n") + 1].splitlines(keepends=True)
-        seen = read_event(self._last_line) if is_replaced else None
-        self._at += sum(map(len, lines))
-        self._last_line = lines[-1] if lines else b"" if is_replaced else self._last_line
-        return [
-            event
-            for event in map(read_event, lines)
-            if event is not None and (seen is None or event.time > seen.time)
-        ]
+
+        last_returned = None
+        if is_replaced:
+            last_returned = read_event(self._last_line)
+            self._offset = 0
+            self._last_line = b""
+
+        complete_bytes = added.rfind(b"\n") + 1
+        lines = added[:complete_bytes].splitlines(keepends=True)
+        self._offset += complete_bytes
+        if lines:
+            self._last_line = lines[-1]
+
+        events = [event for event in map(read_event, lines) if event is not None]
+        if last_returned is None:
+            return events
+        # A replaced log is read from its start, so skip what the caller has already got.
+        return [event for event in events if event.time > last_returned.time]
 
     def append_after(self, line: bytes) -> None:
         """Append a line, or nothing if that fails. Only allowed while no coordinator is running.
@@ -59,12 +69,13 @@ class EventTail:
         """
         self.read()
         with self._path.open("ab", buffering=0) as file:
-            file.truncate(self._at)
+            file.truncate(self._offset)  # removes an incomplete line
             try:
                 rest = memoryview(line)
                 while rest:
-                    rest = rest[file.write(rest) :]
+                    written = file.write(rest)
+                    rest = rest[written:]
                 sync_file(file.fileno())
             except OSError:
-                file.truncate(self._at)
+                file.truncate(self._offset)
                 raise

@@ -243,16 +243,6 @@ class RunState:
         self._count_restarts(event)
         self.last = event
         match event:
-            case RunStarted():
-                self.started = self.started or event
-                self.size = event
-                self.code = event.code
-            case CodeChanged():
-                self.code = event.code
-            case SpecChanged():
-                self.size = event
-            case WorkerRegistered():
-                self._register_worker(event)
             case RoundOpened():
                 self._open_round(event)
             case UpdateReceived():
@@ -266,6 +256,22 @@ class RunState:
                 self.evaluations.append(event)
                 self.selectable[event.version] = event
                 self.evaluated = event
+            case _:
+                # Each of these ignores the events of the others.
+                self._feed_lifecycle(event)
+                self._feed_participants(event)
+                self._feed_flaws(event)
+
+    def _feed_lifecycle(self, event: Event) -> None:
+        match event:
+            case RunStarted():
+                self.started = self.started or event
+                self.size = event
+                self.code = event.code
+            case CodeChanged():
+                self.code = event.code
+            case SpecChanged():
+                self.size = event
             case RolledBack():
                 self._roll_back(event)
             case RunContinued():
@@ -273,6 +279,11 @@ class RunState:
             case RunFinished():
                 self.finished = event
                 self.traffic.add(event)
+
+    def _feed_participants(self, event: Event) -> None:
+        match event:
+            case WorkerRegistered():
+                self._register_worker(event)
             case FinishFailed():
                 self.unfinished[event.worker] = event.reason
             case ModelDelivered():
@@ -283,6 +294,9 @@ class RunState:
                 self.promised.pop(event.site, None)
             case SiteReported():
                 self.notes[event.site] = event.note
+
+    def _feed_flaws(self, event: Event) -> None:
+        match event:
             case ClientStateLost():
                 self.state_lost[event.worker] = event.round
             case FileDamaged():
@@ -291,8 +305,6 @@ class RunState:
                 self.unbatched[event.reason] = None
             case PrecisionLost():
                 self.imprecise.update(event.tensors)
-            case _:
-                pass
 
     def _count_restarts(self, event: Event) -> None:
         """Count the starts of processes that an event reveals, as restarts or as continuations."""

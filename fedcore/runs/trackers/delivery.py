@@ -1,5 +1,6 @@
-"""Call trackers without blocking: each has its own thread and a short queue, and is disabled after
-repeated failures.
+"""Call trackers without blocking.
+
+Each has its own thread and a short queue, and is disabled after repeated failures.
 """
 
 from __future__ import annotations
@@ -46,32 +47,33 @@ class Trackers:
     def __init__(
         self, makers: Mapping[str, Maker] | None = None, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._each = {name: _Delivery(name, make, clock) for name, make in (makers or {}).items()}
+        makers = makers or {}
+        self._deliveries = {name: _Delivery(name, make, clock) for name, make in makers.items()}
 
     @property
     def errors(self) -> dict[str, int]:
         """Number of failed calls by tracker."""
-        return {name: each.errors() for name, each in self._each.items()}
+        return {name: delivery.errors() for name, delivery in self._deliveries.items()}
 
     @property
     def stuck(self) -> bool:
         """Whether a call is still running. If so, the interpreter may not exit normally either."""
-        return any(each.stuck for each in self._each.values())
+        return any(delivery.stuck for delivery in self._deliveries.values())
 
     def on_run_start(self, run: RunInfo) -> None:
         """Start all trackers. It must be the first call."""
-        for each in self._each.values():
-            each.start(run)
+        for delivery in self._deliveries.values():
+            delivery.start(run)
 
     def log_round(self, row: RoundRow) -> None:
         """Log a round."""
-        for each in self._each.values():
-            each.offer("log_round", row)
+        for delivery in self._deliveries.values():
+            delivery.offer("log_round", row)
 
     def on_run_end(self, summary: Summary) -> None:
         """Log the result of the run."""
-        for each in self._each.values():
-            each.offer("on_run_end", summary)
+        for delivery in self._deliveries.values():
+            delivery.offer("on_run_end", summary)
 
     def close(self, seconds: float) -> None:
         """Wait for remaining calls, at most ``seconds`` for all trackers together.
@@ -79,10 +81,10 @@ class Trackers:
         Unfinished calls count as failed.
         """
         deadline = time.monotonic() + seconds
-        for each in self._each.values():
-            each.finish()
-        for each in self._each.values():
-            each.wait(max(0.0, deadline - time.monotonic()))
+        for delivery in self._deliveries.values():
+            delivery.finish()
+        for delivery in self._deliveries.values():
+            delivery.wait(max(0.0, deadline - time.monotonic()))
 
 
 class _Delivery:
@@ -98,20 +100,20 @@ class _Delivery:
         self._changed = threading.Condition()
         self._waiting: deque[tuple[str, Any]] = deque()
         self._running_since: float | None = None
-        self._given_up = False
-        """Whether the running call has been counted as failed."""
+        self._is_overdue = False
+        """Whether the running call has taken too long, and has been counted as failed."""
         self._errors = 0
-        self._in_a_row = 0
-        self._over = False
+        self._consecutive_failures = 0
+        self._has_ended = False
         """Whether the run has ended, so that no more calls are accepted."""
-        self._off = False
+        self._is_off = False
         """Whether the tracker was turned off after too many failures."""
         # A daemon thread, because a call that hangs must not keep the process alive.
         self._thread = threading.Thread(target=self._deliver, name=f"tracker-{name}", daemon=True)
 
     def errors(self) -> int:
         with self._changed:
-            self._look()
+            self._check_time_limit()
             return self._errors
 
     @property
@@ -125,18 +127,18 @@ class _Delivery:
 
     def offer(self, method: str, argument: Any) -> None:
         with self._changed:
-            self._look()
-            if self._over or self._off:
+            self._check_time_limit()
+            if self._has_ended or self._is_off:
                 return
-            if self._given_up or len(self._waiting) >= WAITING:
-                self._failed("the tracker is too slow")
+            if self._is_overdue or len(self._waiting) >= WAITING:
+                self._count_failure("the tracker is too slow")
                 return
             self._waiting.append((method, argument))
             self._changed.notify()
 
     def finish(self) -> None:
         with self._changed:
-            self._over = True
+            self._has_ended = True
             self._changed.notify()
 
     def wait(self, seconds: float) -> None:
@@ -144,16 +146,19 @@ class _Delivery:
             return
         self._thread.join(seconds)
         with self._changed:
-            left = len(self._waiting) + (self._running_since is not None and not self._given_up)
-            if left:
+            unfinished = len(self._waiting)
+            if self._running_since is not None and not self._is_overdue:
+                unfinished += 1
+            if unfinished:
                 self._waiting.clear()
-                self._errors += left
-                self._given_up = True
-                log_event("tracker_not_told", at="warning", tracker=self._name, calls=left)
+                self._errors += unfinished
+                self._is_overdue = True
+                log_event("tracker_not_told", at="warning", tracker=self._name, calls=unfinished)
 
     # -- in the tracker's thread -------------------------------------------------------------------
 
     def _deliver(self) -> None:
+        """Make the queued calls one by one, until the run has ended or the tracker is off."""
         while (call := self._next()) is not None:
             method, argument = call
             error: BaseException | None = None
@@ -162,21 +167,24 @@ class _Delivery:
             except BaseException as raised:  # noqa: BLE001 - a tracker must never affect the run
                 error = raised
             with self._changed:
-                counted, self._given_up, self._running_since = self._given_up, False, None
+                was_counted = self._is_overdue
+                self._is_overdue = False
+                self._running_since = None
                 if error is None:
-                    self._in_a_row = 0
-                elif not counted:
-                    self._failed(f"{type(error).__name__}: {error}")
+                    self._consecutive_failures = 0
+                elif not was_counted:
+                    self._count_failure(f"{type(error).__name__}: {error}")
 
     def _next(self) -> tuple[str, Any] | None:
         with self._changed:
-            self._changed.wait_for(lambda: self._waiting or self._over or self._off)
+            self._changed.wait_for(lambda: self._waiting or self._has_ended or self._is_off)
             if not self._waiting:
                 return None
             self._running_since = self._clock()
             return self._waiting.popleft()
 
     def _call(self, method: str, argument: Any) -> None:
+        # If the start has failed, it is repeated before any other call.
         if self._tracker is None:
             assert self._run is not None
             tracker = self._make()
@@ -187,26 +195,29 @@ class _Delivery:
 
     # -- with the lock held ------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _check_time_limit(self) -> None:
         """Count a call that exceeds its time limit as failed, once."""
-        if (
-            self._running_since is not None
-            and not self._given_up
-            and self._clock() - self._running_since > CALL_SECONDS
-        ):
-            self._given_up = True
-            self._failed(f"no response for {CALL_SECONDS:g} s")
+        if self._running_since is None or self._is_overdue:
+            return
+        if self._clock() - self._running_since > CALL_SECONDS:
+            self._is_overdue = True
+            self._count_failure(f"no response for {CALL_SECONDS:g} s")
 
-    def _failed(self, why: str) -> None:
+    def _count_failure(self, why: str) -> None:
+        """Count a failure, and turn the tracker off after too many in a row."""
         why = _CREDENTIALS.sub("", why)
         self._errors += 1
-        self._in_a_row += 1
-        if self._in_a_row == 1:  # log only the first of several consecutive failures
+        self._consecutive_failures += 1
+        if self._consecutive_failures == 1:  # log only the first of several consecutive failures
             log_event("tracker_failed", at="warning", tracker=self._name, error=why)
-        if self._in_a_row >= FAILURES and not self._off:
-            self._off = True
+        if self._consecutive_failures >= FAILURES and not self._is_off:
+            self._is_off = True
             self._waiting.clear()
             self._changed.notify()
             log_event(
-                "tracker_off", at="warning", tracker=self._name, failures=self._in_a_row, error=why
+                "tracker_off",
+                at="warning",
+                tracker=self._name,
+                failures=self._consecutive_failures,
+                error=why,
             )

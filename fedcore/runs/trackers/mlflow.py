@@ -44,23 +44,24 @@ class MLflow:
         from mlflow.entities import Param
         from mlflow.tracking import MlflowClient
 
-        client = self._client = MlflowClient()
+        client = MlflowClient()
+        self._client = client
         experiment = _experiment(client, run.job)
-        found = client.search_runs(
+        existing = client.search_runs(
             [experiment], filter_string=f"tags.`{_RUN_ID}` = '{run.run_id}'", max_results=1
         )
-        if found:
-            self._run_id = found[0].info.run_id
+        if existing:
+            self._run_id = existing[0].info.run_id
             client.update_run(self._run_id, status="RUNNING")
             return
-        made = client.create_run(
+        created = client.create_run(
             experiment,
             run_name=run.run_dir.name,
             tags={_RUN_ID: run.run_id, "fedcore.job": run.job},
         )
-        self._run_id = made.info.run_id
+        self._run_id = created.info.run_id
         parameters = [
-            Param(name, str(value)[:_MAX_PARAMETER_CHARS]) for name, value in _flat(run.spec)
+            Param(name, str(value)[:_MAX_PARAMETER_CHARS]) for name, value in _flatten(run.spec)
         ]
         client.log_batch(self._run_id, params=parameters[:_MAX_PARAMETERS])
 
@@ -69,11 +70,9 @@ class MLflow:
         from mlflow.entities import Metric
 
         assert self._client is not None
-        now = int(time.time() * 1000)
-        metrics = [
-            Metric(name, value, now, row["round"])
-            for name, value in numbers(_with_safe_names(row)).items()
-        ]
+        now_ms = int(time.time() * 1000)
+        values = numbers(_with_safe_names(row))
+        metrics = [Metric(name, value, now_ms, row["round"]) for name, value in values.items()]
         self._client.log_batch(self._run_id, metrics=metrics)
 
     def on_run_end(self, summary: Summary) -> None:
@@ -84,15 +83,12 @@ class MLflow:
         if "best" in summary:
             self._client.set_tag(self._run_id, "fedcore.main_metric", summary["main_metric"])
             self._client.set_tag(self._run_id, "fedcore.best_round", summary["best"]["round"])
-        self._client.set_terminated(
-            self._run_id, "FINISHED" if summary["phase"] == Phase.SUCCEEDED else "FAILED"
-        )
+        status = "FINISHED" if summary["phase"] == Phase.SUCCEEDED else "FAILED"
+        self._client.set_terminated(self._run_id, status)
 
 
 def _with_safe_names(row: RoundRow) -> dict[str, Any]:
-    """Replace characters that MLflow refuses by underscores, because one such name would fail the
-    whole batch.
-    """
+    """Replace characters that MLflow refuses, because one such name would fail the whole batch."""
     safe: dict[str, Any] = {}
     for column, value in row.items():
         name = _UNSAFE.sub("_", column)
@@ -107,13 +103,15 @@ def _experiment(client: MlflowClient, job: str) -> str:
     if requested:
         return requested
     name = os.environ.get("MLFLOW_EXPERIMENT_NAME") or job
-    known = client.get_experiment_by_name(name)
-    return str(client.create_experiment(name) if known is None else known.experiment_id)
+    experiment = client.get_experiment_by_name(name)
+    if experiment is None:
+        return str(client.create_experiment(name))
+    return str(experiment.experiment_id)
 
 
-def _flat(fields: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten(fields: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     for name, value in fields.items():
         if isinstance(value, dict):
-            yield from _flat(value, f"{before}{name}.")
+            yield from _flatten(value, f"{prefix}{name}.")
         else:
-            yield f"{before}{name}", value
+            yield f"{prefix}{name}", value

@@ -49,11 +49,10 @@ class Tracker(Protocol):
 
 
 def numbers(row: RoundRow) -> dict[str, float]:
-    """Return the numeric columns, except the round number."""
-    return {
-        name: float(value)
-        for name, value in row.items()
-        if isinstance(value, int | float)
-        and not isinstance(value, bool)
-        and name not in {"round", "resume"}
-    }
+    """Return the numeric columns, except the numbers of the round and the resume."""
+    values = {}
+    for name, value in row.items():
+        is_number = isinstance(value, int | float) and not isinstance(value, bool)
+        if is_number and name not in {"round", "resume"}:
+            values[name] = float(value)
+    return values

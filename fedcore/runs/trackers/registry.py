@@ -45,7 +45,7 @@ _SHIPPED = {
 
 def split_names(texts: Iterable[str]) -> tuple[str, ...]:
     """Split comma-separated names, and remove duplicates."""
-    names = (name.strip() for text in texts for name in text.split(","))
+    names = (name.strip() for name in ",".join(texts).split(","))
     return tuple(dict.fromkeys(name for name in names if name))
 
 
@@ -59,24 +59,30 @@ def find_trackers(names: Iterable[str]) -> dict[str, Maker]:
     TrackerError
         A tracker is unknown, not installed, or lacks a setting.
     """
-    return {name: _own(name) if ":" in name else _shipped(name) for name in names}
+    makers = {}
+    for name in names:
+        is_custom = ":" in name  # MODULE:CLASS
+        makers[name] = _custom(name) if is_custom else _shipped(name)
+    return makers
 
 
 def _shipped(name: str) -> Maker:
-    known = _SHIPPED.get(name)
-    if known is None:
+    tracker = _SHIPPED.get(name)
+    if tracker is None:
         raise TrackerError(
             f'unknown tracker "{name}"; choose {", ".join(_SHIPPED)} or your own MODULE:CLASS'
         )
-    if find_spec(known.needs) is None:
-        raise TrackerError(f"{name}: {known.needs} is not installed; {install_hint(known.extra)}")
-    for variable, meaning in known.variables.items():
+    if find_spec(tracker.needs) is None:
+        raise TrackerError(
+            f"{name}: {tracker.needs} is not installed; {install_hint(tracker.extra)}"
+        )
+    for variable, meaning in tracker.variables.items():
         if not os.environ.get(variable):
             raise TrackerError(f"{name}: {variable} is not set; set it to {meaning}")
-    return lambda: _load(known.entry)()  # noqa: PLW0108 - import it in the tracker's thread
+    return lambda: _load(tracker.entry)()  # noqa: PLW0108 - import it in the tracker's thread
 
 
-def _own(name: str) -> Maker:
+def _custom(name: str) -> Maker:
     try:
         return _load(name)
     except Exception as error:  # the user's module may raise anything when it is imported
@@ -87,8 +93,7 @@ def _own(name: str) -> Maker:
 
 def _load(entry: str) -> Maker:
     module, _, attribute = entry.partition(":")
-    found = getattr(import_module(module), attribute)
-    if not callable(found):
-        raise TypeError(f"{attribute} is {type(found).__name__}, not a class")
-    maker: Maker = found
+    maker: Maker = getattr(import_module(module), attribute)
+    if not callable(maker):
+        raise TypeError(f"{attribute} is {type(maker).__name__}, not a class")
     return maker
