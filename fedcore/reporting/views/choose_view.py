@@ -1,6 +1,4 @@
-"""The view of a job, on this machine or on a cluster: a live table if the terminal or notebook can
-show it, otherwise lines.
-"""
+"""Choose the view of a job: a live table if the terminal or notebook can show it, or else lines."""
 
 from __future__ import annotations
 
@@ -53,14 +51,11 @@ def make_view(
             PlainView(verbose=verbose, log_format=log_format, rounds=rounds, extras=extras or {})
         )
     state = LiveState.begin(rounds, replicas, quorum, registered, evaluators=evaluators)
-    header = " · ".join(
-        [
-            f"fedcore {RELEASE}",
-            name,
-            *describe_size(rounds, replicas, quorum, evaluators),
-            *([subtitle] if subtitle else []),
-        ]
-    )
+    parts = [f"fedcore {RELEASE}", name, *describe_size(rounds, replicas, quorum, evaluators)]
+    if subtitle:
+        parts.append(subtitle)
+    header = " · ".join(parts)
+    # The live views are imported late, because rich takes time to import.
     if notebook:
         from fedcore.reporting.views.notebook_view import NotebookView
 

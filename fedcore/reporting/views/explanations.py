@@ -1,5 +1,4 @@
-"""Explanations of the operator's reasons, of Kubernetes' reasons and of exit codes, with what to do
-about them.
+"""What the reasons of the operator and of Kubernetes and exit codes mean, and what to do.
 
 In ``do``, ``{job}`` stands for the job's name, ``{n}`` for ``-n NAMESPACE``, ``{logs}`` for the
 command that prints logs, and ``{again}`` for how to start the job again. A test checks that no
@@ -379,6 +378,9 @@ EXITS = {
 }
 """Keyed by how an attempt ended: a reason from the process or from Kubernetes."""
 
+SIGNAL_EXITS = {134: "aborted", 137: "killed", 139: "crashed", 143: "asked to stop"}
+"""What has happened to a process whose exit code stands for a signal."""
+
 EXIT_CODES = {
     0: "success",
     1: "failure",
@@ -388,73 +390,88 @@ EXIT_CODES = {
     5: "disk full",
     126: "command not executable",
     127: "command not found in the image",
-    134: "aborted (SIGABRT)",
-    137: "killed (SIGKILL)",
-    139: "crashed (SIGSEGV)",
-    143: "asked to stop (SIGTERM)",
+    134: f"{SIGNAL_EXITS[134]} (SIGABRT)",
+    137: f"{SIGNAL_EXITS[137]} (SIGKILL)",
+    139: f"{SIGNAL_EXITS[139]} (SIGSEGV)",
+    143: f"{SIGNAL_EXITS[143]} (SIGTERM)",
 }
 """Meaning of exit codes."""
+
+_MINUTE = 60
+_HOUR = 60 * _MINUTE
+_DAY = 24 * _HOUR
+_SECONDS_PER_UNIT = {"s": 1, "min": _MINUTE, "h": _HOUR, "d": _DAY}
 
 
 def span(seconds: float) -> str:
     """Format a duration, for example ``1 h 30 min``."""
     whole = int(seconds)
-    for size, unit, smaller_size, smaller in (
-        (86400, "d", 3600, "h"),
-        (3600, "h", 60, "min"),
-        (60, "min", 1, "s"),
-    ):
-        if whole >= 2 * size or (whole >= size > 60):
-            rest = whole % size // smaller_size
-            return f"{whole // size} {unit}" + (
-                f" {rest} {smaller}" if rest and whole < 10 * size else ""
-            )
+    if whole >= _DAY:
+        return _in_two_units(whole, "d", "h")
+    if whole >= _HOUR:
+        return _in_two_units(whole, "h", "min")
+    if whole >= 2 * _MINUTE:
+        return _in_two_units(whole, "min", "s")
     return f"{whole} s"
+
+
+def _in_two_units(seconds: int, unit: str, smaller_unit: str) -> str:
+    number, rest = divmod(seconds, _SECONDS_PER_UNIT[unit])
+    smaller_number = rest // _SECONDS_PER_UNIT[smaller_unit]
+    if smaller_number and number < 10:  # beyond that, the rest hardly matters
+        return f"{number} {unit} {smaller_number} {smaller_unit}"
+    return f"{number} {unit}"
 
 
 @dataclass
 class Sentences:
     """Collects sentences and deduplicated advice."""
 
-    said: list[str] = field(default_factory=list)
+    sentences: list[str] = field(default_factory=list)
     do: list[str] = field(default_factory=list)
 
     def add(self, sentence: str, *todo: str) -> None:
         """Add a sentence and what to do about it."""
         sentence = sentence.strip()
         if sentence:
-            ended = sentence if sentence.endswith((".", "!", "?")) else f"{sentence}."
-            self.said.append(ended)
-        self.do += [one for one in todo if one and one not in self.do]
+            if not sentence.endswith((".", "!", "?")):
+                sentence += "."
+            self.sentences.append(sentence)
+        self.do += [advice for advice in todo if advice and advice not in self.do]
 
     def paragraphs(self, **names: str) -> str:
-        """Return one paragraph with the sentences and, if there is advice, another with the advice
-        and its placeholders filled in.
+        """Return a paragraph with the sentences, and another with the advice if there is any.
 
-        Advice that is part of other advice is left out.
+        ``names`` fill the placeholders of the advice. Advice that is part of other advice is left
+        out.
         """
-        state = " ".join(self.said)
+        state = " ".join(self.sentences)
         if not self.do:
             return state
-        todo = [
-            one.format(**names)
-            for one in self.do
-            if not any(one in other for other in self.do if other != one)
-        ]
-        return (
-            f"{state}\n\nWhat to do: "
-            f"{'. '.join(one[0].upper() + one[1:] if one[0].isalpha() else one for one in todo)}."
-        )
+        steps = []
+        for advice in self.do:
+            is_repeated = any(advice in other for other in self.do if other != advice)
+            if not is_repeated:
+                steps.append(upper_first(advice.format(**names)))
+        return f"{state}\n\nWhat to do: {'. '.join(steps)}."
+
+
+def upper_first(text: str) -> str:
+    """Capitalize the first letter, and leave the rest as it is."""
+    return text[:1].upper() + text[1:]
 
 
 def reasoned(head: str, explanation: Explanation, reason: str, message: str) -> str:
     """Return ``head: explanation (Reason). The operator's message``."""
     meaning = f"{explanation.say} ({reason})" if explanation.say else reason
-    start = f"{head}: {meaning}" if head else meaning[0].upper() + meaning[1:]
-    state = message.strip().rstrip(".")
-    if not state:
+    start = f"{head}: {meaning}" if head else upper_first(meaning)
+    message = message.strip().rstrip(".")
+    if not message:
         return start
-    return f"{start}. {state[0].upper() + state[1:] if state.split()[0].isalpha() else state}"
+    first_word = message.split()[0]
+    if first_word.isalpha():  # a name such as worker-0 keeps its spelling
+        message = upper_first(message)
+    return f"{start}. {message}"
 
 
 def startup_limit(required: int, seconds: float) -> str:

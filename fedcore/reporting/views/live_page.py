@@ -46,13 +46,12 @@ from fedcore.reporting.views.final_message import explain_end, headline, short
 from fedcore.reporting.views.live_state import (
     SIGNS,
     LiveState,
-    WorkerState,
     WorkerStatus,
     describe_clients,
     describe_exit,
     describe_size,
 )
-from fedcore.reporting.wording import metric_source
+from fedcore.reporting.wording import MetricSource, classify_metric, metric_source
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 from fedcore.version import build_version
 
@@ -63,6 +62,8 @@ if TYPE_CHECKING:
     from fedcore.engine.engine import Engine
 
 _PACE_SECONDS = 1.0
+_CACHE_SECONDS = 0.9 * _PACE_SECONDS
+"""A little shorter than the pace, so that a viewer that wakes on time gets new content."""
 _STILL_SECONDS = 5.0
 """Pause between messages while nothing happens, so that an open page adds little load to an idle
 coordinator."""
@@ -72,6 +73,7 @@ _SHOWN_ROUNDS = 60
 _SHOWN_POINTS = 150
 _SHOWN_METRICS = 15
 _KEPT_MESSAGES = 20
+_TEST_SOURCES = {MetricSource.TEST_SET, MetricSource.MEAN_OF_TEST_SITES}
 
 
 class LivePage:
@@ -91,7 +93,10 @@ class LivePage:
 
     def __init__(self, engine: Engine, job: str, run_dir: Path, namespace: str = "") -> None:
         spec = engine.spec
-        self._engine, self._job, self._run_dir, self._namespace = engine, job, run_dir, namespace
+        self._engine = engine
+        self._job = job
+        self._run_dir = run_dir
+        self._namespace = namespace
         self._state = LiveState.begin(
             spec.rounds, spec.workers.replicas, spec.quorum, evaluators=spec.workers.evaluators
         )
@@ -126,8 +131,7 @@ class LivePage:
         """Handle a job event or a notice from the supervisor."""
         self._state.feed(event)
         event = self._names.apply(event)
-        if self._waiting:
-            _settle(self._waiting)
+        _resolve_all(self._waiting)
         if isinstance(event, TaskSent) or (
             isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED
         ):
@@ -136,41 +140,41 @@ class LivePage:
             case RunStarted():
                 self._started = self._started or event.time
             case RoundClosed():
-                self._rounds.append(event)
-                trained = {
-                    **({} if event.train_loss is None else {"loss": event.train_loss}),
-                    **(event.train_metrics or {}),
-                }
-                if trained:
-                    self._trained[event.round], self._metrics = trained, []
+                self._close_round(event)
             case VersionEvaluated():
-                self._evaluations[event.version], self._evaluated, self._metrics = (
-                    event.metrics,
-                    event,
-                    [],
-                )
+                self._evaluations[event.version] = event.metrics
+                self._evaluated = event
+                self._metrics = []
             case SiteEvaluated():
                 self._sites.append(event)
             case RunFinished():
                 self._finished = event
-                _settle(self._viewers.copy())
+                _resolve_all(self._viewers.copy())
             case WorkerExited() | WorkerGaveUp():
-                self._messages.append(
-                    (format_time(event.time), f"{event.worker} has ended: {describe_exit(event)}")
-                )
+                text = f"{event.worker} has ended: {describe_exit(event)}"
+                self._messages.append((format_time(event.time), text))
             case _:
                 pass
-        if (found := describe_incident(event)) is not None:
-            self._messages.append((format_time(event.time), found[1]))
+        incident = describe_incident(event)
+        if incident is not None:
+            _kind, text = incident
+            self._messages.append((format_time(event.time), text))
+
+    def _close_round(self, event: RoundClosed) -> None:
+        self._rounds.append(event)
+        metrics = dict(event.train_metrics or {})
+        if event.train_loss is not None:
+            metrics.setdefault("loss", event.train_loss)
+        if metrics:
+            self._trained[event.round] = metrics
+            self._metrics = []
 
     async def page(self, _request: web.Request) -> web.Response:
         """Serve ``/``."""
         return web.Response(text=self._html, content_type="text/html", headers=self._headers)
 
     async def news(self, request: web.Request) -> web.StreamResponse:
-        """Serve ``/news`` as a stream of server-sent events, until the client or the server closes
-        the connection.
-        """
+        """Serve ``/news`` as a stream of server-sent events, until the connection is closed."""
         response = web.StreamResponse(
             headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"}
         )
@@ -188,36 +192,38 @@ class LivePage:
 
         The end of the job is sent immediately.
         """
-        known: dict[str, Any] = {}
+        sent: dict[str, Any] = {}
         loop = asyncio.get_running_loop()
-        end = loop.create_future()
-        self._viewers.add(end)
+        job_end = loop.create_future()
+        self._viewers.add(job_end)
         try:
             while True:
-                last, content = self._finished is not None, self._latest()
+                has_ended = self._finished is not None
+                content = self._latest()
                 changed = {
                     part: value
                     for part, value in content.items()
-                    if part not in known or known[part] != value
+                    if part not in sent or sent[part] != value
                 }
                 if changed:
-                    yield (
-                        b"data: "
-                        + json.dumps(changed, ensure_ascii=False, separators=(",", ":")).encode()
-                        + b"\n\n"
-                    )
-                known = content
-                if last:
+                    data = json.dumps(changed, ensure_ascii=False, separators=(",", ":"))
+                    yield f"data: {data}\n\n".encode()
+                sent = content
+                if has_ended:
                     self._outcome_sent.set()
                     await loop.create_future()  # until the connection is closed
-                self._waiting.add(news := loop.create_future())
-                await asyncio.wait((news,), timeout=_STILL_SECONDS)
-                self._waiting.discard(news)
-                await asyncio.wait(
-                    (end,), timeout=max(self._made_at + _PACE_SECONDS - loop.time(), 0)
-                )
+
+                # Wait for the next event, but not for long, because the page shows running times.
+                next_event = loop.create_future()
+                self._waiting.add(next_event)
+                await asyncio.wait([next_event], timeout=_STILL_SECONDS)
+                self._waiting.discard(next_event)
+
+                # Keep to the pace, unless the job ends.
+                pause = max(self._made_at + _PACE_SECONDS - loop.time(), 0)
+                await asyncio.wait([job_end], timeout=pause)
         finally:
-            self._viewers.discard(end)
+            self._viewers.discard(job_end)
 
     def _latest(self) -> dict[str, Any]:
         """Return the content shared by all viewers.
@@ -225,10 +231,11 @@ class LivePage:
         It is cached for a second, or until the job ends.
         """
         clock = asyncio.get_running_loop().time()
-        if clock >= self._made_at + 0.9 * _PACE_SECONDS or (
-            self._finished is not None and not self._content["end"]
-        ):
-            self._made_at, self._content = clock, self.content(datetime.now(UTC), clock)
+        is_stale = clock >= self._made_at + _CACHE_SECONDS
+        lacks_end = self._finished is not None and not self._content.get("end")
+        if is_stale or lacks_end:
+            self._content = self.content(datetime.now(UTC), clock)
+            self._made_at = clock
         return self._content
 
     async def part(self) -> None:
@@ -239,104 +246,83 @@ class LivePage:
 
     def content(self, now: datetime, clock: float) -> dict[str, Any]:
         """Return what the page shows. ``clock`` is the engine's time."""
-        state, engine = self._state, self._engine
-        spec, shown = engine.spec, state.shown(_SHOWN_WORKERS, now)
-        self._metrics = self._metrics or list(self._courses())[:_SHOWN_METRICS]
+        state = self._state
+        spec = self._engine.spec
         size = describe_size(
             spec.rounds, spec.workers.replicas, spec.quorum, spec.workers.evaluators
         )
+        size += describe_clients(spec.simulation)
+        if self._finished is None:
+            progress = [state.progress(now), *self._limits(clock), state.remaining(now)]
+            problems = list(state.problems(now))[:_SHOWN_WORKERS]
+        else:
+            progress = []
+            problems = state.site_notes()
+        if not self._metrics:
+            charts = [*self._evaluation_charts(), *self._training_charts()]
+            self._metrics = charts[:_SHOWN_METRICS]
+        completed_rounds = [event for event in self._rounds if event.outcome is not Outcome.ABORTED]
+        shown = state.shown(_SHOWN_WORKERS, now)
+        hidden = len(state.workers) - len(shown)
         return {
             "job": self._job,
-            "phase": str(engine.phase),
-            "size": " · ".join([*size, *describe_clients(spec.simulation)]),
+            "phase": str(self._engine.phase),
+            "size": " · ".join(size),
             "round": f"Round {state.round} of {state.rounds}",
             "done": round(min(state.done / max(state.rounds, 1), 1.0), 4),
-            "progress": []
-            if self._finished
-            else [
-                text
-                for text in (state.progress(now), *self._limits(clock), state.remaining(now))
-                if text
-            ],
+            "progress": [text for text in progress if text],
             "end": self._end(),
-            "problems": state.site_notes()
-            if self._finished
-            else list(state.problems(now))[:_SHOWN_WORKERS],
+            "problems": problems,
             "metrics": self._metrics,
             "sites": self._comparison(),
-            "rounds": [
-                [
-                    one.round,
-                    one.accepted,
-                    one.required,
-                    max(one.participants or 0, one.accepted),
-                    one.duration_s,
-                ]
-                for one in self._rounds
-                if one.outcome is not Outcome.ABORTED
-            ],
-            "workers": [_worker(worker, now, state.completed) for worker in shown],
-            "more": f"and {len(state.workers) - len(shown)} more"
-            if len(state.workers) > len(shown)
-            else "",
+            "rounds": [_round_row(event) for event in completed_rounds],
+            "workers": [_worker_row(worker, now, state.completed) for worker in shown],
+            "more": f"and {hidden} more" if hidden else "",
             # A supervisor's notices come later than the coordinator's events.
             "messages": sorted(self._messages, reverse=True),
         }
 
-    def _courses(self) -> Iterator[dict[str, Any]]:
-        """Yield each metric's latest value and its history by round: the main metric, the others of
-        evaluation, then those of training.
-        """
-        state, event = self._state, self._evaluated
-        if event is not None:
-            best = event.best_version
-            for name in main_first(event.metrics, state.main_metric):
-                source = metric_source(
-                    name,
-                    event.pooled or (),
-                    self._engine.spec.workers.evaluators,
-                    event.noisy,
-                    event.server,
-                )
-                notes = [
-                    source,
-                    *(
-                        [count(event.clients, "client")]
-                        if event.clients and not source.startswith("test")
-                        else []
-                    ),
-                ]
-                value = None if best is None else self._evaluations.get(best, {}).get(name)
-                if value is not None and name == state.main_metric:
-                    notes.append(f"best {metric_value(value)} in round {best}")
-                yield _course(
-                    name,
-                    name,
-                    self._evaluations,
-                    " · ".join(notes),
-                    None if value is None else best,
-                )
-        for name in main_first(next(reversed(self._trained.values()), {}), None):
-            yield _course(
-                TRAIN_PREFIX + name, name, self._trained, "mean of sites, during training", None
-            )
+    def _evaluation_charts(self) -> Iterator[dict[str, Any]]:
+        """Yield a chart for each metric of the last evaluation, the main metric first."""
+        event = self._evaluated
+        if event is None:
+            return
+        main = self._state.main_metric
+        evaluators = self._engine.spec.workers.evaluators
+        pooled = event.pooled or ()
+        best = event.best_version
+        best_metrics = {} if best is None else self._evaluations.get(best, {})
+        for name in main_first(event.metrics, main):
+            notes = [metric_source(name, pooled, evaluators, event.noisy, event.server)]
+            source = classify_metric(name, pooled, evaluators, event.server)
+            if event.clients and source not in _TEST_SOURCES:
+                notes.append(count(event.clients, "client"))
+            if name == main and name in best_metrics:
+                notes.append(f"best {metric_value(best_metrics[name])} in round {best}")
+            marked_round = best if name in best_metrics else None
+            yield _chart(name, name, self._evaluations, " · ".join(notes), marked_round)
+
+    def _training_charts(self) -> Iterator[dict[str, Any]]:
+        """Yield a chart for each metric that the workers last reported from their training."""
+        latest_metrics = next(reversed(self._trained.values()), {})
+        note = "mean of sites, during training"
+        for name in main_first(latest_metrics, None):
+            yield _chart(TRAIN_PREFIX + name, name, self._trained, note, None)
 
     def _comparison(self) -> dict[str, Any] | None:
         """Return the first table of the results by site, once the job has ended."""
         if self._finished is None:
             return None
         final = self._evaluated
-        tables = comparison_tables(
-            with_global_result(self._sites, final),
-            *((None, None) if final is None else (final.main_metric, final.mode)),
-        )
-        return next(
-            (
-                {"title": table.title, "note": table.note, "rows": [table.head, *table.rows]}
-                for table in tables
-            ),
-            None,
-        )
+        results = with_global_result(self._sites, final)
+        if final is None:
+            tables = comparison_tables(results, None, None)
+        else:
+            tables = comparison_tables(results, final.main_metric, final.mode)
+        if not tables:
+            return None
+        table = tables[0]
+        return {"title": table.title, "note": table.note, "rows": [table.head, *table.rows]}
 
     def _limits(self, clock: float) -> Iterator[str]:
         """Yield the job's upcoming deadlines."""
@@ -356,38 +342,50 @@ class LivePage:
         if end is None:
             return []
         seconds = (end.time - (self._started or end.time)).total_seconds()
-        location, done = (
-            short(self._run_dir),
-            f"{self._state.completed} of {count(self._state.rounds, 'round')}",
-        )
-        if self._namespace:
-            n = f"-n {self._namespace}"
-            again = f"run the command that `kubectl fedjob why {self._job} {n}` names"
-            names = {"n": n, "logs": f"kubectl fedjob logs {self._job} {n}", "again": again}
-            results = (
-                f"`kubectl fedjob report {self._job} {n}` fetches the results and writes the "
-                "report."
-            )
-        else:
-            names = {"n": "", "logs": f"fedcore logs {location}", "again": "run the job again"}
-            results = (
-                f"The results are in {location}, with the report in {REPORT}. `fedcore report "
-                f"{location}` regenerates it."
-            )
-        messages = []
+        completed = self._state.completed
+        paragraphs = [headline(end.phase, end.reason, completed, seconds)]
         if end.phase is not Phase.SUCCEEDED:
+            done = f"{completed} of {count(self._state.rounds, 'round')}"
             explanation = explain_end(self._job, end.phase, end.reason, end.message, done, seconds)
-            messages = explanation.paragraphs(job=self._job, **names).split("\n\n")
-        return [headline(end.phase, end.reason, self._state.completed, seconds), *messages, results]
+            text = explanation.paragraphs(job=self._job, **self._commands())
+            paragraphs += text.split("\n\n")
+        paragraphs.append(self._locate_results())
+        return paragraphs
+
+    def _commands(self) -> dict[str, str]:
+        """Return the values of the placeholders in `fedcore.reporting.views.explanations`."""
+        if not self._namespace:
+            logs = f"fedcore logs {short(self._run_dir)}"
+            return {"n": "", "logs": logs, "again": "run the job again"}
+        option = f"-n {self._namespace}"
+        return {
+            "n": option,
+            "logs": f"kubectl fedjob logs {self._job} {option}",
+            "again": f"run the command that `kubectl fedjob why {self._job} {option}` names",
+        }
+
+    def _locate_results(self) -> str:
+        if self._namespace:
+            return (
+                f"`kubectl fedjob report {self._job} -n {self._namespace}` fetches the results and "
+                "writes the report."
+            )
+        location = short(self._run_dir)
+        return (
+            f"The results are in {location}, with the report in {REPORT}. `fedcore report "
+            f"{location}` regenerates it."
+        )
 
 
-def _settle(futures: set[asyncio.Future[None]]) -> None:
+def _resolve_all(futures: set[asyncio.Future[None]]) -> None:
+    """Resolve the futures, and empty the set."""
     while futures:
-        if not (future := futures.pop()).done():
+        future = futures.pop()
+        if not future.done():
             future.set_result(None)
 
 
-def _course(
+def _chart(
     label: str, name: str, by_round: Mapping[int, Mapping[str, float]], note: str, best: int | None
 ) -> dict[str, Any]:
     """Return the chart of a metric.
@@ -397,44 +395,43 @@ def _course(
     values = {
         number: metrics[name] for number, metrics in sorted(by_round.items()) if name in metrics
     }
-    marked = [] if best is None else [(best, values[best])]
-    points = sorted({*thinned(list(values.items()), _SHOWN_POINTS), *marked})
+    rounds = set(thinned(list(values), _SHOWN_POINTS))
+    if best is not None:
+        rounds.add(best)
     return {
         "name": label,
-        "value": metric_value(points[-1][1]),
+        "value": metric_value(values[max(rounds)]),
         "note": note,
-        "points": points,
+        "points": [(number, values[number]) for number in sorted(rounds)],
         "best": best,
     }
 
 
-def _worker(worker: WorkerStatus, now: datetime, completed: int) -> list[str]:
-    recently = (
-        worker.late_in is not None
-        and worker.late_in >= completed
-        and worker.state > WorkerState.WAITING
-    )
-    late = f"late in round {worker.late_in}" if recently else ""
-    return [
-        worker.label,
-        *SIGNS[worker.state],
-        " · ".join(worker.work(now)),
-        ", ".join(text for text in (late, worker.note) if text),
-    ]
+def _round_row(event: RoundClosed) -> list[float]:
+    participants = max(event.participants or 0, event.accepted)
+    return [event.round, event.accepted, event.required, participants, event.duration_s]
+
+
+def _worker_row(worker: WorkerStatus, now: datetime, completed: int) -> list[str]:
+    notes = []
+    if worker.was_late_since(completed) and not worker.is_missing:
+        notes.append(f"late in round {worker.late_in}")
+    if worker.note:
+        notes.append(worker.note)
+    sign, state, color = SIGNS[worker.state]
+    return [worker.label, sign, state, color, " · ".join(worker.work(now)), ", ".join(notes)]
 
 
 def thinned(points: Sequence[Any], limit: int) -> Sequence[Any]:
     """Downsample evenly to at most ``limit`` points, always keeping the last one."""
-    step = -(-len(points) // limit)
-    return points[::-1][:: max(step, 1)][::-1]
+    step = max(math.ceil(len(points) / limit), 1)
+    first = (len(points) - 1) % step
+    return points[first::step]
 
 
 def _read_page() -> str:
-    return (
-        (files("fedcore.reporting.views") / "live_page.html")
-        .read_text("utf-8")
-        .replace("VERSION", build_version())
-    )
+    template = files("fedcore.reporting.views") / "live_page.html"
+    return template.read_text("utf-8").replace("VERSION", build_version())
 
 
 def _page_headers(html: str) -> dict[str, str]:
@@ -442,22 +439,15 @@ def _page_headers(html: str) -> dict[str, str]:
 
     Their content security policy allows only its own script and style, and same-origin requests.
     """
-    hashes = {}
-    for kind in ("script", "style"):
-        found = re.search(rf"<{kind}>(.*?)</{kind}>", html, re.DOTALL)
-        assert found is not None
-        hashes[kind] = (
-            f"'sha256-{base64.b64encode(hashlib.sha256(found[1].encode()).digest()).decode()}'"
-        )
     policy = [
-        *(
-            "default-src 'none'",
-            f"script-src {hashes['script']}",
-            f"style-src {hashes['style']}",
-            "connect-src 'self'",
-            "img-src data:",
-        ),
-        *("base-uri 'none'", "form-action 'none'", "frame-ancestors 'none'"),
+        "default-src 'none'",
+        f"script-src {_hash_element(html, 'script')}",
+        f"style-src {_hash_element(html, 'style')}",
+        "connect-src 'self'",
+        "img-src data:",
+        "base-uri 'none'",
+        "form-action 'none'",
+        "frame-ancestors 'none'",
     ]
     return {
         "Content-Security-Policy": "; ".join(policy),
@@ -465,3 +455,11 @@ def _page_headers(html: str) -> dict[str, str]:
         "Referrer-Policy": "no-referrer",
         "Cache-Control": "no-store",
     }
+
+
+def _hash_element(html: str, tag: str) -> str:
+    """Return the hash with which a content security policy allows an inline element."""
+    element = re.search(rf"<{tag}>(.*?)</{tag}>", html, re.DOTALL)
+    assert element is not None
+    digest = hashlib.sha256(element[1].encode()).digest()
+    return f"'sha256-{base64.b64encode(digest).decode()}'"

@@ -1,6 +1,4 @@
-"""The job state shown by the views, updated from events, and its wording, which the terminal and
-the live page share.
-"""
+"""The state of a job that the terminal and the live page show, and the wording that they share."""
 
 from __future__ import annotations
 
@@ -45,7 +43,7 @@ from fedcore.protocol.events import (
 from fedcore.protocol.reasons import Outcome, Result
 from fedcore.protocol.run_files import worker_name
 from fedcore.reporting.caveats import describe_note
-from fedcore.reporting.views.explanations import EXIT_CODES
+from fedcore.reporting.views.explanations import SIGNAL_EXITS, upper_first
 from fedcore.spec.main_metric import leading_metric
 from fedcore.spec.quorum import required, sample_size
 
@@ -57,6 +55,7 @@ if TYPE_CHECKING:
 
 _REMEMBERED_ROUNDS = 5
 _STARTING = "starting"
+_ENDED = "ended"
 _NOT_CONNECTED = "it has not connected yet"
 
 
@@ -105,6 +104,7 @@ class WorkerStatus:
     older one."""
     evaluates_only: bool = False
     is_absent: bool = True
+    """Whether it has not registered yet, or has left or was lost since."""
     site: str = ""
     """Its name as a site's worker (`fedcore.spec.Workers.display_name`), or empty."""
 
@@ -113,23 +113,50 @@ class WorkerStatus:
         """The name to show."""
         return self.site or self.name
 
+    @property
+    def site_name(self) -> str:
+        """The name of its site, without the number that a site with several workers gives it."""
+        return self.site.partition(" ")[0]
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether it cannot take a task, because it is gone, lost, or has not started yet."""
+        return self.state <= WorkerState.WAITING
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it has fallen silent, or its process has ended."""
+        return self.state <= WorkerState.LOST
+
+    def was_late_since(self, round_number: int) -> bool:
+        """Return whether it was late in this round or a later one."""
+        return self.late_in is not None and self.late_in >= round_number
+
+    def change(self, state: WorkerState, note: str) -> None:
+        """Enter a state, with a note that explains it."""
+        self.state = state
+        self.note = note
+
     def work(self, now: datetime) -> list[str]:
-        """Return the duration and size of the latest task and the privacy budget spent, where
-        known.
+        """Return the duration and size of the latest task and the privacy budget spent, if known.
 
         Empty if the worker is missing.
         """
-        if self.state <= WorkerState.WAITING:
+        if self.is_missing:
             return []
         if self.evaluates_only:
             return ["only evaluates"]
-        seconds = (
-            (now - self.since).total_seconds()
-            if self.state is WorkerState.TRAINING and self.since is not None
-            else self.trip_s
-        )
-        parts = {"{:.2f} s": seconds, "{:.2f} epochs": self.epochs, "epsilon {:.2f}": self.epsilon}
-        return [form.format(value) for form, value in parts.items() if value is not None]
+        seconds = self.trip_s
+        if self.state is WorkerState.TRAINING and self.since is not None:
+            seconds = (now - self.since).total_seconds()
+        parts = []
+        if seconds is not None:
+            parts.append(f"{seconds:.2f} s")
+        if self.epochs is not None:
+            parts.append(f"{self.epochs:.2f} epochs")
+        if self.epsilon is not None:
+            parts.append(f"epsilon {self.epsilon:.2f}")
+        return parts
 
 
 @dataclass(slots=True)
@@ -164,7 +191,7 @@ class LiveState:
     unknown there."""
     notes: dict[str, str] = field(default_factory=dict)
     """The latest note of each site."""
-    _openings: deque[tuple[int, datetime]] = field(
+    _openings: deque[RoundOpened] = field(
         default_factory=lambda: deque(maxlen=_REMEMBERED_ROUNDS + 1)
     )
     _share: float = 0.0
@@ -207,9 +234,34 @@ class LiveState:
 
     def feed(self, event: Event) -> None:
         """Update the state with the next event."""
-        if (name := getattr(event, "worker", None)) is not None:  # most are about workers
-            self._feed_worker(event, self.workers.setdefault(name, WorkerStatus(name)))
+        name = getattr(event, "worker", None)
+        if name is None:
+            self._feed_job(event)
+            self._feed_round(event)
             return
+        worker = self.workers.setdefault(name, WorkerStatus(name))
+        match event:
+            case TaskSent():
+                worker.state = WorkerState.TRAINING
+                worker.since = event.time
+                worker.epochs = event.epochs
+                self._participants.add(name)
+            case UpdateReceived():
+                self._receive_update(event, worker)
+            case UpdateDeclined():
+                worker.change(WorkerState.IDLE, f"declined round {event.round}: {event.reason}")
+                self._participants.discard(name)
+            case TaskSuperseded():
+                worker.late_in = event.round
+                worker.trip_s = event.round_trip_s
+            case WorkerTimed():
+                worker.trip_s = event.round_trip_s
+            case _:
+                self._feed_membership(event, worker)
+                _feed_process(event, worker)
+
+    def _feed_job(self, event: Event) -> None:
+        """Handle the events about the job as a whole. Others are ignored."""
         match event:
             case RunStarted():
                 self._name_sites(event.sites or {})
@@ -222,9 +274,18 @@ class LiveState:
                 self.opened = None
             case JobStatus() | JobMessage():
                 self.status = f"{event.reason}: {event.message}"
-                self.opened = self.opened if event.round_open else None
+                if not event.round_open:
+                    self.opened = None
             case SpecChanged():
                 self._resize(event)
+            case RunFinished():
+                self._finish()
+            case _:
+                pass
+
+    def _feed_round(self, event: Event) -> None:
+        """Handle the events about a round and its quorum. Others are ignored."""
+        match event:
             case RoundOpened():
                 self._open_round(event)
             case QuorumLost():
@@ -242,16 +303,16 @@ class LiveState:
                 self._close_round(event)
             case VersionEvaluated():
                 self._evaluate(event)
-            case RunFinished():
-                self.opened, self.status, self.quorum_lost = None, "ended", None
-                for worker in self.workers.values():
-                    worker.state = (
-                        max(worker.state, WorkerState.IDLE)
-                        if worker.state > WorkerState.WAITING
-                        else worker.state
-                    )
             case _:
                 pass
+
+    def _finish(self) -> None:
+        self.opened = None
+        self.status = _ENDED
+        self.quorum_lost = None
+        for worker in self.workers.values():
+            if worker.state is WorkerState.TRAINING:
+                worker.state = WorkerState.IDLE
 
     def _name_sites(self, names: Mapping[str, str]) -> None:
         for worker in self.workers.values():
@@ -260,75 +321,44 @@ class LiveState:
                 worker.note = _NOT_CONNECTED
 
     def _hear_site(self, event: SiteReported) -> None:
+        """Store a site's note, and show its reason at those of its workers that are not there."""
         self.notes[event.site] = event.note
         for worker in self.workers.values():
-            if worker.site.partition(" ")[0] == event.site and (
-                worker.state is WorkerState.WAITING or (event.reason and worker.is_absent)
-            ):
-                worker.state, worker.note = (
-                    WorkerState.WAITING,
-                    printable(event.reason) or _STARTING,
-                )
+            if worker.site_name != event.site:
+                continue
+            if worker.state is WorkerState.WAITING or (event.reason and worker.is_absent):
+                worker.change(WorkerState.WAITING, printable(event.reason) or _STARTING)
 
     def site_notes(self) -> list[str]:
         """Return a sentence for each site that has sent a note."""
         return [describe_note(site, note) for site, note in self.notes.items() if note]
 
-    def _feed_worker(self, event: Event, worker: WorkerStatus) -> None:
-        if isinstance(event, WorkerRegistered | WorkerLeft | WorkerLost):
-            worker.is_absent = not isinstance(event, WorkerRegistered)
+    def _feed_membership(self, event: Event, worker: WorkerStatus) -> None:
+        """Handle what the coordinator knows of a worker's presence. Other events are ignored."""
         match event:
-            case TaskSent():
-                worker.state, worker.since, worker.epochs = (
-                    WorkerState.TRAINING,
-                    event.time,
-                    event.epochs,
-                )
-                self._participants.add(worker.name)
-            case UpdateReceived():
-                self._receive_update(event, worker)
-            case UpdateDeclined():
-                worker.state, worker.note = (
-                    WorkerState.IDLE,
-                    f"declined round {event.round}: {event.reason}",
-                )
-                self._participants.discard(worker.name)
             case WorkerRegistered():
-                worker.state, worker.note, worker.attempt = self.registered, "", event.attempt
-            case WorkerStarting():
-                worker.state, worker.note = (
-                    WorkerState.WAITING,
-                    worker.note if worker.state is WorkerState.EXITED else _STARTING,
-                )
-            case WorkerWaiting():
-                worker.state, worker.note = WorkerState.WAITING, f"{event.reason}: {event.message}"
-            case WorkerTimed():
-                worker.trip_s = event.round_trip_s
-            case WorkerLost() if worker.state > WorkerState.LOST:
-                worker.state, worker.since, worker.note = (
-                    WorkerState.LOST,
-                    event.time,
-                    f"silent for {event.silent_s:.0f} s",
-                )
-            case WorkerLeft() if worker.state > WorkerState.LOST:
-                worker.state, worker.note = WorkerState.IDLE, event.reason or "left"
-            case WorkerExited() if event.attempt >= worker.attempt:
-                worker.state, worker.since = WorkerState.EXITED, event.time
-                worker.note = describe_exit(event)
-            case WorkerGaveUp():
-                worker.state, worker.note = WorkerState.GONE, describe_exit(event)
-            case TaskSuperseded():
-                worker.late_in, worker.trip_s = event.round, event.round_trip_s
+                worker.is_absent = False
+                worker.attempt = event.attempt
+                worker.change(self.registered, "")
+            case WorkerLost():
+                worker.is_absent = True
+                if not worker.is_lost:  # otherwise its note already has the exact cause
+                    worker.since = event.time
+                    worker.change(WorkerState.LOST, f"silent for {event.silent_s:.0f} s")
+            case WorkerLeft():
+                worker.is_absent = True
+                if not worker.is_lost:
+                    worker.change(WorkerState.IDLE, event.reason or "left")
             case _:
                 pass
 
     @property
     def done(self) -> float:
-        """Return the number of completed rounds, plus the fraction of updates received in the
-        current round.
-        """
+        """The number of completed rounds, plus the finished fraction of the current one."""
+        if self.opened is None:
+            return float(self.completed)
         updates = min(self.accepted / self.required, 1.0) if self.required else 0.0
-        return self.completed + (max(updates, self._share) if self.opened is not None else 0.0)
+        return self.completed + max(updates, self._share)
 
     def progress(self, now: datetime) -> str:
         """Describe the progress of the current round, or what the job is doing between rounds."""
@@ -345,7 +375,10 @@ class LiveState:
         Empty if it is unknown, or if the current round is taking longer than earlier ones.
         """
         left = self.seconds_left(now)
-        return f"about {int(left) // 60}:{int(left) % 60:02d} left" if left else ""
+        if not left:
+            return ""
+        minutes, seconds = divmod(int(left), 60)
+        return f"about {minutes}:{seconds:02d} left"
 
     def shown(self, limit: int, now: datetime) -> list[WorkerStatus]:
         """Return the workers by index.
@@ -359,16 +392,18 @@ class LiveState:
         return worst[:limit] if len(worst) > limit else sorted(worst, key=_index)
 
     def problems(self, now: datetime, *, absent: bool = True) -> Iterator[str]:
-        """Yield a sentence for each problem that blocks or slows down a running job; without
-        ``absent``, none about missing workers.
+        """Yield a sentence for each problem that blocks or slows down a running job.
+
+        Without ``absent``, there is none about missing workers.
         """
-        if warning := self.warning(now):
-            yield warning[0].upper() + warning[1:]
+        warning = self.warning(now)
+        if warning:
+            yield upper_first(warning)
         for worker in self.workers.values():
-            if worker.state <= WorkerState.WAITING and worker.note != _STARTING:
+            if worker.is_missing and worker.note != _STARTING:
                 if absent:
                     yield f"{worker.label} is missing: {worker.note}"
-            elif worker.late_in is not None and worker.late_in >= self.completed:
+            elif worker.was_late_since(self.completed):
                 yield f"{worker.label} was late in round {worker.late_in}{self._late(worker)}"
         yield from self.site_notes()
 
@@ -389,18 +424,19 @@ class LiveState:
         lost = self.quorum_lost
         if lost is None:
             return ""
-        text = (
-            f"no quorum: {lost.live} of "
-            f"{count(lost.required, 'required worker is', 'required workers are')} live"
-        )
-        if lost.live >= lost.required:
+        if lost.live < lost.required:
+            workers_are = count(lost.required, "required worker is", "required workers are")
+            text = f"no quorum: {lost.live} of {workers_are} live"
+        else:  # there are enough workers, but they are too slow
             missed = count(self.deadlines_missed, "time")
             text = (
                 f"no quorum: only {self.accepted} of {count(self.required, 'update')} at the "
                 f"deadline, missed {missed}"
             )
+        if not self.loss_grace_seconds:
+            return text
         left = self.loss_grace_seconds - (now - lost.time).total_seconds()
-        return f"{text}; the job fails in {max(left, 0):.0f} s" if self.loss_grace_seconds else text
+        return f"{text}; the job fails in {max(left, 0):.0f} s"
 
     def seconds_left(self, now: datetime) -> float | None:
         """Estimate the remaining seconds from recent rounds.
@@ -409,121 +445,131 @@ class LiveState:
         """
         pace = self._first_pace
         if len(self._openings) > 1:
-            (first, began), (last, latest) = self._openings[0], self._openings[-1]
+            oldest = self._openings[0]
+            newest = self._openings[-1]
             # On a cluster, the start of some rounds is missed.
-            pace = (latest - began).total_seconds() / max(last - first, 1)
-        if pace is None or self.status == "ended":
+            rounds_between = max(newest.round - oldest.round, 1)
+            pace = (newest.time - oldest.time).total_seconds() / rounds_between
+        if pace is None or self.status == _ENDED:
             return None
-        ahead = (self.rounds - self.round + 1) * pace
-        return max(ahead - (now - self._openings[-1][1]).total_seconds(), 0.0)
+        rounds_left = self.rounds - self.round + 1  # including the current one
+        spent_on_current = (now - self._openings[-1].time).total_seconds()
+        return max(rounds_left * pace - spent_on_current, 0.0)
 
     def _open_round(self, event: RoundOpened) -> None:
         if event.round != self.round:
-            self._openings.append((event.round, event.time))
-        self.round, self.opened, self.required = event.round, event.time, event.required
-        self.accepted, self.deadlines_missed, self._share, self._participants, self._counted = (
-            0,
-            0,
-            0.0,
-            set(),
-            set(),
-        )
+            self._openings.append(event)
+        self.round = event.round
+        self.opened = event.time
+        self.required = event.required
+        self.accepted = 0
+        self.deadlines_missed = 0
+        self._share = 0.0
+        self._participants = set()
+        self._counted = set()
         self.status = ""
         for worker in self.workers.values():
             if worker.state is WorkerState.IN:
                 worker.state = WorkerState.IDLE
 
     def _evaluate(self, event: VersionEvaluated) -> None:
-        self.metrics, self.metrics_version, self.best_version = (
-            dict(event.metrics),
-            event.version,
-            event.best_version,
-        )
-        if (
-            self.main_values
-            and event.main_metric in {None, self.main_metric}
-            and self.main_metric not in self.metrics
-        ):
-            return  # only this evaluation lacks it
-        if (
-            name := leading_metric(self.metrics, event.main_metric or self.main_metric)
-        ) is not None:
-            if name != self.main_metric:
-                self.main_metric, self.main_values = name, {}
-            self.main_values[event.version] = self.metrics[name]
+        """Store the latest metrics, and extend the curve of the main metric."""
+        self.metrics = dict(event.metrics)
+        self.metrics_version = event.version
+        self.best_version = event.best_version
+
+        # Keep the curve if only this evaluation lacks its metric.
+        has_same_main_metric = event.main_metric in {None, self.main_metric}
+        if self.main_values and has_same_main_metric and self.main_metric not in self.metrics:
+            return
+        name = leading_metric(self.metrics, event.main_metric or self.main_metric)
+        if name is None:
+            return
+        if name != self.main_metric:
+            self.main_metric = name
+            self.main_values = {}
+        self.main_values[event.version] = self.metrics[name]
 
     def _resize(self, event: SpecChanged) -> None:
-        self.rounds, self.required = event.rounds, event.required
-        declared = {
-            f"worker-{index}": WorkerStatus(f"worker-{index}") for index in range(event.workers)
-        }
-        self.workers = {name: self.workers.get(name, new) for name, new in declared.items()}
+        self.rounds = event.rounds
+        self.required = event.required
+        names = map(worker_name, range(event.workers))
+        self.workers = {name: self.workers.get(name, WorkerStatus(name)) for name in names}
         self._name_sites(event.sites or {})
 
     def _receive_update(self, event: UpdateReceived, worker: WorkerStatus) -> None:
         worker.epsilon = event.epsilon or worker.epsilon
-        if (
-            event.result is Result.ACCEPTED
-            and event.round == self.round
-            and self.opened is not None
-        ):
+        is_for_open_round = event.round == self.round and self.opened is not None
+        if event.result is Result.ACCEPTED and is_for_open_round:
             self.accepted += 1
             self._counted.add(worker.name)
-            worker.state, worker.trip_s = WorkerState.IN, event.round_trip_s
+            worker.state = WorkerState.IN
+            worker.trip_s = event.round_trip_s
             worker.epochs = event.epochs or worker.epochs
         elif event.result is Result.STALE:
-            worker.late_in, worker.trip_s = event.round, event.round_trip_s or worker.trip_s
+            worker.late_in = event.round
+            worker.trip_s = event.round_trip_s or worker.trip_s
         elif event.result is Result.REJECTED:
             worker.note = f"rejected: {event.reason}"
 
     def _close_round(self, event: RoundClosed) -> None:
         if event.outcome is not Outcome.ABORTED:
-            self.completed, self.train_metrics = (
-                max(self.completed, event.round),
-                dict(event.train_metrics or {}),
-            )
-        self.opened, self._closed = None, event
+            self.completed = max(self.completed, event.round)
+            self.train_metrics = dict(event.train_metrics or {})
+        self.opened = None
+        self._closed = event
         self.status = "closing" if event.round < self.rounds else "evaluating the final model"
-        # Some may have been removed by scaling down.
-        for name in self._participants & self.workers.keys() - self._counted:
-            if self.workers[name].state > WorkerState.LOST:
-                self.workers[name].late_in = event.round
+        for name in self._participants - self._counted:
+            worker = self.workers.get(name)  # it may have been removed by scaling down
+            if worker is not None and not worker.is_lost:
+                worker.late_in = event.round
+
+
+def _feed_process(event: Event, worker: WorkerStatus) -> None:
+    """Handle a supervisor's notices about a worker's process. Other events are ignored."""
+    match event:
+        case WorkerStarting():
+            # After an exit, the note keeps saying why the worker is restarted.
+            note = worker.note if worker.state is WorkerState.EXITED else _STARTING
+            worker.change(WorkerState.WAITING, note)
+        case WorkerWaiting():
+            worker.change(WorkerState.WAITING, f"{event.reason}: {event.message}")
+        case WorkerExited() if event.attempt >= worker.attempt:
+            worker.since = event.time
+            worker.change(WorkerState.EXITED, describe_exit(event))
+        case WorkerGaveUp():
+            worker.change(WorkerState.GONE, describe_exit(event))
+        case _:
+            pass
 
 
 def describe_size(rounds: int, replicas: int, quorum: Quorum, evaluators: int = 0) -> list[str]:
     """Describe a job's workers, quorum and rounds."""
-    if not (trainers := replicas - evaluators):
+    trainers = replicas - evaluators
+    if not trainers:
         return [count(evaluators, "evaluator"), "no training"]
-    return [
-        count(trainers, "worker")
-        + (f" and {count(evaluators, 'evaluator')}" if evaluators else ""),
-        (
-            f"quorum {required(quorum, trainers)} of {sample_size(quorum, trainers)} "
-            f"({quorum.percent} %)"
-        ),
-        count(rounds, "round"),
-    ]
+    workers = count(trainers, "worker")
+    if evaluators:
+        workers += f" and {count(evaluators, 'evaluator')}"
+    updates = f"{required(quorum, trainers)} of {sample_size(quorum, trainers)}"
+    return [workers, f"quorum {updates} ({quorum.percent} %)", count(rounds, "round")]
 
 
 def describe_clients(simulation: Simulation | None) -> list[str]:
     """Describe the number of simulated clients, if any."""
-    return (
-        []
-        if simulation is None
-        else [
-            f"{count(simulation.clients, 'simulated client', commas=True)}, "
-            f"{simulation.sample_size:,} in a round"
-        ]
-    )
+    if simulation is None:
+        return []
+    clients = count(simulation.clients, "simulated client", commas=True)
+    return [f"{clients}, {simulation.sample_size:,} in a round"]
 
 
 def describe_exit(event: WorkerExited | WorkerGaveUp) -> str:
     """Describe how a worker's process exited, and whether it will be restarted."""
     if isinstance(event, WorkerGaveUp):
-        return f"{_how(event)}, not restarted again" + (
-            f": {event.message}" if event.message else ""
-        )
-    return f"{_how(event)}, {_restart(event)}" + (f" in {event.in_s:.0f} s" if event.in_s else "")
+        message = f": {event.message}" if event.message else ""
+        return f"{_how(event)}, not restarted again{message}"
+    delay = f" in {event.in_s:.0f} s" if event.in_s else ""
+    return f"{_how(event)}, {_restart(event)}{delay}"
 
 
 def _how(event: ProcessExited) -> str:
@@ -533,15 +579,16 @@ def _how(event: ProcessExited) -> str:
     """
     if event.exit_code is None:
         return event.reason or "gone"
-    how = f"exit {event.exit_code}" + (f" {event.reason}" if event.reason == "OOMKilled" else "")
-    return (
-        f"{EXIT_CODES[event.exit_code].partition(' (')[0]} ({how})"
-        if event.exit_code > 128 and event.exit_code in EXIT_CODES
-        else how
-    )
+    how = f"exit {event.exit_code}"
+    if event.reason == "OOMKilled":
+        how += f" {event.reason}"
+    if event.exit_code in SIGNAL_EXITS:
+        return f"{SIGNAL_EXITS[event.exit_code]} ({how})"
+    return how
 
 
 def _index(worker: WorkerStatus) -> tuple[int, str]:
+    """Return a sort key that puts worker-9 before worker-10."""
     return len(worker.name), worker.name
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from contextlib import suppress
@@ -18,7 +19,7 @@ from rich.text import Text
 
 from fedcore._util.text import metric_value, printable
 from fedcore.protocol.events import Event, FaultInjected, Listening
-from fedcore.reporting.views.live_state import SIGNS, LiveState, WorkerState, WorkerStatus
+from fedcore.reporting.views.live_state import SIGNS, LiveState, WorkerStatus
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 
 if TYPE_CHECKING:
@@ -27,8 +28,11 @@ if TYPE_CHECKING:
 _SHOWN_WORKERS = 20
 _REFRESH_SECONDS = 0.1
 _TWO_COLUMNS_WIDTH = 96
-_BARS = "▁▂▃▄▅▆▇█"
+_BARS = "▂▃▄▅▆▇█"
 _SPARKS = 24
+_MIN_NAME_WIDTH = 11
+_WORK_WIDTHS = (8, 12, 13)
+"""Of a task's duration, its epochs, and the privacy budget spent."""
 
 
 class LiveView:
@@ -86,16 +90,14 @@ class LiveView:
         )
 
     def _erase_wrapped_lines(self) -> None:
-        """Erase the extra rows that the previous frame occupies after the terminal was narrowed and
-        its lines wrapped.
-        """
-        lines = self._console.render_lines(
-            self._live.renderable, self._console.options.update_width(self._width), pad=False
-        )
-        rows = sum(
-            max(1, -(-Segment.get_line_length(line) // self._console.width)) for line in lines
-        )
-        for _ in range(rows - len(lines)):
+        """Erase the rows that the previous frame has gained because the terminal was narrowed."""
+        old_options = self._console.options.update_width(self._width)
+        lines = self._console.render_lines(self._live.renderable, old_options, pad=False)
+        extra_rows = 0
+        for line in lines:
+            rows = math.ceil(Segment.get_line_length(line) / self._console.width)
+            extra_rows += max(rows - 1, 0)
+        for _ in range(extra_rows):
             self._console.control(
                 Control((ControlType.ERASE_IN_LINE, 2), (ControlType.CURSOR_UP, 1))
             )
@@ -107,31 +109,32 @@ def render(state: LiveState, header: str, now: datetime, width: int) -> Renderab
         Text(header, style="bold", overflow="ellipsis", no_wrap=True),
         _progress(state, now, width),
     ]
-    if others := _other_metrics(state):
+    others = _other_metrics(state)
+    if others:
         lines.append(Text(others, style="dim", overflow="ellipsis", no_wrap=True))
-    if warning := state.warning(now):
+    warning = state.warning(now)
+    if warning:
         lines.append(Text(warning, style="yellow"))
-    return Group(
-        *lines,
-        _workers(state, now, width),
-        *(Text(note, style="yellow") for note in state.site_notes()),
-    )
+    lines.append(_workers(state, now, width))
+    lines += [Text(note, style="yellow") for note in state.site_notes()]
+    return Group(*lines)
 
 
 def _progress(state: LiveState, now: datetime, width: int) -> RenderableType:
+    """Draw the line with the round, the progress bar, the main metric and the remaining time."""
     line = Text(state.progress(now))
     if state.main_metric is not None:
-        version, value = max(state.main_values.items())
-        line.append(f"    {printable(state.main_metric)} {metric_value(value)} (v{version}) ")
-        line.append(
-            sparkline([value for _, value in sorted(state.main_values.items())]), style="cyan"
-        )
-    if left := state.remaining(now):
-        line.append(f"    {left}", style="dim")
+        versions = sorted(state.main_values)
+        values = [state.main_values[version] for version in versions]
+        latest = f"{metric_value(values[-1])} (v{versions[-1]})"
+        line.append(f"    {printable(state.main_metric)} {latest} ")
+        line.append(sparkline(values), style="cyan")
+    remaining = state.remaining(now)
+    if remaining:
+        line.append(f"    {remaining}", style="dim")
+    bar_width = 28 if width >= _TWO_COLUMNS_WIDTH else 12
+    bar = ProgressBar(total=state.rounds, completed=state.done, width=bar_width)
     row = Table.grid(padding=(0, 1))
-    bar = ProgressBar(
-        total=state.rounds, completed=state.done, width=28 if width >= _TWO_COLUMNS_WIDTH else 12
-    )
     row.add_row(f"Round {state.round}/{state.rounds}", bar, line)
     return row
 
@@ -139,11 +142,9 @@ def _progress(state: LiveState, now: datetime, width: int) -> RenderableType:
 def _other_metrics(state: LiveState) -> str:
     """Describe the best value of the main metric, and the latest values of the others."""
     best = state.best_version
-    parts = (
-        [f"best {metric_value(state.main_values[best])} (v{best})"]
-        if best in state.main_values
-        else []
-    )
+    parts = []
+    if best in state.main_values:
+        parts.append(f"best {metric_value(state.main_values[best])} (v{best})")
     others = {
         name: state.metrics[name]
         for name in main_first(state.metrics, None)
@@ -155,20 +156,24 @@ def _other_metrics(state: LiveState) -> str:
 
 
 def _workers(state: LiveState, now: datetime, width: int) -> RenderableType:
+    """Draw the workers in one or two columns, each filled from top to bottom."""
     shown = state.shown(_SHOWN_WORKERS, now)
     columns = 2 if width >= _TWO_COLUMNS_WIDTH else 1
-    height = -(-len(shown) // columns)
-    name_width = max([11, *(len(worker.site) for worker in shown)])
+    height = math.ceil(len(shown) / columns)
+    longest_site = max((len(worker.site) for worker in shown), default=0)
+    name_width = max(longest_site, _MIN_NAME_WIDTH)
     table = Table.grid(padding=(0, 2))
     for _ in range(columns):
         table.add_column(no_wrap=True)
         table.add_column()
-    for number in range(height):
-        table.add_row(
-            *(cell for worker in shown[number::height] for cell in _worker(worker, now, name_width))
-        )
-    if len(state.workers) > len(shown):
-        table.add_row(Text(f"  and {len(state.workers) - len(shown)} more", style="dim"))
+    for row in range(height):
+        cells: list[Text] = []
+        for worker in shown[row::height]:
+            cells += _worker(worker, now, name_width)
+        table.add_row(*cells)
+    hidden = len(state.workers) - len(shown)
+    if hidden:
+        table.add_row(Text(f"  and {hidden} more", style="dim"))
     return table
 
 
@@ -176,13 +181,10 @@ def _worker(worker: WorkerStatus, now: datetime, name_width: int) -> tuple[Text,
     """Return a worker's name, state and note. The note wraps in its own column."""
     sign, label, color = SIGNS[worker.state]
     name = Text(f"  {worker.label:<{name_width}} ").append(f"{sign} {label:<8}", style=color)
-    if worker.state <= WorkerState.WAITING:
+    if worker.is_missing:
         return name, Text(worker.note)
-    text = Text(
-        " ".join(
-            part.rjust(width) for part, width in zip(worker.work(now), (8, 12, 13), strict=False)
-        )
-    )
+    work = [part.rjust(width) for part, width in zip(worker.work(now), _WORK_WIDTHS, strict=False)]
+    text = Text(" ".join(work))
     if worker.late_in is not None:
         text.append(f"   late in round {worker.late_in}", style="yellow")
     if worker.note:
@@ -195,7 +197,9 @@ def sparkline(values: list[float]) -> str:
     values = values[-_SPARKS:]
     if not values:
         return ""
-    low, high = min(values), max(values)
+    low = min(values)
+    high = max(values)
     if high == low:
-        return _BARS[3] * len(values)
-    return "".join(_BARS[1 + round((value - low) / (high - low) * 6)] for value in values)
+        return "▄" * len(values)
+    top = len(_BARS) - 1
+    return "".join(_BARS[round((value - low) / (high - low) * top)] for value in values)

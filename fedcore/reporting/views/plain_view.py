@@ -1,5 +1,6 @@
-"""The plain view, for pipes and logs: one line per important event, as text or JSON, with the keys
-of events.jsonl.
+"""The plain view, for pipes and logs: one line per important event, as text or JSON.
+
+The keys are those of events.jsonl.
 """
 
 from __future__ import annotations
@@ -24,43 +25,33 @@ from fedcore.spec.main_metric import TRAIN_PREFIX, leading_metric, main_first
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-_IMPORTANT = frozenset(
-    {
-        *(
-            "run_started",
-            "coordinator_resumed",
-            "coordinator_exited",
-            "coordinator_gave_up",
-            "worker_exited",
-            "worker_gave_up",
-        ),
-        *(
-            "worker_lost",
-            "quorum_lost",
-            "quorum_regained",
-            "round_deadline_missed",
-            "round_closed",
-            "run_finished",
-            "run_interrupted",
-        ),
-        *(
-            "round_progressed",
-            "finish_failed",
-            "spec_changed",
-            "job_status",
-            "job_event",
-            "workers_waiting",
-        ),
-        *(
-            "fault",
-            "fault_unfired",
-            "precision_lost",
-            "sum_blocked",
-            "site_reported",
-            "clients_unbatched",
-        ),
-    }
-)
+_IMPORTANT = {
+    "run_started",
+    "coordinator_resumed",
+    "coordinator_exited",
+    "coordinator_gave_up",
+    "worker_exited",
+    "worker_gave_up",
+    "worker_lost",
+    "quorum_lost",
+    "quorum_regained",
+    "round_deadline_missed",
+    "round_closed",
+    "run_finished",
+    "run_interrupted",
+    "round_progressed",
+    "finish_failed",
+    "spec_changed",
+    "job_status",
+    "job_event",
+    "workers_waiting",
+    "fault",
+    "fault_unfired",
+    "precision_lost",
+    "sum_blocked",
+    "site_reported",
+    "clients_unbatched",
+}
 _SHOWN = {
     "run_started": ("job", "workers", "required", "rounds", "page"),
     "job_status": ("phase", "reason", "message"),
@@ -114,37 +105,38 @@ class PlainView:
         self._rounds = rounds
         self._extras = extras
         self._names = SiteNames()
-        self._evaluations: dict[str, Any] = {}
+        self._evaluation: dict[str, Any] = {}
 
     def event(self, event: Event) -> None:
         """Write an event, if it is important or ``verbose`` is set."""
-        event = event if self._json else self._names.apply(event)
+        if not self._json:
+            event = self._names.apply(event)
         if isinstance(event, SpecChanged):
             self._rounds = event.rounds
         if isinstance(event, VersionEvaluated):
-            names = main_first(event.metrics, leading_metric(event.metrics, event.main_metric))
-            self._evaluations = {
-                "version": event.version,
-                "metrics": {name: event.metrics[name] for name in names},
-            }
-            self._evaluations |= (
-                {} if event.best_version is None else {"best_version": event.best_version}
-            )
-        restart = isinstance(event, WorkerRegistered) and event.kind == "restart"
-        if not self._verbose and event.event not in _IMPORTANT and not restart:
+            self._remember_evaluation(event)
+        is_restart = isinstance(event, WorkerRegistered) and event.kind == "restart"
+        if not (self._verbose or event.event in _IMPORTANT or is_restart):
             return
-        shown = {**event.to_json(), **self._extras.get(event.event, {})}
-        if isinstance(event, (RoundClosed, RunFinished)):
-            shown |= self._evaluations
-            if "accuracy" in shown.get("metrics", ()):  # a key that scripts may read
-                shown["accuracy"] = shown["metrics"]["accuracy"]
-        print(
-            json.dumps(shown, ensure_ascii=False, default=str)
-            if self._json
-            else line(shown, self._rounds),
-            file=sys.stderr,
-            flush=True,
-        )
+
+        fields = {**event.to_json(), **self._extras.get(event.event, {})}
+        # An evaluation has no line of its own, but is shown with the next end of a round or run.
+        if isinstance(event, RoundClosed | RunFinished):
+            fields |= self._evaluation
+        if self._json:
+            text = json.dumps(fields, ensure_ascii=False, default=str)
+        else:
+            text = line(fields, self._rounds)
+        print(text, file=sys.stderr, flush=True)
+
+    def _remember_evaluation(self, event: VersionEvaluated) -> None:
+        names = main_first(event.metrics, leading_metric(event.metrics, event.main_metric))
+        metrics = {name: event.metrics[name] for name in names}
+        self._evaluation = {"version": event.version, "metrics": metrics}
+        if event.best_version is not None:
+            self._evaluation["best_version"] = event.best_version
+        if "accuracy" in metrics:  # a key that scripts may read
+            self._evaluation["accuracy"] = metrics["accuracy"]
 
     def refresh(self) -> None:
         """Do nothing, because lines are not redrawn."""
@@ -164,31 +156,27 @@ class SilentView:
 
 def line(event: Mapping[str, Any], rounds: int) -> str:
     """Return ``HH:MM:SS event key=value ...`` in local time, without empty and unknown values."""
-    fields = _SHOWN.get(event["event"]) or [key for key in event if key not in _HIDDEN]
-    parts = [
-        datetime.fromisoformat(event["time"]).astimezone().strftime("%H:%M:%S"),
-        event["event"],
-    ]
-    for key in fields:
+    kind = event["event"]
+    local_time = datetime.fromisoformat(event["time"]).astimezone()
+    parts = [f"{local_time:%H:%M:%S}", kind]
+    keys = _SHOWN.get(kind) or [key for key in event if key not in _HIDDEN]
+    for key in keys:
         value = event.get(key)
-        if key == "metrics" and event["event"] in _SHOWN:
-            trained = [
-                (TRAIN_PREFIX + name, number)
-                for name, number in (event.get("train_metrics") or {}).items()
-            ]
-            parts += [
-                f"{_text(printable(name))}={_text(number)}"
-                for name, number in [*(value or {}).items()][:_FEW] + trained[:_FEW]
-            ]
+        if key == "metrics" and kind in _SHOWN:
+            parts += _metric_fields(value or {}, "")
+            parts += _metric_fields(event.get("train_metrics") or {}, TRAIN_PREFIX)
+        elif value in (None, "", [], {}):
             continue
-        if value in {None, ""} if not isinstance(value, (dict, list)) else not value:
-            continue
-        parts.append(
-            f"{key}={value}/{rounds}"
-            if key == "round" and event["event"] == "round_closed"
-            else f"{key}={_text(value)}"
-        )
+        elif key == "round" and kind == "round_closed":
+            parts.append(f"round={value}/{rounds}")
+        else:
+            parts.append(f"{key}={_text(value)}")
     return " ".join(parts)
+
+
+def _metric_fields(metrics: Mapping[str, float], prefix: str) -> list[str]:
+    names = list(metrics)[:_FEW]
+    return [f"{_text(printable(prefix + name))}={_text(metrics[name])}" for name in names]
 
 
 def _text(value: Any) -> str:
@@ -199,4 +187,5 @@ def _text(value: Any) -> str:
     if isinstance(value, (dict, list)):
         return json.dumps(value, separators=(",", ":"), default=str)
     text = str(value)
-    return json.dumps(text, ensure_ascii=False) if any(c in text for c in " \t\n\"'=") else text
+    needs_quotes = any(character in text for character in " \t\n\"'=")
+    return json.dumps(text, ensure_ascii=False) if needs_quotes else text

@@ -13,6 +13,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
+_MIN_WIDTH = 40
+_MAX_WIDTH = 120
+_COMMAND = re.compile(r"`[^`\n]*`")
+_UNBREAKABLE_SPACE = "\0"
+
+
 def can_draw() -> bool:
     """Return whether stderr is a terminal on which the live view can be drawn."""
     return sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
@@ -20,8 +26,9 @@ def can_draw() -> bool:
 
 def in_notebook() -> bool:
     """Return whether this process is the kernel of a notebook."""
-    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
-    return hasattr(shell, "kernel")
+    if "IPython" not in sys.modules:
+        return False
+    return hasattr(sys.modules["IPython"].get_ipython(), "kernel")
 
 
 def wrapped(text: str) -> str:
@@ -31,22 +38,22 @@ def wrapped(text: str) -> str:
     """
     if not sys.stdout.isatty():
         return text
-    width = max(40, min(get_terminal_size().columns, 120))
-    paragraphs = re.sub(r"`[^`\n]*`", lambda command: command[0].replace(" ", "\0"), text).split(
-        "\n\n"
-    )
-    return "\n\n".join(
-        fill(one, width, break_long_words=False, break_on_hyphens=False) for one in paragraphs
-    ).replace("\0", " ")
+    width = max(_MIN_WIDTH, min(get_terminal_size().columns, _MAX_WIDTH))
+    text = _COMMAND.sub(lambda command: command[0].replace(" ", _UNBREAKABLE_SPACE), text)
+    paragraphs = [
+        fill(paragraph, width, break_long_words=False, break_on_hyphens=False)
+        for paragraph in text.split("\n\n")
+    ]
+    return "\n\n".join(paragraphs).replace(_UNBREAKABLE_SPACE, " ")
 
 
 def align(rows: Sequence[Sequence[object]]) -> str:
-    """Return a table as text, with the first column aligned to the left and the others to the
-    right.
-    """
+    """Return a table as text, with the first column aligned left and the others right."""
     texts = [list(map(str, row)) for row in rows]
     widths = [max(map(len, column)) for column in zip(*texts, strict=True)]
-    return "\n".join(
-        "  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]).rstrip()
-        for row in texts
-    )
+    lines = []
+    for row in texts:
+        cells = [text.rjust(width) for text, width in zip(row, widths, strict=True)]
+        cells[0] = row[0].ljust(widths[0])
+        lines.append("  ".join(cells).rstrip())
+    return "\n".join(lines)
