@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 _MAX_SVG_BYTES = 200_000
 """Larger plots are embedded as PNG, to limit the size of the page."""
-_UNITS = ((1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
+_BYTES_PER_UNIT = {"GB": 1e9, "MB": 1e6, "kB": 1e3}
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +28,12 @@ class Table:
 
     def without_empty_columns(self) -> Table:
         """Return the table without the columns in which no row has a value."""
-        kept = [column for column in range(len(self.head)) if any(row[column] for row in self.rows)]
+        columns = range(len(self.head))
+        filled = [column for column in columns if any(row[column] for row in self.rows)]
         return replace(
             self,
-            head=[self.head[column] for column in kept],
-            rows=[[row[column] for column in kept] for row in self.rows],
+            head=[self.head[column] for column in filled],
+            rows=[[row[column] for column in filled] for row in self.rows],
         )
 
 
@@ -98,31 +99,41 @@ class Page:
 
 def picture(name: str, files: Mapping[str, bytes], caption: str) -> Picture:
     """Embed a plot as SVG, or as PNG if that would be too large."""
-    kind, mime = (
-        ("svg", "image/svg+xml") if len(files["svg"]) <= _MAX_SVG_BYTES else ("png", "image/png")
-    )
-    return Picture(name, f"data:{mime};base64,{base64.b64encode(files[kind]).decode()}", caption)
+    if len(files["svg"]) <= _MAX_SVG_BYTES:
+        return Picture(name, data_url("image/svg+xml", files["svg"]), caption)
+    return Picture(name, data_url("image/png", files["png"]), caption)
+
+
+def data_url(media_type: str, content: bytes) -> str:
+    """Return a URL that contains a file."""
+    return f"data:{media_type};base64,{base64.b64encode(content).decode()}"
 
 
 def number(value: float | None, digits: int = 4) -> str:
     """Format a number, or return an empty string if it is unknown."""
     if value is None:
         return ""
-    return (
-        str(value)
-        if isinstance(value, int)
-        else f"{value:.{digits}g}"
-        if abs(value) < 10**digits
-        else f"{value:.0f}"
-    )
+    if isinstance(value, int):
+        return str(value)
+    if abs(value) < 10**digits:
+        return f"{value:.{digits}g}"
+    return f"{value:.0f}"  # without an exponent
 
 
 def size(octets: float | None) -> str:
     """Format a number of bytes."""
     if octets is None:
         return ""
-    scale, unit = next(((scale, unit) for scale, unit in _UNITS if octets >= scale), (1.0, "B"))
+    scale, unit = byte_unit(octets)
     return f"{octets / scale:.3g} {unit}"
+
+
+def byte_unit(octets: float) -> tuple[float, str]:
+    """Return the size and the name of the largest unit that fits into a number of bytes."""
+    for unit, scale in _BYTES_PER_UNIT.items():
+        if octets >= scale:
+            return scale, unit
+    return 1.0, "B"
 
 
 def span(seconds: float | None) -> str:
@@ -132,7 +143,9 @@ def span(seconds: float | None) -> str:
     if seconds < 120:
         return f"{seconds:.3g} s"
     minutes, rest = divmod(round(seconds), 60)
-    return f"{minutes} min {rest} s" if minutes < 120 else f"{minutes // 60} h {minutes % 60} min"
+    if minutes < 120:
+        return f"{minutes} min {rest} s"
+    return f"{minutes // 60} h {minutes % 60} min"
 
 
 def render(page: Page) -> str:

@@ -238,10 +238,6 @@ class RunHistoryBuilder:
         match event:
             case RunStarted():
                 self._measured_at[0] = 0.0
-            case RunContinued():
-                # They are about a model that is no longer the final one.
-                self._sites = []
-                self._missing_baselines = []
             case RoundOpened():
                 self._open_round(event)
             case TaskSent():
@@ -250,12 +246,20 @@ class RunHistoryBuilder:
                 self._receive_update(event)
             case UpdateCompared():
                 self._entry(event).compared = event
-            case SiteEvaluated():
-                self._sites.append(event)
-            case BaselineMissing():
-                self._missing_baselines.append(event)
             case RoundClosed():
                 self._close_round(event)
+            case _:
+                self._collect_site_results(event)
+
+    def _collect_site_results(self, event: Event) -> None:
+        if isinstance(event, SiteEvaluated):
+            self._sites.append(event)
+        elif isinstance(event, BaselineMissing):
+            self._missing_baselines.append(event)
+        elif isinstance(event, RunContinued):
+            # They are about a model that is no longer the final one.
+            self._sites = []
+            self._missing_baselines = []
 
     def history(self) -> RunHistory:
         """Return the history so far."""

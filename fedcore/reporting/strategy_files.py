@@ -6,7 +6,6 @@ an SVG's scripts and links do not work.
 
 from __future__ import annotations
 
-import base64
 import csv
 import io
 import re
@@ -15,15 +14,19 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import printable
 from fedcore.protocol.run_files import RESULTS
-from fedcore.reporting.html_page import Picture, Section, Table, number, size
+from fedcore.reporting.html_page import Picture, Section, Table, data_url, number, size
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
     from pathlib import Path
 
 _PICTURES = {".png": "image/png", ".svg": "image/svg+xml"}
-_MAX_SHOWN, _MAX_BYTES = 12, 2_000_000
-_MAX_ROWS, _MAX_COLUMNS, _MAX_CELL = 160, 16, 80
+_MAX_SHOWN = 12
+_MAX_BYTES = 2_000_000
+_MAX_ROWS = 160
+_MAX_COLUMNS = 16
+_MAX_CELL = 80
+_MAX_WITHOUT_EXPONENT = 1e12
 _MAX_SENTENCE = 1000
 _PREFORMATTED = ("table_1.csv", "warnings.csv", "curve_warnings.csv")
 """Their cells are ready to print."""
@@ -42,24 +45,21 @@ def result_tables(run_dir: Path) -> list[Table]:
 
 def shown_tables(paths: Sequence[Path]) -> dict[Path, Table]:
     """Return those of the files that can be shown as tables."""
-    return {
-        path: table
-        for path in _small(paths, ".csv")
-        if (table := parse_table(path, path.read_bytes()))
-    }
+    tables = {}
+    for path in _first_small_files(paths, {".csv"}):
+        table = parse_table(path, path.read_bytes())
+        if table is not None:
+            tables[path] = table
+    return tables
 
 
 def result_pictures(paths: Sequence[Path]) -> dict[Path, Picture]:
     """Return those of the files that can be shown as pictures."""
-    encoded = {
-        path: base64.b64encode(path.read_bytes()).decode() for path in _small(paths, *_PICTURES)
-    }
-    return {
-        path: Picture(
-            f"result-{path.name}", f"data:{_PICTURES[path.suffix]};base64,{data}", _title(path)
-        )
-        for path, data in encoded.items()
-    }
+    pictures = {}
+    for path in _first_small_files(paths, _PICTURES):
+        source = data_url(_PICTURES[path.suffix], path.read_bytes())
+        pictures[path] = Picture(f"result-{path.name}", source, _title(path))
+    return pictures
 
 
 def results_section(paths: Sequence[Path], folder: str = f"{RESULTS}/") -> Section:
@@ -67,19 +67,18 @@ def results_section(paths: Sequence[Path], folder: str = f"{RESULTS}/") -> Secti
 
     ``folder`` is their path from the report.
     """
-    files = [(folder + path.name, size(path.stat().st_size)) for path in paths]
-    listing = [Table("Files", ("file", "size"), files)] if files else []
-    return Section(
-        "Results",
-        pictures=[*result_pictures(paths).values()],
-        tables=[*shown_tables(paths).values(), *listing],
-    )
+    tables = list(shown_tables(paths).values())
+    if paths:
+        rows = [(folder + path.name, size(path.stat().st_size)) for path in paths]
+        tables.append(Table("Files", ("file", "size"), rows))
+    return Section("Results", pictures=list(result_pictures(paths).values()), tables=tables)
 
 
-def _small(paths: Sequence[Path], *suffixes: str) -> list[Path]:
-    return [
+def _first_small_files(paths: Sequence[Path], suffixes: Collection[str]) -> list[Path]:
+    small = [
         path for path in paths if path.suffix in suffixes and path.stat().st_size <= _MAX_BYTES
-    ][:_MAX_SHOWN]
+    ]
+    return small[:_MAX_SHOWN]
 
 
 def _title(path: Path) -> str:
@@ -87,28 +86,38 @@ def _title(path: Path) -> str:
 
 
 def parse_table(path: Path, content: bytes) -> Table | None:
-    """Return a CSV file as a table that is named after its path, or None if it is malformed or too
-    large to show.
-    """
+    """Return a CSV file as a table named after its path; None if it is malformed or too large."""
+    file = io.StringIO(content.decode("utf-8-sig", "replace"), newline="")
+    lines = (line for line in csv.reader(file) if line)
     try:
-        file = io.StringIO(content.decode("utf-8-sig", "replace"), newline="")
-        lines = list(islice(filter(None, csv.reader(file)), _MAX_ROWS + 2))
+        head = next(lines, [])
+        rows = list(islice(lines, _MAX_ROWS + 1))  # one more shows that there are too many
     except csv.Error:
         return None
-    if (
-        not 1 < len(lines) <= _MAX_ROWS + 1
-        or len(lines[0]) > _MAX_COLUMNS
-        or any(len(line) != len(lines[0]) for line in lines)
-    ):
+    if not rows or len(rows) > _MAX_ROWS or len(head) > _MAX_COLUMNS:
         return None
-    if path.name in _PREFORMATTED:
-        head, *rows = ([printable(text[:_MAX_SENTENCE]) for text in line] for line in lines)
-        return Table(_title(path), head, rows, words=len(head) == 1)
-    head, *rows = ([_cell(text) for text in line] for line in lines)
-    return Table(_title(path), head, rows)
+    if any(len(row) != len(head) for row in rows):
+        return None
+
+    is_preformatted = path.name in _PREFORMATTED
+    to_cell = _sentence if is_preformatted else _cell
+    return Table(
+        _title(path),
+        head=[to_cell(text) for text in head],
+        rows=[[to_cell(text) for text in row] for row in rows],
+        words=is_preformatted and len(head) == 1,
+    )
+
+
+def _sentence(text: str) -> str:
+    return printable(text[:_MAX_SENTENCE])
 
 
 def _cell(text: str) -> str:
+    """Round a number, or shorten a text."""
     if _FLOAT.fullmatch(text):
-        return number(float(text)) if abs(float(text)) < 1e12 else f"{float(text):.4g}"
-    return printable(text if len(text) <= _MAX_CELL else f"{text[: _MAX_CELL - 3]}...")
+        value = float(text)
+        return number(value) if abs(value) < _MAX_WITHOUT_EXPONENT else f"{value:.4g}"
+    if len(text) > _MAX_CELL:
+        text = f"{text[: _MAX_CELL - 3]}..."
+    return printable(text)

@@ -6,6 +6,7 @@ Read `style` first, which all plots share. Each of the other modules draws one f
 from __future__ import annotations
 
 import io
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from fedcore.reporting.model_plots import model_plots
@@ -37,13 +38,13 @@ _MAX_COMPARED_METRICS = 6
 
 def draw(history: RunHistory) -> dict[str, dict[str, bytes]]:
     """Return all plots for which there is data, by name, each as ``png`` and ``svg``."""
-    of_model = draw_models(model_plots(history, PLOTS))
+    pictures = draw_models(model_plots(history, taken=PLOTS))
     with style.styled():
-        return of_model | {
-            name: picture(figure)
-            for name, make in PLOTS.items()
-            if (figure := make(history)) is not None
-        }
+        for name, draw_figure in PLOTS.items():
+            figure = draw_figure(history)
+            if figure is not None:
+                pictures[name] = picture(figure)
+    return pictures
 
 
 def draw_models(plots: Mapping[str, ModelPlot]) -> dict[str, dict[str, bytes]]:
@@ -57,26 +58,24 @@ def draw_compared(histories: Mapping[str, Sequence[RunHistory]]) -> dict[str, di
 
     ``histories`` has the runs of each setting, by its name.
     """
-    runs = [run for seeds in histories.values() for run in seeds]
-    main = next((run.main_metric for run in runs if run.main_metric), None)
-    metrics = main_first({name for run in runs for name in run.metric_names}, main)[
-        :_MAX_COMPARED_METRICS
-    ]
-    in_time = {
-        name: [_curve_in_time(run, main or "") for run in seeds]
-        for name, seeds in histories.items()
-    }
-    durations = {
-        name: [_round_durations(run) for run in seeds] for name, seeds in histories.items()
-    }
-    trips = {
-        name: [trip for run in seeds for trip in run.trips()] for name, seeds in histories.items()
-    }
+    all_runs = list(chain.from_iterable(histories.values()))
+    main = next((run.main_metric for run in all_runs if run.main_metric), None)
+    names = set(chain.from_iterable(run.metric_names for run in all_runs))
+    metrics = main_first(names, main)[:_MAX_COMPARED_METRICS]
+
+    in_time = {}
+    durations = {}
+    trips = {}
+    for setting, runs in histories.items():
+        in_time[setting] = [_curve_in_time(run, main or "") for run in runs]
+        durations[setting] = [_round_durations(run) for run in runs]
+        trips[setting] = list(chain.from_iterable(run.trips() for run in runs))
+
     with style.styled():
         figures = {}
         for position, metric in enumerate(metrics):
             curves = {
-                name: [run.curve(metric) for run in seeds] for name, seeds in histories.items()
+                setting: [run.curve(metric) for run in runs] for setting, runs in histories.items()
             }
             figures[f"metric_{position}"] = comparison.lines(
                 curves, style.literal(metric), "completed rounds", ""
@@ -104,9 +103,7 @@ def _round_durations(run: RunHistory) -> dict[int, float]:
 
 
 def picture(figure: Figure) -> dict[str, bytes]:
-    """Return a figure in both formats, without a date, so that the same run gives the
-    same bytes.
-    """
+    """Return a figure as PNG and SVG, without a date, so that the same run gives the same bytes."""
     engine = figure.get_layout_engine()
     # Compute the layout once for both formats, because it takes half the time.
     if engine is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from textwrap import fill
 from typing import TYPE_CHECKING
 
@@ -21,17 +22,15 @@ _SHORT_NAME = 24
 def lines(
     curves: Mapping[str, Sequence[Mapping[int, float] | Mapping[float, float]]],
     title: str,
-    across: str,
-    up: str,
+    x_label: str,
+    y_label: str,
     *,
     from_zero: bool = False,
 ) -> Figure | None:
     """Draw a line for each run, in the style of its setting, or return None if there is no data."""
-    if not any(points for runs in curves.values() for points in runs):
+    if not any(any(runs) for runs in curves.values()):
         return None
-    figure = style.figure(3.6 + _legend_inches(curves))
-    axes = figure.subplots()
-    axes.set_title(title)
+    figure, axes = style.titled_axes(title, 3.6 + _legend_inches(curves))
     for position, runs in enumerate(curves.values()):
         color, dash, marker = style.SERIES[position % len(style.SERIES)]
         if any(len(points) > style.FEW_ROUNDS for points in runs):
@@ -44,39 +43,30 @@ def lines(
             )
     if from_zero:
         axes.set_ylim(0, None)
-    axes.set_xlabel(across)
-    axes.set_ylabel(up)
+    axes.set_xlabel(x_label)
+    axes.set_ylabel(y_label)
     _legend_below(axes, list(curves))
     return figure
 
 
 def spreads(values: Mapping[str, Sequence[float]], title: str, unit: str) -> Figure | None:
-    """Draw the median and the range from p10 to p90 of each setting, or return None if there is no
-    data.
-    """
-    known = {name: ordered for name, ordered in values.items() if ordered}
-    if not known:
+    """Draw the median and the range from p10 to p90 of each setting; None if there is no data."""
+    names = [name for name in values if values[name]]
+    if not names:
         return None
-    figure = style.figure(1.2 + 0.45 * len(known))
-    axes = figure.subplots()
-    axes.set_title(title)
-    for position, (name, ordered) in enumerate(known.items()):
-        low, middle, high = np.quantile(ordered, [0.1, 0.5, 0.9])
-        color, _, marker = style.SERIES[list(values).index(name) % len(style.SERIES)]
+    figure, axes = style.titled_axes(title, 1.2 + 0.45 * len(names))
+    for row, name in enumerate(names):
+        low, middle, high = np.quantile(values[name], [0.1, 0.5, 0.9])
+        # Settings without data count too, so that each has the same style in all plots.
+        position = list(values).index(name)
+        color, _dash, marker = style.SERIES[position % len(style.SERIES)]
         axes.plot(
-            [low, high],
-            [position, position],
-            color=color,
-            linewidth=5,
-            alpha=0.45,
-            solid_capstyle="butt",
+            [low, high], [row, row], color=color, linewidth=5, alpha=0.45, solid_capstyle="butt"
         )
-        axes.plot([middle], [position], color=color, marker=marker, markersize=8)
-    # Names may contain a $.
-    axes.set_yticks(
-        range(len(known)), [fill(name, _SHORT_NAME) for name in known], parse_math=False
-    )
-    axes.set_ylim(len(known) - 0.4, -0.6)
+        axes.plot([middle], [row], color=color, marker=marker, markersize=8)
+    labels = [fill(name, _SHORT_NAME) for name in names]
+    axes.set_yticks(range(len(names)), labels, parse_math=False)  # names may contain a $
+    axes.set_ylim(len(names) - 0.4, -0.6)  # the first setting at the top
     axes.set_xlim(0, None)
     axes.set_xlabel(unit)
     axes.grid(visible=True, axis="x")
@@ -84,7 +74,8 @@ def spreads(values: Mapping[str, Sequence[float]], title: str, unit: str) -> Fig
 
 
 def _legend_inches(curves: Mapping[str, object]) -> float:
-    return 0.2 * -(-len(curves) // _legend_columns(curves))
+    rows = math.ceil(len(curves) / _legend_columns(curves))
+    return 0.2 * rows
 
 
 def _legend_columns(names: Collection[str]) -> int:

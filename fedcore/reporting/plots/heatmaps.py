@@ -5,6 +5,7 @@ With many workers, the heatmap shows only the worst ones. The plot above always 
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
     import numpy.typing as npt
     from matplotlib.axes import Axes
     from matplotlib.axis import Axis
-    from matplotlib.colorbar import Colorbar
     from matplotlib.figure import Figure
 
     from fedcore.reporting.run_history import RunHistory, WorkerRound, WorkerTotals
@@ -35,6 +35,8 @@ _SLOW = 2.0
 """Workers that are slower than the median by this factor are stragglers, even if no update was
 late."""
 _LOG_RANGE = 20.0
+"""If the values differ by more than this factor, the scale is logarithmic."""
+_MIN_ROWS = 4
 _ROW_INCHES = 0.17
 
 
@@ -45,21 +47,25 @@ class _Quantity:
     title: str
     unit: str
     value: Callable[[WorkerRound], float | None]
-    counts: Callable[[WorkerRound], bool]
-    """Whether the plot above includes it."""
-    blames: bool
-    """Whether late and missing updates are marked."""
+    band_value: Callable[[WorkerRound], float | None]
+    """The value for the plot above the heatmap."""
+    marks_stragglers: bool
+    """Whether stragglers, late updates and missing ones are marked."""
 
 
 _TRIP = _Quantity(
-    "Round trips", "seconds", lambda entry: entry.trip_s, lambda entry: entry.accepted, blames=True
+    "Round trips",
+    "seconds",
+    value=lambda entry: entry.trip_s,
+    band_value=lambda entry: entry.trip_s if entry.accepted else None,
+    marks_stragglers=True,
 )
 _EPOCHS = _Quantity(
     "Epochs given to each worker",
     "epochs",
-    lambda entry: entry.epochs,
-    lambda _: True,
-    blames=False,
+    value=lambda entry: entry.epochs,
+    band_value=lambda entry: entry.epochs,
+    marks_stragglers=False,
 )
 
 
@@ -73,74 +79,70 @@ def epochs(history: RunHistory) -> Figure | None:
     return _heatmap(history, _EPOCHS)
 
 
-def stragglers(parts: Sequence[WorkerTotals]) -> list[WorkerTotals]:
-    """Return workers that were late or missing, or took more than twice as long as the median
-    worker, worst first.
-    """
-    medians = sorted(part.trip_median_s for part in parts if part.trip_median_s is not None)
-    middle = float(np.median(medians)) if medians else float("inf")
+def stragglers(workers: Sequence[WorkerTotals]) -> list[WorkerTotals]:
+    """Return the workers that were late, missing, or over twice as slow as the median worker."""
+    medians = [totals.trip_median_s for totals in workers if totals.trip_median_s is not None]
+    typical = float(np.median(medians)) if medians else math.inf
     return [
-        part
-        for part in parts
-        if part.late or part.missing or (part.trip_median_s or 0.0) > _SLOW * middle
+        totals
+        for totals in workers
+        if totals.late or totals.missing or (totals.trip_median_s or 0.0) > _SLOW * typical
     ]
 
 
 def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
-    numbers = sorted({number for entries in history.entries.values() for number in entries})
+    """Draw a quantity's band over all workers, and below it the cells of the shown workers."""
+    numbers = sorted(set().union(*history.entries.values()))
     everyone = list(history.entries)
     values = _values(history, everyone, numbers, quantity.value)
     if not numbers or np.isnan(values).all():
         return None
-    parts = history.worker_totals()
-    bad = [part.worker for part in stragglers(parts)] if quantity.blames else []
-    shown = (
-        everyone
-        if len(everyone) <= _ALL_WORKERS
-        else [part.worker for part in parts[:_WORST_WORKERS]]
-    )
-    if not quantity.blames and np.nanmin(values) == np.nanmax(values):
+    if not quantity.marks_stragglers and np.nanmin(values) == np.nanmax(values):
         return _draw_constant(values, numbers, quantity)
-    figure = style.figure(2.4 + _ROW_INCHES * max(len(shown), 4))
-    band, strip = figure.subplots(
-        2, 1, sharex=True, height_ratios=[1.5, _ROW_INCHES * max(len(shown), 4) + 0.1]
-    )
+
+    worst_first = history.worker_totals()
+    shown = everyone
+    if len(everyone) > _ALL_WORKERS:
+        shown = [totals.worker for totals in worst_first[:_WORST_WORKERS]]
+    cells_inches = _ROW_INCHES * max(len(shown), _MIN_ROWS)
+    figure = style.figure(2.4 + cells_inches)
+    band, cells = figure.subplots(2, 1, sharex=True, height_ratios=[1.5, cells_inches + 0.1])
     norm = _norm(values)
+    is_logarithmic = isinstance(norm, LogNorm)
+
     band.set_title(quantity.title)
-    _draw_band(
-        band,
-        _masked(history, everyone, numbers, values, quantity),
-        numbers,
-        quantity,
-        logarithmic=isinstance(norm, LogNorm),
-    )
-    image = _draw_cells(strip, history, shown, numbers, quantity, norm)
-    strip.set_yticks(range(len(shown)), shown, fontsize=8.5 if len(shown) <= 24 else 7.5)
-    for label in strip.get_yticklabels():
-        if label.get_text() in bad:
-            label.set_fontweight("bold")
+    band_values = _values(history, everyone, numbers, quantity.band_value)
+    _draw_band(band, band_values, numbers, quantity, logarithmic=is_logarithmic)
+
+    image = _draw_cells(cells, history, shown, numbers, quantity, norm)
+    font_size = 8.5 if len(shown) <= 24 else 7.5
+    cells.set_yticks(range(len(shown)), shown, fontsize=font_size)
     if len(shown) < len(everyone):
-        strip.set_ylabel(f"the {len(shown)} worst of {len(everyone)} workers")
-    bar = figure.colorbar(image, ax=strip, pad=0.01, aspect=30, fraction=0.03)
-    bar.set_label(quantity.unit)
-    _plain(bar)
-    style.limit_rounds(strip, numbers)
-    if quantity.blames:
-        strip.set_xlabel(
-            f"round        stragglers: {first_names(bad, 3)}"
-            if bad
-            else "round        no stragglers"
-        )
+        cells.set_ylabel(f"the {len(shown)} worst of {len(everyone)} workers")
+    color_bar = figure.colorbar(image, ax=cells, pad=0.01, aspect=30, fraction=0.03)
+    color_bar.set_label(quantity.unit)
+    if is_logarithmic:
+        _plain_axis(color_bar.ax.yaxis)
+    style.limit_rounds(cells, numbers)
+    if quantity.marks_stragglers:
+        _name_stragglers(cells, [totals.worker for totals in stragglers(worst_first)])
     return figure
+
+
+def _name_stragglers(axes: Axes, names: Sequence[str]) -> None:
+    """Print their names in bold, and list the first ones below the plot."""
+    for label in axes.get_yticklabels():
+        if label.get_text() in names:
+            label.set_fontweight("bold")
+    remark = f"stragglers: {first_names(names, 3)}" if names else "no stragglers"
+    axes.set_xlabel(f"round        {remark}")
 
 
 def _draw_constant(
     values: npt.NDArray[np.float64], numbers: Sequence[int], quantity: _Quantity
 ) -> Figure:
     """Draw only the upper plot, for a value that is the same for all workers and rounds."""
-    figure = style.figure(2.2)
-    axes = figure.subplots()
-    axes.set_title(f"{quantity.title}:\nalways {np.nanmax(values):g}")
+    figure, axes = style.titled_axes(f"{quantity.title}:\nalways {np.nanmax(values):g}", 2.2)
     _draw_band(axes, values, numbers, quantity, logarithmic=False)
     axes.tick_params(labelbottom=True)
     style.limit_rounds(axes, numbers)
@@ -151,30 +153,17 @@ def _values(
     history: RunHistory,
     workers: Sequence[str],
     numbers: Sequence[int],
-    value: Callable[[WorkerRound], float | None],
+    get_value: Callable[[WorkerRound], float | None],
 ) -> npt.NDArray[np.float64]:
     """Return a float array of shape (workers, rounds), with NaN for missing values."""
     column_of = {number: column for column, number in enumerate(numbers)}
     values = np.full((len(workers), len(numbers)), np.nan)
     for row, worker in enumerate(workers):
         for number, entry in history.entries[worker].items():
-            found = value(entry)
-            if found is not None:
-                values[row, column_of[number]] = found
+            value = get_value(entry)
+            if value is not None:
+                values[row, column_of[number]] = value
     return values
-
-
-def _masked(
-    history: RunHistory,
-    workers: Sequence[str],
-    numbers: Sequence[int],
-    values: npt.NDArray[np.float64],
-    quantity: _Quantity,
-) -> npt.NDArray[np.float64]:
-    counted = _values(
-        history, workers, numbers, lambda entry: 1.0 if quantity.counts(entry) else None
-    )
-    return np.where(np.isnan(counted), np.nan, values)
 
 
 def _norm(values: npt.NDArray[np.float64]) -> Normalize:
@@ -182,7 +171,8 @@ def _norm(values: npt.NDArray[np.float64]) -> Normalize:
 
     A few small outliers are ignored.
     """
-    low, high = float(np.nanquantile(values, 0.05)), float(np.nanmax(values))
+    low = float(np.nanquantile(values, 0.05))
+    high = float(np.nanmax(values))
     if low > 0 and high > _LOG_RANGE * low:
         return LogNorm(low, high, clip=True)
     return Normalize(0.0, high or 1.0)
@@ -196,22 +186,20 @@ def _draw_band(
     *,
     logarithmic: bool,
 ) -> None:
-    known = ~np.isnan(values).all(axis=0)
-    rounds = np.array(numbers)[known]
-    low, middle, high = np.nanquantile(values[:, known], [0.1, 0.5, 0.9], axis=0)
-    few = len(rounds) <= style.FEW_ROUNDS
+    """Draw the median, the range from p10 to p90, and the maximum over the workers, by round."""
+    has_values = ~np.isnan(values).all(axis=0)
+    rounds = np.array(numbers)[has_values]
+    values = values[:, has_values]
+    low, middle, high = np.nanquantile(values, [0.1, 0.5, 0.9], axis=0)
+    largest = np.nanmax(values, axis=0)
+    has_markers = len(rounds) <= style.FEW_ROUNDS
     axes.fill_between(
         rounds, low, high, color=style.SKY, alpha=0.45, linewidth=0, label="p10 to p90"
     )
-    axes.plot(rounds, middle, color=style.BLUE, marker="o" if few else "", label="median")
-    axes.plot(
-        rounds,
-        np.nanmax(values[:, known], axis=0),
-        color=style.VERMILION,
-        linestyle=":",
-        marker="^" if few else "",
-        label="largest",
-    )
+    marker = "o" if has_markers else ""
+    axes.plot(rounds, middle, color=style.BLUE, marker=marker, label="median")
+    marker = "^" if has_markers else ""
+    axes.plot(rounds, largest, color=style.VERMILION, linestyle=":", marker=marker, label="largest")
     if logarithmic:
         axes.set_yscale("log")
         _plain_axis(axes.yaxis)
@@ -230,55 +218,49 @@ def _draw_cells(
     quantity: _Quantity,
     norm: Normalize,
 ) -> mpl.cm.ScalarMappable:
-    """Draw the cells: colored by value, gray for a task with an unknown value, white for
-    no task.
-    """
-    size = -(-len(numbers) // _MAX_COLUMNS)
-    values = _grouped(_values(history, shown, numbers, quantity.value), size)
-    given = _grouped(_values(history, shown, numbers, lambda _: 1.0), size)
-    missing = _grouped(
-        _values(history, shown, numbers, lambda entry: 1.0 if entry.missing else None), size
-    )
-    late = _grouped(
-        _values(
-            history,
-            shown,
-            numbers,
-            lambda entry: 1.0 if entry.late and not entry.accepted else None,
-        ),
-        size,
-    )
-    first, last = numbers[0] - 0.5, numbers[0] - 0.5 + size * values.shape[1]
-    extent = (first, last, len(shown) - 0.5, -0.5)
-    pale = mpl.colors.ListedColormap([style.PALE])
+    """Draw the cells: colored by value, gray for a task with an unknown value, white for none."""
+    rounds_per_column = math.ceil(len(numbers) / _MAX_COLUMNS)
+
+    def cells_of(get_value: Callable[[WorkerRound], float | None]) -> npt.NDArray[np.float64]:
+        return _grouped(_values(history, shown, numbers, get_value), rounds_per_column)
+
+    values = cells_of(quantity.value)
+    _, column_count = values.shape
+    left = numbers[0] - 0.5
+    right = left + rounds_per_column * column_count
+    extent = (left, right, len(shown) - 0.5, -0.5)
+
+    # NaN is transparent, so the gray layer shows wherever a task has no value.
     axes.imshow(
-        given,
+        cells_of(lambda _entry: 1.0),
         aspect="auto",
         interpolation="nearest",
         extent=extent,
-        cmap=pale,
+        cmap=mpl.colors.ListedColormap([style.PALE]),
         norm=Normalize(0, 2),
     )
     image = axes.imshow(
         values, aspect="auto", interpolation="nearest", extent=extent, cmap="cividis_r", norm=norm
     )
-    small = 3.0 if values.shape[1] > 80 or len(shown) > 40 else 5.0
-    for cells, marker, name in (
-        ((late, "o", "late"), (missing, "x", "no update")) if quantity.blames else ()
-    ):
-        rows, column_indices = np.nonzero(~np.isnan(cells))
-        if len(rows):
-            at = first + size * (column_indices + 0.5)
-            axes.plot(
-                at,
-                rows,
-                linestyle="",
-                marker=marker,
-                markersize=small,
-                color=style.VERMILION,
-                markeredgewidth=1.2,
-                label=name,
-            )
+
+    if quantity.marks_stragglers:
+        is_crowded = column_count > 80 or len(shown) > 40
+        marker_size = 3.0 if is_crowded else 5.0
+        late = cells_of(lambda entry: 1.0 if entry.only_late else None)
+        missing = cells_of(lambda entry: 1.0 if entry.missing else None)
+        for marked, marker, label in ((late, "o", "late"), (missing, "x", "no update")):
+            rows, columns = np.nonzero(~np.isnan(marked))
+            if len(rows):
+                axes.plot(
+                    left + rounds_per_column * (columns + 0.5),
+                    rows,
+                    linestyle="",
+                    marker=marker,
+                    markersize=marker_size,
+                    color=style.VERMILION,
+                    markeredgewidth=1.2,
+                    label=label,
+                )
     style.legend(axes)
     axes.grid(visible=False)
     return image
@@ -288,14 +270,10 @@ def _grouped(values: npt.NDArray[np.float64], size: int) -> npt.NDArray[np.float
     """Combine groups of columns into their maximum."""
     if size == 1:
         return values
-    padded = np.pad(values, ((0, 0), (0, -values.shape[1] % size)), constant_values=np.nan)
+    missing_columns = -values.shape[1] % size  # in the last group
+    padded = np.pad(values, ((0, 0), (0, missing_columns)), constant_values=np.nan)
     grouped: npt.NDArray[np.float64] = np.fmax.reduce(padded.reshape(len(values), -1, size), axis=2)
     return grouped
-
-
-def _plain(bar: Colorbar) -> None:
-    if isinstance(bar.norm, LogNorm):
-        _plain_axis(bar.ax.yaxis)
 
 
 def _plain_axis(axis: Axis) -> None:

@@ -11,7 +11,6 @@ from fedcore.reporting.model_plots import LearningCurve, ScoreDetail
 from fedcore.reporting.plots import style
 
 if TYPE_CHECKING:
-    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
     from fedcore.reporting.model_plots import ModelPlot, SiteGains
@@ -28,6 +27,7 @@ _AXES = {
     "calibration": ("predicted probability", "observed fraction"),
 }
 _MAX_LABELED_CLASSES = 12
+_HEIGHT_INCHES = 3.2
 
 
 def draw_model(plot: ModelPlot) -> Figure:
@@ -39,34 +39,22 @@ def draw_model(plot: ModelPlot) -> Figure:
     return _gains(plot)
 
 
-def _axes(title: str, height: float) -> tuple[Figure, Axes]:
-    figure = style.figure(height)
-    axes = figure.subplots()
-    axes.set_title(title)
-    return figure, axes
-
-
 def _learning_curve(plot: LearningCurve) -> Figure:
-    figure, axes = _axes(style.literal(plot.title), 3.2)
+    """Draw the lines of a metric with their confidence bands, and mark the best round."""
+    figure, axes = style.titled_axes(style.literal(plot.title), _HEIGHT_INCHES)
+    rounds: list[int] = []
     for label, points in plot.lines.items():
         style.line(axes, points, _LINES[label], label)
+        rounds += points.keys()
     for label, band in plot.bands.items():
         versions = sorted(plot.lines[label])
-        low, high = np.array(
-            [
-                (band[one].low, band[one].high) if one in band else (np.nan, np.nan)
-                for one in versions
-            ]
-        ).T
-        axes.fill_between(
-            versions,
-            low,
-            high,
-            color=_LINES[label][0],
-            alpha=0.15,
-            linewidth=0 if len(band) > 1 else 8,
-        )
-    rounds = [number for points in plot.lines.values() for number in points]
+        # NaN leaves a gap where a value has no interval.
+        low = [band[version].low if version in band else np.nan for version in versions]
+        high = [band[version].high if version in band else np.nan for version in versions]
+        color, _dash, _marker = _LINES[label]
+        # A single interval has no area, so it is drawn as a wide edge.
+        edge_width = 0 if len(band) > 1 else 8
+        axes.fill_between(versions, low, high, color=color, alpha=0.15, linewidth=edge_width)
     if plot.best_round is not None:
         axes.axvline(
             plot.best_round,
@@ -83,12 +71,18 @@ def _learning_curve(plot: LearningCurve) -> Figure:
 
 
 def _curve(plot: ScoreDetail) -> Figure:
-    figure, axes = _axes(plot.title, 3.2)
-    kind, x, y = (plot.values[key] for key in ("kind", "x", "y"))
-    if kind != "precision_recall":
+    """Draw a ROC, precision-recall or calibration curve."""
+    figure, axes = style.titled_axes(plot.title, _HEIGHT_INCHES)
+    kind = plot.values["kind"]
+    x = plot.values["x"]
+    y = plot.values["y"]
+    if kind != "precision_recall":  # the diagonal is chance, or perfect calibration
         axes.plot([0, 1], [0, 1], color=style.GREY, linestyle="--", linewidth=1)
-    axes.plot(x, y, color=style.BLUE, linewidth=1 if kind == "calibration" else 1.8, clip_on=False)
-    if counts := plot.values.get("counts"):
+    line_width = 1 if kind == "calibration" else 1.8
+    axes.plot(x, y, color=style.BLUE, linewidth=line_width, clip_on=False)
+    counts = plot.values.get("counts")
+    if counts:
+        # In square points. Noise can make a count negative.
         areas = 12 + 110 * np.clip(counts, 0, None) / max(*counts, 1)
         axes.scatter(
             x,
@@ -100,34 +94,27 @@ def _curve(plot: ScoreDetail) -> Figure:
             label="larger dots have more samples",
         )
         style.legend(axes)
-    axes.set(xlim=(0, 1), ylim=(0, 1.02), xlabel=_AXES[kind][0], ylabel=_AXES[kind][1])
+    x_label, y_label = _AXES[kind]
+    axes.set(xlim=(0, 1), ylim=(0, 1.02), xlabel=x_label, ylabel=y_label)
     axes.grid(visible=True, axis="both")
     return figure
 
 
 def _confusion_matrix(plot: ScoreDetail) -> Figure:
-    figure, axes = _axes(plot.title, 3.2)
+    """Draw a confusion matrix: with its numbers, or with a color bar if it has many classes."""
+    figure, axes = style.titled_axes(plot.title, _HEIGHT_INCHES)
     matrix = np.asarray(plot.values["matrix"], float)
+    darkest = max(matrix.max(), 1)
     image = axes.imshow(
-        matrix,
-        cmap="Blues",
-        vmin=0,
-        vmax=max(matrix.max(), 1),
-        aspect="auto",
-        interpolation="nearest",
+        matrix, cmap="Blues", vmin=0, vmax=darkest, aspect="auto", interpolation="nearest"
     )
     if len(matrix) <= _MAX_LABELED_CLASSES:
+        font_size = 11 if len(matrix) <= 5 else 7.5
         for (row, column), value in np.ndenumerate(matrix):
-            color = "white" if value > 0.6 * max(matrix.max(), 1) else style.BLACK
-            axes.text(
-                column,
-                row,
-                f"{value:.0f}",
-                ha="center",
-                va="center",
-                color=color,
-                fontsize=11 if len(matrix) <= 5 else 7.5,
-            )
+            is_dark = value > 0.6 * darkest
+            color = "white" if is_dark else style.BLACK
+            text = f"{value:.0f}"
+            axes.text(column, row, text, ha="center", va="center", color=color, fontsize=font_size)
     else:
         figure.colorbar(image, label="samples")
     for axis in (axes.xaxis, axes.yaxis):
@@ -138,16 +125,25 @@ def _confusion_matrix(plot: ScoreDetail) -> Figure:
 
 
 def _gains(plot: SiteGains) -> Figure:
-    figure, axes = _axes(plot.title, 1.4 + 0.45 * len(plot.values))
-    rows = list(enumerate(plot.values.values()))
+    """Draw a row for each site, with a marker and an interval for each model."""
+    sites = list(plot.values)
+    figure, axes = style.titled_axes(plot.title, 1.4 + 0.45 * len(sites))
     for position, (model, (color, marker)) in enumerate(_MODELS.items()):
+        # Within a row, the three models are above, on and below its middle.
         offset = 0.24 * (position - 1)
-        for row, site in enumerate(plot.values):
-            if interval := plot.intervals.get((site, model)):
+        x = []
+        y = []
+        for row, site in enumerate(sites):
+            interval = plot.intervals.get((site, model))
+            if interval is not None:
                 axes.hlines(row + offset, interval.low, interval.high, color=color, linewidth=1.2)
-        if known := [(values[model], row + offset) for row, values in rows if model in values]:
-            size, edge = (9, 2) if model == "pooled" else (7, 0)
-            x, y = zip(*known, strict=True)
+            if model in plot.values[site]:
+                x.append(plot.values[site][model])
+                y.append(row + offset)
+        if x:
+            # The marker of the pooled model is only a stroke, which needs an edge to be seen.
+            size = 9 if model == "pooled" else 7
+            edge_width = 2 if model == "pooled" else 0
             axes.plot(
                 x,
                 y,
@@ -155,11 +151,11 @@ def _gains(plot: SiteGains) -> Figure:
                 color=color,
                 marker=marker,
                 markersize=size,
-                markeredgewidth=edge,
+                markeredgewidth=edge_width,
                 label=model,
             )
-    axes.set_yticks(range(len(rows)), [style.literal(site, 16) for site in plot.values])
-    axes.set_ylim(len(rows) - 0.5, -0.5)
+    axes.set_yticks(range(len(sites)), [style.literal(site, 16) for site in sites])
+    axes.set_ylim(len(sites) - 0.5, -0.5)  # the first site at the top
     axes.set_xlabel(style.literal(plot.metric))
     axes.xaxis.set_major_locator(MaxNLocator(6))
     axes.grid(visible=True, axis="x")

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from matplotlib.ticker import MaxNLocator
 
 from fedcore.protocol.reasons import Outcome
+from fedcore.reporting.html_page import byte_unit
 from fedcore.reporting.incidents import FAULTS
 from fedcore.reporting.plots import style
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
     from fedcore.reporting.run_history import RunHistory
 
-_UNITS = ((1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
+_LANE_INCHES = 0.26
+_OUTCOME_LOOKS: dict[Outcome, dict[str, Any]] = {
+    Outcome.FULL: {"color": style.BLUE, "label": "all updates"},
+    Outcome.QUORUM: {"color": style.SKY, "hatch": "//", "label": "quorum"},
+    Outcome.ABORTED: {"color": style.GREY, "hatch": "xx", "label": "aborted"},
+}
 _MARKS = {
     "coordinator_resumed": ("v", style.BLACK),
     "worker_restarted": ("^", style.GREEN),
@@ -42,23 +49,15 @@ def quorum(history: RunHistory) -> Figure | None:
     accepted = [float(row["accepted"] or 0) for row in history.rounds]
     late = [float(late_by_round.get(number, 0)) for number in numbers]
     required = [row["required"] for row in history.rounds]
-    figure = style.figure(3.2)
-    axes = figure.subplots()
-    axes.set_title("Updates and quorum")
+    selected = [row["participants"] for row in history.rounds]
+    figure, axes = style.titled_axes("Updates and quorum", 3.2)
     style.columns(axes, numbers, accepted, color=style.BLUE, label="accepted")
     if any(late):
         style.columns(
             axes, numbers, late, on=accepted, color=style.ORANGE, hatch="////", label="late"
         )
     _steps(axes, numbers, required, color=style.VERMILION, linestyle="--", label="required")
-    _steps(
-        axes,
-        numbers,
-        [row["participants"] for row in history.rounds],
-        color=style.GREY,
-        linestyle=":",
-        label="selected",
-    )
+    _steps(axes, numbers, selected, color=style.GREY, linestyle=":", label="selected")
     axes.set_ylim(0, None)
     axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.set_ylabel("updates")
@@ -71,27 +70,23 @@ def round_duration(history: RunHistory) -> Figure | None:
     """Draw the duration of rounds, with incidents above, or return None if there is no data."""
     if not history.rounds:
         return None
-    present = [kind for kind in FAULTS if any(one.kind == kind for one in history.incidents)]
-    figure = style.figure(3.0 + 0.26 * len(present))
-    if present:
-        lanes, axes = figure.subplots(2, 1, sharex=True, height_ratios=[0.26 * len(present), 2.4])
-        _lanes(lanes, history, present)
+    occurred = {incident.kind for incident in history.incidents}
+    kinds = [kind for kind in FAULTS if kind in occurred]
+    lanes_inches = _LANE_INCHES * len(kinds)
+    figure = style.figure(3.0 + lanes_inches)
+    if kinds:
+        lanes, axes = figure.subplots(2, 1, sharex=True, height_ratios=[lanes_inches, 2.4])
+        _lanes(lanes, history, kinds)
         lanes.set_title("Rounds and incidents")
     else:
         axes = figure.subplots()
         axes.set_title("Rounds")
-    looks: dict[str | None, dict[str, Any]] = {
-        Outcome.FULL: {"color": style.BLUE, "label": "all updates"},
-        Outcome.QUORUM: {"color": style.SKY, "hatch": "//", "label": "quorum"},
-        Outcome.ABORTED: {"color": style.GREY, "hatch": "xx", "label": "aborted"},
-    }
-    outages = [history.outages.get(row["round"], 0.0) for row in history.rounds]
+
+    # A round's bar has the look of its outcome, and stands on the time lost to restarts.
     numbers = [row["round"] for row in history.rounds]
-    for outcome, look in looks.items():
-        seconds = [
-            (row["duration_s"] or 0.0) if row["outcome"] == outcome else 0.0
-            for row in history.rounds
-        ]
+    outages = [history.outages.get(number, 0.0) for number in numbers]
+    for outcome, look in _OUTCOME_LOOKS.items():
+        seconds = [_duration_if(outcome, row) for row in history.rounds]
         if any(seconds):
             style.columns(axes, numbers, seconds, on=outages, edgecolor="white", **look)
     if any(outages):
@@ -111,53 +106,53 @@ def round_duration(history: RunHistory) -> Figure | None:
     return figure
 
 
+def _duration_if(outcome: Outcome, row: Mapping[str, Any]) -> float:
+    """Return the duration of a round if it has this outcome, otherwise 0."""
+    if row["outcome"] != outcome:
+        return 0.0
+    return row["duration_s"] or 0.0
+
+
 def traffic(history: RunHistory) -> Figure | None:
     """Draw the bytes transferred in each round, or return None if there is no data."""
-    known = [
-        row
-        for row in history.rounds
-        if row["bytes_sent"] is not None or row["bytes_received"] is not None
-    ]
-    if not known:
+    sent = _by_round(history, "bytes_sent")
+    received = _by_round(history, "bytes_received")
+    if not sent and not received:
         return None
-    maximum = max(max(row["bytes_sent"] or 0, row["bytes_received"] or 0) for row in known)
-    scale, unit = next(((size, name) for size, name in _UNITS if maximum >= size), (1.0, "B"))
-    figure = style.figure(3.0)
-    axes = figure.subplots()
-    axes.set_title("Transferred data")
-    for key, name, look in (
-        ("bytes_sent", "sent", style.SERIES[0]),
-        ("bytes_received", "received", style.SERIES[1]),
-    ):
-        style.line(
-            axes,
-            {row["round"]: row[key] / scale for row in known if row[key] is not None},
-            look,
-            name,
-        )
+    scale, unit = byte_unit(max([*sent.values(), *received.values()]))
+    figure, axes = style.titled_axes("Transferred data", 3.0)
+    for position, (label, octets) in enumerate({"sent": sent, "received": received}.items()):
+        points = {number: value / scale for number, value in octets.items()}
+        style.line(axes, points, style.SERIES[position], label)
     axes.set_ylim(0, None)
     axes.set_ylabel(f"{unit} per round")
     style.legend(axes)
-    style.limit_rounds(axes, [row["round"] for row in known])
+    style.limit_rounds(axes, [*sent, *received])
     return figure
+
+
+def _by_round(history: RunHistory, column: str) -> dict[int, float]:
+    return {row["round"]: row[column] for row in history.rounds if row[column] is not None}
 
 
 def _steps(axes: Axes, numbers: Sequence[int], values: Sequence[float | None], **look: Any) -> None:
     """Draw a line with a step for each round."""
-    edges = [number + side for number in numbers for side in (-0.5, 0.5)]
-    heights = [
-        float("nan") if value is None else float(value) for value in values for _ in range(2)
-    ]
+    edges = []
+    heights = []
+    for number, value in zip(numbers, values, strict=True):
+        height = float("nan") if value is None else float(value)  # NaN leaves a gap
+        edges += [number - 0.5, number + 0.5]
+        heights += [height, height]
     axes.plot(edges, heights, **look)
 
 
 def _lanes(axes: Axes, history: RunHistory, kinds: Sequence[str]) -> None:
     """Mark incidents by round, with a lane for each kind, and a number if there are several."""
     for lane, kind in enumerate(kinds):
-        counts: dict[int, int] = {}
-        for one in history.incidents:
-            if one.kind == kind:
-                counts[max(one.round, 1)] = counts.get(max(one.round, 1), 0) + 1
+        # Incidents before the first round are shown in round 1.
+        counts = Counter(
+            max(incident.round, 1) for incident in history.incidents if incident.kind == kind
+        )
         marker, color = _MARKS[kind]
         axes.plot(
             list(counts),

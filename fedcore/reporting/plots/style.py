@@ -23,15 +23,15 @@ if TYPE_CHECKING:
 
     from matplotlib.axes import Axes
 
-BLACK, GREY, PALE = "#222222", "#767676", "#e4e4e4"
-BLUE, ORANGE, GREEN, VERMILION, SKY, PURPLE = (
-    "#0072b2",
-    "#e69f00",
-    "#009e73",
-    "#d55e00",
-    "#56b4e9",
-    "#cc79a7",
-)
+BLACK = "#222222"
+GREY = "#767676"
+PALE = "#e4e4e4"
+BLUE = "#0072b2"
+ORANGE = "#e69f00"
+GREEN = "#009e73"
+VERMILION = "#d55e00"
+SKY = "#56b4e9"
+PURPLE = "#cc79a7"
 SERIES = (
     (BLUE, "-", "o"),
     (ORANGE, "--", "s"),
@@ -41,7 +41,8 @@ SERIES = (
     (PURPLE, "--", "P"),
 )
 """Colour, dash and marker of the lines in a plot."""
-WIDTH_INCHES, DPI = 5.4, 180
+DPI = 180
+WIDTH_INCHES = 5.4
 """Narrow, so that the text can be read on a phone. A wide page has two plots in a row."""
 FEW_ROUNDS = 60
 """Up to this number of rounds, each has its own bar and marker."""
@@ -91,22 +92,29 @@ def styled() -> Iterator[None]:
 
 def figure(height: float, width: float = WIDTH_INCHES) -> Figure:
     """Return an empty figure. ``height`` and ``width`` are in inches."""
-    made = Figure(figsize=(width, height), dpi=DPI, layout="constrained")
-    FigureCanvasAgg(made)
-    return made
+    empty = Figure(figsize=(width, height), dpi=DPI, layout="constrained")
+    FigureCanvasAgg(empty)  # attaches itself to the figure
+    return empty
+
+
+def titled_axes(title: str, height: float) -> tuple[Figure, Axes]:
+    """Return a figure with one empty plot. ``height`` is in inches."""
+    whole = figure(height)
+    axes = whole.subplots()
+    axes.set_title(title)
+    return whole, axes
 
 
 def literal(text: str, width: int = 28) -> str:
-    """Return a name that the user chose as a title or label: wrapped at ``width`` characters, and
-    never parsed as a formula.
-    """
+    """Wrap a name that the user chose at ``width`` characters, and keep it from being a formula."""
     return fill(printable(text), width, max_lines=3, placeholder="...").replace("$", r"\$")
 
 
 def line(axes: Axes, points: Mapping[int, float], look: tuple[str, str, str], label: str) -> None:
     """Draw values by round. ``look`` is one of `SERIES`."""
     color, dash, marker = look
-    marker = marker if len(points) <= FEW_ROUNDS else ""
+    if len(points) > FEW_ROUNDS:
+        marker = ""
     axes.plot(
         list(points), list(points.values()), color=color, linestyle=dash, marker=marker, label=label
     )
@@ -114,7 +122,8 @@ def line(axes: Axes, points: Mapping[int, float], look: tuple[str, str, str], la
 
 def legend(axes: Axes) -> None:
     """Add a legend between the title and the plot, if there are labels."""
-    if not axes.get_legend_handles_labels()[0]:
+    handles, _labels = axes.get_legend_handles_labels()
+    if not handles:
         return
     axes.legend(
         loc="lower left",
@@ -125,14 +134,15 @@ def legend(axes: Axes) -> None:
         handlelength=2,
         columnspacing=1.2,
     )
-    if title := axes.get_title(loc="left"):
+    # Move the title up, above the legend.
+    title = axes.get_title(loc="left")
+    if title:
         axes.set_title(title, pad=_LEGEND_POINTS)
 
 
 def limit_rounds(axes: Axes, numbers: Sequence[int], label: str = "round") -> None:
     """Set the range of the horizontal axis, with integer ticks."""
-    low, high = (min(numbers), max(numbers)) if numbers else (1, 1)
-    axes.set_xlim(low - 0.6, high + 0.6)
+    axes.set_xlim(min(numbers, default=1) - 0.6, max(numbers, default=1) + 0.6)
     axes.xaxis.set_major_locator(MaxNLocator(nbins=10, integer=True))
     axes.set_xlabel(label)
 
@@ -145,7 +155,7 @@ def columns(
     on: Sequence[float] | None = None,
     **look: Any,
 ) -> None:
-    """Draw a bar for each round, or an outline if there are many."""
+    """Draw a bar for each round, or an outline if there are many. ``on`` has the bars' bases."""
     base = list(on) if on is not None else [0.0] * len(numbers)
     if len(numbers) <= FEW_ROUNDS:
         axes.bar(numbers, heights, bottom=base, width=0.72, linewidth=0, **look)
