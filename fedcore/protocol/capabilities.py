@@ -39,7 +39,9 @@ class Capability(Enum):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Option:
-    """A field of the job or some of its values, a kind of request of a strategy, or a setting of
+    """Something that a job can use, and that may rule out other options.
+
+    It is a field of the job or some of its values, a kind of request of a strategy, or a setting of
     one worker.
 
     Attributes
@@ -69,4 +71,8 @@ class Option:
     advice: str = ""
 
     def __str__(self) -> str:
-        return self.name or f"{self.path} {' or '.join(map(str, self.values))}".rstrip()
+        if self.name:
+            return self.name
+        if not self.values:
+            return self.path
+        return f"{self.path} {' or '.join(map(str, self.values))}"

@@ -1,5 +1,6 @@
-"""The checksum of an upload: the sum of its little-endian 64-bit words modulo 2**64, the last word
-padded with zeros.
+"""The checksum of an upload: the sum of its 64-bit words modulo 2**64.
+
+The words are little-endian, and the last one is padded with zeros.
 
 It detects damage that TCP's 16-bit checksum misses, and bugs at either end; TLS protects against
 attackers. A CRC-32 costs as much as receiving the bytes (25 ms per 100 MB at each end), this sum a
@@ -39,10 +40,10 @@ class Sum64:
         """Add the next bytes."""
         if self._ended and len(piece):
             raise ValueError("only the last piece may end within a word")
-        whole = len(piece) - len(piece) % _WORD_BYTES
-        self._total += int(np.frombuffer(piece[:whole], "<u8").sum(dtype=np.uint64))
-        if whole < len(piece):
-            self._total += int.from_bytes(piece[whole:], "little")
+        aligned_bytes = len(piece) - len(piece) % _WORD_BYTES
+        self._total += int(np.frombuffer(piece[:aligned_bytes], "<u8").sum(dtype=np.uint64))
+        if aligned_bytes < len(piece):
+            self._total += int.from_bytes(piece[aligned_bytes:], "little")
             self._ended = True
 
     def hexdigest(self) -> str:

@@ -1,6 +1,4 @@
-"""The values that all participants in a secure sum must agree on: its members, their keys, and what
-is being aggregated.
-"""
+"""What all members of a secure sum must agree on: the members, their keys, and what is added."""
 
 from __future__ import annotations
 
@@ -20,7 +18,8 @@ Hex = Annotated[str, StringConstraints(pattern="^[0-9a-f]{64}$")]
 SUM_FORMAT = 3
 """Version of the messages and the encoding of secure aggregation. Peers with different versions
 refuse each other."""
-ORGANIZER, NOBODY = "organizer", "nobody"
+ORGANIZER = "organizer"
+NOBODY = "nobody"
 """Placeholders that a roster may have instead of a key. Any key may fill the organizer's slots, but
 together they count as one organization.
 """
@@ -39,8 +38,10 @@ def pack_exponents(exponents: Sequence[int]) -> bytes:
 
 
 def hash_terms(value: Any) -> str:
-    """Return the hex SHA-256 of an XML-RPC struct or one of its members, in a form that is easy to
-    reproduce in any language.
+    """Return the hex SHA-256 of an XML-RPC value, in a way that any language can reproduce.
+
+    Each value is hashed as a text that starts with its type. The text of a struct or an array has
+    the hashes of its parts, with the members of a struct sorted by name.
     """
     match value:
         case dict():
@@ -65,9 +66,7 @@ class _Agreed(BaseModel):
 
 
 class SumContext(_Agreed):
-    """Identifies what a sum aggregates: the updates of one round, trained from one global model,
-    under the same terms.
-    """
+    """What a sum aggregates: the updates of one round, from one global model, under equal terms."""
 
     run: Annotated[str, StringConstraints(pattern="^[!-~]{1,128}$")]
     round: int
@@ -128,13 +127,11 @@ class SumCohort(_Agreed):
 
         Every key is derived from it, so members that received different lists share no secrets.
         """
-        members = (
-            f"{one.index} {one.pair} {one.own} {one.encryption} {one.scales} {one.signer}"
-            for one in self.members
-        )
-        return hashlib.sha256(
-            "\n".join(["fedcore cohort", self.context.text, str(self.threshold), *members]).encode()
-        ).hexdigest()
+        lines = ["fedcore cohort", self.context.text, str(self.threshold)]
+        for member in self.members:
+            keys = f"{member.pair} {member.own} {member.encryption}"
+            lines.append(f"{member.index} {keys} {member.scales} {member.signer}")
+        return hashlib.sha256("\n".join(lines).encode()).hexdigest()
 
     @cached_property
     def by_index(self) -> dict[int, KeyOffer]:
@@ -146,9 +143,7 @@ class SumCohort(_Agreed):
         return f"fedcore sum\n{self.digest}\n{','.join(map(str, sorted(counted)))}".encode()
 
     def shares_text(self, sender: int, encrypted_shares: Mapping[int, str]) -> bytes:
-        """Return the text that a member signs along with its encrypted shares, which are given by
-        the index of the receiver.
-        """
+        """Return the text that a member signs for its encrypted shares, given by receiver index."""
         lines = (f"{receiver} {share}" for receiver, share in sorted(encrypted_shares.items()))
         return "\n".join(["fedcore shares", self.digest, str(sender), *lines]).encode()
 

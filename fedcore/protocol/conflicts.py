@@ -7,6 +7,7 @@ trust the coordinator to have validated anything.
 
 from __future__ import annotations
 
+from itertools import product
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore.protocol.capabilities import Capability, Option
@@ -183,15 +184,13 @@ class Conflict(NamedTuple):
 
 def find_conflicts(options: Sequence[Option]) -> Iterator[Conflict]:
     """Yield each pair of these options that cannot be combined."""
-    for other in options:
-        for option in options:
-            lacking = [
-                capability
-                for capability in other.removes
-                if capability in option.needs or capability in option.needs_for_now
-            ]
-            if lacking and option is not other:
-                yield Conflict(option, other, lacking[0])
+    for other, option in product(options, repeat=2):
+        if option is other:
+            continue
+        for capability in other.removes:
+            if capability in option.needs or capability in option.needs_for_now:
+                yield Conflict(option, other, capability)
+                break  # one reason is enough
 
 
 def find_conflict(options: Sequence[Option]) -> Conflict | None:

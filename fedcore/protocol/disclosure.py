@@ -22,14 +22,17 @@ MEANINGS: dict[Level, str] = {
 
 def exceeds(level: Level, allowed: Level) -> bool:
     """Return whether ``level`` reveals more than ``allowed``."""
-    return list(MEANINGS).index(level) > list(MEANINGS).index(allowed)
+    levels = list(MEANINGS)
+    return levels.index(level) > levels.index(allowed)
 
 
 def declared_level(declared: Level | None, methods: Iterable[str], *, private: bool) -> Level:
-    """Return the level of a job that runs its author's code.
-
-    Methods other than ``train`` can return anything, unless declared.
-    """
-    return declared or (
-        "noisy" if private else "detailed" if set(methods) - {"train"} else "aggregate"
-    )
+    """Return the level of a job that runs its author's code: the declared one, or a default."""
+    if declared:
+        return declared
+    if private:
+        return "noisy"
+    # Methods other than train can return anything.
+    if any(method != "train" for method in methods):
+        return "detailed"
+    return "aggregate"

@@ -12,8 +12,12 @@ from fedcore.protocol.messages import FaultCode
 
 
 class RpcFaultError(Exception):
-    """An XML-RPC call is refused: raised by the server's handlers, and by the client that receives
-    the fault.
+    """An XML-RPC call is refused.
+
+    The server's handlers raise it, and so does the client that receives the fault. On the wire, a
+    fault is a number and a string. The string starts with the name of the code, as in
+    ``busy: the job has not ended``, because some clients show nothing else. That string is
+    ``str(error)``, and `from_wire` is the only place that takes it apart.
 
     Attributes
     ----------
@@ -24,17 +28,32 @@ class RpcFaultError(Exception):
     """
 
     def __init__(self, code: FaultCode | int, message: str) -> None:
-        known = code in FaultCode.__members__.values()
-        self.code = FaultCode(code) if known else int(code)
-        name = FaultCode(code).name.lower() if known else f"fault {int(code)}"
-        self.message = message.removeprefix(f"{name}: ")
-        super().__init__(f"{name}: {self.message}")
+        self.code = _parse_code(code)
+        self.message = message
+        super().__init__(_prefix(self.code) + message)
+
+    @classmethod
+    def from_wire(cls, fault_code: int, fault_string: str) -> RpcFaultError:
+        """Return the error for the members ``faultCode`` and ``faultString`` of a response."""
+        code = _parse_code(fault_code)
+        return cls(code, fault_string.removeprefix(_prefix(code)))
+
+
+def _parse_code(number: int) -> FaultCode | int:
+    try:
+        return FaultCode(number)
+    except ValueError:  # from a newer version
+        return int(number)
+
+
+def _prefix(code: FaultCode | int) -> str:
+    if isinstance(code, FaultCode):
+        return f"{code.name.lower()}: "
+    return f"fault {code}: "
 
 
 class InvalidXmlError(ValueError):
-    """The bytes are not an XML-RPC call or response that the protocol allows; ``reason`` says what
-    is wrong.
-    """
+    """The bytes are not an XML-RPC document that the protocol allows; ``reason`` says why."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)

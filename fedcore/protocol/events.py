@@ -1,5 +1,4 @@
-"""Events of a job: one frozen class for each kind of line in events.jsonl, and for the notices that
-only views show.
+"""Events of a job: the lines of events.jsonl, and the notices that only views show.
 
 The engine and the coordinator create events, `fedcore.runs.event_log` writes them, and tables,
 summary, metrics, report and views are folds over them. The names, the keys and their order are API;
@@ -20,8 +19,9 @@ from fedcore.protocol.reasons import Outcome, Phase, Result  # noqa: TC001 - as 
 
 
 def current_time() -> datetime:
-    """Return the UTC time at the millisecond precision of events, so that values derived from an
-    event survive a round trip to disk.
+    """Return the UTC time, cut to the milliseconds that an event has in events.jsonl.
+
+    A value that is derived from an event then stays the same after a round trip to disk.
     """
     now = datetime.now(UTC)
     return now.replace(microsecond=now.microsecond // 1000 * 1000)
@@ -58,25 +58,28 @@ class Event(BaseModel):
     """Name of the event."""
 
     def to_json(self) -> dict[str, Any]:
-        """Return the event as a JSON object with ordered keys. For an event that is not from
-        events.jsonl, unknown keys are omitted.
-        """
-        shown = {"event", *self.model_fields_set} - {"time"} if self.seq < 0 else None
-        hidden = None if self.seq < 0 else {"time", *self._unknown()}
+        """Return the event as a JSON object with ordered keys."""
+        is_logged = self.seq >= 0
+        if is_logged:
+            others = self.model_dump(exclude={"time", *self._omitted_keys()})
+        else:
+            # An event that is not from events.jsonl is incomplete, and defaults would mislead.
+            others = self.model_dump(include={"event", *self.model_fields_set} - {"time"})
         # The time is formatted here, because pydantic turns a Ctrl-C inside a serializer function
         # into an ordinary error.
-        return {"time": format_time(self.time), **self.model_dump(include=shown, exclude=hidden)}
+        return {"time": format_time(self.time), **others}
 
     def to_line(self) -> bytes:
         """Return the event as a line of events.jsonl."""
-        others = self.__pydantic_serializer__.to_json(self, exclude={"time", *self._unknown()})
+        others = self.__pydantic_serializer__.to_json(self, exclude={"time", *self._omitted_keys()})
+        # As in `to_json`, the time is formatted here. It takes the place of the opening brace.
         return b'{"time":"%s",%s\n' % (format_time(self.time).encode(), others[1:])
 
     def fields(self) -> dict[str, Any]:
         """Return the event's payload: all keys except time, seq, resume and event."""
-        return self.model_dump(exclude={"time", "seq", "resume", "event"} | self._unknown())
+        return self.model_dump(exclude={"time", "seq", "resume", "event"} | self._omitted_keys())
 
-    def _unknown(self) -> set[str]:
+    def _omitted_keys(self) -> set[str]:
         return {key for key in self.omitted_if_none if getattr(self, key) is None}
 
 
@@ -525,8 +528,6 @@ class VersionEvaluated(Event):
             "server",
             "details",
             "resolution",
-        }
-        | {
             "main_metric",
             "mode",
             "best_version",
@@ -764,6 +765,7 @@ _NOT_AN_EVENT = {
     "dict_type",
     "model_attributes_type",
 }
+"""Types of pydantic's errors for input that is not JSON, not an object, or no known event."""
 
 
 def parse_event(line: bytes | str | Mapping[str, Any]) -> Event | None:
@@ -780,11 +782,9 @@ def parse_event(line: bytes | str | Mapping[str, Any]) -> Event | None:
         A known event lacks a key or has a value of another type.
     """
     try:
-        return (
-            _LOG_EVENT.validate_json(line)
-            if isinstance(line, (bytes, str))
-            else _LOG_EVENT.validate_python(line)
-        )
+        if isinstance(line, bytes | str):
+            return _LOG_EVENT.validate_json(line)
+        return _LOG_EVENT.validate_python(line)
     except ValidationError as error:
         if error.errors()[0]["type"] in _NOT_AN_EVENT:
             return None

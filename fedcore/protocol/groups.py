@@ -1,5 +1,6 @@
-"""Secure aggregation groups: at most 32 workers that are aggregated together, so that a worker's
-cost does not grow with the job.
+"""Secure aggregation groups: the workers whose updates are added up together.
+
+A group has at most 32 workers, so that a worker's cost does not grow with the job.
 
 A worker derives its group from its index and the number of workers, so the coordinator cannot
 choose who is grouped with whom. Indexes are assigned round-robin, which spreads a site's adjacent
@@ -13,9 +14,9 @@ malicious coordinator can influence these groups.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore.protocol.seeds import shuffled_indexes
@@ -38,15 +39,18 @@ def split_groups(
 
     Within a sample, group sizes differ by at most one.
     """
-    size = min(per_round or workers, workers)
-    order = list(
-        range(workers) if size == workers else shuffled_indexes(seed, round_number, workers)
-    )
+    sample_size = min(per_round or workers, workers)
+    if sample_size == workers:
+        order = list(range(workers))
+    else:
+        order = list(shuffled_indexes(seed, round_number, workers))
+
     groups = []
-    for start in range(0, workers, size):
-        sample = sorted(order[start : start + size])
-        count = -(-len(sample) // MAX_GROUP_SIZE)
-        groups += [sample[first::count] for first in range(count)]
+    for start in range(0, workers, sample_size):
+        # Deal the sample to its groups like a deck of cards.
+        sample = sorted(order[start : start + sample_size])
+        group_count = math.ceil(len(sample) / MAX_GROUP_SIZE)
+        groups += [sample[first::group_count] for first in range(group_count)]
     return groups
 
 
@@ -59,17 +63,18 @@ class SumMembers(NamedTuple):
     """Why the job cannot meet that, if it cannot."""
 
     def describe(self, smallest: int, organizations: int) -> str:
-        """Return the line of the approval, given the fewest organizations that the job allows in a
-        sum.
+        """Return the line of the approval that says who is in a sum.
+
+        The job has ``organizations`` in all, and allows sums of only ``smallest`` of them.
         """
-        if self.everyone or smallest >= organizations:
-            return f"all {organizations} organizations" + (
-                f", although the job allows {smallest}" if smallest < organizations else ""
-            )
+        if smallest >= organizations:
+            return f"all {organizations} organizations"
+        if self.everyone:
+            return f"all {organizations} organizations, although the job allows {smallest}"
         return (
-            f"{smallest} of {organizations} organizations. If a site misses a round, the "
-            "difference between two sums approximates its update; to prevent that, all partners "
-            "need members: all in their policies"
+            f"{smallest} of {organizations} organizations. "
+            "If a site misses a round, the difference between two sums approximates its update; "
+            "to prevent that, all partners need members: all in their policies"
         )
 
 
@@ -78,39 +83,52 @@ def decide_members(
 ) -> SumMembers:
     """Decide the members of a site's sums from its ``members`` setting.
 
-    The policy, the approval and the worker all use this.
-
-    ``sites`` maps worker indexes to their sites, and is empty without a roster. Sums over changing
-    samples are linear equations, which the coordinator can solve for each update, so ``all`` rules
-    out sampling.
+    The policy, the approval and the worker all use this. ``sites`` maps worker indexes to their
+    sites, and is empty without a roster.
     """
-    if not (setting == "all" if setting else 0 < len(set(sites.values())) <= FEW_SITES):
-        return SumMembers(everyone=False)
-    sites = sites or {index: str(index) for index in range(workers)}
-    if per_round is not None and per_round < workers:
-        reason = (
-            f"each round adds up only {per_round} of {workers} workers (quorum.workersPerRound)"
-        )
-    elif any(
-        {sites[index] for index in group if index in sites} != set(sites.values())
-        for group in split_groups(workers)
-    ):
-        reason = (
-            f"the workers are added up in groups of at most {MAX_GROUP_SIZE}, and not every site "
-            "is in each group"
-        )
+    if setting:
+        needs_everyone = setting == "all"
     else:
+        needs_everyone = 0 < len(set(sites.values())) <= FEW_SITES
+    if not needs_everyone:
+        return SumMembers(everyone=False)
+
+    obstacle = _obstacle_to_full_sums(sites, workers, per_round)
+    if obstacle is None:
         return SumMembers(everyone=True)
-    rule = (
-        "this site joins only sums of all sites (members: all, the default with up to "
-        f"{FEW_SITES} sites)"
+    problem = (
+        f"{obstacle}, but this site joins only sums of all sites "
+        f"(members: all, the default with up to {FEW_SITES} sites)"
     )
-    return SumMembers(everyone=True, problem=f"{reason}, but {rule}")
+    return SumMembers(everyone=True, problem=problem)
+
+
+def _obstacle_to_full_sums(
+    sites: Mapping[int, str], workers: int, per_round: int | None
+) -> str | None:
+    """Return why the job's sums cannot all include every site, or None if they can."""
+    # Sums over changing samples are linear equations, which the coordinator can solve for each
+    # update.
+    if per_round is not None and per_round < workers:
+        return f"each round adds up only {per_round} of {workers} workers (quorum.workersPerRound)"
+
+    # Without a roster, each worker may be a site of its own.
+    if not sites:
+        sites = {index: str(index) for index in range(workers)}
+    for group in split_groups(workers):
+        sites_in_group = {sites[index] for index in group if index in sites}
+        if sites_in_group != set(sites.values()):
+            return (
+                f"the workers are added up in groups of at most {MAX_GROUP_SIZE}, "
+                "and not every site is in each group"
+            )
+    return None
 
 
 def unmasking_threshold(workers: int, organisations: Iterable[str], colluding: int) -> int:
-    """Return how many members are needed to unmask a sum, so that a group cannot unmask two
-    different sums in one round.
+    """Return how many members are needed to unmask a sum.
+
+    Any two sets of that size share an honest member, who helps to unmask only one sum in a round.
 
     Parameters
     ----------
@@ -122,8 +140,8 @@ def unmasking_threshold(workers: int, organisations: Iterable[str], colluding: i
         Number of organizations that may collude with the coordinator. The largest ones are assumed
         to.
     """
-    members = sum(count for _, count in Counter(organisations).most_common(colluding))
-    return (workers + members) // 2 + 1
+    colluding_members = sum(slots for _, slots in Counter(organisations).most_common(colluding))
+    return (workers + colluding_members) // 2 + 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,56 +155,49 @@ class WorkerGroup:
     minimum_cohort: int
 
     def hides(self, indexes: Collection[int]) -> bool:
-        """Return whether the given workers in this group come from enough organizations to hide
-        each other's updates.
+        """Return whether these workers are of enough organizations to hide each other's updates.
+
+        Workers of other groups do not count.
         """
-        return (
-            len({name for index, name in self.organisations.items() if index in indexes})
-            >= self.minimum_cohort
-        )
+        names = {name for index, name in self.organisations.items() if index in indexes}
+        return len(names) >= self.minimum_cohort
 
     def members(
         self, indexes: Collection[int], demands: Mapping[int, tuple[int, ...]] | None = None
     ) -> list[int]:
-        """Return the members of the largest valid sum among the given workers of this group, or an
-        empty list if there is none.
+        """Return the members of the largest valid sum among these workers, or [] if there is none.
 
-        ``demands`` maps a worker to the exact set of members that it insists on, if it has one.
+        Workers of other groups do not count. ``demands`` maps a worker to the exact set of members
+        that it insists on, if it has one.
         """
-        inside = {
-            index: (demands or {}).get(index) or ()
-            for index in self.organisations
-            if index in indexes
-        }
-        demanded = sorted(
-            {
-                wanted
-                for wanted in inside.values()
-                if wanted and all(inside.get(index) in {(), wanted} for index in wanted)
-            }
-        )
-        candidates = [
-            [index for index, wanted in inside.items() if not wanted],
-            *map(list, demanded),
-        ]
-        return max(
-            (
-                one
-                for one in candidates
-                if len(set(one)) == len(one) >= self.threshold and self.hides(one)
-            ),
-            key=len,
-            default=[],
-        )
+        demands = demands or {}
+        present = [index for index in self.organisations if index in indexes]
+        demand_of = {index: demands.get(index) or () for index in present}
+
+        # One possible sum consists of the workers that demand nothing.
+        candidates = [[index for index in present if not demand_of[index]]]
+        # A demanded sum is possible if all its members are present, and none demands another.
+        for demand in sorted(set(demand_of.values()) - {()}):
+            all_agree = all(demand_of.get(index) in {(), demand} for index in demand)
+            if all_agree:
+                candidates.append(list(demand))
+        return max(filter(self._is_valid_sum, candidates), key=len, default=[])
+
+    def _is_valid_sum(self, members: list[int]) -> bool:
+        # A demand comes from a worker, which could repeat an index to reach the threshold.
+        are_distinct = len(set(members)) == len(members)
+        return are_distinct and len(members) >= self.threshold and self.hides(members)
 
     def fewest_organizations(self, updates: int) -> int:
-        """Return the smallest number of organizations that could have contributed to a sum of this
-        many updates.
-        """
-        slots = accumulate(count for _, count in Counter(self.organisations.values()).most_common())
-        return max(
-            1 + sum(total < max(updates, self.threshold) for total in slots), self.minimum_cohort
-        )
+        """Return the fewest organizations that can be behind a valid sum of this many updates."""
+        # Take the largest organizations first, and one more as long as updates are missing.
+        missing = max(updates, self.threshold)
+        organizations = 1
+        for _, slots in Counter(self.organisations.values()).most_common():
+            missing -= slots
+            if missing > 0:
+                organizations += 1
+        return max(organizations, self.minimum_cohort)
 
 
 def make_groups(
@@ -196,13 +207,9 @@ def make_groups(
     minimum_cohort: int,
 ) -> list[WorkerGroup]:
     """Return the groups with these indexes. ``organisations`` holds each worker's organization."""
-    names = ({index: organisations[index] for index in group} for group in groups)
-    return [
-        WorkerGroup(
-            number,
-            group,
-            unmasking_threshold(len(group), group.values(), colluding),
-            minimum_cohort,
-        )
-        for number, group in enumerate(names)
-    ]
+    worker_groups = []
+    for number, indexes in enumerate(groups):
+        names = {index: organisations[index] for index in indexes}
+        threshold = unmasking_threshold(len(names), names.values(), colluding)
+        worker_groups.append(WorkerGroup(number, names, threshold, minimum_cohort))
+    return worker_groups

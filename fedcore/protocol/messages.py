@@ -109,7 +109,8 @@ def uploads_path(round_number: int, digest: str = "") -> str:
 
     With ``digest``, return the path for resuming that upload.
     """
-    return f"/v1/uploads/{round_number}{digest and f'/{digest}'}"
+    path = f"/v1/uploads/{round_number}"
+    return f"{path}/{digest}" if digest else path
 
 
 class FaultCode(IntEnum):
@@ -147,8 +148,9 @@ Name = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9]([A-Za-z0-9._-]{0,
 
 
 def accept_empty_array(value: Any) -> Any:
-    """Return an empty dict for an empty list: PHP has one type for both, and its clients send an
-    empty struct as an array.
+    """Return an empty dict for an empty list, and any other value unchanged.
+
+    PHP has one type for both, so its clients send an empty struct as an array.
     """
     return {} if value == [] else value
 
@@ -172,12 +174,12 @@ class Message(BaseModel):
 
 
 def to_struct(model: BaseModel, *, defaults: bool = True) -> dict[str, Any]:
-    """Return a model as an XML-RPC struct: without members that are None, and with integers beyond
-    32 bits as strings.
+    """Return a model as an XML-RPC struct.
+
+    Members that are None are left out, and integers beyond 32 bits become strings.
     """
-    struct: dict[str, Any] = _to_xmlrpc(
-        model.model_dump(mode="json", by_alias=True, exclude_defaults=not defaults)
-    )
+    members = model.model_dump(mode="json", by_alias=True, exclude_defaults=not defaults)
+    struct: dict[str, Any] = _to_xmlrpc(members)
     return struct
 
 
@@ -186,7 +188,7 @@ def _to_xmlrpc(value: Any) -> Any:
         return {key: _to_xmlrpc(item) for key, item in value.items() if item is not None}
     if isinstance(value, list):
         return [_to_xmlrpc(item) for item in value]
-    if isinstance(value, int) and not isinstance(value, bool) and not -(2**31) <= value < 2**31:
+    if isinstance(value, int) and not -(2**31) <= value < 2**31:
         return str(value)
     return value
 
@@ -328,12 +330,11 @@ _UNSIGNED = frozenset(
         "planned_epochs",
     }
 )
+"""Members of a `Welcome` that may differ between the workers of a job, or change while it runs."""
 
 
 class Welcome(Message):
-    """Result of ``fedcore.register``: the session, and what the worker needs to know about
-    the job.
-    """
+    """Result of ``fedcore.register``: the session, and what the worker must know about the job."""
 
     session: str = Field(repr=False)
     run_id: str
@@ -386,11 +387,14 @@ class Welcome(Message):
 
         A worker refuses a later welcome in which one of them differs.
         """
-        changeable: dict[str, Any] = dict.fromkeys(_UNSIGNED - {"index"}, True)
+        # The index differs between workers, but a worker keeps its own.
+        changeable = _UNSIGNED - {"index"}
         # A plain job can be scaled, and begins a new run if its coordinator has no checkpoints.
         if self.masking is None:
-            changeable |= {"replicas": True, "run_id": True}
-        return self.model_dump(exclude={**changeable, "privacy": {"rounds"}})
+            changeable |= {"replicas", "run_id"}
+        excluded: dict[str, Any] = dict.fromkeys(changeable, True)
+        excluded["privacy"] = {"rounds"}  # a job can be extended
+        return self.model_dump(exclude=excluded)
 
     @property
     def signed_terms(self) -> str:
@@ -399,7 +403,8 @@ class Welcome(Message):
         Their keys are signed together with it.
         """
         struct = self.to_wire()
-        struct.get("privacy", {}).pop("rounds", None)
+        if self.privacy is not None:
+            del struct["privacy"]["rounds"]  # a job can be extended
         return hash_terms({name: value for name, value in struct.items() if name not in _UNSIGNED})
 
 
@@ -724,18 +729,13 @@ class NextRequest(Message):
 
     @classmethod
     def parse(cls, value: Any) -> Self:
-        """Parse a struct or its JSON.
-
-        Fall back to the defaults for invalid input, because the update has already been accepted by
-        then.
-        """
+        """Parse a struct or its JSON, and return the defaults if it is invalid."""
         try:
-            return (
-                cls.model_validate_json(value)
-                if isinstance(value, str)
-                else cls.model_validate(value)
-            )
+            if isinstance(value, str):
+                return cls.model_validate_json(value)
+            return cls.model_validate(value)
         except ValidationError:
+            # An error would mislead the worker, because its update has already been accepted.
             return cls()
 
 

@@ -118,17 +118,25 @@ _PYTHON_TYPES: Mapping[str, tuple[type, ...]] = {
 def check_params(name: str, params: Sequence[Any]) -> str:
     """Return the first problem with the parameters of a known method, or an empty string."""
     expected = METHODS[name].params
-    for (parameter, wanted), value in zip(expected.items(), params, strict=False):
-        fits = wanted != "int" or not isinstance(value, int) or -(2**31) <= value < 2**31
-        if not isinstance(value, _PYTHON_TYPES[wanted]) or isinstance(value, bool) or not fits:
-            return f"{name}: parameter {parameter} must be of type {wanted}"
+    for (parameter, type_name), value in zip(expected.items(), params, strict=False):
+        if not _has_type(value, type_name):
+            return f"{name}: parameter {parameter} must be of type {type_name}"
     if len(params) < len(expected):
-        return f"{name}: parameter {list(expected)[len(params)]} is missing"
-    return (
-        f"{name}: too many parameters; expected {', '.join(expected)}"
-        if len(params) > len(expected)
-        else ""
-    )
+        first_missing = list(expected)[len(params)]
+        return f"{name}: parameter {first_missing} is missing"
+    if len(params) > len(expected):
+        return f"{name}: too many parameters; expected {', '.join(expected)}"
+    return ""
+
+
+def _has_type(value: Any, type_name: str) -> bool:
+    # In Python, a bool is an int.
+    if isinstance(value, bool) or not isinstance(value, _PYTHON_TYPES[type_name]):
+        return False
+    # The parser also accepts integers of more than 32 bits.
+    if type_name == "int" and isinstance(value, int):
+        return -(2**31) <= value < 2**31
+    return True
 
 
 _LABEL_OF = {name: name.removeprefix("fedcore.") for name in METHODS if name.startswith("fedcore.")}

@@ -4,6 +4,7 @@ The command line shows them in its help, so this module imports nothing.
 """
 
 DEFAULT_DELTA = 1e-5
-MIN_DELTA, MAX_DELTA = 1e-10, 0.01
-"""Range of delta. Below it the accountant's rounding errors matter; above it an epsilon promises
-little."""
+MIN_DELTA = 1e-10
+"""Below this, the accountant's rounding errors matter."""
+MAX_DELTA = 0.01
+"""Above this, an epsilon promises little."""

@@ -33,7 +33,5 @@ HUB_JOBS = "jobs"
 
 
 def worker_name(index: int) -> str:
-    """Return the name of the local worker at an index, which is also that of its log and its state
-    folder.
-    """
+    """Return the name of a local worker, which is also that of its log and its state folder."""
     return f"worker-{index}"

@@ -27,12 +27,16 @@ def shuffled_indexes(seed: int, round_number: int, workers: int) -> Iterator[int
 
     This is a lazy Fisher-Yates shuffle: sampling 100 of 100,000 workers takes 100 steps.
     """
+    # The list that is shuffled is not stored: a position holds its own index unless it is in here.
     moved: dict[int, int] = {}
     for last in range(workers - 1, -1, -1):
+        # Draw one of the remaining indexes, and fill its gap with the last one.
         position = _derive(f"draw:{seed}:{round_number}:{last}") % (last + 1)
         yield moved.get(position, position)
         moved[position] = moved.pop(last, last)
 
 
 def _derive(text: str) -> int:
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4], "big") >> 1
+    """Return the first 31 bits of a text's SHA-256, which fit into an XML-RPC int."""
+    digest = hashlib.sha256(text.encode()).digest()
+    return int.from_bytes(digest[:4], "big") >> 1

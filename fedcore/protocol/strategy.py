@@ -8,18 +8,17 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
-ORDER, NOTES = "strategy_order", "strategy"
-"""Checkpoint keys. The engine passes a `StepOrder` under the first; the stored checkpoint has the
-resulting `RoundNotes` under the second.
-"""
+ORDER = "strategy_order"
+"""Key of a checkpoint under which the engine passes a `StepOrder`."""
+NOTES = "strategy"
+"""Key of a stored checkpoint that has the resulting `RoundNotes`."""
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,99}")
 """Names of result files."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepOrder:
-    """The input of one step of a strategy: the job's settings, and a summary of the round's
-    replies.
+    """The input of one step of a strategy: the job's settings and a summary of the replies.
 
     Round 0 starts the strategy.
     """
@@ -54,9 +53,7 @@ class StepOrder:
 
 @dataclass(frozen=True, slots=True)
 class RoundNotes:
-    """What a strategy tells the engine about the version that it has produced, and about the round
-    that starts from it.
-    """
+    """What a strategy tells the engine about the version that it has made, and the next round."""
 
     method: str = ""
     evaluate: bool = False

@@ -69,21 +69,20 @@ def encode_response(value: Any) -> bytes:
 
 
 def encode_fault(code: FaultCode | int, message: str) -> bytes:
-    """Return a ``methodResponse`` with a fault.
-
-    Its string starts with the code's name, because some clients show nothing else.
-    """
+    """Return a ``methodResponse`` with a fault; `RpcFaultError` describes its string."""
+    fault = {"faultCode": int(code), "faultString": str(RpcFaultError(code, message))}
     parts = [_XML_DECLARATION, b"<methodResponse><fault>"]
-    _encode({"faultCode": int(code), "faultString": str(RpcFaultError(code, message))}, parts)
+    _encode(fault, parts)
     parts.append(b"</fault></methodResponse>")
     return b"".join(parts)
 
 
 def _encode(value: Any, parts: list[bytes]) -> None:
+    """Append the ``<value>`` element for a value to ``parts``."""
     parts.append(b"<value>")
     match value:
-        case bool():
-            parts.append(b"<boolean>1</boolean>" if value else b"<boolean>0</boolean>")
+        case bool():  # before int, of which it is a subclass
+            parts.append(b"<boolean>%d</boolean>" % value)
         case str():
             parts += (b"<string>", _escape(value), b"</string>")
         case int():
@@ -99,40 +98,40 @@ def _encode(value: Any, parts: list[bytes]) -> None:
         case bytes() | bytearray() | memoryview():
             parts += (b"<base64>", pybase64.b64encode(value), b"</base64>")
         case dict():
-            parts.append(b"<struct>")
-            for key, item in value.items():
-                parts += (b"<member><name>", _escape(key), b"</name>")
-                _encode(item, parts)
-                parts.append(b"</member>")
-            parts.append(b"</struct>")
+            _encode_struct(value, parts)
         case list() | tuple():
-            parts.append(b"<array><data>")
-            for item in value:
-                _encode(item, parts)
-            parts.append(b"</data></array>")
+            _encode_array(value, parts)
         case _:
             raise TypeError(f"XML-RPC cannot represent a {type(value).__name__}")
     parts.append(b"</value>")
 
 
+def _encode_struct(members: Mapping[str, Any], parts: list[bytes]) -> None:
+    parts.append(b"<struct>")
+    for name, value in members.items():
+        parts += (b"<member><name>", _escape(name), b"</name>")
+        _encode(value, parts)
+        parts.append(b"</member>")
+    parts.append(b"</struct>")
+
+
+def _encode_array(values: Sequence[Any], parts: list[bytes]) -> None:
+    parts.append(b"<array><data>")
+    for value in values:
+        _encode(value, parts)
+    parts.append(b"</data></array>")
+
+
 def _escape(text: str) -> bytes:
-    # Nearly all, and much faster.
-    if (
-        text.isascii()
-        and text.isprintable()
-        and "&" not in text
-        and "<" not in text
-        and ">" not in text
-    ):
+    """Return a text as the content of an element. Characters that XML forbids become U+FFFD."""
+    # Nearly all texts need no escaping, and checking that is much faster than replacing.
+    has_markup = "&" in text or "<" in text or ">" in text
+    if not has_markup and text.isascii() and text.isprintable():
         return text.encode()
-    valid = _INVALID_CHARACTERS.sub("\ufffd", text)
-    return (
-        valid.replace("&", "&amp;")
-        .replace("<", "&lt;")
-        .replace(">", "&gt;")
-        .replace("\r", "&#13;")
-        .encode()
-    )
+    text = _INVALID_CHARACTERS.sub("\ufffd", text)
+    text = text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
+    # A parser would turn a literal carriage return into a line feed.
+    return text.replace("\r", "&#13;").encode()
 
 
 # -- decoding --------------------------------------------------------------------------------------
@@ -148,9 +147,7 @@ class MethodCall:
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """The secret that a caller has sent: the job's token to register, its session for all other
-    methods.
-    """
+    """The secret that a caller has sent: its token to register, or else its session."""
 
     method: str
     secret: str = field(repr=False)
@@ -182,7 +179,7 @@ def parse_response(body: bytes) -> Any:
     if reader.fault is not None:
         match reader.fault:
             case {"faultCode": int(code), "faultString": str(message)}:
-                raise RpcFaultError(code, message)
+                raise RpcFaultError.from_wire(code, message)
             case _:
                 raise InvalidXmlError("a fault must have a faultCode and a faultString")
     if len(reader.params) != 1:
@@ -229,12 +226,15 @@ class CallParser:
         """
         reader = self._document.reader
         if reader.method == _REGISTER:
-            return None if reader.token is None else Credential(_REGISTER, reader.token)
+            if reader.token is None:
+                return None
+            return Credential(_REGISTER, reader.token)
         if not reader.params:
             return None
-        return Credential(
-            reader.method, reader.params[0] if isinstance(reader.params[0], str) else ""
-        )
+        session = reader.params[0]
+        if not isinstance(session, str):
+            session = ""
+        return Credential(reader.method, session)
 
     def close(self) -> MethodCall:
         """Return the call, now that all bytes have arrived.
@@ -253,30 +253,36 @@ _PIECE_BYTES = 64 * 1024
 
 
 def _parse(body: bytes, root: str) -> _DocumentReader:
+    """Parse a whole document whose root element must be ``root``."""
     document = _Document(root)
+    parsed_bytes = _feed_first_base64(document, body)
     view = memoryview(body)
-    for start in range(_feed_first_base64(document, body), len(body), _PIECE_BYTES):
+    for start in range(parsed_bytes, len(body), _PIECE_BYTES):
         document.feed(view[start : start + _PIECE_BYTES])
     return document.close()
 
 
 def _feed_first_base64(document: _Document, body: bytes) -> int:
-    """Parse the body up to the end of its first base64 value, which bypasses Expat if it has no
-    spaces.
+    """Parse the body up to the end of its first base64 value, and return where to continue.
 
-    Return where to continue.
+    That value usually holds a model. Decoding it at once is much faster than through Expat.
     """
-    start = body.find(b"<base64>", 0, _PIECE_BYTES) + len(b"<base64>")
-    if start < len(b"<base64>") or (end := body.find(b"<", start)) < 0:
+    tag_start = body.find(b"<base64>", 0, _PIECE_BYTES)
+    if tag_start < 0:
         return 0
+    start = tag_start + len(b"<base64>")
+    end = body.find(b"<", start)
+    if end < 0:
+        return 0
+
     document.feed(body[:start])
-    return end if document.reader.take_base64(memoryview(body)[start:end]) else start
+    is_decoded = document.reader.take_base64(memoryview(body)[start:end])
+    # If not, for example because it has line breaks, Expat reads it like any other text.
+    return end if is_decoded else start
 
 
 class _Document:
-    """An Expat parser and its `_DocumentReader`; everything that goes wrong is raised as
-    `InvalidXmlError`.
-    """
+    """An Expat parser with its `_DocumentReader`. It raises all errors as `InvalidXmlError`."""
 
     def __init__(self, root: str) -> None:
         self.reader = _DocumentReader()
@@ -328,7 +334,7 @@ _MAX_TEXT = {
 }
 """Maximum length of an element's text. Clients that print doubles without an exponent need up to
 330."""
-_TYPES = frozenset({"i4", "i8", "int", "boolean", "double", "string", "base64", "array", "struct"})
+_SCALAR_TYPES = frozenset({"i4", "i8", "int", "boolean", "double", "string", "base64"})
 _WITH_TEXT = frozenset({*_MAX_TEXT, "string", "base64", "value"})
 _ALLOWED_CHILDREN: Mapping[tuple[str, str], frozenset[str]] = {
     ("", ""): frozenset({"methodCall", "methodResponse"}),
@@ -339,7 +345,7 @@ _ALLOWED_CHILDREN: Mapping[tuple[str, str], frozenset[str]] = {
     ("params", "param"): frozenset({"param"}),
     ("param", ""): frozenset({"value"}),
     ("fault", ""): frozenset({"value"}),
-    ("value", ""): _TYPES,
+    ("value", ""): _SCALAR_TYPES | {"array", "struct"},
     ("array", ""): frozenset({"data"}),
     ("data", ""): frozenset({"value"}),
     ("data", "value"): frozenset({"value"}),
@@ -362,24 +368,40 @@ _REQUIRED_LAST_CHILD: Mapping[str, frozenset[str]] = {
 """Child with which an element must end."""
 _INT = re.compile(r"[+-]?[0-9]+")
 _DOUBLE = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,4})?")
+_BASE64_GROUP_CHARS = 4
 _TOKEN_DEPTH = 6
 """The nesting depth of the members of a struct that is passed directly as a parameter."""
 
 
 class _Element:
-    """One open element."""
+    """An element that has started and not yet ended."""
 
-    __slots__ = ("decoded", "last", "name", "padded", "size", "tag", "text", "value")
+    __slots__ = (
+        "decoded",
+        "is_padded",
+        "last_child",
+        "member_name",
+        "tag",
+        "text",
+        "text_length",
+        "value",
+    )
 
-    def __init__(self, tag: str, value: Any) -> None:
+    def __init__(self, tag: str) -> None:
         self.tag = tag
-        self.last = ""  # tag of the last child
-        self.text: list[str] = []
-        self.size = 0
-        self.value = value
-        self.name = ""  # of a struct's member
-        self.decoded: bytearray | None = bytearray() if tag == "base64" else None
-        self.padded = False  # whether base64 has ended with "="
+        self.last_child = ""  # its tag
+        self.text: list[str] = []  # for base64, only the characters that are not decoded yet
+        self.text_length = 0
+        self.member_name = ""
+        self.is_padded = False  # whether base64 has ended with "="
+        self.value: Any = None  # filled in by the children when they end
+        self.decoded: bytearray | None = None
+        if tag == "struct":
+            self.value = {}
+        elif tag == "data":
+            self.value = []
+        elif tag == "base64":
+            self.decoded = bytearray()
 
 
 class _DocumentReader:
@@ -408,138 +430,156 @@ class _DocumentReader:
         self.fault: Any = None
         self.token: str | None = None
         self.complete = False
-        self._elements = 0
-        self._open = [_Element("", None)]
+        self._element_count = 0
+        # The stack of open elements. The first stands for the document, and has no tag.
+        self._open = [_Element("")]
 
     def xml(self, encoding: str | None, standalone: int | None) -> None:
         """Ignore the XML declaration; `DefusedExpatParser` calls this."""
 
     def start(self, tag: str, attributes: Mapping[str, str]) -> None:  # noqa: ARG002 - XML-RPC has no attributes
-        self._elements += 1
-        if self._elements > MAX_ELEMENTS:
+        """Open an element, if the grammar and the limits allow it here."""
+        self._element_count += 1
+        if self._element_count > MAX_ELEMENTS:
             raise InvalidXmlError(
-                f"more than {MAX_ELEMENTS} elements; send weights as base64 or as an upload, not "
-                "as lists"
+                f"more than {MAX_ELEMENTS} elements; "
+                "send weights as base64 or as an upload, not as lists"
             )
         parent = self._open[-1]
-        if tag not in _ALLOWED_CHILDREN.get((parent.tag, parent.last), ()):
+        if tag not in _ALLOWED_CHILDREN.get((parent.tag, parent.last_child), ()):
             raise InvalidXmlError(f"unexpected <{tag[:40]}> inside <{parent.tag or 'document'}>")
         if len(self._open) > _MAX_DEPTH:
             raise InvalidXmlError(f"elements nested deeper than {_MAX_DEPTH}")
         if parent.tag == "value" and "".join(parent.text).strip():
             raise InvalidXmlError("a value has both text and a type")
-        parent.last = tag
-        if len(self._open) == 1:
+
+        parent.last_child = tag
+        if not parent.tag:
             self.root = tag
-        self._open.append(_Element(tag, [] if tag == "data" else {} if tag == "struct" else None))
+        self._open.append(_Element(tag))
 
     def data(self, text: str) -> None:
+        """Add a piece of text to the innermost open element."""
         element = self._open[-1]
         if element.decoded is not None:
             _decode_base64(element, text)
-        elif element.tag in _WITH_TEXT and not (element.tag == "value" and element.last):
-            element.size += len(text)
-            if element.size > _MAX_TEXT.get(element.tag, element.size):
-                raise InvalidXmlError(
-                    f"<{element.tag}> is longer than {_MAX_TEXT[element.tag]} characters"
-                )
-            element.text.append(text)
-        elif text.strip():
-            raise InvalidXmlError(f"text inside <{element.tag or 'document'}>")
+            return
+        # A <value> holds either text or an element with a type. Between elements, only whitespace
+        # is allowed.
+        is_typed_value = element.tag == "value" and element.last_child != ""
+        if is_typed_value or element.tag not in _WITH_TEXT:
+            if text.strip():
+                raise InvalidXmlError(f"text inside <{element.tag or 'document'}>")
+            return
+        element.text_length += len(text)
+        limit = _MAX_TEXT.get(element.tag)
+        if limit is not None and element.text_length > limit:
+            raise InvalidXmlError(f"<{element.tag}> is longer than {limit} characters")
+        element.text.append(text)
 
     def take_base64(self, text: memoryview) -> bool:
-        """Decode the complete content of a base64 element that has just begun, and return whether
-        that was possible.
-        """
+        """Decode all content of a base64 element that has just started; return if that worked."""
         element = self._open[-1]
-        if element.decoded is None or element.text or len(text) % 4:
+        # The tag that was found may have been inside a comment, for example.
+        if element.decoded is None or element.text:
+            return False
+        if len(text) % _BASE64_GROUP_CHARS != 0:
             return False
         try:
             element.decoded += pybase64.b64decode(text, validate=True)
         except ValueError:
             return False
-        element.padded = bytes(text[-1:]) == b"="
+        element.is_padded = bytes(text[-1:]) == b"="
         return True
 
     def end(self, tag: str) -> None:
+        """Close the innermost open element, and hand its value to its parent."""
         element = self._open.pop()
         parent = self._open[-1]
-        if tag in _REQUIRED_LAST_CHILD and element.last not in _REQUIRED_LAST_CHILD[tag]:
+        if tag in _REQUIRED_LAST_CHILD and element.last_child not in _REQUIRED_LAST_CHILD[tag]:
             raise InvalidXmlError(f"<{tag}> is incomplete")
-        match tag:
+
+        # The most frequent tags come first.
+        if tag == "value":
+            # Without an element for its type, a value is a string.
+            value = element.value if element.last_child else "".join(element.text)
+            if parent.tag == "data":
+                parent.value.append(value)
+            else:
+                parent.value = value
+        elif tag in _SCALAR_TYPES:
+            parent.value = _parse_scalar(element)
+        elif tag == "name":
+            parent.member_name = "".join(element.text)
+        elif tag == "member":
+            self._add_member(parent.value, element.member_name, element.value)
+        elif tag in {"array", "data", "struct"}:
+            parent.value = element.value
+        else:
+            self._end_envelope(element)
+
+    def _add_member(self, struct: dict[str, Any], name: str, value: Any) -> None:
+        if name in struct:
+            raise InvalidXmlError(f"duplicate struct member {name!r}")
+        struct[name] = value
+        # The server checks the token before the rest of the struct has arrived.
+        if name == "token" and len(self._open) == _TOKEN_DEPTH and isinstance(value, str):
+            self.token = value
+
+    def _end_envelope(self, element: _Element) -> None:
+        """Record one of the elements around the values. <params> adds nothing to its children."""
+        match element.tag:
             case "methodName":
                 self.method = "".join(element.text).strip()
-            case "name":
-                parent.name = "".join(element.text)
-            case "value":
-                value = element.value if element.last else "".join(element.text)
-                if parent.tag == "data":
-                    parent.value.append(value)
-                else:
-                    parent.value = value
-            case "member":
-                if element.name in parent.value:
-                    raise InvalidXmlError(f"duplicate struct member {element.name!r}")
-                parent.value[element.name] = element.value
-                if (
-                    element.name == "token"
-                    and len(self._open) == _TOKEN_DEPTH
-                    and isinstance(element.value, str)
-                ):
-                    self.token = element.value
             case "param":
                 self.params.append(element.value)
             case "fault":
                 self.fault = element.value
             case "methodCall" | "methodResponse":
                 self.complete = True
-            case "array" | "data" | "struct":
-                parent.value = element.value
-            case "params":
-                pass
-            case _:
-                parent.value = _scalar(element)
 
 
 def _decode_base64(element: _Element, text: str) -> None:
-    """Decode complete groups of four characters, and buffer the rest."""
+    """Decode the complete groups of four characters, and keep the rest for the next piece."""
     assert element.decoded is not None
-    pending = "".join([*element.text, *text.split()])
-    if pending and element.padded:
+    pending = "".join(element.text + text.split())  # without whitespace
+    if pending and element.is_padded:
         raise InvalidXmlError("not base64: data after the padding")
-    whole = len(pending) - len(pending) % 4
-    element.text = [pending[whole:]]
-    if not whole:
+    decodable_chars = len(pending) - len(pending) % _BASE64_GROUP_CHARS
+    element.text = [pending[decodable_chars:]]
+    if decodable_chars == 0:
         return
     try:
-        element.decoded += binascii.a2b_base64(pending[:whole], strict_mode=True)
+        element.decoded += binascii.a2b_base64(pending[:decodable_chars], strict_mode=True)
     except ValueError as error:
         raise InvalidXmlError(f"not base64: {error}") from error
-    element.padded = pending[whole - 1] == "="
+    element.is_padded = pending[decodable_chars - 1] == "="
 
 
-def _scalar(element: _Element) -> object:
-    if element.decoded is not None:
-        if element.text and element.text[0]:
-            raise InvalidXmlError("base64 ends within a group of four characters")
-        return bytes(element.decoded)
+def _parse_scalar(element: _Element) -> object:
+    """Return the value of an element with one of the `_SCALAR_TYPES`."""
     text = "".join(element.text)
     if element.tag == "string":
         return text
+    if element.decoded is not None:
+        if text:
+            raise InvalidXmlError("base64 ends within a group of four characters")
+        return bytes(element.decoded)
     text = text.strip()
     if element.tag == "boolean":
         if text not in {"0", "1"}:
             raise InvalidXmlError("a boolean must be 0 or 1")
         return text == "1"
-    number = float(text) if _DOUBLE.fullmatch(text) else math.nan
-    if not math.isfinite(number):
+
+    # float() alone would also accept texts such as "1_0" and "nan".
+    number = float(text) if _DOUBLE.fullmatch(text) else None
+    if number is None or not math.isfinite(number):
         raise InvalidXmlError(f"<{element.tag}> must be a finite number")
     if element.tag == "double":
         return number
-    # JavaScript's clients send every whole number as an int: 1e20 as 100000000000000000000, and
-    # 1e21 as 1e+21.
     if _INT.fullmatch(text):
         return int(text)
+    # JavaScript's clients send every whole number as an int, and write 1e21 as 1e+21.
     if not number.is_integer():
         raise InvalidXmlError(f"<{element.tag}> must be a whole number")
     return int(number)

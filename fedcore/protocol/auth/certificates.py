@@ -105,34 +105,29 @@ def issue(
         64 secret random bytes from which the key is derived, so that a renewed certificate can keep
         its key.
     """
-    above = x509.load_pem_x509_certificate(signer.certificate)
-    signing = load_pem_private_key(signer.key, None)
-    assert isinstance(signing, ec.EllipticCurvePrivateKey), "the authority was created here"
+    issuer = x509.load_pem_x509_certificate(signer.certificate)
+    issuer_key = load_pem_private_key(signer.key, None)
+    assert isinstance(issuer_key, ec.EllipticCurvePrivateKey), "the authority was created here"
     if seed is None:
         key = ec.generate_private_key(ec.SECP256R1())
     else:
-        key = ec.derive_private_key(int.from_bytes(seed) % (_P256_ORDER - 1) + 1, ec.SECP256R1())
-    reached = [
-        *map(x509.DNSName, dns_names),
-        *(x509.IPAddress(ip_address(address)) for address in ip_addresses),
-    ]
+        # A private key is a number from 1 to the order of the curve minus 1.
+        private_value = int.from_bytes(seed) % (_P256_ORDER - 1) + 1
+        key = ec.derive_private_key(private_value, ec.SECP256R1())
+
+    server_names: list[x509.GeneralName] = [x509.DNSName(dns_name) for dns_name in dns_names]
+    server_names += [x509.IPAddress(ip_address(address)) for address in ip_addresses]
+    lifetime = min(valid, issuer.not_valid_after_utc - now)
+    issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key())
     builder = (
-        _builder(
-            _name(name),
-            above.subject,
-            key.public_key(),
-            now,
-            min(valid, above.not_valid_after_utc - now),
-        )
+        _builder(_name(name), issuer.subject, key.public_key(), now, lifetime)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
-        .add_extension(x509.SubjectAlternativeName(reached), critical=False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(signing.public_key()), critical=False
-        )
+        .add_extension(x509.SubjectAlternativeName(server_names), critical=False)
+        .add_extension(issuer_key_id, critical=False)
     )
-    return _pair(builder.sign(signing, hashes.SHA256()), key)
+    return _pair(builder.sign(issuer_key, hashes.SHA256()), key)
 
 
 def only_certificates(pem: bytes) -> bytes:
@@ -152,18 +147,20 @@ def is_renewal_due(certificate: bytes, authorities: bytes, now: datetime) -> boo
     Renewal is due if none of them issued the certificate, or if half of its lifetime has passed and
     a new one would expire later.
     """
-    trusted = _load_all(authorities)
+    issuers = _load_all(authorities)
     try:
-        own = _load(certificate)
+        current = _load(certificate)
     except CertificateError:
         return True
-    if not any(_has_issued(each, own) for each in trusted):
+    if not any(_has_issued(issuer, current) for issuer in issuers):
         return True
-    expires = own.not_valid_after_utc
-    return (
-        now > expires - (expires - own.not_valid_before_utc) / 2
-        and expires < trusted[0].not_valid_after_utc
-    )
+
+    expiry = current.not_valid_after_utc
+    lifetime = expiry - current.not_valid_before_utc
+    is_half_over = now > expiry - lifetime / 2
+    # A certificate never outlives its authority.
+    can_be_extended = expiry < issuers[0].not_valid_after_utc
+    return is_half_over and can_be_extended
 
 
 def check_certificate(certificate: bytes, now: datetime) -> datetime:
@@ -176,10 +173,10 @@ def check_certificate(certificate: bytes, now: datetime) -> datetime:
     CertificateError
         It cannot be read, or has expired.
     """
-    until = _load(certificate).not_valid_after_utc
-    if until <= now:
-        raise CertificateError(f"expired on {until:%Y-%m-%d %H:%M} UTC")
-    return until
+    expiry = _load(certificate).not_valid_after_utc
+    if expiry <= now:
+        raise CertificateError(f"expired on {expiry:%Y-%m-%d %H:%M} UTC")
+    return expiry
 
 
 def check_pair(pair: Pair) -> None:
@@ -196,7 +193,7 @@ def check_pair(pair: Pair) -> None:
         raise CertificateError("is encrypted; a key without a passphrase is needed") from None
     except (ValueError, UnsupportedAlgorithm):
         raise CertificateError("has no private key in PEM format") from None
-    if _public(key.public_key()) != _public(_load(pair.certificate).public_key()):
+    if _public_bytes(key.public_key()) != _public_bytes(_load(pair.certificate).public_key()):
         raise CertificateError("does not belong to the certificate")
 
 
@@ -214,9 +211,9 @@ def _load_all(certificates: bytes) -> list[x509.Certificate]:
         raise CertificateError("has no certificate in PEM format") from None
 
 
-def _has_issued(above: x509.Certificate, certificate: x509.Certificate) -> bool:
+def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
     try:
-        certificate.verify_directly_issued_by(above)
+        certificate.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature):  # different name, key type or key
         return False
     return True
@@ -266,5 +263,5 @@ def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Pai
     )
 
 
-def _public(key: PublicKeyTypes | CertificatePublicKeyTypes) -> bytes:
+def _public_bytes(key: PublicKeyTypes | CertificatePublicKeyTypes) -> bytes:
     return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)

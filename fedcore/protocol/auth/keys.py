@@ -22,8 +22,9 @@ import hmac
 import re
 import secrets
 import time
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -51,16 +52,14 @@ _PROOF = re.compile(
     SITE
     + r"([a-z0-9-]{1,63})/([0-9]{1,5})/([0-9]{1,9})/([0-9a-f.]{1,128})/([A-Za-z0-9+=_-]{86,88})"
 )
+"""A site's token. The groups are the fields of `_SiteProof`."""
+_PUBLIC_KEY_CHARS = len(PREFIX) + 44  # 32 bytes in base64
 
 
 def create_site_key(path: Path) -> bool:
     """Write a new private key to its file, see `create_secret`."""
-    return create_secret(
-        path,
-        Ed25519PrivateKey.generate().private_bytes(
-            Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
-        ),
-    )
+    key = Ed25519PrivateKey.generate()
+    return create_secret(path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
 
 def read_site_key(path: Path) -> Ed25519PrivateKey:
@@ -93,10 +92,9 @@ def public_text(key: Ed25519PrivateKey) -> str:
 
 
 def show_fingerprint(text: str) -> str:
-    """Return 160 bits of a text's SHA-256 in groups of four digits, for people to compare
-    by phone.
-    """
-    return " ".join(re.findall("....", hashlib.sha256(text.encode()).hexdigest()[:40]))
+    """Return 160 bits of a text's SHA-256 in groups of four digits, to compare by phone."""
+    digits = hashlib.sha256(text.encode()).hexdigest()[:40]
+    return " ".join(re.findall(".{4}", digits))
 
 
 def read_public(text: str) -> Ed25519PublicKey:
@@ -107,24 +105,23 @@ def read_public(text: str) -> Ed25519PublicKey:
     ValueError
         The text is not a public key.
     """
-    try:
-        if text.startswith(PREFIX):
-            return Ed25519PublicKey.from_public_bytes(
-                base64.b64decode(text.removeprefix(PREFIX), validate=True)
-            )
-    except ValueError:
-        pass
+    if text.startswith(PREFIX):
+        with suppress(ValueError):
+            raw = base64.b64decode(text.removeprefix(PREFIX), validate=True)
+            return Ed25519PublicKey.from_public_bytes(raw)
     raise ValueError(
-        f'"{text}" is not a public key; a public key starts with "{PREFIX}" and has '
-        f"{len(PREFIX) + 44} characters"
+        f'"{text}" is not a public key; '
+        f'a public key starts with "{PREFIX}" and has {_PUBLIC_KEY_CHARS} characters'
     )
 
 
 def coordinator_key(token_key: str) -> Ed25519PrivateKey:
     """Return the coordinator's key pair, which is derived from its token key."""
-    return Ed25519PrivateKey.from_private_bytes(
-        hmac.new(token_key.encode(), b"coordinator", hashlib.sha256).digest()
-    )
+    return Ed25519PrivateKey.from_private_bytes(_derive_secret(token_key, b"coordinator"))
+
+
+def _derive_secret(token_key: str, purpose: bytes) -> bytes:
+    return hmac.new(token_key.encode(), purpose, hashlib.sha256).digest()
 
 
 def sign(key: Ed25519PrivateKey, text: bytes) -> str:
@@ -143,19 +140,20 @@ def prove(
 
     ``coordinator`` is the other side's public key.
     """
-    return f"{SITE}{site}/{index}/{attempt}/{nonce}/{sign(key, _statement(site, index, attempt, nonce, coordinator))}"  # noqa: E501
+    signature = sign(key, _proof_text(site, index, attempt, nonce, coordinator))
+    return f"{SITE}{site}/{index}/{attempt}/{nonce}/{signature}"
 
 
 def check_challenge(coordinator: str, question: str, nonce: str, signature: str) -> bool:
     """Return whether a challenge comes from the coordinator with this public key."""
-    return is_signed(coordinator, signature, _challenge(question, nonce))
+    return is_signed(coordinator, signature, _challenge_text(question, nonce))
 
 
-def _statement(site: str, index: int, attempt: int, nonce: str, coordinator: str) -> bytes:
+def _proof_text(site: str, index: int, attempt: int, nonce: str, coordinator: str) -> bytes:
     return f"fedcore site\n{site}\n{index}\n{attempt}\n{nonce}\n{coordinator}".encode()
 
 
-def _challenge(question: str, nonce: str) -> bytes:
+def _challenge_text(question: str, nonce: str) -> bytes:
     return f"fedcore coordinator\n{question}\n{nonce}".encode()
 
 
@@ -196,10 +194,35 @@ class KnownSite(Protocol):
         """Whether it is locked out."""
 
 
+class _SiteProof(NamedTuple):
+    """The parts of a token that `prove` has made. Nothing in it is verified."""
+
+    site: str
+    worker_index: int
+    attempt: int
+    nonce: str
+    signature: str
+
+
+def _parse_proof(token: str) -> _SiteProof | None:
+    match = _PROOF.fullmatch(token)
+    if match is None:
+        return None
+    site, index, attempt, nonce, signature = match.groups()
+    return _SiteProof(site, int(index), int(attempt), nonce, signature)
+
+
+def _expiry_ms(nonce: str) -> int:
+    """Return when a nonce expires, in milliseconds since 1970."""
+    expiry, _, _ = nonce.partition(".")
+    return int(expiry, 16)
+
+
 class Challenger:
     """Issues and verifies challenges on the coordinator.
 
-    Unanswered challenges are not stored, so requesting many costs no memory.
+    Unanswered challenges are not stored, so requesting many costs no memory. Instead, a nonce is
+    ``EXPIRY.RANDOM.SEAL`` in hex, where the seal is a MAC that only this coordinator can compute.
 
     Parameters
     ----------
@@ -210,78 +233,74 @@ class Challenger:
     """
 
     def __init__(self, token_key: str, clock: Callable[[], float] = time.time) -> None:
-        self._secret = hmac.new(
-            token_key.encode(), b"challenges", hashlib.sha256
-        ).digest()  # derived, so that challenges survive a coordinator restart
+        # Derived instead of random, so that challenges survive a restart of the coordinator.
+        self._secret = _derive_secret(token_key, b"challenges")
         self._key = coordinator_key(token_key)
         self._clock = clock
-        self._answered: dict[str, float] = {}
+        self._used_nonces: dict[str, int] = {}
+        """The nonces that have been answered, each with its expiry in milliseconds."""
         self.public = public_text(self._key)
 
     def challenge(self, question: str) -> Challenge:
         """Create a challenge for a site and sign it together with the site's random string."""
-        until = f"{int((self._clock() + NONCE_SECONDS) * 1000):x}.{secrets.token_hex(16)}"
-        nonce = f"{until}.{self._seal(until)}"
-        return Challenge(nonce, self.sign(_challenge(question, nonce)))
+        expiry_ms = int((self._clock() + NONCE_SECONDS) * 1000)
+        content = f"{expiry_ms:x}.{secrets.token_hex(16)}"
+        nonce = f"{content}.{self._seal(content)}"
+        return Challenge(nonce, self.sign(_challenge_text(question, nonce)))
 
     def sign(self, text: bytes) -> str:
         """Sign a text with the coordinator's key; see the function of this name."""
         return sign(self._key, text)
 
     def identify(self, token: str, sites: Sequence[KnownSite]) -> Identity | None:
-        """Return the worker that a site's token authenticates, or None if the token is invalid,
-        expired or already used (see `accept`).
+        """Return the worker that a site's token authenticates.
+
+        Return None if the token is invalid, has expired or has been used (see `accept`).
         """
-        found = _PROOF.fullmatch(token)
-        if found is None:
+        proof = _parse_proof(token)
+        if proof is None:
             return None
-        name, index, attempt = found[1], int(found[2]), int(found[3])
-        site = next(
-            (
-                site
-                for site in sites
-                if site.name == name and index in site.slots and not site.suspended
-            ),
-            None,
-        )
-        proven = site is not None and attempt == 1 and self._is_proven(found, site.public_key)
-        return Identity(index, attempt) if proven else None
+        for site in sites:
+            if site.name == proof.site and proof.worker_index in site.slots and not site.suspended:
+                # A higher attempt would replace a worker that is connected.
+                if proof.attempt == 1 and self._is_valid(proof, site.public_key):
+                    return Identity(proof.worker_index, proof.attempt)
+                return None
+        return None
 
     def asks(self, token: str, name: str, public_key: str | None) -> bool:
-        """Return whether the token authenticates a request for jobs from the site with this name
-        and key.
-        """
-        found = _PROOF.fullmatch(token)
-        return (
-            found is not None
-            and (found[1], int(found[2]), int(found[3])) == (name, 0, 0)
-            and self._is_proven(found, public_key)
-        )
+        """Return whether a token authenticates the site with this name and key as a whole.
 
-    def _is_proven(self, found: re.Match[str], public_key: str | None) -> bool:
-        """Return whether a token is signed with this site's key and answers a recent, unused
-        challenge.
+        A site asks for jobs with such a token, which has index and attempt 0.
         """
-        nonce = found[4]
-        until, _, seal = nonce.rpartition(".")
-        if (
-            not hmac.compare_digest(self._seal(until), seal)
-            or int(until.partition(".")[0], 16) < self._clock() * 1000
-        ):
+        proof = _parse_proof(token)
+        if proof is None or proof.site != name:
             return False
-        statement = _statement(found[1], int(found[2]), int(found[3]), nonce, self.public)
-        return (
-            public_key is not None
-            and nonce not in self._answered
-            and is_signed(public_key, found[5], statement)
-        )
+        return proof.worker_index == 0 and proof.attempt == 0 and self._is_valid(proof, public_key)
+
+    def _is_valid(self, proof: _SiteProof, public_key: str | None) -> bool:
+        """Return whether a proof answers a recent, unused challenge with this key's signature."""
+        # The seal comes first: only a nonce from this coordinator is sure to have an expiry.
+        content, _, seal = proof.nonce.rpartition(".")
+        if not hmac.compare_digest(self._seal(content), seal):
+            return False
+        if _expiry_ms(proof.nonce) < self._clock() * 1000:
+            return False
+        if public_key is None or proof.nonce in self._used_nonces:
+            return False
+        text = _proof_text(proof.site, proof.worker_index, proof.attempt, proof.nonce, self.public)
+        return is_signed(public_key, proof.signature, text)
 
     def accept(self, token: str) -> None:
-        """Mark a token as used until it expires."""
-        now = self._clock() * 1000
-        self._answered = {nonce: until for nonce, until in self._answered.items() if until >= now}
-        nonce = token.split("/")[4]
-        self._answered[nonce] = int(nonce.partition(".")[0], 16)
+        """Mark a valid token as used, so that it cannot be replayed."""
+        proof = _parse_proof(token)
+        assert proof is not None
+        # Nonces that have expired are refused anyway.
+        now_ms = self._clock() * 1000
+        self._used_nonces = {
+            nonce: expiry for nonce, expiry in self._used_nonces.items() if expiry >= now_ms
+        }
+        self._used_nonces[proof.nonce] = _expiry_ms(proof.nonce)
 
-    def _seal(self, until: str) -> str:
-        return hmac.new(self._secret, until.encode(), hashlib.sha256).hexdigest()[:32]
+    def _seal(self, content: str) -> str:
+        return hmac.new(self._secret, content.encode(), hashlib.sha256).hexdigest()[:32]

@@ -60,8 +60,8 @@ def read_key(path: Path) -> str:
         raise ValueError(f"{path} is not a text file") from None
     if len(key) < MIN_KEY_CHARS:
         raise ValueError(
-            f"{path} has {count(len(key), 'character')}, and a key needs {MIN_KEY_CHARS}; fedcore "
-            "token creates one if the file is missing"
+            f"{path} has {count(len(key), 'character')}, and a key needs {MIN_KEY_CHARS}; "
+            "fedcore token creates one if the file is missing"
         )
     return key
 
@@ -93,10 +93,10 @@ def read_or_create_key(path: Path) -> str:
 
 
 def create_secret(path: Path, secret: bytes) -> bool:
-    """Write a secret to a file that only its owner can read, unless it already has one; return
-    whether it was written.
+    """Write a secret to a file that is missing or empty, and return whether it was written.
 
-    The secret is on disk when this returns. If several processes race, one of them writes it.
+    Only its owner can read the file, and the secret is on disk when this returns. If several
+    processes race, one of them writes it.
 
     Raises
     ------
@@ -104,14 +104,17 @@ def create_secret(path: Path, secret: bytes) -> bool:
         The file cannot be created; the message names it and the problem.
     """
     try:
-        # It may be read-only.
-        if path.exists() and not (path.is_file() and path.stat().st_size == 0):
-            return False
-        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            if file.read(1):
+        # Look before opening it for writing, because an existing secret may be read-only.
+        if path.exists():
+            is_empty_file = path.is_file() and path.stat().st_size == 0
+            if not is_empty_file:
                 return False
-            os.fchmod(file.fileno(), 0o600)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        with os.fdopen(descriptor, "r+b") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            if file.read(1):  # another process was faster
+                return False
+            os.fchmod(file.fileno(), 0o600)  # an empty file may have had another mode
             file.write(secret)
             file.flush()
             sync_file(file.fileno())
@@ -124,7 +127,8 @@ def create_secret(path: Path, secret: bytes) -> bool:
 def make_token(key: str, index: int, attempt: int = 1) -> str:
     """Return the token of one attempt of a worker."""
     identity = f"worker-{index}.{attempt}"
-    return f"{identity}.{hmac.new(key.encode(), identity.encode(), hashlib.sha256).hexdigest()}"
+    mac = hmac.new(key.encode(), identity.encode(), hashlib.sha256).hexdigest()
+    return f"{identity}.{mac}"
 
 
 def make_viewer_token(key: str) -> str:
@@ -140,12 +144,9 @@ def read_token(key: str, token: str) -> Identity | None:
 
     Runs in constant time.
     """
-    found = _TOKEN.fullmatch(token)
-    if found is None:
+    match = _TOKEN.fullmatch(token)
+    if match is None:
         return None
-    identity = Identity(int(found[1]), int(found[2]))
-    return (
-        identity
-        if hmac.compare_digest(make_token(key, identity.index, identity.attempt), token)
-        else None
-    )
+    identity = Identity(index=int(match[1]), attempt=int(match[2]))
+    expected = make_token(key, identity.index, identity.attempt)
+    return identity if hmac.compare_digest(expected, token) else None
