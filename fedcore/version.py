@@ -9,7 +9,8 @@ RELEASE = "0.1.0"
 """The version without its build, as in the tags of images and the versions of charts."""
 _PACKAGE = os.path.dirname(os.path.abspath(__file__))  # noqa: PTH100, PTH120 - importing pathlib would slow down `import fedcore`
 _SOURCES = (".py", ".c", ".html", ".j2", ".tmpl", ".yaml")
-_known: list[str] = []
+_CHECKSUM_DIGITS = 10
+_cached_version: str | None = None
 
 
 def build_version() -> str:
@@ -19,33 +20,41 @@ def build_version() -> str:
     copy without Git, and the wheel, source distribution and image that are built from it, and it
     changes with every edit. It is computed at the first call.
     """
-    if not _known:
-        _known.append(f"{RELEASE}+{_hash_sources()}")
-    return _known[0]
+    global _cached_version  # noqa: PLW0603 - importing functools would slow down `import fedcore`
+    if _cached_version is None:
+        # With a letter in front, because installers strip leading zeros from a part of only digits.
+        _cached_version = f"{RELEASE}+h{_hash_sources()[:_CHECKSUM_DIGITS]}"
+    return _cached_version
 
 
 def _hash_sources() -> str:
+    """Return the hex SHA-256 of the paths and contents of FedCore's and the operator's sources."""
     import hashlib
     from pathlib import Path
 
-    root, digest = Path(_PACKAGE).parent, hashlib.sha256()
-    installed = root / "fedcore_operator"
-    for package in (
-        Path(_PACKAGE),
-        installed if installed.is_dir() else root / "operator/fedcore_operator",
-    ):
-        for folder, folders, names in os.walk(package):
-            folders[:] = sorted(
-                name for name in folders if name[0] != "." and name != "__pycache__"
-            )
+    root = Path(_PACKAGE).parent
+    operator = root / "fedcore_operator"
+    if not operator.is_dir():  # a checkout, not an installation
+        operator = root / "operator/fedcore_operator"
+
+    digest = hashlib.sha256()
+    for package in (Path(_PACKAGE), operator):
+        for folder, subfolders, names in os.walk(package):
+            # Changing the list in place tells os.walk which subfolders to visit, and in what order.
+            subfolders[:] = sorted(filter(_is_source_folder, subfolders))
             prefix = Path(folder).relative_to(package.parent).as_posix()
-            for name in sorted(
-                name for name in names if name.endswith(_SOURCES) and name[0] != "."
-            ):
+            for name in sorted(filter(_is_source_file, names)):
                 content = Path(folder, name).read_bytes()
                 digest.update(f"{prefix}/{name}\0{len(content)}\0".encode() + content)
-    # Installers remove the leading zeros of a local part that has only digits.
-    return f"h{digest.hexdigest()[:10]}"
+    return digest.hexdigest()
+
+
+def _is_source_folder(name: str) -> bool:
+    return not name.startswith(".") and name != "__pycache__"
+
+
+def _is_source_file(name: str) -> bool:
+    return not name.startswith(".") and name.endswith(_SOURCES)
 
 
 def distribution_version() -> str:

@@ -47,7 +47,7 @@ def test_an_installed_copy_has_the_same_version_until_a_source_changes(tmp_path)
 def test_imports_do_not_compute_it():
     code = (
         "import fedcore.cli.main, fedcore.worker.worker, fedcore.coordinator.main; assert not "
-        "fedcore.version._known"
+        "fedcore.version._cached_version"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
 

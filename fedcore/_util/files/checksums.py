@@ -38,7 +38,7 @@ def checksum_buffer(buffer: memoryview) -> str:
 
 def dump_checked(fields: Mapping[str, Any]) -> bytes:
     """Return a JSON object on one line, with the XXH3 of its other members as the last one."""
-    # As it will be read: with strings as keys, for example.
+    # The checksum must cover the fields as they will be read: with strings as keys, for example.
     plain = json.loads(json.dumps(fields, allow_nan=False))
     return json.dumps({**plain, CHECKSUM: _digest(plain)}, separators=(",", ":")).encode()
 
@@ -54,7 +54,8 @@ def load_checked(content: bytes) -> dict[str, Any]:
     fields = json.loads(content)
     if not isinstance(fields, dict):
         raise ValueError("it is not a JSON object")  # noqa: TRY004 - the content is wrong, not a type
-    if fields.pop(CHECKSUM, None) != _digest(fields):
+    checksum = fields.pop(CHECKSUM, None)
+    if checksum != _digest(fields):
         raise ValueError("it does not match its checksum")
     return fields
 

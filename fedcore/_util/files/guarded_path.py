@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, overload
 
-from fedcore._util.files.sync import sync_file
+from fedcore._util.files.sync import part_name, sync_file, write_and_close
 
 if TYPE_CHECKING:
     import io
@@ -137,16 +137,14 @@ class GuardedPath:
 
     def write(self, content: bytes | Iterable[bytes]) -> None:
         """Replace a file atomically and durably. A link in its place is replaced too."""
-        part = self.parent / f".{self.name}.part"
+        # These are the steps of `write_atomically`, which opens and renames by path, and so would
+        # follow links. O_EXCL also refuses a hard link that was planted under the part's name.
+        part = self.parent / part_name(self.name)
         part.unlink(missing_ok=True)
         try:
-            with (
-                _naming_errors(self),
-                os.fdopen(part.open_descriptor(os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file,
-            ):
-                file.writelines([content] if isinstance(content, bytes) else content)
-                file.flush()
-                sync_file(file.fileno())
+            with _naming_errors(self):
+                descriptor = part.open_descriptor(os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+                write_and_close(descriptor, content)
             part.rename(self)
         finally:
             part.unlink(missing_ok=True)  # after an error, it would keep a full disk full
@@ -176,16 +174,15 @@ class GuardedPath:
         Errors are ignored.
         """
         with suppress(OSError), _open_folder(self.parent) as folder:
-            if stat.S_ISDIR(os.stat(self.name, dir_fd=folder, follow_symlinks=False).st_mode):
-                # It follows no link either.
+            status = os.stat(self.name, dir_fd=folder, follow_symlinks=False)
+            if stat.S_ISDIR(status.st_mode):
+                # rmtree follows no link either.
                 shutil.rmtree(self.name, ignore_errors=True, dir_fd=folder)
             else:
                 os.unlink(self.name, dir_fd=folder)
 
     def sync(self) -> None:
-        """Flush this folder to disk, so that a power failure cannot undo the creation or deletion
-        of its entries.
-        """
+        """Flush this folder, so that a power failure cannot undo creating or deleting its files."""
         with _naming_errors(self), _open_folder(self) as folder:
             sync_file(folder)
 
@@ -200,6 +197,7 @@ class GuardedPath:
 
 @contextmanager
 def _open_folder(path: GuardedPath, *, create: bool = False) -> Iterator[int]:
+    """Yield a descriptor of a folder, reached from the root without following any link."""
     folder = os.open(path.root, os.O_RDONLY | os.O_DIRECTORY)
     try:
         for name in path.names:

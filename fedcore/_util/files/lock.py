@@ -13,7 +13,7 @@ from fedcore._util.files.guarded_path import GuardedPath
 if TYPE_CHECKING:
     from pathlib import Path
 
-_LOOK_SECONDS = 0.05
+_POLL_SECONDS = 0.05
 _FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
 
 
@@ -24,18 +24,18 @@ def lock_file(
 
     Return None if another process still holds it after ``seconds``, or when ``stopping`` is set.
     """
-    deadline, stopping = time.monotonic() + seconds, stopping or Event()
+    deadline = time.monotonic() + seconds
+    stopping = stopping or Event()
     while True:
-        descriptor = (
-            path.open_descriptor(_FLAGS)
-            if isinstance(path, GuardedPath)
-            else os.open(path, _FLAGS, 0o600)
-        )
+        if isinstance(path, GuardedPath):
+            descriptor = path.open_descriptor(_FLAGS)
+        else:
+            descriptor = os.open(path, _FLAGS, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(descriptor)
         else:
             return descriptor
-        if time.monotonic() >= deadline or stopping.wait(_LOOK_SECONDS):
+        if time.monotonic() >= deadline or stopping.wait(_POLL_SECONDS):
             return None

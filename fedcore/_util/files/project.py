@@ -1,13 +1,11 @@
-"""List the files that make up a project: what ``kubectl fedjob submit`` ships, and what a site
-approves.
-"""
+"""List the files of a project: what ``kubectl fedjob submit`` ships, and what a site approves."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -16,6 +14,8 @@ if TYPE_CHECKING:
     from pathspec import GitIgnoreSpec
 
     _Rules = tuple[tuple[Path, GitIgnoreSpec], ...]
+    """Patterns to ignore, each with the folder to which they are relative; outermost first."""
+
 
 IGNORE_FILES = (".gitignore", ".fedcoreignore")
 """Both have the syntax of Git, and apply to their folder and below. The second overrides the first,
@@ -36,7 +36,7 @@ _IGNORED = (
     "wandb/",
 )
 """Hidden files, keys and logs. An ignore file can bring them back."""
-_LETTERS = ("*.invitation", "*.reply")
+_CORRESPONDENCE = ("*.invitation", "*.reply")
 """What an organizer and its sites send each other."""
 _TOOL_FOLDERS = frozenset({".git", ".hg", ".svn", ".jj", ".ipynb_checkpoints", "__pycache__"})
 _TOOL_MARKERS = frozenset({"pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"})
@@ -59,12 +59,13 @@ def project_files(folder: Path) -> list[Path]:
     OSError
         The folder cannot be read.
     """
-    files, inside = list(walk_project(folder)), folder.resolve()
+    files = list(walk_project(folder))
+    real_folder = folder.resolve()
     for path in files:
-        if not path.resolve().is_relative_to(inside):
+        if not path.resolve().is_relative_to(real_folder):
             raise ValueError(
-                f"{path} is a link to {path.resolve()}, outside the project; copy it, or list it "
-                f"in {IGNORE_FILES[1]}"
+                f"{path} is a link to {path.resolve()}, outside the project; "
+                "copy it, or list it in .fedcoreignore"
             )
     return sorted(files)
 
@@ -85,69 +86,88 @@ def walk_project(
     """
     from pathspec import GitIgnoreSpec
 
-    def walk(here: Path, rules: _Rules, above: frozenset[Path], *, ignored: bool) -> Iterator[Path]:
-        real = here.resolve()
-        # A loop of links, or a folder such as lost+found.
-        if real in above or (above and not os.access(here, os.X_OK)):
-            return
-        with os.scandir(here) as found:
-            entries = list(found)
-        names = {entry.name for entry in entries}
-        if (
-            above
-            and (names & _TOOL_MARKERS or here.name == "node_modules")
-            and not any(map(is_code, names))
-        ):
-            return  # with code in it, the folder is a package, whatever it claims to be
-        ignored = ignored or bool(above and names & _RUN_MARKERS)
-        if ignored and not ignored_code:
-            return
-        if not ignored:
-            rules += tuple(
-                (here, _read_rules(here / name)) for name in IGNORE_FILES if name in names
-            )
-        for entry in entries:
-            name = entry.name
-            if entry.is_dir():
-                # Kubernetes keeps the files of a volume in "..data" and "..<time>", and links to
-                # them.
-                if (
-                    name not in _TOOL_FOLDERS
-                    and not name.startswith("..")
-                    and not name.endswith((".egg-info", ".dist-info"))
-                ):
-                    left_out = (
-                        ignored
-                        or real / name in also_ignore
-                        or _is_ignored(here / name, "/", rules)
-                    )
-                    if ignored_code or not left_out:
-                        yield from walk(here / name, rules, above | {real}, ignored=left_out)
-                continue
-            needed = ignored_code and is_code(name)
-            if (
-                needed
-                or not (
-                    ignored or real / name in also_ignore or _is_ignored(here / name, "", rules)
-                )
-            ) and entry.is_file():
-                yield here / name
+    default_rules = ((folder, GitIgnoreSpec.from_lines(_IGNORED + _CORRESPONDENCE)),)
+    walker = _ProjectWalker(ignored_code, also_ignore)
+    return walker.walk(folder, default_rules, ancestors=frozenset(), is_ignored=False)
 
-    return walk(
-        folder,
-        ((folder, GitIgnoreSpec.from_lines(_IGNORED + _LETTERS)),),
-        frozenset(),
-        ignored=False,
-    )
+
+class _ProjectWalker(NamedTuple):
+    """The recursion of `walk_project`, with its options."""
+
+    with_ignored_code: bool
+    also_ignore: Collection[Path]
+
+    def walk(
+        self, folder: Path, rules: _Rules, ancestors: frozenset[Path], *, is_ignored: bool
+    ) -> Iterator[Path]:
+        """Yield the files in and below a folder.
+
+        ``ancestors`` are the real paths of the folders around it, and empty for the project's own.
+        In a folder that ``is_ignored``, only code is yielded.
+        """
+        real_folder = folder.resolve()
+        is_root = not ancestors
+        # Skip a loop of links, and a folder that cannot be entered, such as lost+found.
+        if real_folder in ancestors or not (is_root or os.access(folder, os.X_OK)):
+            return
+        with os.scandir(folder) as scan:
+            entries = list(scan)
+        names = {entry.name for entry in entries}
+
+        # What a subfolder contains may show that it is not part of the project.
+        if not is_root and _is_environment(folder, names):
+            return
+        if not is_root and names & _RUN_MARKERS:
+            is_ignored = True
+        if is_ignored and not self.with_ignored_code:
+            return
+        if not is_ignored:
+            rules += _rules_in(folder, names)
+
+        for entry in entries:
+            path = folder / entry.name
+            is_excluded = is_ignored or real_folder / entry.name in self.also_ignore
+            if entry.is_dir():
+                yield from self._walk_subfolder(
+                    path, rules, ancestors | {real_folder}, is_excluded=is_excluded
+                )
+            elif self._includes_file(path, rules, is_excluded=is_excluded) and entry.is_file():
+                yield path
+
+    def _walk_subfolder(
+        self, path: Path, rules: _Rules, ancestors: frozenset[Path], *, is_excluded: bool
+    ) -> Iterator[Path]:
+        if _has_tool_name(path.name):
+            return
+        is_ignored = is_excluded or _matches(rules, path, is_folder=True)
+        if self.with_ignored_code or not is_ignored:
+            yield from self.walk(path, rules, ancestors, is_ignored=is_ignored)
+
+    def _includes_file(self, path: Path, rules: _Rules, *, is_excluded: bool) -> bool:
+        if self.with_ignored_code and is_code(path.name):
+            return True
+        return not is_excluded and not _matches(rules, path, is_folder=False)
+
+
+def _is_environment(folder: Path, names: set[str]) -> bool:
+    """Return whether a folder with these entries is an environment or a cache."""
+    claims_to_be = folder.name == "node_modules" or not names.isdisjoint(_TOOL_MARKERS)
+    # With code in it, the folder is a package, whatever it claims to be.
+    return claims_to_be and not any(map(is_code, names))
+
+
+def _has_tool_name(name: str) -> bool:
+    # Kubernetes keeps the files of a volume in "..data" and "..<time>", and links to them.
+    if name.startswith(".."):
+        return True
+    return name in _TOOL_FOLDERS or name.endswith((".egg-info", ".dist-info"))
 
 
 def is_tool_folder(folder: Path) -> bool:
-    """Return whether a folder belongs to version control, an environment, a cache, a run, a sweep
-    or a site.
-    """
-    return folder.name in _TOOL_FOLDERS or any(
-        (folder / name).exists() for name in _TOOL_MARKERS | _RUN_MARKERS
-    )
+    """Return whether a folder belongs to version control, an environment, a cache or FedCore."""
+    if folder.name in _TOOL_FOLDERS:
+        return True
+    return any((folder / name).exists() for name in _TOOL_MARKERS | _RUN_MARKERS)
 
 
 def project_digest(files: Mapping[str, str]) -> str:
@@ -160,6 +180,11 @@ def is_code(name: str) -> bool:
     return name.lower().endswith(CODE_SUFFIXES)
 
 
+def _rules_in(folder: Path, names: set[str]) -> _Rules:
+    """Return the rules of the ignore files among the entries of a folder."""
+    return tuple((folder, _read_rules(folder / name)) for name in IGNORE_FILES if name in names)
+
+
 def _read_rules(file: Path) -> GitIgnoreSpec:
     from pathspec import GitIgnoreSpec
 
@@ -169,14 +194,12 @@ def _read_rules(file: Path) -> GitIgnoreSpec:
         raise ValueError(f"{file}: {error}") from None
 
 
-def _is_ignored(path: Path, suffix: str, rules: _Rules) -> bool:
-    """Return the verdict of the innermost rules that mention a path.
-
-    ``suffix`` is ``/`` for a folder.
-    """
+def _matches(rules: _Rules, path: Path, *, is_folder: bool) -> bool:
+    """Return whether the rules ignore a path. The innermost ones that mention it decide."""
+    suffix = "/" if is_folder else ""
     for folder, patterns in reversed(rules):
-        if (
-            verdict := patterns.check_file(path.relative_to(folder).as_posix() + suffix).include
-        ) is not None:
-            return verdict
+        relative_path = path.relative_to(folder).as_posix() + suffix
+        is_ignored = patterns.check_file(relative_path).include
+        if is_ignored is not None:
+            return is_ignored
     return False

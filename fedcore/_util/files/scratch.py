@@ -24,6 +24,8 @@ _PIECE_BYTES = 2**20
 
 
 class _Mapping(mmap.mmap):
+    """A memory map that counts the bytes that were read since its pages were last released."""
+
     unreleased_bytes = 0
 
 
@@ -35,19 +37,25 @@ class ScratchBuffer:
     """
 
     def __init__(self, size_bytes: int) -> None:
-        self._file = _reserve(size_bytes) if size_bytes > MAX_IN_MEMORY_BYTES else None
-        self._memory = memoryview(bytearray(size_bytes if self._file is None else 0))
+        self._file: IO[bytes] | None = None
+        if size_bytes > MAX_IN_MEMORY_BYTES:
+            self._file = _reserve(size_bytes)
+        # With a file, the memory holds only the latest piece. Otherwise it is the whole buffer.
+        memory_bytes = size_bytes if self._file is None else 0
+        self._memory = memoryview(bytearray(memory_bytes))
         self._filled = 0
 
     def next_piece(self, size_bytes: int) -> memoryview:
         """Return memory for the next bytes. Fill it before the next call of any method."""
         if self._file is not None:
+            # Move the previous piece to the file, and reuse its memory.
             self._file.write(self._memory[: self._filled])
             self._filled = 0
             if len(self._memory) < size_bytes:
                 self._memory = memoryview(bytearray(size_bytes))
+        start = self._filled
         self._filled += size_bytes
-        return self._memory[self._filled - size_bytes : self._filled]
+        return self._memory[start : self._filled]
 
     def write(self, piece: bytes | memoryview) -> None:
         """Append bytes."""
@@ -57,7 +65,7 @@ class ScratchBuffer:
         """Return the whole buffer. Its file is deleted when no view of it is left."""
         if self._file is None:
             return self._memory.toreadonly()
-        self.next_piece(0)
+        self.next_piece(0)  # moves the last piece to the file
         with self._file as file:
             file.flush()
             return _map(file)
@@ -79,11 +87,9 @@ def view_file(path: Path) -> memoryview:
     The file may be renamed or deleted meanwhile, but not changed.
     """
     with path.open("rb") as file:
-        return (
-            _map(file)
-            if os.fstat(file.fileno()).st_size > MAX_IN_MEMORY_BYTES
-            else memoryview(file.read())
-        )
+        if os.fstat(file.fileno()).st_size > MAX_IN_MEMORY_BYTES:
+            return _map(file)
+        return memoryview(file.read())
 
 
 def note_read(buffer: object, size_bytes: int) -> None:
@@ -91,13 +97,18 @@ def note_read(buffer: object, size_bytes: int) -> None:
 
     After every few megabytes, the pages of its file are released.
     """
-    while buffer is not None and not isinstance(buffer, _Mapping):
-        buffer = buffer.obj if isinstance(buffer, memoryview) else getattr(buffer, "base", None)
-    if buffer is not None:
-        buffer.unreleased_bytes += size_bytes
-        if buffer.unreleased_bytes > _RESIDENT_BYTES:
-            buffer.unreleased_bytes = size_bytes
-            buffer.madvise(mmap.MADV_DONTNEED)
+    # Follow the chain of views and arrays to the memory map at its end, if there is one.
+    while not isinstance(buffer, _Mapping):
+        if isinstance(buffer, memoryview):
+            buffer = buffer.obj
+        else:
+            buffer = getattr(buffer, "base", None)
+        if buffer is None:
+            return
+    buffer.unreleased_bytes += size_bytes
+    if buffer.unreleased_bytes > _RESIDENT_BYTES:
+        buffer.unreleased_bytes = size_bytes  # these are about to be read
+        buffer.madvise(mmap.MADV_DONTNEED)
 
 
 def in_pieces(buffer: memoryview) -> Iterator[memoryview]:
@@ -114,12 +125,13 @@ def copy_into(target: memoryview, source: memoryview) -> None:
 
 
 def _reserve(size_bytes: int) -> IO[bytes] | None:
+    """Return an unnamed file with room for this many bytes, or None if there is no room."""
     try:
         with ExitStack() as stack:
             file = stack.enter_context(tempfile.TemporaryFile(prefix="fedcore-"))
             if hasattr(os, "posix_fallocate"):  # macOS lacks it
                 os.posix_fallocate(file.fileno(), 0, size_bytes)
-            stack.pop_all()
+            stack.pop_all()  # it has worked, so leave the file open
     except OSError:
         return None
     return file

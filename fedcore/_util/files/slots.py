@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import xxhash
@@ -15,11 +14,10 @@ if TYPE_CHECKING:
 
 
 class TwoSlotFile:
-    """Two files that are overwritten alternately, so that a crash leaves either the new line or the
-    one before.
+    """Two files that are overwritten in turn, so that a crash leaves the new or the previous line.
 
     Unlike replacing a file, overwriting it takes one sync, which does not wait for the filesystem's
-    journal.
+    journal. Each file has a sequence number and the line, then a checksum, then padding.
 
     Parameters
     ----------
@@ -41,37 +39,54 @@ class TwoSlotFile:
         self._paths = [path.with_name(f"{path.name}.{slot}") for slot in range(2)]
         self._sizes = [0, 0]
         """Lengths of the files, once this object has created them."""
-        found: list[tuple[int, bytes]] = []
-        for one in self._paths:
-            with suppress(FileNotFoundError):
-                content, _, checksum = one.read_bytes().partition(b"\n")
-                if checksum.rstrip() == _checksum(content):
-                    number, _, line = content.partition(b" ")
-                    found.append((int(number), line))
-        if not found and any(one.exists() for one in self._paths):
-            raise ValueError(f"{self._paths[0]} is damaged")
-        self._number = max(found)[0] if found else -1
-        self.line = max(found)[1] if found else None
-        if found:  # its writer may have died before syncing it
+        self._number = -1
+        """Sequence number of the latest line. Even numbers go to the first file."""
+        self.line: bytes | None = None
+
+        entries = [entry for entry in map(_read_slot, self._paths) if entry is not None]
+        if entries:
+            self._number, self.line = max(entries)
+            # Its writer may have died before syncing it.
             with self._paths[self._number % 2].open("rb") as file:
                 sync_file(file.fileno())
             sync_directory(path.parent)
+        elif any(slot_path.exists() for slot_path in self._paths):
+            raise ValueError(f"{self._paths[0]} is damaged")
 
     def write(self, line: bytes) -> None:
         """Replace the line, and wait until it is on disk."""
         number = self._number + 1
-        slot, content = number % 2, b"%d %s" % (number, line)
-        content += b"\n" + _checksum(content)
+        slot = number % 2
+        path = self._paths[slot]
+        entry = b"%d %s" % (number, line)
+        content = entry + b"\n" + _checksum(entry)
+
         if len(content) > self._sizes[slot]:
-            write_atomically(self._paths[slot], content.ljust(2 * len(content)), mode=0o600)
-            sync_directory(self._paths[slot].parent)
-            self._sizes[slot] = 2 * len(content)
+            # Create the file with room to spare, so that later lines do not change its length.
+            size = 2 * len(content)
+            write_atomically(path, content.ljust(size), mode=0o600)
+            sync_directory(path.parent)
+            self._sizes[slot] = size
         else:
-            with self._paths[slot].open("r+b") as file:
+            with path.open("r+b") as file:
                 file.write(content.ljust(self._sizes[slot]))
                 file.flush()
-                (os.fdatasync if hasattr(os, "fdatasync") else sync_file)(file.fileno())
-        self._number, self.line = number, line
+                sync = getattr(os, "fdatasync", sync_file)  # macOS lacks fdatasync
+                sync(file.fileno())
+        self._number = number
+        self.line = line
+
+
+def _read_slot(path: Path) -> tuple[int, bytes] | None:
+    """Return the sequence number and the line in a file, or None if it is missing or damaged."""
+    try:
+        entry, _, checksum = path.read_bytes().partition(b"\n")
+    except FileNotFoundError:
+        return None
+    if checksum.rstrip() != _checksum(entry):
+        return None
+    number, _, line = entry.partition(b" ")
+    return int(number), line
 
 
 def _checksum(content: bytes) -> bytes:

@@ -5,9 +5,7 @@ from pydantic.alias_generators import to_camel
 
 
 class Model(BaseModel):
-    """Base of the models: frozen, no unknown fields, no type conversions, camelCase in files and in
-    the API.
-    """
+    """Base of the models: frozen, no unknown fields, no type conversions, camelCase in files."""
 
     model_config = ConfigDict(
         frozen=True,

@@ -18,11 +18,12 @@ NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 def sync_file(descriptor: int) -> None:
     """Wait until a file is on disk. On macOS, ``fsync`` alone leaves it in the drive's cache."""
-    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+    full_sync = getattr(fcntl, "F_FULLFSYNC", None)
+    if full_sync is not None:
         try:
             fcntl.fcntl(descriptor, full_sync)
         except OSError as error:
-            # Such as on a network drive.
+            # Some file systems, such as network drives, support only fsync.
             if error.errno not in {errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL}:
                 raise
         else:
@@ -31,16 +32,13 @@ def sync_file(descriptor: int) -> None:
 
 
 def sync_data(descriptor: int) -> None:
-    """Write out the data of a file that is still growing, so that `sync_file` has little left to
-    do.
-    """
-    getattr(os, "fdatasync", os.fsync)(descriptor)
+    """Write out the data of a growing file, so that `sync_file` has little left to do."""
+    sync = getattr(os, "fdatasync", os.fsync)  # macOS lacks fdatasync
+    sync(descriptor)
 
 
 def sync_directory(path: Path) -> None:
-    """Flush a directory to disk, so that a power failure cannot undo the creation or renaming of
-    its files.
-    """
+    """Flush a directory, so that a power failure cannot undo creating or renaming its files."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         sync_file(descriptor)
@@ -53,22 +51,36 @@ def write_atomically(
 ) -> None:
     """Replace a file atomically, so that readers see either the old or the new content.
 
-    Parts are written one by one.
+    An iterable is written piece by piece.
     """
-    part = path.with_name(f".{path.name}.part")
+    if isinstance(content, str):
+        content = content.encode()
+    part = path.with_name(part_name(path.name))
     descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
     try:
-        with os.fdopen(descriptor, "wb") as file:
-            content = content.encode() if isinstance(content, str) else content
-            file.writelines(
-                [content] if isinstance(content, bytes | bytearray | memoryview) else content
-            )
-            file.flush()
-            sync_file(file.fileno())
+        write_and_close(descriptor, content)
     except OSError:
         part.unlink(missing_ok=True)  # it would keep a full disk full
         raise
     part.replace(path)
+
+
+def part_name(name: str) -> str:
+    """Return the name that a file has while it is being written."""
+    return f".{name}.part"
+
+
+def write_and_close(
+    descriptor: int, content: bytes | memoryview | Iterable[bytes | memoryview]
+) -> None:
+    """Write to an open file, wait until it is on disk, and close it, also after an error."""
+    with os.fdopen(descriptor, "wb") as file:
+        if isinstance(content, bytes | bytearray | memoryview):
+            file.write(content)
+        else:
+            file.writelines(content)
+        file.flush()
+        sync_file(file.fileno())
 
 
 def append_durably(path: Path, text: str) -> None:
@@ -87,9 +99,7 @@ def append_durably(path: Path, text: str) -> None:
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Replace ``target`` atomically by a hard link to ``source``, or by a synced copy on
-    filesystems without hard links.
-    """
+    """Replace ``target`` atomically by a hard link to ``source``, or else by a synced copy."""
     if target.exists() and source.samefile(target):
         return  # renaming a link to the same file would do nothing
     part = _new_part(target)
@@ -115,7 +125,7 @@ def copy_atomically(source: Path, target: Path) -> None:
 
 
 def _new_part(target: Path) -> Path:
-    part = target.with_name(f".{target.name}.part")
+    part = target.with_name(part_name(target.name))
     # A crash may have left a link, and writing to that would change its source.
     part.unlink(missing_ok=True)
     return part

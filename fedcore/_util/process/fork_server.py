@@ -17,6 +17,7 @@ import sys
 import threading
 import warnings
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -50,20 +51,18 @@ _COMPANIONS = {
 GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 """Devices of NVIDIA, AMD and WSL. A fork cannot use a GPU that its parent has queried, and an
 import may query it."""
-_failed: list[str] = []
+_failed_imports: list[str] = []
 
 
 def shareable() -> list[str]:
     """Return the libraries that the server could still import."""
-    has_gpu = any(Path(device).exists() for device in GPU_DEVICES)
-    return [
-        name
-        for name in SIGNALS
-        if name not in sys.modules and not (has_gpu and name.startswith("torch"))
-    ]
+    libraries = [name for name in SIGNALS if name not in sys.modules]
+    if any(Path(device).exists() for device in GPU_DEVICES):
+        return [name for name in libraries if not name.startswith("torch")]
+    return libraries
 
 
-def run(command: Command, path: list[str], own: set[str]) -> None:
+def run(command: Command, path: list[str], user_modules: set[str]) -> None:
     """Run a command as a new interpreter would.
 
     Parameters
@@ -71,28 +70,28 @@ def run(command: Command, path: list[str], own: set[str]) -> None:
     command : Command
     path : list of str
         Value for ``sys.path``.
-    own : set of str
+    user_modules : set of str
         Names of the user's modules. If the server has imported one of these names, this fork turns
         into a new interpreter.
     """
+    # Undo what the fork has inherited from the server.
     os.setpgid(0, 0)
-    with Path(os.devnull).open("rb") as nothing, command.output.open("ab") as output:
-        for number, file in enumerate((nothing, output, output)):
-            os.dup2(file.fileno(), number)
+    _redirect_streams(command)
     for number in SIGNALS.values():
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    environment = {
-        **command.environment,
-        **{name: str(number) for name, number in command.descriptors.items()},
-    }
-    if _failed or not own.isdisjoint(sys.modules):
+
+    # Become a new interpreter if the server's modules are broken, or would hide the user's.
+    environment = command.full_environment
+    if _failed_imports or not user_modules.isdisjoint(sys.modules):
         for descriptor in command.descriptors.values():
             os.set_inheritable(descriptor, True)
         os.execve(sys.executable, command.argv, environment)  # noqa: S606 - no shell is needed
 
-    sys.argv, sys.path = ["fedcore", *command.arguments], path
-    # First, because it locates its memory by the first environment variable.
+    # Otherwise, look like one.
+    sys.argv = ["fedcore", *command.arguments]
+    sys.path = path
+    # Before the environment changes: setproctitle finds its memory by the first variable.
     setproctitle(" ".join(sys.argv))
     os.environ.clear()
     os.environ.update(environment)
@@ -105,6 +104,13 @@ def run(command: Command, path: list[str], own: set[str]) -> None:
         _shut_down()
 
 
+def _redirect_streams(command: Command) -> None:
+    with Path(os.devnull).open("rb") as no_input, command.output.open("ab") as output:
+        os.dup2(no_input.fileno(), 0)  # stdin
+        os.dup2(output.fileno(), 1)  # stdout
+        os.dup2(output.fileno(), 2)  # stderr
+
+
 def _shut_down() -> None:
     """Do what a task may expect at exit.
 
@@ -112,6 +118,7 @@ def _shut_down() -> None:
     """
     threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001
     atexit._run_exitfuncs()  # noqa: SLF001
+    # Flush the files that were left open. isinstance() would run code of lazy proxy objects.
     for file in gc.get_objects():
         if issubclass(type(file), io.IOBase):
             with suppress(OSError, ValueError):
@@ -128,7 +135,11 @@ def _preload(*modules: str) -> None:
             with importing():
                 importlib.import_module(module)
         except Exception:  # noqa: BLE001 - a broken installation can raise anything
-            _failed.append(module)
+            _failed_imports.append(module)
+
+
+def _preload_on_signal(library: str, *_: object) -> None:
+    _preload(library, *_COMPANIONS.get(library, ()))
 
 
 # The server reports the exit codes of its forks, so it must outlive them. It exits when they and
@@ -143,9 +154,6 @@ atexit.register(os._exit, 0)
 warnings.filterwarnings(
     "ignore", r".* found in sys\.modules after import of package", RuntimeWarning, "runpy"
 )
-_LIBRARIES: dict[int, tuple[str, ...]] = {
-    number: (name, *_COMPANIONS.get(name, ())) for name, number in SIGNALS.items()
-}
-for _number in _LIBRARIES:
-    signal.signal(_number, lambda number, _: _preload(*_LIBRARIES[number]))
+for _library, _number in SIGNALS.items():
+    signal.signal(_number, partial(_preload_on_signal, _library))
 _preload(*os.environ.pop(PRELOAD, "").split())

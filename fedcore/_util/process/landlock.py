@@ -16,8 +16,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
-_ASK_VERSION = _RULE_PATH_BENEATH = 1
+# Numbers of system calls
+_CREATE_RULESET = 444
+_ADD_RULE = 445
+_RESTRICT_SELF = 446
+# Their arguments
+_ASK_VERSION = 1
+_RULE_PATH_BENEATH = 1
 _PR_SET_NO_NEW_PRIVS = 38
 _RIGHTS_BY_VERSION = {
     1: 0b1_1111_1111_0010,  # write to a file; create or remove an entry of any kind
@@ -28,52 +33,53 @@ _RIGHTS_BY_VERSION = {
 
 def landlock_version() -> int:
     """Return the version of Landlock, or 0 if this system does not have it or does not allow it."""
+    if sys.platform != "linux":
+        return 0
     try:
-        return (
-            _call("syscall", _CREATE_RULESET, 0, 0, _ASK_VERSION) if sys.platform == "linux" else 0
-        )
+        return _call("syscall", _CREATE_RULESET, 0, 0, _ASK_VERSION)
     except OSError:
         return 0
 
 
 def restrict_writes(folders: Iterable[Path]) -> None:
-    """Let this thread, and the threads and processes that it starts, write only below these
-    folders.
+    """Let this thread write only below these folders.
 
-    This cannot be undone.
+    This cannot be undone, and also applies to the threads and processes that it starts.
 
     Raises
     ------
     OSError
         The system has no Landlock, or a folder does not exist.
     """
-    rights = sum(
-        bits for version, bits in _RIGHTS_BY_VERSION.items() if version <= landlock_version()
-    )
-    ruleset = _call("syscall", _CREATE_RULESET, struct.pack("=Q", rights), 8, 0)
+    # A ruleset denies the rights that it names. The kernel refuses rights that it does not know.
+    version = landlock_version()
+    rights = sum(bits for since, bits in _RIGHTS_BY_VERSION.items() if since <= version)
+    attributes = struct.pack("=Q", rights)
+    ruleset = _call("syscall", _CREATE_RULESET, attributes, len(attributes), 0)
     try:
         for folder in folders:
-            descriptor = os.open(folder, os.O_PATH)
-            try:
-                _call(
-                    "syscall",
-                    _ADD_RULE,
-                    ruleset,
-                    _RULE_PATH_BENEATH,
-                    struct.pack("=Qi", rights, descriptor),
-                    0,
-                )
-            finally:
-                os.close(descriptor)
+            _allow_below(folder, rights, ruleset)
+        # Without this promise, only a privileged process may restrict itself.
         _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
         _call("syscall", _RESTRICT_SELF, ruleset, 0)
     finally:
         os.close(ruleset)
 
 
+def _allow_below(folder: Path, rights: int, ruleset: int) -> None:
+    descriptor = os.open(folder, os.O_PATH)
+    try:
+        rule = struct.pack("=Qi", rights, descriptor)
+        _call("syscall", _ADD_RULE, ruleset, _RULE_PATH_BENEATH, rule, 0)
+    finally:
+        os.close(descriptor)
+
+
 def _call(function: str, *arguments: int | bytes) -> int:
-    converted = [ctypes.c_long(one) if isinstance(one, int) else one for one in arguments]
-    result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*converted)
+    """Call a function of the C library, and raise OSError if it fails."""
+    c_arguments = [ctypes.c_long(value) if isinstance(value, int) else value for value in arguments]
+    libc = ctypes.CDLL(None, use_errno=True)
+    result: int = getattr(libc, function)(*c_arguments)
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return result

@@ -37,10 +37,9 @@ _THREAD_VARIABLES = (
 
 
 def limit_threads(environment: MutableMapping[str, str]) -> None:
-    """Limit numerical libraries to one thread, unless configured otherwise, because workers share
-    the cores.
+    """Limit numerical libraries to one thread, unless the environment says otherwise.
 
-    Libraries read this at import.
+    Workers share the machine's cores. The libraries read these variables when they are imported.
     """
     for variable in _THREAD_VARIABLES:
         environment.setdefault(variable, "1")
@@ -81,6 +80,12 @@ class Command(NamedTuple):
         """
         return [sys.executable, "-P", "-m", self.module, *self.arguments]
 
+    @property
+    def full_environment(self) -> dict[str, str]:
+        """The environment, with a variable for each descriptor."""
+        numbers = {name: str(number) for name, number in self.descriptors.items()}
+        return {**self.environment, **numbers}
+
 
 class Child:
     """A started process, which leads a process group of its own.
@@ -100,9 +105,7 @@ class Child:
         self.sentinel = None if isinstance(process, subprocess.Popen) else process.sentinel
 
     def wait(self, timeout: float | None = None) -> int | None:
-        """Return the exit code, or -n after signal n; None if the process is still running after
-        ``timeout`` seconds.
-        """
+        """Wait for the exit code, which is -n after signal n, or None after ``timeout`` seconds."""
         if isinstance(self._process, subprocess.Popen):
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(timeout)
@@ -116,10 +119,11 @@ class Child:
         SIGKILL also reaches the processes that it has started, even after its exit.
         """
         with suppress(ProcessLookupError):
-            if self.wait(0) is None:
+            is_running = self.wait(0) is None
+            if is_running:
                 os.kill(self.pid, number)
-        with suppress(ProcessLookupError, PermissionError):
-            if number == signal.SIGKILL:
+        if number == signal.SIGKILL:
+            with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, number)
 
 
@@ -135,73 +139,88 @@ class Launcher:
     """
 
     def __init__(self, preload: Sequence[str] = ()) -> None:
-        self._forks = bool(preload) and _start_fork_server(preload)
-        self._own: set[str] = set()
+        self._has_fork_server = False
+        if preload:
+            self._has_fork_server = _start_fork_server(preload)
+        self._user_modules: set[str] = set()
 
     def keep_visible(self, folder: Path) -> None:
-        """Use new interpreters if the fork server has imported a module that would shadow one in
-        this folder.
+        """Make sure that the fork server's modules hide none of the same name in this folder.
+
+        If they would, processes start as new interpreters.
         """
-        self._own |= {module.name for module in pkgutil.iter_modules([folder])} - {"fedcore"}
+        names = {module.name for module in pkgutil.iter_modules([folder])}
+        self._user_modules |= names - {"fedcore"}
 
     def start(self, command: Command) -> Child:
-        """Start a process without input and with unbuffered output, in its own process group, so
-        that Ctrl-C does not reach it.
-        """
-        environment = {**command.environment, "PYTHONUNBUFFERED": "1"}
-        if self._forks:
-            import multiprocessing
+        """Start a process without input and with unbuffered output.
 
-            descriptors = {
-                name: _SentDescriptor(number) for name, number in command.descriptors.items()
-            }
-            command = command._replace(environment=environment, descriptors=descriptors)
-            path = sys.path if sys.flags.safe_path else sys.path[1:]
-            fork = multiprocessing.get_context("forkserver").Process(
-                target=_run_in_fork, args=(command, path, self._own)
-            )
-            fork.start()
-            return Child(fork)
-        environment |= {name: str(number) for name, number in command.descriptors.items()}
+        It gets a process group of its own, so that Ctrl-C does not reach it.
+        """
+        command = command._replace(environment={**command.environment, "PYTHONUNBUFFERED": "1"})
+        if self._has_fork_server:
+            return self._fork(command)
         with command.output.open("ab") as output:
-            return Child(
-                subprocess.Popen(
-                    command.argv,
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=output,
-                    env=environment,
-                    pass_fds=list(command.descriptors.values()),
-                    process_group=0,
-                )
+            process = subprocess.Popen(
+                command.argv,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env=command.full_environment,
+                pass_fds=list(command.descriptors.values()),
+                process_group=0,
             )
+        return Child(process)
+
+    def _fork(self, command: Command) -> Child:
+        import multiprocessing
+
+        descriptors = {
+            name: _SentDescriptor(number) for name, number in command.descriptors.items()
+        }
+        command = command._replace(descriptors=descriptors)
+        # As with -P, leave out the folder that Python has put first.
+        path = sys.path if sys.flags.safe_path else sys.path[1:]
+        context = multiprocessing.get_context("forkserver")
+        fork = context.Process(target=_run_in_fork, args=(command, path, self._user_modules))
+        fork.start()
+        return Child(fork)
 
 
 def _start_fork_server(preload: Sequence[str]) -> bool:
     """Start the fork server without waiting for it, and return whether that was possible."""
-    # System libraries, which numpy and setproctitle use there, crash in a fork.
+    # On macOS, numpy and setproctitle use system libraries that crash in a fork.
     if sys.platform == "darwin":
         return False
     from multiprocessing import forkserver
 
-    # Or the server's socket would take the number of a closed stream.
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
-        os.set_inheritable(descriptor, True)
-    os.close(descriptor)
-    added = {PRELOAD: " ".join(preload), "PYTHONSAFEPATH": "1", "PYTHONUNBUFFERED": "1"}
-    before = {name: os.environ[name] for name in added if name in os.environ}
-    os.environ.update(added)
+    _open_standard_streams()
+
+    # The server inherits this process's environment, so change that until it has started.
+    variables = {PRELOAD: " ".join(preload), "PYTHONSAFEPATH": "1", "PYTHONUNBUFFERED": "1"}
+    previous = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
     try:
         forkserver.set_forkserver_preload([FORK_SERVER])
         forkserver.ensure_running()
     except OSError:  # for example, TMPDIR is too long for the address of a socket
         return False
     finally:
-        for name in added:
+        for name in variables:
             del os.environ[name]
-        os.environ.update(before)
+        os.environ.update(previous)
     atexit.register(_stop_fork_server)
     return True
+
+
+def _open_standard_streams() -> None:
+    """Point closed standard streams to /dev/null, so that no socket takes their numbers."""
+    # A new descriptor gets the lowest free number, and the streams have 0, 1 and 2.
+    descriptor = os.open(os.devnull, os.O_RDWR)
+    while descriptor <= 2:
+        os.set_inheritable(descriptor, True)
+        descriptor = os.open(os.devnull, os.O_RDWR)
+    os.close(descriptor)
 
 
 def _stop_fork_server() -> None:
@@ -219,34 +238,31 @@ def _stop_fork_server() -> None:
 
 
 class _SentDescriptor(int):
-    """A file descriptor that `multiprocessing` duplicates into the fork, where it has another
-    number.
-    """
+    """A file descriptor that is duplicated into a fork when it is pickled, under a new number."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         from multiprocessing.reduction import DupFd
 
-        return _received, (DupFd(self),)
+        return _receive_descriptor, (DupFd(self),)
 
 
-def _received(duplicate: Any) -> int:
+def _receive_descriptor(duplicate: Any) -> int:
     return int(duplicate.detach())
 
 
-def _run_in_fork(command: Command, path: list[str], own: set[str]) -> None:
+def _run_in_fork(command: Command, path: list[str], user_modules: set[str]) -> None:
     # Importing it here would make this process a server.
-    sys.modules[FORK_SERVER].run(command, path, own)
+    sys.modules[FORK_SERVER].run(command, path, user_modules)
 
 
 def share_with_later_processes(library: str) -> None:
-    """Make the fork server import one of the `shareable_libraries` before it starts its next
-    process.
-    """
+    """Make the fork server import one of the `shareable_libraries` before its next fork."""
     os.kill(os.getppid(), sys.modules[FORK_SERVER].SIGNALS[library])
 
 
 def shareable_libraries() -> list[str]:
-    """Return the libraries that this process's fork server could still import; none if this is a
-    new interpreter.
-    """
-    return sys.modules[FORK_SERVER].shareable() if FORK_SERVER in sys.modules else []
+    """Return the libraries that this process's fork server could still import, if it has one."""
+    if FORK_SERVER not in sys.modules:
+        return []
+    libraries: list[str] = sys.modules[FORK_SERVER].shareable()
+    return libraries

@@ -20,26 +20,29 @@ from typing import Any, Literal
 Level = Literal["debug", "info", "warning", "error"]
 _RANKS = {"debug": 0, "info": 1, "warning": 2, "error": 3}
 
-_PLAIN = re.compile(r"[^\s\"'=\x00-\x1f\x7f]+")
+_NEEDS_NO_QUOTES = re.compile(r"[^\s\"'=\x00-\x1f\x7f]+")
 
 
 def log_event(event: str, *, at: Level = "info", **fields: Any) -> None:
     """Write an event, if its level is high enough. Fields that are None are left out."""
-    if _is_wanted(at):
-        _write(_line(event, {key: value for key, value in fields.items() if value is not None}))
+    if _is_enabled(at):
+        present = {key: value for key, value in fields.items() if value is not None}
+        _write(_format_line(event, present) + "\n")
 
 
 _repeats: Counter[tuple[str, str]] = Counter()
-_ALL_OF = 64
+_ALWAYS_LOGGED_REPEATS = 64
 
 
 def log_repeated(event: str, worker: str, **fields: Any) -> None:
-    """Log an event that a worker can trigger at will: the first 64 of each kind, then increasingly
-    rarely, with a count.
+    """Log an event that a worker can trigger at will, without letting it flood the log.
+
+    The first 64 of each kind and worker are written, then the 128th, the 256th and so on.
     """
     _repeats[event, worker] += 1
     times = _repeats[event, worker]
-    if times <= _ALL_OF or times.bit_count() == 1:
+    is_power_of_two = times.bit_count() == 1
+    if times <= _ALWAYS_LOGGED_REPEATS or is_power_of_two:
         log_event(event, at="warning", worker=worker or None, **fields, times=times)
 
 
@@ -47,47 +50,40 @@ def log_failure(event: str, error: BaseException, **fields: Any) -> None:
     """Write an unexpected error with its traceback, at level error."""
     trace = "".join(traceback.format_exception(error))
     message = "".join(traceback.format_exception_only(error)).strip()
-    if _json_wanted():
+    if _uses_json():
         log_event(event, at="error", error=message, traceback=trace, **fields)
     else:
         log_event(event, at="error", error=message, **fields)
         _write(trace)
 
 
-def _is_wanted(level: Level) -> bool:
-    return _RANKS[level] >= _RANKS.get(os.environ.get("FEDCORE_LOG_LEVEL", ""), _RANKS["info"])
+def _is_enabled(level: Level) -> bool:
+    lowest = os.environ.get("FEDCORE_LOG_LEVEL", "")
+    return _RANKS[level] >= _RANKS.get(lowest, _RANKS["info"])
 
 
-def _json_wanted() -> bool:
+def _uses_json() -> bool:
     return os.environ.get("FEDCORE_LOG_FORMAT", "text") == "json"
 
 
-def _line(event: str, fields: dict[str, Any]) -> str:
-    if _json_wanted():
+def _format_line(event: str, fields: dict[str, Any]) -> str:
+    if _uses_json():
         stamp = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        return (
-            json.dumps({"time": stamp, "event": event, **fields}, default=str, ensure_ascii=False)
-            + "\n"
+        return json.dumps(
+            {"time": stamp, "event": event, **fields}, default=str, ensure_ascii=False
         )
-    return (
-        " ".join(
-            [
-                time.strftime("%H:%M:%S"),
-                event,
-                *(f"{key}={_text(value)}" for key, value in fields.items()),
-            ]
-        )
-        + "\n"
-    )
+    words = [time.strftime("%H:%M:%S"), event]
+    words += [f"{key}={_format_value(value)}" for key, value in fields.items()]
+    return " ".join(words)
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, float):
         return f"{value:.6g}"
     text = str(value)
-    return text if _PLAIN.fullmatch(text) else json.dumps(text, ensure_ascii=False)
+    return text if _NEEDS_NO_QUOTES.fullmatch(text) else json.dumps(text, ensure_ascii=False)
 
 
 def _write(text: str) -> None:

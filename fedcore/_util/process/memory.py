@@ -1,4 +1,10 @@
-"""Tune the memory allocator of a process."""
+"""Tune when glibc's allocator returns freed memory to the system.
+
+The two functions pull in opposite directions on purpose, and a worker that simulates clients uses
+both. `keep_freed_memory` sets the policy, once: the buffers of a round stay in the heap, and the
+next round reuses them. `release_freed_memory` is the exception, for a process that has exceeded its
+memory limit and must measure what it really uses. It leaves the policy as it is.
+"""
 
 import ctypes
 
@@ -8,20 +14,19 @@ _KEPT_BYTES = 16 * 2**20
 
 
 def keep_freed_memory() -> None:
-    """Let glibc reuse blocks of up to 16 MiB, instead of returning them to the system in each round
-    and faulting them in again.
+    """Let glibc reuse freed blocks of up to 16 MiB, instead of faulting them in again each round.
 
-    It raises its thresholds to the size of the largest block that it has freed (see
-    ``M_MMAP_THRESHOLD`` in mallopt(3)). This one is never touched, so it takes no memory.
+    glibc raises its thresholds to the size of the largest block that it has freed (see
+    ``M_MMAP_THRESHOLD`` in mallopt(3)), so this allocates one and frees it at once. The block is
+    never touched, so it takes no memory.
     """
     np.empty(_KEPT_BYTES, np.uint8)
 
 
 def release_freed_memory() -> None:
-    """Return the free pages of glibc's heap to the system, so that they no longer count as resident
-    (see malloc_trim(3)).
+    """Return the free pages of the heap to the system now, so that they are no longer resident.
 
-    With another C library, this does nothing.
+    See malloc_trim(3). With a C library other than glibc, this does nothing.
     """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:

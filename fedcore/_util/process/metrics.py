@@ -1,6 +1,4 @@
-"""Define Prometheus metrics as data, so that processes, documentation, dashboards and tests use the
-same names, labels and buckets.
-"""
+"""Define Prometheus metrics as data, which processes, documentation, dashboards and tests share."""
 
 from __future__ import annotations
 
@@ -98,8 +96,9 @@ class MetricDefinition:
     @property
     def series_names(self) -> tuple[str, ...]:
         """Names of its series."""
-        parts = ("_bucket", "_count", "_sum") if self.kind is Kind.HISTOGRAM else ("",)
-        return tuple(self.name + part for part in parts)
+        if self.kind is Kind.HISTOGRAM:
+            return f"{self.name}_bucket", f"{self.name}_count", f"{self.name}_sum"
+        return (self.name,)
 
 
 def counter(name: str, help_text: str, *labels: Label) -> MetricDefinition:
@@ -124,7 +123,9 @@ def histogram(
 BUILD_INFO = gauge(
     "fedcore_build_info",
     "Always 1; labels have the versions of FedCore and Python",
-    *(Label("version"), Label("python"), Label("component", ("coordinator", "worker", "operator"))),
+    Label("version"),
+    Label("python"),
+    Label("component", ("coordinator", "worker", "operator")),
 )
 """Exported by each process, with its ``component``."""
 
@@ -137,21 +138,21 @@ class Collectors:
 
     def counter(self, metric: MetricDefinition) -> Counter:
         """Return the counter of a metric."""
-        found = self._collectors[metric]
-        assert isinstance(found, Counter)
-        return found
+        collector = self._collectors[metric]
+        assert isinstance(collector, Counter)
+        return collector
 
     def gauge(self, metric: MetricDefinition) -> Gauge:
         """Return the gauge of a metric."""
-        found = self._collectors[metric]
-        assert isinstance(found, Gauge)
-        return found
+        collector = self._collectors[metric]
+        assert isinstance(collector, Gauge)
+        return collector
 
     def histogram(self, metric: MetricDefinition) -> Histogram:
         """Return the histogram of a metric."""
-        found = self._collectors[metric]
-        assert isinstance(found, Histogram)
-        return found
+        collector = self._collectors[metric]
+        assert isinstance(collector, Histogram)
+        return collector
 
 
 def build(catalogue: Iterable[MetricDefinition], registry: CollectorRegistry) -> Collectors:
@@ -171,24 +172,25 @@ def build(catalogue: Iterable[MetricDefinition], registry: CollectorRegistry) ->
 def _collector(
     metric: MetricDefinition, registry: CollectorRegistry
 ) -> Counter | Gauge | Histogram:
-    made: Counter | Gauge | Histogram
+    collector: Counter | Gauge | Histogram
     match metric.kind:
         case Kind.COUNTER:
-            made = Counter(metric.name, metric.help, metric.label_names, registry=registry)
+            collector = Counter(metric.name, metric.help, metric.label_names, registry=registry)
         case Kind.GAUGE:
-            made = Gauge(metric.name, metric.help, metric.label_names, registry=registry)
+            collector = Gauge(metric.name, metric.help, metric.label_names, registry=registry)
         case Kind.HISTOGRAM:
-            made = Histogram(
+            collector = Histogram(
                 metric.name,
                 metric.help,
                 metric.label_names,
                 registry=registry,
                 buckets=metric.buckets,
             )
+    # Create the series that exist from the start, with the value 0.
     if metric.labels:
         for values in product(*(label.from_start for label in metric.labels)):
-            made.labels(*values)
-    return made
+            collector.labels(*values)
+    return collector
 
 
 def families(
@@ -208,20 +210,16 @@ def families(
     labels : mapping, optional
         Labels to add to all series.
     """
-    found = {
+    family_of = {
         metric: Family(metric.name.removesuffix("_total"), metric.help, metric.kind)
         for metric in catalogue
     }
-    names = {metric: metric.label_names for metric in found}
-    for metric, values, value in series:
-        found[metric].samples.append(
-            Sample(
-                metric.name,
-                {**(labels or {}), **dict(zip(names[metric], values, strict=True))},
-                value,
-            )
-        )
-    yield from found.values()
+    label_names = {metric: metric.label_names for metric in family_of}
+    for metric, label_values, value in series:
+        sample_labels = dict(labels or {})
+        sample_labels.update(zip(label_names[metric], label_values, strict=True))
+        family_of[metric].samples.append(Sample(metric.name, sample_labels, value))
+    yield from family_of.values()
 
 
 class Labelled(Collector):

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from fedcore._util.text import validation_message
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -54,9 +56,10 @@ class ProcessOptions(BaseModel):
         return cls.FLAGS.get(field, f"--{field.replace('_', '-')}")
 
     @classmethod
-    def read(cls, environment: Mapping[str, str], given: Mapping[str, Any] | None = None) -> Self:
-        """Build the options from given values and, where they are missing or None, from the
-        environment.
+    def read(cls, environment: Mapping[str, str], flags: Mapping[str, Any] | None = None) -> Self:
+        """Build the options from the values of flags by field name, and else from the environment.
+
+        A flag that is None and a variable that is empty count as not set.
 
         Raises
         ------
@@ -65,28 +68,27 @@ class ProcessOptions(BaseModel):
         """
         values: dict[str, Any] = {}
         for field in cls.model_fields:
-            value = None if given is None else given.get(field)
-            if value is None:
-                value = environment.get(cls.variable(field)) or None
-            if value is not None:
-                values[field] = value
+            variable = cls.variable(field)
+            if flags is not None and flags.get(field) is not None:
+                values[field] = flags[field]
+            elif environment.get(variable):
+                values[field] = environment[variable]
         try:
             return cls.model_validate(values)
         except ValidationError as error:
-            missing_first = sorted(error.errors(), key=lambda item: item["type"] != "missing")
-            raise InvalidOptionsError(*map(cls._problem, missing_first)) from None
+            missing_first = sorted(error.errors(), key=lambda details: details["type"] != "missing")
+            raise InvalidOptionsError("\n".join(map(cls._describe, missing_first))) from None
 
     @classmethod
-    def _problem(cls, item: Mapping[str, Any]) -> str:
-        message = str(item["msg"]).removeprefix("Value error, ")
-        if not item["loc"]:
+    def _describe(cls, details: Mapping[str, Any]) -> str:
+        """Return the line for one of pydantic's errors."""
+        message = validation_message(details)
+        if not details["loc"]:  # from a rule across options
             return message
-        field = str(item["loc"][0])
+        field = str(details["loc"][0])
         name = f"{cls.flag(field)} (or {cls.variable(field)})"
-        if item["type"] == "missing":
+        if details["type"] == "missing":
             return f"{name} is required"
-        return (
-            f"{name}: {message}"
-            if item["type"] == "value_error"
-            else f"{name}: {message}, got {item['input']!r}"
-        )
+        if details["type"] == "value_error":  # a validator decides itself whether to show the value
+            return f"{name}: {message}"
+        return f"{name}: {message}, got {details['input']!r}"

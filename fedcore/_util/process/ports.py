@@ -30,7 +30,9 @@ class Reserved:
 
 
 def reserve(requested: int | None, usual: int) -> Reserved:
-    """Reserve the port ``requested``. If that is None, reserve the port ``usual``, or any free one.
+    """Reserve the port ``requested``, where 0 means any free one.
+
+    If it is None, reserve the port ``usual`` if that is free, and otherwise any free one.
 
     Raises
     ------
@@ -38,23 +40,27 @@ def reserve(requested: int | None, usual: int) -> Reserved:
         The port ``requested`` is in use.
     """
     if requested:
-        reserved = _try(requested)
+        reserved = _try_to_reserve(requested)
         if reserved is None:
             raise PortInUseError(
-                f"port {requested} on {LOOPBACK} is in use; choose another, or leave out the "
-                "option to use a free one"
+                f"port {requested} on {LOOPBACK} is in use; "
+                "choose another, or leave out the option to use a free one"
             )
         return reserved
-    reserved = _try(usual) if requested is None else None
+
+    reserved = None
+    if requested is None:
+        reserved = _try_to_reserve(usual)
+    # A port that the system offers may be claimed by a run whose coordinator is not listening.
     while reserved is None:
         with socket.socket() as probe:
             probe.bind((LOOPBACK, 0))
-            number = probe.getsockname()[1]
-        reserved = _try(number)
+            _, port = probe.getsockname()
+        reserved = _try_to_reserve(port)
     return reserved
 
 
-def _try(port: int) -> Reserved | None:
+def _try_to_reserve(port: int) -> Reserved | None:
     # While the coordinator is not running, for example between two attempts, the UDP port of the
     # same number tells other runs that the port is taken. It is released when this process ends.
     claim = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
