@@ -1,5 +1,6 @@
-"""The archive of a project: a gzipped tar file that depends only on the names, contents and
-executable bits of the files.
+"""The archive of a project: a gzipped tar file.
+
+Its bytes depend only on the names, the contents and the executable bits of the files.
 """
 
 from __future__ import annotations
@@ -9,9 +10,11 @@ import hashlib
 import io
 import re
 import shutil
+import stat
 import tarfile
 import unicodedata
 import zlib
+from collections import Counter
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
@@ -20,7 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from fedcore.shipping.errors import ProjectError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
 MAX_BYTES = 2**20
 """Maximum size of an archive. The cluster's database stores it, and is not made for more."""
@@ -28,23 +31,40 @@ MAX_UNPACKED_BYTES = 64 * 2**20
 _MAX_FILES = 10_000
 _MAX_HEADER_BYTES = 2048
 """Allowance for the header and the padding of each file."""
+_MAX_PATH_CHARS = 512
+_MAX_NAME_BYTES = 255
+"""Most file systems allow no more for one name in a path."""
 _SECRET_NAMES = (
-    *(
-        "*.env",
-        ".env.*",
-        ".netrc",
-        ".pypirc",
-        "*.token",
-        "*kubeconfig*",
-        "credentials",
-        "credentials.json",
-        "secrets.toml",
-        "secrets.y*ml",
-    ),
-    *("*.key", "*.p12", "*.pfx", "id_dsa", "id_ecdsa", "id_ed25519", "id_rsa"),
+    "*.env",
+    ".env.*",
+    ".netrc",
+    ".pypirc",
+    "*.token",
+    "*kubeconfig*",
+    "credentials",
+    "credentials.json",
+    "secrets.toml",
+    "secrets.y*ml",
+    "*.key",
+    "*.p12",
+    "*.pfx",
+    "id_dsa",
+    "id_ecdsa",
+    "id_ed25519",
+    "id_rsa",
 )
 _PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----")
-_SHOWN = 3
+_LARGEST_FILES_SHOWN = 3
+_DECODING_ERRORS = (
+    tarfile.TarError,
+    zlib.error,
+    EOFError,
+    OSError,
+    ValueError,
+    OverflowError,
+    RecursionError,
+)
+"""What gzip and tarfile raise for damaged or malicious input."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,27 +102,27 @@ def pack(folder: Path, files: Iterable[Path]) -> ProjectArchive:
     OSError
         A file cannot be read.
     """
-    contents: dict[str, bytes] = {}
-    secrets = []
     paths = {file.relative_to(folder).as_posix(): file for file in files}
     sizes = {name: path.stat().st_size for name, path in paths.items()}
-    if sum(sizes.values()) > MAX_UNPACKED_BYTES:
-        raise _too_large(f"{folder} has {_size(sum(sizes.values()))} of files", sizes)
+    total_bytes = sum(sizes.values())
+    if total_bytes > MAX_UNPACKED_BYTES:
+        raise _project_too_large(f"{folder} has {_format_size(total_bytes)} of files", sizes)
+
+    contents: dict[str, bytes] = {}
+    secrets = []
     for name, path in sorted(paths.items()):
         content = path.read_bytes()
-        if (
-            _has_secret_name(path)
-            or _has_secret_name(path.resolve())
-            or _PRIVATE_KEY.search(content)
-        ):
+        if _looks_like_secret(path, content):
             secrets.append(name)
         else:
             contents[name] = content
-    data = pack_files(contents, {name for name in contents if paths[name].stat().st_mode & 0o100})
+
+    executable = {name for name in contents if paths[name].stat().st_mode & stat.S_IXUSR}
+    data = pack_files(contents, executable)
     if len(data) > MAX_BYTES:
-        raise _too_large(
-            f"{folder} has {len(data):,} bytes after compression",
-            {name: sizes[name] for name in contents},
+        packed_sizes = {name: sizes[name] for name in contents}
+        raise _project_too_large(
+            f"{folder} has {len(data):,} bytes after compression", packed_sizes
         )
     read_archive(data)  # tell the author now what a pod or a site would refuse
     return ProjectArchive(data, tuple(contents), tuple(secrets))
@@ -117,7 +137,8 @@ def pack_files(contents: Mapping[str, bytes], executable: Collection[str] = ()) 
     ):
         for name, content in sorted(contents.items()):
             member = tarfile.TarInfo(name)
-            member.size, member.mode = len(content), 0o755 if name in executable else 0o644
+            member.size = len(content)
+            member.mode = 0o755 if name in executable else 0o644
             tar.addfile(member, io.BytesIO(content))
     return buffer.getvalue()
 
@@ -134,59 +155,56 @@ def read_archive(
         below its root, or has two files that some file system would take for one.
     """
     if len(data) > max_bytes:
-        raise ProjectError(f"the archive has more than {_size(max_bytes)}")
-    if sha256 is not None and (found := hashlib.sha256(data).hexdigest()) != sha256:
-        raise ProjectError(
-            f"the archive has the digest {found[:12]}, not {sha256[:12]} as the job says; submit "
-            "it again"
-        )
-    too_large = ProjectError(
-        f"the archive has more than {_size(MAX_UNPACKED_BYTES)} of files, or more than "
-        f"{_MAX_FILES:,} files"
-    )
-    files: list[tuple[str, ArchivedFile]] = []
-    total = 0
+        raise ProjectError(f"the archive has more than {_format_size(max_bytes)}")
+    if sha256 is not None:
+        actual = hashlib.sha256(data).hexdigest()
+        if actual != sha256:
+            raise ProjectError(
+                f"the archive has the digest {actual[:12]}, not {sha256[:12]} as the job says; "
+                "submit it again"
+            )
     try:
-        with gzip.GzipFile(fileobj=io.BytesIO(data)) as compressed:
-            unpacked = compressed.read(MAX_UNPACKED_BYTES + _MAX_FILES * _MAX_HEADER_BYTES)
-            if compressed.read(1):
-                raise too_large
-        with tarfile.open(fileobj=io.BytesIO(unpacked), mode="r:") as tar:
-            for member in tar:
-                if (
-                    not member.isfile()
-                    or member.issparse()
-                    or member.size < 0
-                    or not _is_plain_path(member.name)
-                ):
-                    raise ProjectError(
-                        "the archive may contain only regular files below its root, not "
-                        f"{member.name[:200]!r}"
-                    )
-                if (total := total + member.size) > MAX_UNPACKED_BYTES or len(files) == _MAX_FILES:
-                    raise too_large
-                content = tar.extractfile(member)
-                assert content is not None
-                files.append(
-                    (
-                        PurePosixPath(member.name).as_posix(),
-                        ArchivedFile(content.read(), bool(member.mode & 0o100)),
-                    )
-                )
-            if unpacked[tar.offset :].strip(b"\0"):  # tarfile takes a damaged header for the end
-                raise ProjectError("the archive is damaged: it has data after its last file")
-    except (
-        tarfile.TarError,
-        zlib.error,
-        EOFError,
-        OSError,
-        ValueError,
-        OverflowError,
-        RecursionError,
-    ) as error:
+        files = _read_tar(_decompress(data))
+    except _DECODING_ERRORS as error:
         raise ProjectError(f"the archive is damaged: {error}") from error
     _check_distinct([name for name, _ in files])
     return dict(files)
+
+
+def _decompress(data: bytes) -> bytes:
+    """Return the tar file. A small archive can expand to gigabytes, so stop at the limit."""
+    with gzip.GzipFile(fileobj=io.BytesIO(data)) as compressed:
+        tar_bytes = compressed.read(MAX_UNPACKED_BYTES + _MAX_FILES * _MAX_HEADER_BYTES)
+        if compressed.read(1):
+            raise _archive_too_large()
+    return tar_bytes
+
+
+def _read_tar(tar_bytes: bytes) -> list[tuple[str, ArchivedFile]]:
+    """Return the files of a tar file with their paths, which may repeat."""
+    files: list[tuple[str, ArchivedFile]] = []
+    total_bytes = 0
+    with tarfile.open(fileobj=io.BytesIO(tar_bytes), mode="r:") as tar:
+        for member in tar:
+            is_regular = member.isfile() and not member.issparse() and member.size >= 0
+            if not is_regular or not _is_plain_path(member.name):
+                raise ProjectError(
+                    "the archive may contain only regular files below its root, "
+                    f"not {member.name[:200]!r}"
+                )
+            total_bytes += member.size
+            if total_bytes > MAX_UNPACKED_BYTES or len(files) == _MAX_FILES:
+                raise _archive_too_large()
+
+            stream = tar.extractfile(member)
+            assert stream is not None
+            file = ArchivedFile(stream.read(), executable=bool(member.mode & stat.S_IXUSR))
+            files.append((PurePosixPath(member.name).as_posix(), file))
+
+        # tarfile takes a damaged header for the end, after which only padding may follow.
+        if tar_bytes[tar.offset :].strip(b"\0"):
+            raise ProjectError("the archive is damaged: it has data after its last file")
+    return files
 
 
 def unpack(data: bytes, sha256: str | None, folder: Path, max_bytes: int = MAX_BYTES) -> None:
@@ -201,58 +219,77 @@ def unpack(data: bytes, sha256: str | None, folder: Path, max_bytes: int = MAX_B
     folder.mkdir(parents=True)
     try:
         for name, file in files.items():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).write_bytes(file.content)
-            (folder / name).chmod(0o755 if file.executable else 0o644)
+            path = folder / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(file.content)
+            mode = 0o755 if file.executable else 0o644
+            path.chmod(mode)
     except OSError as error:
         shutil.rmtree(folder, ignore_errors=True)
         raise ProjectError(f"cannot unpack the archive: {error}") from error
 
 
 def _is_plain_path(name: str) -> bool:
-    path = PurePosixPath(name)
-    if len(name) > 512 or any(
-        unicodedata.category(character).startswith("C") for character in name
-    ):
+    """Return whether a path stays below the root, and can be shown and created as it is."""
+    if len(name) > _MAX_PATH_CHARS:
         return False
-    return (
-        bool(path.parts)
-        and not path.is_absolute()
-        and all(part != ".." and len(part.encode()) <= 255 for part in path.parts)
-    )
+    # Unicode's categories "C" are control characters and others that are invisible.
+    if any(unicodedata.category(character).startswith("C") for character in name):
+        return False
+    path = PurePosixPath(name)
+    if not path.parts or path.is_absolute() or ".." in path.parts:
+        return False
+    return all(len(part.encode()) <= _MAX_NAME_BYTES for part in path.parts)
 
 
-def _check_distinct(names: Iterable[str]) -> None:
-    """Refuse files that would overwrite each other, since a reviewer could then read one while the
-    other runs.
-    """
-    folded = [(name, unicodedata.normalize("NFD", name).casefold()) for name in names]
-    taken = {key[: slash.start()] for _, key in folded for slash in re.finditer("/", key)}
-    for name, key in folded:
-        if key in taken:
+def _check_distinct(names: Sequence[str]) -> None:
+    """Refuse files that would overwrite each other, so that what is reviewed is what runs."""
+    # Some file systems ignore case, and how accents are encoded.
+    folded_names = [unicodedata.normalize("NFD", name).casefold() for name in names]
+    # A file cannot have the name of a folder either.
+    taken: set[str] = set()
+    for folded in folded_names:
+        taken.update(folded[: slash.start()] for slash in re.finditer("/", folded))
+
+    for name, folded in zip(names, folded_names, strict=True):
+        if folded in taken:
             raise ProjectError(
                 f"the archive has {name!r} twice, or another name that differs from it only in case"
             )
-        taken.add(key)
+        taken.add(folded)
+
+
+def _looks_like_secret(path: Path, content: bytes) -> bool:
+    # A link may give a secret a harmless name.
+    if _has_secret_name(path) or _has_secret_name(path.resolve()):
+        return True
+    return _PRIVATE_KEY.search(content) is not None
 
 
 def _has_secret_name(path: Path) -> bool:
-    return path.suffix != ".py" and any(
-        fnmatchcase(path.name.lower(), pattern) for pattern in _SECRET_NAMES
-    )
+    if path.suffix == ".py":  # such as load_kubeconfig.py
+        return False
+    return any(fnmatchcase(path.name.lower(), pattern) for pattern in _SECRET_NAMES)
 
 
-def _too_large(what: str, sizes: Mapping[str, int]) -> ProjectError:
-    largest = ", ".join(
-        f"{name} ({_size(sizes[name])})"
-        for name in sorted(sizes, key=lambda name: -sizes[name])[:_SHOWN]
-    )
+def _archive_too_large() -> ProjectError:
     return ProjectError(
-        f"{what}; a project may have {_size(MAX_BYTES)} after compression and "
-        f"{_size(MAX_UNPACKED_BYTES)} before. The largest files are {largest}. List unneeded "
-        "files in .fedcoreignore and mount data with workers.data, or build an image"
+        f"the archive has more than {_format_size(MAX_UNPACKED_BYTES)} of files, "
+        f"or more than {_MAX_FILES:,} files"
     )
 
 
-def _size(size: int) -> str:
-    return f"{round(size / 2**20, 1):g} MiB" if size >= 2**20 else f"{round(size / 2**10, 1):g} KiB"
+def _project_too_large(problem: str, sizes: Mapping[str, int]) -> ProjectError:
+    largest = Counter(sizes).most_common(_LARGEST_FILES_SHOWN)
+    listed = ", ".join(f"{name} ({_format_size(size)})" for name, size in largest)
+    return ProjectError(
+        f"{problem}; a project may have {_format_size(MAX_BYTES)} after compression "
+        f"and {_format_size(MAX_UNPACKED_BYTES)} before. The largest files are {listed}. "
+        "List unneeded files in .fedcoreignore and mount data with workers.data, or build an image"
+    )
+
+
+def _format_size(size_bytes: int) -> str:
+    if size_bytes >= 2**20:
+        return f"{round(size_bytes / 2**20, 1):g} MiB"
+    return f"{round(size_bytes / 2**10, 1):g} KiB"

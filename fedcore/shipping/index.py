@@ -21,9 +21,9 @@ CREDENTIAL_VARIABLES = {
 
 @dataclass(frozen=True, slots=True)
 class PackageIndex:
-    """An index.
+    """A package index.
 
-    Its URL is empty if the cluster allows none, and its credentials are if it needs none.
+    The URL is empty if the cluster allows no index, and the credentials are empty if it needs none.
     """
 
     url: str
@@ -38,23 +38,15 @@ class PackageIndex:
         """
         if not (self.username or self.password):
             return ""
-        return (
-            f"machine {urlsplit(self.url).hostname} login {_quoted(self.username)} password "
-            f"{_quoted(self.password)}\n"
-        )
+        host = urlsplit(self.url).hostname
+        return f"machine {host} login {_quoted(self.username)} password {_quoted(self.password)}\n"
 
 
 def take_index(url: str) -> PackageIndex:
-    """Return the index at a URL with the credentials in the environment, and remove them from
-    there.
-    """
-    return PackageIndex(
-        url,
-        **{
-            key: os.environ.pop(variable, "").strip()
-            for key, variable in CREDENTIAL_VARIABLES.items()
-        },
-    )
+    """Return the index at a URL, and move its credentials there from the environment."""
+    username = os.environ.pop(CREDENTIAL_VARIABLES["username"], "")
+    password = os.environ.pop(CREDENTIAL_VARIABLES["password"], "")
+    return PackageIndex(url, username.strip(), password.strip())
 
 
 def _quoted(text: str) -> str:

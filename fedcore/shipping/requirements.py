@@ -1,6 +1,4 @@
-"""The packages that a project needs: read them from its folder, find those that an image lacks, and
-install these.
-"""
+"""Read the packages that a project needs, find those that an image lacks, and install them."""
 
 from __future__ import annotations
 
@@ -12,11 +10,13 @@ import sys
 import sysconfig
 import tomllib
 import venv
+from contextlib import suppress
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 from packaging.requirements import InvalidRequirement, Requirement
 
@@ -34,8 +34,7 @@ _INCLUDE = re.compile(r"(?:-r|--requirement[=\s])\s*(.+)")
 
 
 def read_requirements(folder: Path) -> list[str]:
-    """Return the requirements in a folder's requirements.txt, or else the dependencies in its
-    pyproject.toml.
+    """Return the requirements in a folder's requirements.txt, or else in its pyproject.toml.
 
     Raises
     ------
@@ -43,40 +42,52 @@ def read_requirements(folder: Path) -> list[str]:
         A file cannot be read, or has something other than names and versions, such as a URL or an
         option of pip.
     """
-    text, project = folder / "requirements.txt", folder / "pyproject.toml"
-    lines = (
-        _lines(text, ()) if text.exists() else _dependencies(project) if project.exists() else ()
-    )
-    return list(dict.fromkeys(_checked(where, line) for where, line in lines))
+    if (folder / "requirements.txt").exists():
+        lines = _requirement_lines(folder / "requirements.txt", including=())
+    elif (folder / "pyproject.toml").exists():
+        lines = _project_dependencies(folder / "pyproject.toml")
+    else:
+        return []
+    requirements = [_normalize(line, path) for path, line in lines]
+    return list(dict.fromkeys(requirements))  # without duplicates, in order
 
 
-def _lines(path: Path, including: tuple[Path, ...]) -> Iterator[tuple[Path, str]]:
-    """Yield the lines of a requirements file and of those that it includes, each with its file."""
+def _requirement_lines(path: Path, including: tuple[Path, ...]) -> Iterator[tuple[Path, str]]:
+    """Yield the lines of a requirements file and of those that it includes, each with its file.
+
+    ``including`` are the files through which this one was reached.
+    """
     if path.resolve() in including:
         raise ProjectError(f"{path} includes itself")
-    for raw in _read(path).replace("\\\n", " ").splitlines():
-        line = _COMMENT.sub("", raw).strip()
-        if included := _INCLUDE.fullmatch(line):
-            yield from _lines(path.parent / included[1], (*including, path.resolve()))
+    text = _read(path).replace("\\\n", " ")  # a backslash continues a line
+    for raw_line in text.splitlines():
+        line = _COMMENT.sub("", raw_line).strip()
+        include = _INCLUDE.fullmatch(line)
+        if include:
+            yield from _requirement_lines(path.parent / include[1], (*including, path.resolve()))
         elif line:
             yield path, line
 
 
-def _dependencies(path: Path) -> Iterator[tuple[Path, str]]:
+def _project_dependencies(path: Path) -> Iterator[tuple[Path, str]]:
+    """Yield the dependencies in a pyproject.toml, each with that file."""
     try:
-        described = tomllib.loads(_read(path))
+        settings = tomllib.loads(_read(path))
     except tomllib.TOMLDecodeError as error:
         raise ProjectError(f"{path} is not TOML: {error}") from error
-    project = described.get("project", {})
-    if "dependencies" not in project and (
-        "dependencies" in project.get("dynamic", ())
-        or "dependencies" in described.get("tool", {}).get("poetry", {})
-    ):
+    project = settings.get("project", {})
+    if "dependencies" in project:
+        for line in project["dependencies"]:
+            yield path, str(line)
+        return
+
+    # Dependencies that only a build tool can read must not pass for none.
+    is_dynamic = "dependencies" in project.get("dynamic", ())
+    if is_dynamic or "dependencies" in settings.get("tool", {}).get("poetry", {}):
         raise ProjectError(
-            f"{path} does not list its dependencies in project.dependencies; list them there or "
-            "in requirements.txt"
+            f"{path} does not list its dependencies in project.dependencies; "
+            "list them there or in requirements.txt"
         )
-    return ((path, str(line)) for line in project.get("dependencies", ()))
 
 
 def _read(path: Path) -> str:
@@ -86,19 +97,19 @@ def _read(path: Path) -> str:
         raise ProjectError(f"cannot read {path}: {error}") from error
 
 
-def _checked(where: Path, line: str) -> str:
-    try:
-        text = str(Requirement(line))
-    except InvalidRequirement:
-        text = ""
-    if not re.fullmatch(REQUIREMENT, text):
-        shown = re.sub(r"//[^/\s]*@", "//...@", " ".join(line.split()))  # without a password
-        raise ProjectError(
-            f'{where}: cannot install "{shown}" on a cluster; allowed: names with versions, such '
-            "as scikit-learn>=1.5, which come from the "
-            "administrator's index. For URLs, paths, hashes and other pip options, build an image"
-        )
-    return text
+def _normalize(line: str, path: Path) -> str:
+    """Return a line of a file as a requirement, or raise `ProjectError` if it is anything else."""
+    with suppress(InvalidRequirement):
+        requirement = str(Requirement(line))
+        if re.fullmatch(REQUIREMENT, requirement):
+            return requirement
+    without_password = re.sub(r"//[^/\s]*@", "//...@", " ".join(line.split()))
+    raise ProjectError(
+        f'{path}: cannot install "{without_password}" on a cluster; '
+        "allowed: names with versions, such as scikit-learn>=1.5, "
+        "which come from the administrator's index. "
+        "For URLs, paths, hashes and other pip options, build an image"
+    )
 
 
 def missing_requirements(requirements: Sequence[str]) -> list[str]:
@@ -116,35 +127,69 @@ def missing_requirements(requirements: Sequence[str]) -> list[str]:
 
 
 def _is_satisfied(requirement: Requirement, extra: str, seen: set[tuple[str, str]]) -> bool:
-    """Return whether a requirement of an extra, "" for none, is installed with the packages of its
-    own extras.
+    """Return whether a requirement is installed, with the packages of the extras that it names.
+
+    ``extra`` is the extra of another package for which it is checked, or "". ``seen`` collects the
+    packages and extras that have been checked, because extras can require each other.
     """
     if requirement.marker is not None and not requirement.marker.evaluate({"extra": extra}):
-        return True
+        return True  # it does not apply to this platform or this extra
     try:
         installed = metadata.distribution(requirement.name)
     except metadata.PackageNotFoundError:
         return False
-    extras = [name for name in requirement.extras if (requirement.name, name) not in seen]
-    seen.update((requirement.name, name) for name in extras)
-    return requirement.specifier.contains(installed.version, prereleases=True) and all(
-        _is_satisfied(Requirement(text), name, seen)
-        for name in extras
-        for text in installed.requires or ()
-    )
+    if not requirement.specifier.contains(installed.version, prereleases=True):
+        return False
+
+    new_extras = [name for name in requirement.extras if (requirement.name, name) not in seen]
+    seen.update((requirement.name, name) for name in new_extras)
+    for name in new_extras:
+        for dependency in installed.requires or ():
+            if not _is_satisfied(Requirement(dependency), name, seen):
+                return False
+    return True
 
 
 def install(requirements: Sequence[str], index: PackageIndex, environment: Path) -> Path:
-    """Create a virtual environment on top of the installed packages, install what it lacks from an
-    index, and return its Python.
+    """Install requirements into a new virtual environment, and return its Python.
 
-    Only wheels are installed, because images have no compiler. pip's output goes to stderr.
+    The environment also sees the image's packages, so only what they lack comes from the index.
+    pip's output goes to stderr.
 
     Raises
     ------
     InstallError
         The image's Python cannot create environments, or pip has failed.
     """
+    python = _create_environment(environment)
+    # With FedCore among the requirements, pip neither replaces it nor installs versions that it
+    # cannot work with.
+    fedcore = f"{_DISTRIBUTION}=={metadata.version(_DISTRIBUTION)}"
+    with TemporaryDirectory(dir=environment) as private_folder:
+        netrc = Path(private_folder, "netrc")
+        netrc.write_text(index.netrc, "utf-8")
+        log = Path(private_folder, "log")
+        log.touch()
+        command = [str(python), "-I", "-m", "pip", "install", *_pip_options(index), f"--log={log}"]
+        result = subprocess.run(
+            [*command, "--", fedcore, *requirements],
+            cwd=environment,
+            env={**os.environ, "NETRC": str(netrc)},
+            stdout=sys.stderr,
+            stderr=subprocess.PIPE,
+            text=True,
+            errors="replace",
+            check=False,
+        )
+        print(result.stderr, end="", file=sys.stderr)
+        if result.returncode != 0:
+            cause = _explain_pip_failure(result, log.read_text("utf-8", "replace"), index)
+            raise InstallError(f"pip cannot install the requirements: {cause}")
+    return python
+
+
+def _create_environment(environment: Path) -> Path:
+    """Create a virtual environment on top of the image's packages, and return its Python."""
     try:
         venv.create(environment, symlinks=True, with_pip=find_spec("pip") is None)
     except (subprocess.CalledProcessError, SystemExit) as error:
@@ -155,76 +200,44 @@ def install(requirements: Sequence[str], index: PackageIndex, environment: Path)
     # Unlike `pip install --target`, this lets pip see the image's packages, so it does not download
     # PyTorch again.
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)}))
-    (packages / "image.pth").write_text(
-        "".join(f"import site; site.addsitedir({path!r})\n" for path in site.getsitepackages()),
-        "utf-8",
-    )
-    python = environment / "bin/python"
+    lines = [f"import site; site.addsitedir({path!r})\n" for path in site.getsitepackages()]
+    (packages / "image.pth").write_text("".join(lines), "utf-8")
+    return environment / "bin/python"
+
+
+def _pip_options(index: PackageIndex) -> list[str]:
     options = [
         "--isolated",
         "--no-input",
         "--no-cache-dir",
         "--disable-pip-version-check",
-        "--only-binary=:all:",
+        "--only-binary=:all:",  # images have no compiler
         f"--index-url={index.url}",
     ]
+    # pip ignores an index without TLS unless its host is trusted.
     if index.url.startswith("http://"):
-        options.append(f"--trusted-host={index.url.split('/')[2]}")
-    # With FedCore among the requirements, pip neither replaces it nor installs versions that it
-    # cannot work with.
-    own = f"{_DISTRIBUTION}=={metadata.version(_DISTRIBUTION)}"
-    with TemporaryDirectory(dir=environment) as private:
-        netrc, log = Path(private, "netrc"), Path(private, "log")
-        netrc.write_text(index.netrc, "utf-8")
-        log.touch()
-        done = subprocess.run(
-            [
-                str(python),
-                "-I",
-                "-m",
-                "pip",
-                "install",
-                *options,
-                f"--log={log}",
-                "--",
-                own,
-                *requirements,
-            ],
-            cwd=environment,
-            env={**os.environ, "NETRC": str(netrc)},
-            stdout=sys.stderr,
-            stderr=subprocess.PIPE,
-            text=True,
-            errors="replace",
-            check=False,
-        )
-        print(done.stderr, end="", file=sys.stderr)
-        if done.returncode != 0:
-            raise InstallError(
-                "pip cannot install the requirements: "
-                f"{_explain(done, log.read_text('utf-8', 'replace'), index)}"
-            )
-    return python
+        options.append(f"--trusted-host={urlsplit(index.url).netloc}")
+    return options
 
 
-def _explain(done: subprocess.CompletedProcess[str], log: str, index: PackageIndex) -> str:
-    """Return why pip has failed.
-
-    If the index denies access, pip says that a package was not found, and only its log has the
-    cause.
-    """
-    if denied := re.search(r"\b(40[13]) Client Error", log):
+def _explain_pip_failure(
+    result: subprocess.CompletedProcess[str], log: str, index: PackageIndex
+) -> str:
+    """Return why pip has failed. Nothing but its texts tells the causes apart."""
+    # If the index denies access, pip says that a package was not found. Only its log has the cause.
+    denied = re.search(r"\b(?P<status>40[13]) Client Error", log)
+    if denied:
+        status = f"HTTP {denied['status']}"
         source = "the Secret that the chart's jobs.projects.index.secret names"
         if index.netrc:
             return (
-                f"the package index refuses the credentials (HTTP {denied[1]}); they may have "
-                f"expired, so renew {source}"
+                f"the package index refuses the credentials ({status}); "
+                f"they may have expired, so renew {source}"
             )
-        return (
-            f"the package index needs credentials (HTTP {denied[1]}); this namespace must have "
-            f"{source}"
-        )
-    if "Retrying (" in done.stderr:
+        return f"the package index needs credentials ({status}); this namespace must have {source}"
+    if "Retrying (" in result.stderr:
         return "the package index does not answer"
-    error = re.search(r"^ERROR: (.*)", done.stderr, re.MULTILINE)
-    return f"exit code {done.returncode}" if error is None else error[1]
+    first_error = re.search(r"^ERROR: (.*)", result.stderr, re.MULTILINE)
+    if first_error:
+        return first_error[1]
+    return f"exit code {result.returncode}"

@@ -1,8 +1,7 @@
-"""``fedcore unpack``: prepare a shipped project in a pod, then become the worker, the strategy or
-the coordinator.
+"""``fedcore unpack``: prepare a shipped project in a pod, then become the pod's real process.
 
-This runs in their own container instead of an init container, so its errors are in their log and
-count as their exit.
+That is a worker, the strategy or the coordinator. This runs in their own container instead of an
+init container, so its errors are in their log and count as their exit.
 """
 
 from __future__ import annotations
@@ -24,7 +23,10 @@ from fedcore.shipping.index import PackageIndex, take_index
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_FAILED, _INVALID, _TERMINATED = 1, 2, 143
+_EXIT_FAILED = 1
+_EXIT_INVALID = 2
+_EXIT_TERMINATED = 128 + signal.SIGTERM
+_MAX_MESSAGE_CHARS = 512
 
 
 def start(
@@ -55,58 +57,61 @@ def start(
         URL of the package index. If it is empty, the image must satisfy the requirements. Its
         credentials come from the environment.
     """
-    # The first process of a container has no default action.
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(_TERMINATED))
-    source = take_index(index)
-    project, environment, python = into / "project", into / "venv", Path(sys.executable)
-    # A restarted container finds what its predecessor has changed.
+    # The first process of a container ignores SIGTERM unless it has a handler.
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(_EXIT_TERMINATED))
+    package_index = take_index(index)
+    project = into / "project"
+    environment = into / "venv"
+    # A restarted container would find the files as its predecessor has changed them.
     for folder in (project, environment):
         shutil.rmtree(folder, ignore_errors=True)
+
     try:
         archive = b"".join(part.read_bytes() for part in sorted(parts.glob("part-*")))
         unpack(archive, sha256, project)
-        if requirements:
-            python = _satisfy(requirements, source, environment) or python
+        python = _python_with(requirements, package_index, environment)
     except InstallError as error:
-        _fail("InstallFailed", str(error), _FAILED)
+        _fail("InstallFailed", str(error), _EXIT_FAILED)
     except ProjectError as error:
-        _fail("InvalidProject", str(error), _INVALID)
-    # It holds the job's keys, so it only reads files of the project and must never import one.
-    if command[0] != "coordinator":
+        _fail("InvalidProject", str(error), _EXIT_INVALID)
+
+    if command[0] == "coordinator":
+        # The coordinator holds the job's keys, so it must never import a file of the project.
+        archive_file = into / "project.tar.gz"
+        archive_file.write_bytes(archive)
+        os.environ["FEDCORE_PROJECT_ARCHIVE"] = str(archive_file)
+    else:
         os.chdir(project)
         os.environ["FEDCORE_JOB_DIR"] = str(project)
-    else:
-        (into / "project.tar.gz").write_bytes(archive)
-        os.environ["FEDCORE_PROJECT_ARCHIVE"] = str(into / "project.tar.gz")
     os.execv(python, [str(python), "-P", "-m", "fedcore.cli.main", *command])  # noqa: S606 - our own interpreter
 
 
-def _satisfy(requirements: Sequence[str], index: PackageIndex, environment: Path) -> Path | None:
-    """Install the requirements unless the image satisfies them.
-
-    Return the Python that has them, or None if this one does.
-    """
+def _python_with(requirements: Sequence[str], index: PackageIndex, environment: Path) -> Path:
+    """Return a Python that has the requirements: this one, or that of a new environment."""
+    if not requirements:
+        return Path(sys.executable)
     from fedcore.shipping.requirements import install, missing_requirements
 
     missing = missing_requirements(requirements)
     if not missing:
-        return None
+        return Path(sys.executable)
     if not index.url:
         raise ProjectError(
-            "the cluster allows no package index (jobs.projects.index.url); build an image with "
-            f"{first_names(missing, 3)}"
+            "the cluster allows no package index (jobs.projects.index.url); "
+            f"build an image with {first_names(missing, 3)}"
         )
     python = install(requirements, index, environment)
+    # The task may start programs that its packages bring along.
     os.environ["PATH"] = f"{python.parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
     return python
 
 
 def _fail(reason: str, message: str, exit_code: int) -> NoReturn:
+    """Print an error, write the container's termination message, and exit."""
     print(f"error: {message}", file=sys.stderr)
-    if file := os.environ.get("FEDCORE_TERMINATION_FILE"):
+    termination_file = os.environ.get("FEDCORE_TERMINATION_FILE")
+    if termination_file:
+        report = {"schema": 1, "reason": reason, "message": message[:_MAX_MESSAGE_CHARS]}
         with suppress(OSError):
-            Path(file).write_text(
-                json.dumps({"schema": 1, "reason": reason, "message": message[:512]}),
-                encoding="utf-8",
-            )
+            Path(termination_file).write_text(json.dumps(report), encoding="utf-8")
     sys.exit(exit_code)
