@@ -1,21 +1,21 @@
-"""Fault injection for demonstrations and tests: ``--kill worker-2@3``, ``--kill coordinator@4``,
-``--slow worker-1=4``.
+"""Fault injection for demonstrations and tests.
 
-`Faults` is a pure function of the job's events and the time. Each fault is injected once, even if
-its round is opened again.
+The options are ``--kill worker-2@3``, ``--kill coordinator@4`` and ``--slow worker-1=4``. `Faults`
+is a pure function of the job's events and the time. Each fault is injected once, even if its round
+is opened again.
 """
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import count
 from fedcore.protocol.events import Event, RoundClosed, RoundOpened, TaskSent
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
     from random import Random
 
 COORDINATOR = "coordinator"
@@ -28,8 +28,10 @@ _UNKNOWN_ROUND_SECONDS = 0.2
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """Kill a process in a round: a worker when it has received its task, an evaluator at the start,
-    the coordinator at a random time.
+    """Kill a process in a round.
+
+    A worker is killed when it has received its task, an evaluator when the round opens, and the
+    coordinator at a random time.
     """
 
     process: str
@@ -51,53 +53,56 @@ class Slow:
 
 def parse_kill(text: str) -> Kill:
     """Parse ``worker-2@3`` or ``coordinator@4``, or raise a `ValueError` for the user."""
-    found = _KILL.fullmatch(text)
-    if found is None:
+    match = _KILL.fullmatch(text)
+    if match is None:
         raise ValueError(
-            f'invalid fault "{text}"; allowed: worker-INDEX@ROUND or coordinator@ROUND, for '
-            "example worker-2@3"
+            f'invalid fault "{text}"; '
+            "allowed: worker-INDEX@ROUND or coordinator@ROUND, for example worker-2@3"
         )
-    index = found["index"]
-    return Kill(found["process"], None if index is None else int(index), int(found["round"]))
+    index = None if match["index"] is None else int(match["index"])
+    return Kill(match["process"], index, int(match["round"]))
 
 
 def parse_slow(text: str) -> Slow:
     """Parse ``worker-1=4``, or raise a `ValueError` for the user."""
-    found = _SLOW.fullmatch(text)
-    if found is None or float(found["factor"]) < 1:
+    match = _SLOW.fullmatch(text)
+    if match is None or float(match["factor"]) < 1:
         raise ValueError(
             f'invalid fault "{text}"; allowed: worker-INDEX=FACTOR with a factor of at least 1, '
             "for example worker-1=4"
         )
-    return Slow(int(found["index"]), float(found["factor"]))
+    return Slow(int(match["index"]), float(match["factor"]))
 
 
 def problems(
     kills: Iterable[Kill], slows: Iterable[Slow], replicas: int, rounds: int, evaluators: int = 0
 ) -> list[str]:
     """Return an error message for each fault that cannot happen in a job of this size."""
-    found = []
+    messages = []
+    no_such_worker = f"the job has {count(replicas, 'worker')}, worker-0 to worker-{replicas - 1}"
     for kill in kills:
         if kill.index is not None and kill.index >= replicas:
-            found.append(
-                f"--kill {kill}: the job has {count(replicas, 'worker')}, worker-0 to "
-                f"worker-{replicas - 1}"
-            )
+            messages.append(f"--kill {kill}: {no_such_worker}")
         if kill.round > rounds:
-            found.append(f"--kill {kill}: the job has {count(rounds, 'round')}")
-    found += [
-        f"--slow worker-{slow.index}: the job has {count(replicas, 'worker')}, worker-0 to "
-        f"worker-{replicas - 1}"
-        for slow in slows
-        if slow.index >= replicas
+            messages.append(f"--kill {kill}: the job has {count(rounds, 'round')}")
+
+    slow_indexes = [slow.index for slow in slows]
+    messages += [
+        f"--slow worker-{index}: {no_such_worker}" for index in slow_indexes if index >= replicas
     ]
-    found += [
-        f"--slow worker-{slow.index}: it only evaluates (workers.evaluators), and only training "
-        "can be slowed down"
-        for slow in slows
-        if replicas - evaluators <= slow.index < replicas
+    evaluator_indexes = range(replicas - evaluators, replicas)
+    only_evaluates = "it only evaluates (workers.evaluators), and only training can be slowed down"
+    messages += [
+        f"--slow worker-{index}: {only_evaluates}"
+        for index in slow_indexes
+        if index in evaluator_indexes
     ]
-    return found
+    return messages
+
+
+class _ScheduledKill(NamedTuple):
+    time: float
+    kill: Kill
 
 
 class Faults:
@@ -108,92 +113,86 @@ class Faults:
 
     def __init__(self, kills: Iterable[Kill], random: Random, evaluators: range = range(0)) -> None:
         self._evaluators = evaluators
-        self._waiting = list(kills)
         self._random = random
-        self._scheduled: list[tuple[float, Kill]] = []
-        self._killed: set[str] = set()
+        self._waiting = list(kills)
+        """Kills that wait for their event."""
+        self._scheduled: list[_ScheduledKill] = []
+        """Kills of the coordinator whose round has opened, and that wait for their time."""
+        self._dying: set[str] = set()
+        """Processes that have been killed, and not yet started again."""
         self._round_seconds = _UNKNOWN_ROUND_SECONDS
-        self._opened: tuple[int, float] | None = None
-        """The last opened round and its time."""
+        self._last_round: int | None = None
+        self._last_opened_at = 0.0
 
     @property
     def unfired(self) -> list[Kill]:
         """Kills that have not happened."""
-        return self._waiting + [kill for _, kill in self._scheduled]
+        return self._waiting + [entry.kill for entry in self._scheduled]
 
     def next_deadline(self) -> float | None:
         """Return the time of the next scheduled kill."""
-        return min((at for at, _ in self._scheduled), default=None)
+        return min((entry.time for entry in self._scheduled), default=None)
 
     def feed(self, event: Event, now: float) -> list[Kill]:
         """Process an event of the job and return the kills to execute now."""
         match event:
             case TaskSent():
-                return self._once_each(
-                    self._fire(
-                        lambda kill: kill.process == event.worker and kill.round == event.round
-                    )
-                )
+                kills = self._take_waiting(event.round, lambda kill: kill.process == event.worker)
             case RoundOpened():
-                # Measured from one opening to the next, to include the time in which the checkpoint
-                # is written.
-                if self._opened is not None and self._opened[0] < event.round:
-                    self._round_seconds = now - self._opened[1]
-                self._opened = (event.round, now)
-                for kill in self._fire(
-                    lambda kill: kill.index is None and kill.round == event.round
-                ):
-                    self._scheduled.append(
-                        (now + self._random.random() * self._round_seconds, kill)
-                    )
+                self._measure_round(event.round, now)
+                for kill in self._take_waiting(event.round, lambda kill: kill.index is None):
+                    delay = self._random.random() * self._round_seconds
+                    self._scheduled.append(_ScheduledKill(now + delay, kill))
                 # The tasks of evaluators have no event.
-                return self._once_each(
-                    self._fire(
-                        lambda kill: kill.index in self._evaluators and kill.round == event.round
-                    )
-                )
+                kills = self._take_waiting(event.round, lambda kill: kill.index in self._evaluators)
             case RoundClosed():
                 # The round was shorter than expected.
-                return self._due(lambda _at, kill: kill.round <= event.round)
+                kills = self._take_scheduled(lambda entry: entry.kill.round <= event.round)
             case _:
-                pass
-        return []
+                kills = []
+        return self._once_per_process(kills)
 
     def tick(self, now: float) -> list[Kill]:
         """Return the scheduled kills to execute now."""
-        return self._due(lambda at, _kill: now >= at)
+        kills = self._take_scheduled(lambda entry: now >= entry.time)
+        return self._once_per_process(kills)
 
     def missed(self, kill: Kill) -> None:
-        """Retry a kill whose process was not running, the next time that its round is opened or its
-        task is sent.
-        """
+        """Note that a kill found no process, so that it is retried when its event happens again."""
         self._waiting.append(kill)
-        self._killed.discard(kill.process)
+        self._dying.discard(kill.process)
 
     def started(self, process: str) -> None:
         """Note that a process has been started, so that it can be killed again."""
-        self._killed.discard(process)
+        self._dying.discard(process)
 
-    def _once_each(self, kills: list[Kill]) -> list[Kill]:
-        """Hold back the kills of processes that are dying already.
+    def _measure_round(self, opened_round: int, now: float) -> None:
+        # From one opening to the next, to include the time in which the checkpoint is written.
+        if self._last_round is not None and self._last_round < opened_round:
+            self._round_seconds = now - self._last_opened_at
+        self._last_round = opened_round
+        self._last_opened_at = now
 
-        That happens if the events of two rounds are read together.
+    def _take_waiting(self, round_number: int, selects: Callable[[Kill], bool]) -> list[Kill]:
+        kills = [kill for kill in self._waiting if kill.round == round_number and selects(kill)]
+        self._waiting = [kill for kill in self._waiting if kill not in kills]
+        return kills
+
+    def _take_scheduled(self, is_due: Callable[[_ScheduledKill], bool]) -> list[Kill]:
+        kills = [entry.kill for entry in self._scheduled if is_due(entry)]
+        self._scheduled = [entry for entry in self._scheduled if not is_due(entry)]
+        return kills
+
+    def _once_per_process(self, kills: list[Kill]) -> list[Kill]:
+        """Return the kills of live processes, and let those of dying processes wait again.
+
+        A process is still dying if the events of two rounds are read together.
         """
         allowed: list[Kill] = []
         for kill in kills:
-            if kill.process in self._killed:
+            if kill.process in self._dying:
                 self._waiting.append(kill)
             else:
-                self._killed.add(kill.process)
+                self._dying.add(kill.process)
                 allowed.append(kill)
         return allowed
-
-    def _fire(self, wanted: Any) -> list[Kill]:
-        fired = [kill for kill in self._waiting if wanted(kill)]
-        self._waiting = [kill for kill in self._waiting if kill not in fired]
-        return fired
-
-    def _due(self, wanted: Any) -> list[Kill]:
-        due = [(at, kill) for at, kill in self._scheduled if wanted(at, kill)]
-        self._scheduled = [entry for entry in self._scheduled if entry not in due]
-        return self._once_each([kill for _, kill in due])

@@ -51,6 +51,7 @@ class ProcessMonitor:
         self._signals = SignalWaiter()
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._signals.waiting, selectors.EVENT_READ)
+        # Nothing is written to this pipe. The children see it close when this process dies.
         self._lifeline, self._lifeline_writing = os.pipe()
 
     def __enter__(self) -> Self:
@@ -71,14 +72,16 @@ class ProcessMonitor:
         descriptors: Mapping[str, int] | None = None,
         job: str = "",
     ) -> None:
-        """Start ``fedcore ARGUMENTS`` with additional environment variables; see
-        `fedcore._util.process.launcher.Command`.
+        """Start ``fedcore ARGUMENTS`` with additional environment variables.
+
+        The process appends its output to ``log``, and writes why it ends to ``termination``. For
+        ``descriptors``, see `fedcore._util.process.launcher.Command`.
         """
         environment = child_environment(
             os.environ, {**variables, "FEDCORE_TERMINATION_FILE": str(termination)}
         )
         descriptors = {"FEDCORE_LIFELINE_FD": self._lifeline, **(descriptors or {})}
-        process = self._processes[job, name] = start_process(
+        process = start_process(
             name,
             arguments,
             environment,
@@ -87,6 +90,7 @@ class ProcessMonitor:
             descriptors=descriptors,
             launcher=self._launcher,
         )
+        self._processes[job, name] = process
         if process.child.sentinel is not None:
             self._selector.register(process.child.sentinel, selectors.EVENT_READ)
 
@@ -107,17 +111,24 @@ class ProcessMonitor:
 
     def wait(self, timeout: float | None) -> Happened:
         """Wait for a signal, an exit or a watched descriptor, for at most ``timeout`` seconds."""
-        ready = {key.fd: key.data for key, _ in self._selector.select(timeout)}
-        for on_readable in filter(None, ready.values()):
-            on_readable()
-        # First, or the SIGCHLD of an exit in between would be lost.
+        readable = set()
+        for key, _ in self._selector.select(timeout):
+            readable.add(key.fd)
+            on_readable = key.data
+            if on_readable is not None:
+                on_readable()
+
+        # Before looking for exits, or the SIGCHLD of an exit in between would be lost.
         stop_requests = self._signals.taken()
-        ended = [
-            key
-            for key, process in self._processes.items()
-            if process.child.sentinel in {None, *ready} and process.ended
-        ]
-        return Happened(stop_requests, [(job, self._reap(job, name)) for job, name in ended])
+
+        exits = []
+        for (job, name), process in list(self._processes.items()):
+            # A fork announces its exit through its sentinel. A new interpreter has none.
+            sentinel = process.child.sentinel
+            may_have_ended = sentinel is None or sentinel in readable
+            if may_have_ended and process.ended:
+                exits.append((job, self._reap(job, name)))
+        return Happened(stop_requests, exits)
 
     def _reap(self, job: str, name: str) -> Exited:
         process = self._processes.pop((job, name))

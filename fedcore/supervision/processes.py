@@ -38,12 +38,11 @@ _MESSAGE_CHARS = 512
 _DETAIL_CHARS = 2048
 
 
-def child_environment(inherited: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a child: the inherited one without settings of the runner itself,
-    updated with ``own``.
+def child_environment(inherited: Mapping[str, str], variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment of a child: the inherited one, updated with ``variables``.
 
-    By default, numerical libraries use one thread per process, because the workers share the
-    machine's cores.
+    The settings of the runner itself are left out. By default, numerical libraries use one thread
+    per process, because the workers share the machine's cores.
     """
     environment = {
         key: value
@@ -52,7 +51,7 @@ def child_environment(inherited: Mapping[str, str], own: Mapping[str, str]) -> d
     }
     limit_threads(environment)
     environment["PYTHONUNBUFFERED"] = "1"
-    return environment | dict(own)
+    return environment | dict(variables)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,9 +73,7 @@ class Process:
         self.child.send(number)
 
     def reap(self) -> Exited:
-        """Collect the exit status of an ended process, and kill all remaining processes that it
-        started.
-        """
+        """Return how an ended process has exited, and kill the processes that it left behind."""
         self.child.send(signal.SIGKILL)
         code = self.child.wait()
         assert code is not None
@@ -125,21 +122,19 @@ def start_process(
     descriptors: Mapping[str, int],
     launcher: Launcher | None = None,
 ) -> Process:
-    """Start ``fedcore ARGUMENTS`` in its own process group; without a launcher as a new
-    interpreter.
-    """
+    """Start ``fedcore ARGUMENTS`` in its own process group; by default as a new interpreter."""
     termination.unlink(missing_ok=True)
-    child = (launcher or Launcher()).start(Command(_MAIN, arguments, environment, log, descriptors))
+    launcher = launcher or Launcher()
+    child = launcher.start(Command(_MAIN, arguments, environment, log, descriptors))
     return Process(name, child, log, termination)
 
 
 def last_line(log: Path | GuardedPath) -> str:
-    """Return the last line of a log, without its beginning if it is long; empty if there
-    is none.
-    """
+    """Return the last line of a log, or only its end if it is long. Empty if there is none."""
     try:
         with log.open("rb") as file:
-            file.seek(max(file.seek(0, os.SEEK_END) - _LOG_TAIL_BYTES, 0))
+            size = file.seek(0, os.SEEK_END)
+            file.seek(max(size - _LOG_TAIL_BYTES, 0))
             lines = file.read().decode(errors="replace").strip().splitlines()
     except OSError:
         return ""

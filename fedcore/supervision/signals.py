@@ -1,6 +1,4 @@
-"""Handle SIGINT and SIGTERM in a loop (`SignalWaiter`), or as a KeyboardInterrupt (`interruptible`,
-`delay_interrupt`).
-"""
+"""Handle SIGINT and SIGTERM: in a loop (`SignalWaiter`), or as a KeyboardInterrupt."""
 
 from __future__ import annotations
 
@@ -13,7 +11,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from types import FrameType
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+
+def shell_exit_code(returncode: int) -> int:
+    """Return an exit code as a shell reports it: 128 + n after signal n, where Python has -n."""
+    return 128 - returncode if returncode < 0 else returncode
 
 
 class SignalWaiter:
@@ -28,28 +31,29 @@ class SignalWaiter:
         self.waiting, self._writing = os.pipe()
         for end in (self.waiting, self._writing):
             os.set_blocking(end, False)
-        self._before: dict[signal.Signals, Any] = {}
-        self._fd_before = -1
+        self._previous_handlers: dict[signal.Signals, Any] = {}
+        self._previous_wakeup_fd = -1
 
     def __enter__(self) -> None:
-        self._fd_before = signal.set_wakeup_fd(self._writing, warn_on_full_buffer=False)
-        self._before = {
-            number: signal.signal(number, _ignore) for number in (*_SIGNALS, signal.SIGCHLD)
-        }
+        self._previous_wakeup_fd = signal.set_wakeup_fd(self._writing, warn_on_full_buffer=False)
+        # Python writes a signal to the pipe only if it has a handler, even one that does nothing.
+        for number in (*_STOP_SIGNALS, signal.SIGCHLD):
+            self._previous_handlers[number] = signal.signal(number, _ignore)
         # The mask is inherited from whatever started this process.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
 
     def __exit__(self, *_: object) -> None:
-        signal.set_wakeup_fd(self._fd_before)
-        for number, handler in self._before.items():
+        signal.set_wakeup_fd(self._previous_wakeup_fd)
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
 
     def taken(self) -> int:
         """Return the number of SIGINTs and SIGTERMs since the last call."""
         try:
-            return sum(number in _SIGNALS for number in os.read(self.waiting, 4096))
+            numbers = os.read(self.waiting, 4096)  # one byte for each signal
         except BlockingIOError:
             return 0
+        return sum(numbers.count(number) for number in _STOP_SIGNALS)
 
     def close(self) -> None:
         """Close the pipe."""
@@ -70,15 +74,13 @@ def interruptible() -> Iterator[None]:
 
 @contextmanager
 def delay_interrupt() -> Iterator[None]:
-    """Delay an interrupt until the end of the block, so that a process cannot start without being
-    recorded.
-    """
-    taken: list[int] = []
+    """Delay an interrupt until the block ends, so that no process starts without being recorded."""
+    received: list[int] = []
     try:
-        with _handled_by(lambda number, _: taken.append(number), *_SIGNALS, signal.SIGHUP):
+        with _handled_by(lambda number, _: received.append(number), *_STOP_SIGNALS, signal.SIGHUP):
             yield
     finally:
-        if taken:
+        if received:
             raise KeyboardInterrupt
 
 
@@ -87,12 +89,12 @@ def _handled_by(
     handler: Callable[[int, FrameType | None], object], *numbers: signal.Signals
 ) -> Iterator[None]:
     """Replace the handlers of these signals temporarily. Ignored signals stay ignored."""
-    before = {number: signal.getsignal(number) for number in numbers}
-    for number, usual in before.items():
-        if usual is not signal.SIG_IGN:
+    previous_handlers = {number: signal.getsignal(number) for number in numbers}
+    for number, previous in previous_handlers.items():
+        if previous is not signal.SIG_IGN:
             signal.signal(number, handler)
     try:
         yield
     finally:
-        for number, usual in before.items():
-            signal.signal(number, usual)
+        for number, previous in previous_handlers.items():
+            signal.signal(number, previous)

@@ -130,6 +130,9 @@ COORDINATOR_ALONE_SECONDS = 1.0
 wait for its last scrape."""
 DRAIN_SECONDS = 10.0
 """Time between SIGTERM and SIGKILL."""
+_BLAMELESS_EXIT_CODES = frozenset({0, 3, 4})
+"""A worker was asked to leave or was replaced (0), the quorum was lost (3), or the coordinator was
+unreachable (4)."""
 
 
 class _State(Enum):
@@ -140,27 +143,42 @@ class _State(Enum):
 
 @dataclass(slots=True)
 class _Managed:
+    """What the supervisor knows about one process, across its attempts."""
+
     name: str
     index: int | None
+    """None for the coordinator."""
     record: Record
     policy: RestartPolicy
     state: _State = _State.WAITING
     started_at: float | None = None
-    wanted: bool = True
-    started: int = 0
-    """Highest attempt started."""
+    is_wanted: bool = True
+    last_started_attempt: int = 0
+
+    @property
+    def restarts(self) -> int:
+        return max(self.last_started_attempt - 1, 0)
 
 
 def worker_cause(exited: Exited, non_retryable: frozenset[int]) -> Cause:
-    """Classify the end of a worker.
-
-    Exit codes 3 (quorum lost) and 4 (coordinator unreachable) are not the worker's fault.
-    """
+    """Classify the end of a worker."""
     if exited.reason in {"stopped", "retired"}:
         return Cause.FINISHED
-    if exited.exit_code in {0, 3, 4}:
+    if exited.exit_code in _BLAMELESS_EXIT_CODES:
         return Cause.DISRUPTED
-    return Cause.FATAL if exited.exit_code in non_retryable else Cause.FAILED
+    if exited.exit_code in non_retryable:
+        return Cause.FATAL
+    return Cause.FAILED
+
+
+def _notice_fields(process: _Managed, exited: Exited) -> dict[str, Any]:
+    """Return what every `ProcessExited` notice says about the attempt that has ended."""
+    return {
+        "attempt": process.record.attempt,
+        "exit_code": exited.exit_code,
+        "reason": exited.reason or None,
+        "message": exited.message or None,
+    }
 
 
 class Supervisor:
@@ -190,23 +208,25 @@ class Supervisor:
         attempts: Mapping[str, int] | None = None,
         drain_seconds: float = DRAIN_SECONDS,
     ) -> None:
-        used = attempts or {}
-        names: list[tuple[str, int | None, RestartPolicy]] = (
-            [] if coordinator is None else [(COORDINATOR, None, coordinator)]
-        )
-        names += [(worker_name(index), index, workers) for index in range(replicas)]
-        self._processes = {
-            name: _Managed(name, index, Record(attempt=used.get(name, 0) + 1), policy)
-            for name, index, policy in names
-        }
+        attempts = attempts or {}
+        self._processes: dict[str, _Managed] = {}
+        if coordinator is not None:
+            self._add(COORDINATOR, None, coordinator, attempts.get(COORDINATOR, 0))
+        for index in range(replicas):
+            name = worker_name(index)
+            self._add(name, index, workers, attempts.get(name, 0))
         self._coordinator = self._processes.get(COORDINATOR)
         self._worker_policy = workers
         self._drain_seconds = drain_seconds
         self._non_retryable = non_retryable
         self._gone: set[int] = set()
+        """Indexes of the workers that will not be restarted."""
         self._term_at: float | None = None
+        """When the remaining processes get SIGTERM. None before the end, and once it is sent."""
         self._kill_at: float | None = None
+        """The same for SIGKILL."""
         self._alone_seconds = COORDINATOR_ALONE_SECONDS
+        """How long the coordinator may outlive the last worker after the end."""
         self._paused = False
         self._over = False
         """Whether the job is over, so that nothing is started anymore."""
@@ -219,19 +239,14 @@ class Supervisor:
     @property
     def done(self) -> bool:
         """Whether the job and all its processes have ended."""
-        return self._over and not any(
-            process.state is _State.RUNNING for process in self._processes.values()
-        )
+        return self._over and not self._running
 
     @property
     def running_workers(self) -> dict[int, float]:
         """Start time of each running worker, by index."""
-        running = (
-            process for process in self._processes.values() if process.state is _State.RUNNING
-        )
         return {
             process.index: process.started_at or 0.0
-            for process in running
+            for process in self._running
             if process.index is not None
         }
 
@@ -239,15 +254,13 @@ class Supervisor:
     def worker_restarts(self) -> int:
         """Number of restarted workers."""
         return sum(
-            max(process.started - 1, 0)
-            for process in self._processes.values()
-            if process.index is not None
+            process.restarts for process in self._processes.values() if process.index is not None
         )
 
     @property
     def coordinator_restarts(self) -> int:
         """Number of restarted coordinators."""
-        return 0 if self._coordinator is None else max(self._coordinator.started - 1, 0)
+        return 0 if self._coordinator is None else self._coordinator.restarts
 
     def next_deadline(self) -> float | None:
         """Return the time of the next `TimePassed`."""
@@ -258,185 +271,198 @@ class Supervisor:
 
     def start(self, now: float) -> list[Action]:
         """Start the coordinator and the workers."""
-        return self._starts(now)
+        return self._start_due_processes(now)
 
     def handle(self, event: Event, now: float) -> list[Action]:
         """Process an event and return the actions to execute."""
+        actions: list[Action] = []
         match event:
             case Exited():
-                actions = self._exited(event, now)
+                actions = self._on_exit(event, now)
             case JobFinished():
-                if not self._over:
-                    self._alone_seconds = event.linger_seconds + COORDINATOR_ALONE_SECONDS
-                    self._finish(term_at=now + max(DISMISSAL_SECONDS, self._alone_seconds))
-                actions = []
+                self._on_job_finished(event, now)
             case StopRequested():
-                actions = self._stop(now)
+                actions = self._on_stop_request(now)
             case WorkersWanted():
-                self._want(event.indexes)
-                actions = []
+                self._on_workers_wanted(event.indexes)
             case StartsPaused():
                 self._paused = True
-                actions = []
             case TimePassed():
-                actions = []
+                pass
             case _:
                 assert_never(event)
-        return actions + self._tick(now)
+        # Any event may have made a signal or a start due.
+        actions += self._send_due_signals(now)
+        actions += self._start_due_processes(now)
+        return actions
 
-    # -- ends --------------------------------------------------------------------------------------
+    # -- the end of a process ----------------------------------------------------------------------
 
-    def _exited(self, exited: Exited, now: float) -> list[Action]:
+    def _on_exit(self, exited: Exited, now: float) -> list[Action]:
         process = self._processes[exited.name]
         process.state = _State.ENDED
+        is_coordinator = process is self._coordinator
+
+        # After the end nothing is restarted. Without a coordinator, nobody dismisses the workers.
         if self._over:
-            if process is self._coordinator and self._term_at is not None:
+            if is_coordinator and self._term_at is not None:
                 self._term_at = min(self._term_at, now + WORKERS_ALONE_SECONDS)
             return []
-        if process is self._coordinator and exited.end is not None:
-            return self._decide(exited.end, now)
-        cause = (
-            self._coordinator_cause(exited)
-            if process.index is None
-            else worker_cause(exited, self._non_retryable)
-        )
-        after = after_end(process.record, cause, process.started_at, now, process.policy)
-        how: dict[str, Any] = {
-            "exit_code": exited.exit_code,
-            "reason": exited.reason or None,
-            "message": exited.message or None,
-        }
-        how["attempt"] = process.record.attempt
+        # The coordinator has ended the job, but `JobFinished` has not arrived.
+        if is_coordinator and exited.end is not None:
+            self._end_job(exited.end, now)
+            return []
+
+        if is_coordinator:
+            cause = self._coordinator_cause(exited)
+        else:
+            cause = worker_cause(exited, self._non_retryable)
         if cause is Cause.FINISHED:
             return []
-        if isinstance(after, Record):
-            process.record, process.state = after, _State.WAITING
-            how["in_s"] = round(after.not_before - now, 3)
-            how |= (
-                {"restart": after.restarts, "of": process.policy.max_restarts}
-                if cause is Cause.FAILED
-                else {"disruption": after.disruptions}
-            )
-            return [
-                CoordinatorExited(**how)
-                if process.index is None
-                else WorkerExited(worker=process.name, **how)
-            ]
-        gave_up = (
-            CoordinatorGaveUp(**how)
-            if process.index is None
-            else WorkerGaveUp(worker=process.name, **how)
-        )
-        return [gave_up, *self._gave_up(process, after, exited, now)]
-
-    def _gave_up(
-        self, process: _Managed, after: GaveUp, exited: Exited, now: float
-    ) -> list[Action]:
-        message = (
-            f"{process.name} ended with exit code "
-            f"{exited.exit_code}{f': {exited.message}' if exited.message else ''}"
-        )
-        fatal = after.cause is Cause.FATAL
-        if not fatal:
-            message += (
-                f"; {after.record.restarts} of "
-                f"{count(process.policy.max_restarts, 'restart is', 'restarts are')} used up"
-            )
-        if process.index is None:
-            return self._decide(
-                End(
-                    Phase.FAILED,
-                    EndReason.NON_RETRYABLE_EXIT if fatal else EndReason.COORDINATOR_FAILED,
-                    message,
-                ),
-                now,
-            )
-        self._gone.add(process.index)
-        reason = EndReason.NON_RETRYABLE_EXIT if fatal else EndReason.QUORUM_UNREACHABLE
-        return [WriteJobInput(tuple(sorted(self._gone)), End(Phase.FAILED, reason, message))]
+        verdict = after_end(process.record, cause, process.started_at, now, process.policy)
+        if isinstance(verdict, Record):
+            return [self._schedule_restart(process, exited, cause, verdict, now)]
+        return self._give_up(process, exited, verdict, now)
 
     def _coordinator_cause(self, exited: Exited) -> Cause:
-        """Classify the end of a coordinator that has not ended the job.
+        """Classify the end of a coordinator that has not ended the job."""
+        # A locked run directory is free again after a restart.
+        if exited.exit_code in self._non_retryable and exited.reason != RUN_DIRECTORY_LOCKED:
+            return Cause.FATAL
+        return Cause.FAILED
 
-        A locked run directory is free again after a restart.
-        """
-        fatal = exited.exit_code in self._non_retryable and exited.reason != RUN_DIRECTORY_LOCKED
-        return Cause.FATAL if fatal else Cause.FAILED
+    def _schedule_restart(
+        self, process: _Managed, exited: Exited, cause: Cause, next_record: Record, now: float
+    ) -> Notice:
+        """Let a process wait for its next attempt, and return the notice that says so."""
+        fields = _notice_fields(process, exited)
+        fields["in_s"] = round(next_record.not_before - now, 3)
+        # Only failures count against the budget.
+        if cause is Cause.FAILED:
+            fields["restart"] = next_record.restarts
+            fields["of"] = process.policy.max_restarts
+        else:
+            fields["disruption"] = next_record.disruptions
 
-    def _decide(self, end: End, now: float) -> list[Action]:
-        self.end = end
-        self._finish(term_at=now)
+        process.record = next_record
+        process.state = _State.WAITING
+        if process.index is None:
+            return CoordinatorExited(**fields)
+        return WorkerExited(worker=process.name, **fields)
+
+    def _give_up(
+        self, process: _Managed, exited: Exited, verdict: GaveUp, now: float
+    ) -> list[Action]:
+        """Handle a process that will not be restarted."""
+        fields = _notice_fields(process, exited)
+        is_fatal = verdict.cause is Cause.FATAL
+        message = f"{process.name} ended with exit code {exited.exit_code}"
+        if exited.message:
+            message += f": {exited.message}"
+        if not is_fatal:
+            budget = count(process.policy.max_restarts, "restart is", "restarts are")
+            message += f"; {verdict.record.restarts} of {budget} used up"
+
+        # Without a coordinator, the job is over.
+        if process.index is None:
+            reason = EndReason.NON_RETRYABLE_EXIT if is_fatal else EndReason.COORDINATOR_FAILED
+            self._end_job(End(Phase.FAILED, reason, message), now)
+            return [CoordinatorGaveUp(**fields)]
+
+        # Whether the job can go on without this worker is for the coordinator to decide.
+        self._gone.add(process.index)
+        reason = EndReason.NON_RETRYABLE_EXIT if is_fatal else EndReason.QUORUM_UNREACHABLE
+        job_input = WriteJobInput(tuple(sorted(self._gone)), End(Phase.FAILED, reason, message))
+        return [WorkerGaveUp(worker=process.name, **fields), job_input]
+
+    # -- the end of the job ------------------------------------------------------------------------
+
+    def _on_job_finished(self, event: JobFinished, now: float) -> None:
+        if self._over:
+            return
+        # Leave the coordinator time to dismiss the workers, and to wait for its last scrape.
+        self._alone_seconds = event.linger_seconds + COORDINATOR_ALONE_SECONDS
+        self._shut_down(term_at=now + max(DISMISSAL_SECONDS, self._alone_seconds))
+
+    def _on_stop_request(self, now: float) -> list[Action]:
+        # A second Ctrl-C does not wait for the processes to stop by themselves.
+        if self.interrupted:
+            return self._signal_all(signal.SIGKILL)
+        self.interrupted = True
+        # A job that is already over keeps its result.
+        if not self._over:
+            message = "stopped by a signal; run it again with this run directory to resume"
+            self.end = End(Phase.INTERRUPTED, EndReason.INTERRUPTED, message)
+        self._shut_down(term_at=now)
         return []
 
-    def _finish(self, term_at: float) -> None:
+    def _end_job(self, end: End, now: float) -> None:
+        self.end = end
+        self._shut_down(term_at=now)
+
+    def _shut_down(self, term_at: float) -> None:
         self._over = True
         self._term_at = term_at
         self._kill_at = term_at + self._drain_seconds
 
-    def _stop(self, now: float) -> list[Action]:
-        if self.interrupted:
-            return self._send(signal.SIGKILL)
-        if not self._over:
-            self.end = End(
-                Phase.INTERRUPTED,
-                EndReason.INTERRUPTED,
-                "stopped by a signal; run it again with this run directory to resume",
-            )
-        self.interrupted = True
-        self._finish(term_at=now)
-        return []
-
-    # -- time --------------------------------------------------------------------------------------
-
-    def _tick(self, now: float) -> list[Action]:
-        actions: list[Action] = []
+    def _send_due_signals(self, now: float) -> list[Action]:
+        # Once the workers are gone, the coordinator has nobody left to dismiss.
         if self._term_at is not None and not self.running_workers:
             self._term_at = min(self._term_at, now + self._alone_seconds)
+
+        actions: list[Action] = []
         if self._term_at is not None and now >= self._term_at:
             self._term_at = None
-            actions += self._send(signal.SIGTERM)
+            actions += self._signal_all(signal.SIGTERM)
         if self._kill_at is not None and now >= self._kill_at:
             self._kill_at = None
-            actions += self._send(signal.SIGKILL)
-        return actions + self._starts(now)
+            actions += self._signal_all(signal.SIGKILL)
+        return actions
 
-    def _starts(self, now: float) -> list[Action]:
+    def _signal_all(self, number: signal.Signals) -> list[Action]:
+        return [SendSignal(process.name, number) for process in self._running]
+
+    # -- starts ------------------------------------------------------------------------------------
+
+    def _add(
+        self, name: str, index: int | None, policy: RestartPolicy, last_attempt: int = 0
+    ) -> None:
+        self._processes[name] = _Managed(name, index, Record(attempt=last_attempt + 1), policy)
+
+    def _start_due_processes(self, now: float) -> list[Action]:
         if self._over:
             return []
         actions: list[Action] = []
         for process in self._waiting:
             if now >= process.record.not_before:
-                process.state, process.started_at, process.started = (
-                    _State.RUNNING,
-                    now,
-                    process.record.attempt,
-                )
+                process.state = _State.RUNNING
+                process.started_at = now
+                process.last_started_attempt = process.record.attempt
                 actions.append(StartProcess(process.name, process.record.attempt))
         return actions
 
-    def _want(self, indexes: tuple[int, ...]) -> None:
+    def _on_workers_wanted(self, indexes: tuple[int, ...]) -> None:
         for index in indexes:
-            self._processes.setdefault(
-                worker_name(index),
-                _Managed(worker_name(index), index, Record(), self._worker_policy),
-            )
+            if worker_name(index) not in self._processes:
+                self._add(worker_name(index), index, self._worker_policy)
         for process in list(self._processes.values()):
-            process.wanted = process.index is None or process.index in indexes
-            if not process.wanted and process.state is not _State.RUNNING:
+            process.is_wanted = process.index is None or process.index in indexes
+            # One that still runs is kept, because its exit has yet to be handled.
+            if not process.is_wanted and process.state is not _State.RUNNING:
                 del self._processes[process.name]
         self._paused = False
 
     @property
+    def _running(self) -> list[_Managed]:
+        return [process for process in self._processes.values() if process.state is _State.RUNNING]
+
+    @property
     def _waiting(self) -> list[_Managed]:
+        """The processes that start as soon as their delay is over."""
+        if self._paused:
+            return []
         return [
             process
             for process in self._processes.values()
-            if process.state is _State.WAITING and process.wanted and not self._paused
-        ]
-
-    def _send(self, number: signal.Signals) -> list[Action]:
-        return [
-            SendSignal(process.name, number)
-            for process in self._processes.values()
-            if process.state is _State.RUNNING
+            if process.state is _State.WAITING and process.is_wanted
         ]

@@ -1,5 +1,6 @@
-"""Run a command that cannot watch the lifeline itself, such as a container runtime or a scheduler,
-which may not pass on descriptors.
+"""Run a command that cannot watch the supervisor's lifeline itself.
+
+A container runtime or a scheduler, for example, may not pass on descriptors.
 """
 
 from __future__ import annotations
@@ -12,11 +13,15 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from fedcore.supervision.signals import shell_exit_code
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _KILL_SECONDS = 25.0
+"""Time between SIGTERM and SIGKILL after the supervisor has died."""
 _NOT_FOUND = 127
+"""Exit code, as in a shell."""
 
 
 def run_tethered(command: Sequence[str]) -> int:
@@ -34,6 +39,7 @@ def run_tethered(command: Sequence[str]) -> int:
     orphaned = threading.Event()
 
     def watch() -> None:
+        # The lifeline is a pipe that reaches its end when the supervisor dies.
         while os.read(lifeline, 64):
             pass
         orphaned.set()
@@ -45,5 +51,6 @@ def run_tethered(command: Sequence[str]) -> int:
     threading.Thread(target=watch, name="lifeline", daemon=True).start()
     code = child.wait()
     if orphaned.is_set():
+        # Nobody else is left to kill the processes that the command has started.
         os.killpg(os.getpid(), signal.SIGKILL)
-    return code if code >= 0 else 128 - code
+    return shell_exit_code(code)
