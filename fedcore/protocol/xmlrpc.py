@@ -450,7 +450,7 @@ class _DocumentReader:
             raise InvalidXmlError(f"unexpected <{tag[:40]}> inside <{parent.tag or 'document'}>")
         if len(self._open) > _MAX_DEPTH:
             raise InvalidXmlError(f"elements nested deeper than {_MAX_DEPTH}")
-        if parent.tag == "value" and "".join(parent.text).strip():
+        if parent.text and parent.tag == "value" and "".join(parent.text).strip():
             raise InvalidXmlError("a value has both text and a type")
 
         parent.last_child = tag
