@@ -54,21 +54,25 @@ SLOW_FILES = (
 """Parallel runs begin with these, so that no process is left alone with one of them at the end."""
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    for item in () if ON_LINUX else items:
-        if item.get_closest_marker("linux"):
-            item.add_marker(pytest.mark.skip(reason="they need Linux"))
-    if hasattr(config, "workerinput"):
-        items.sort(
-            key=lambda item: next(
-                (
-                    rank
-                    for rank, start in enumerate(SLOW_FILES)
-                    if item.nodeid.startswith(f"tests/{start}")
-                ),
-                99,
-            )
-        )
+    if not ON_LINUX:
+        for item in items:
+            if item.get_closest_marker("linux"):
+                item.add_marker(pytest.mark.skip(reason="they need Linux"))
+    is_parallel = hasattr(config, "workerinput")
+    if is_parallel:
+        items.sort(key=_position_in_parallel_run)
+
+
+def _position_in_parallel_run(item):
+    # Tests on an API server mostly wait. At the very end, they would leave the processors idle.
+    if item.get_closest_marker("apiserver"):
+        return len(SLOW_FILES)
+    for position, start in enumerate(SLOW_FILES):
+        if item.nodeid.startswith(f"tests/{start}"):
+            return position
+    return len(SLOW_FILES) + 1
 
 
 @pytest.hookimpl(wrapper=True)
