@@ -1,11 +1,9 @@
-"""Writes the files at the end of a run: summary.json, model.safetensors and the termination
-message.
-"""
+"""Write a run's final files: summary.json, model.safetensors and the termination message."""
 
 from __future__ import annotations
 
 import json
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
@@ -30,6 +28,8 @@ if TYPE_CHECKING:
 
 _TERMINATION_BYTES = 4096
 """Maximum length of a termination message that the kubelet keeps."""
+_MESSAGE_CHARS = 512
+_SHORT_MESSAGE_CHARS = 256
 
 
 class ResultWriter:
@@ -57,73 +57,70 @@ class ResultWriter:
         summary = summarize(
             read_events(self._run_dir / EVENTS), run_dir=self._run_dir, end=known_end
         )
-        for write in (
-            self._event_log.sync,
-            lambda: publish_newest_version(self._run_dir),
-            lambda: publish_best_version(self._run_dir, summary),
-            lambda: write_json(self._run_dir / SUMMARY, summary.to_json()),
-        ):
-            try:
-                write()
-            except OSError as error:
-                log_event("last_files_incomplete", error=str(error))
-        trackers, self._trackers = self._trackers, Trackers()  # they hear of the end only once
+        self._write_files(summary)
+
+        # The trackers hear of the end only once, even if the files are updated later.
+        trackers = self._trackers
+        self._trackers = Trackers()
         trackers.on_run_end(summary.to_json())
-        away = [*summary.sites_undelivered, *summary.sites_without_results]
+
         if self._termination_file is not None:
-            message = {
-                "schema": 1,
-                "final": True,
-                "phase": str(end.phase),
-                "reason": str(end.reason),
-                "message": end.message[:512],
-                "rounds": summary.rounds_completed,
-                "metrics": summary.metrics or {},
-                **_selection(summary),
-                **({"undelivered": away[:UNDELIVERED_SITES]} if away else {}),
-                **(
-                    {"workers_with_state": summary.workers_with_state}
-                    if summary.workers_with_state
-                    else {}
-                ),
-                **(
-                    {"workers_lost_state": len(summary.workers_lost_state)}
-                    if summary.workers_lost_state
-                    else {}
-                ),
-                "artifact": MODEL,
-                **self._model_digest(),
-            }
-            if (
-                len(json.dumps(message)) > _TERMINATION_BYTES
-            ):  # metric names can be long, and the operator would take truncated JSON for a crash
-                main = {
-                    name: value
-                    for name, value in message["metrics"].items()
-                    if name == summary.main_metric
-                }
-                message |= {"metrics": main, "message": end.message[:256]}
+            message = _termination_message(end, summary, self._run_dir / MODEL)
             try:
                 self._termination_file.write_text(json.dumps(message), encoding="utf-8")
             except OSError as error:
                 log_event("termination_message_failed", error=str(error))
 
-    def _model_digest(self) -> dict[str, str]:
-        """Return the checksum of the model, to verify a download; nothing if there is no model."""
-        try:
-            return {"sha256": hash_file(self._run_dir / MODEL)}
-        except OSError:
-            return {}
+    def _write_files(self, summary: RunSummary) -> None:
+        """Write as many of the final files as possible, even if one of them fails."""
+        steps = (
+            self._event_log.sync,
+            lambda: publish_newest_version(self._run_dir),
+            lambda: publish_best_version(self._run_dir, summary),
+            lambda: write_json(self._run_dir / SUMMARY, summary.to_json()),
+        )
+        for step in steps:
+            try:
+                step()
+            except OSError as error:
+                log_event("last_files_incomplete", error=str(error))
 
 
-def _selection(summary: RunSummary) -> dict[str, Any]:
-    """Return the main metric, and its best value and round, where they are known."""
-    main, best = summary.main_metric, summary.best
-    if main is None:
-        return {}
-    return {"main_metric": main} | (
-        {} if best is None else {"best_round": best.round, "best_value": best.metrics[main]}
-    )
+def _termination_message(end: JobEnd, summary: RunSummary, model: Path) -> dict[str, Any]:
+    """Return the message that tells the supervisor how the job has ended."""
+    metrics = summary.metrics or {}
+    message: dict[str, Any] = {
+        "schema": 1,
+        "final": True,
+        "phase": str(end.phase),
+        "reason": str(end.reason),
+        "message": end.message[:_MESSAGE_CHARS],
+        "rounds": summary.rounds_completed,
+        "metrics": metrics,
+    }
+    main_metric = summary.main_metric
+    if main_metric is not None:
+        message["main_metric"] = main_metric
+        if summary.best is not None:
+            message["best_round"] = summary.best.round
+            message["best_value"] = summary.best.metrics[main_metric]
+    undelivered = [*summary.sites_undelivered, *summary.sites_without_results]
+    if undelivered:
+        message["undelivered"] = undelivered[:UNDELIVERED_SITES]
+    if summary.workers_with_state:
+        message["workers_with_state"] = summary.workers_with_state
+    if summary.workers_lost_state:
+        message["workers_lost_state"] = len(summary.workers_lost_state)
+    message["artifact"] = MODEL
+    # The checksum lets a download be verified. A run that has failed early has no model.
+    with suppress(OSError):
+        message["sha256"] = hash_file(model)
+
+    # Metric names can be long, and the operator would take truncated JSON for a crash.
+    if len(json.dumps(message)) > _TERMINATION_BYTES:
+        message["metrics"] = {name: metrics[name] for name in metrics if name == main_metric}
+        message["message"] = end.message[:_SHORT_MESSAGE_CHARS]
+    return message
 
 
 def repeat_end(end: RunFinished, run_dir: Path, termination_file: Path, note: str = "") -> int:
