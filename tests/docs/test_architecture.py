@@ -9,7 +9,7 @@ from collections import Counter
 from tests.cluster.places import REPOSITORY
 
 PAGE = REPOSITORY / "docs/development/architecture.md"
-MAX_FILES = 18
+MAX_FILES = 13
 
 
 def steps(text):
