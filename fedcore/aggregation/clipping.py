@@ -25,41 +25,51 @@ if TYPE_CHECKING:
 _MARGINS = (2**-20, 2**-14, 2**-8, 2**-4, 2**-2, 0.51)
 """Margins below the limit that are tried in turn, until the norm is within it after rounding.
 Rounding at most doubles a delta."""
+_SUMMATION_MARGIN = 2**-30
+"""The norm stays this far below the limit, because the check of ``maxNorm`` adds the squares in a
+different order."""
 
 
 def clip_update(weights: ModelBytes, base: ModelBytes, limit: float) -> float:
-    """Scale ``weights - base`` down in place if its L2 norm exceeds ``limit``, and return the norm
-    before clipping.
+    """Scale ``weights - base`` down in place if its L2 norm exceeds ``limit``.
+
+    Return the norm before clipping.
 
     The norm covers all trained tensors, and the limit holds for the values as they are stored,
     after rounding. An update whose norm is not finite is left unchanged, so that validation can
     name the tensor.
     """
-
-    def chunks() -> Iterator[tuple[Dtype, Raw, Raw]]:
-        return (
-            (dtype_of(chunk[0]), weights.view(*chunk), base.view(*chunk))
-            for chunk in trained_chunks(base.layout)
-        )
-
-    def norm_after(factor: float) -> float:
-        deltas = (
-            dtype.subtract(_scale(dtype, new, old, factor), old) for dtype, new, old in chunks()
-        )
-        return math.sqrt(sum(float(np.square(delta).sum()) for delta in deltas))
-
     with np.errstate(all="ignore"):
-        norm = norm_after(1.0)
+        norm = _scaled_norm(weights, base, factor=1.0)
         if limit < norm < math.inf:
-            factors = (limit / norm * (1 - margin) for margin in _MARGINS)
-            # Stay just below the limit, because the check of maxNorm adds the squares in another
-            # order.
-            factor = next(
-                (factor for factor in factors if norm_after(factor) <= limit * (1 - 2**-30)), 0.0
-            )
-            for dtype, new, old in chunks():
+            factor = _find_factor(weights, base, norm, limit)
+            for dtype, new, old in _chunks(weights, base):
                 new[:] = _scale(dtype, new, old, factor)
     return norm
+
+
+def _find_factor(weights: ModelBytes, base: ModelBytes, norm: float, limit: float) -> float:
+    """Return a factor for the delta that keeps its norm within the limit even after rounding."""
+    for margin in _MARGINS:
+        factor = limit / norm * (1 - margin)
+        if _scaled_norm(weights, base, factor) <= limit * (1 - _SUMMATION_MARGIN):
+            return factor
+    return 0.0
+
+
+def _scaled_norm(weights: ModelBytes, base: ModelBytes, factor: float) -> float:
+    """Return the L2 norm that the delta would have after it is scaled and rounded to its dtypes."""
+    deltas = (
+        dtype.subtract(_scale(dtype, new, old, factor), old)
+        for dtype, new, old in _chunks(weights, base)
+    )
+    return math.sqrt(sum(float(np.square(delta).sum()) for delta in deltas))
+
+
+def _chunks(weights: ModelBytes, base: ModelBytes) -> Iterator[tuple[Dtype, Raw, Raw]]:
+    """Yield the dtype, the new values and the old values of each chunk of the trained tensors."""
+    for tensor, start, count in trained_chunks(base.layout):
+        yield dtype_of(tensor), weights.view(tensor, start, count), base.view(tensor, start, count)
 
 
 def _scale(dtype: Dtype, new: Raw, old: Raw, factor: float) -> Raw:
@@ -68,4 +78,5 @@ def _scale(dtype: Dtype, new: Raw, old: Raw, factor: float) -> Raw:
         return new
     scaled = np.empty_like(old)
     dtype.store(dtype.doubles(old)[0] + factor * dtype.subtract(new, old), scaled)
+    # A value that has not changed keeps its bits, even if it is negative zero or NaN.
     return np.where(new == old, old, scaled)

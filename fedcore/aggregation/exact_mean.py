@@ -16,9 +16,15 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import numpy as np
 
-from fedcore.aggregation.exact_sum import ExactSum
+from fedcore.aggregation.exact_sum import ExactSum, Part
 from fedcore.aggregation.partial_sum import merge_partial_sum
-from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, DtypeKind, dtype_of
+from fedcore.aggregation.tensors.dtypes import (
+    BLOCK_VALUES,
+    DtypeKind,
+    ceil_div,
+    count_blocks,
+    dtype_of,
+)
 from fedcore.aggregation.tensors.errors import (
     InvalidResultError,
     NoUpdatesError,
@@ -29,16 +35,18 @@ from fedcore.aggregation.tensors.model_file import PartialSumFile
 from fedcore.protocol.messages import MAX_SAMPLES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from fedcore.aggregation.exact_sum import Integers
-    from fedcore.aggregation.tensors.dtypes import Dtype, Raw
+    from fedcore.aggregation.tensors.dtypes import Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
+    from fedcore.aggregation.tensors.safetensors_header import Tensor
 
 
 StartAll: TypeAlias = "Callable[[Sequence[Callable[[], None]]], Callable[[], None]]"
 """Starts all functions, in any order or concurrently. Returns a function that waits for them and
 re-raises one of their errors."""
+_Stripe: TypeAlias = "Sequence[Part]"
 
 STRIPE_BYTES = 2**20
 """Maximum total size in bytes of the parts that a lane passes to the caller at once."""
@@ -47,6 +55,7 @@ _PART_VALUES = 2**16
 in the CPU cache."""
 _MIN_STRIPES = 2
 """Minimum number of stripes (2 MiB) that justifies a thread."""
+_ALIGNMENT_BYTES = 8
 
 
 def run_in_turn(functions: Sequence[Callable[[], None]]) -> Callable[[], None]:
@@ -89,8 +98,9 @@ class Workspace:
         return self._begin_mean(base, self)
 
     def sums(self, blocks: Sequence[int]) -> list[Integers]:
-        """Return uninitialized int64 arrays of shape (blocks, 64), one per block count, in the
-        memory of the previous call if they fit.
+        """Return one uninitialized int64 array of shape (blocks, 64) for each block count.
+
+        The arrays reuse the memory of the previous call if they fit.
         """
         ends = [0, *accumulate(blocks)]
         if len(self._sums) < ends[-1]:
@@ -153,27 +163,22 @@ class ExactMean:
         self.updates: list[tuple[int, int]] = []
         """Index of the worker and samples of each update that was added."""
         self._base = base
-        self._summed = [base.layout.is_summed(tensor) for tensor in base.layout.tensors]
+        self._is_summed = [base.layout.is_summed(tensor) for tensor in base.layout.tensors]
         self._workspace = workspace or Workspace()
         self._dtypes = [dtype_of(tensor) for tensor in base.layout.tensors]
-        tensors = {
-            index: one
-            for index, one in enumerate(base.layout.tensors)
-            if one.values and (only is None or index in only)
-        }
-        blocks = [
-            0 if tensor.dtype == "F64" else -(-tensor.values // BLOCK_VALUES)
-            for tensor in tensors.values()
-        ]
-        self.parts = {
-            tensor.name: list(self._parts(index, sums))
-            for (index, tensor), sums in zip(
-                tensors.items(), self._workspace.sums(blocks), strict=True
-            )
-        }
+        tensors = {}
+        for index, tensor in enumerate(base.layout.tensors):
+            is_selected = only is None or index in only
+            if is_selected and tensor.values:
+                tensors[index] = tensor
+        accumulators = self._workspace.sums(list(map(_accumulator_blocks, tensors.values())))
+        self.parts: dict[str, list[Part]] = {}
         """The parts of each tensor that has values, by its name."""
-        self._stripes = list(_stripes(chain.from_iterable(self.parts.values()), self._dtypes))
-        self._broken = False
+        for (index, tensor), sums in zip(tensors.items(), accumulators, strict=True):
+            self.parts[tensor.name] = list(self._split_tensor(index, sums))
+        self._stripes = list(_group_into_stripes(chain.from_iterable(self.parts.values())))
+        self._is_incomplete = False
+        """Set while updates are being added, so that it stays set if reading one of them fails."""
 
     @property
     def count(self) -> int:
@@ -198,24 +203,27 @@ class ExactMean:
         EOFError, OSError
             A file could not be read. The sums are then incomplete and can no longer be used.
         """
-        updates = self._merge(updates)
-        self._broken = True
-        share = max(-(-len(self._stripes) // len(self._workspace.buffers)), _MIN_STRIPES)
-        shares = _grouped(self._stripes, share)
-        self._workspace.start_all(
-            [
-                partial(self._add, memory, stripes, updates)
-                for memory, stripes in zip(self._workspace.buffers, shares, strict=False)
-            ]
-        )()
-        self._broken = False
-        self._count(updates)
+        updates = self._check_and_merge(updates)
+
+        # Each lane adds all updates to its own share of the stripes.
+        lanes = self._workspace.buffers
+        stripes_per_lane = max(ceil_div(len(self._stripes), len(lanes)), _MIN_STRIPES)
+        shares = _batches(self._stripes, stripes_per_lane)
+        jobs = [
+            partial(self._add_stripes, memory, stripes, updates)
+            for memory, stripes in zip(lanes, shares, strict=False)
+        ]
+        self._is_incomplete = True
+        wait = self._workspace.start_all(jobs)
+        wait()
+        self._is_incomplete = False
+        self._record(updates)
 
     def pieces(self, *last: UpdateFile) -> Iterator[MeanPiece]:
-        """Add the last updates and yield the mean, tensor by tensor in the order of the global
-        model, rounded to each tensor's dtype.
+        """Add the last updates and yield the mean, rounded to each tensor's dtype.
 
-        This takes one pass over the sums. After the last piece more updates can be added.
+        The pieces come in the order of the global model. This takes one pass over the sums. After
+        the last piece more updates can be added.
 
         Raises
         ------
@@ -226,22 +234,22 @@ class ExactMean:
         InvalidResultError
             A sum overflows its dtype.
         """
-        last = self._merge(last)
-        if not self.count + len(last):
+        last = self._check_and_merge(last)
+        if not self.updates and not last:
             raise NoUpdatesError("cannot compute a mean without updates")
         return self._pieces(last)
 
-    def _merge(self, given: Sequence[UpdateFile]) -> tuple[UpdateFile, ...]:
-        """Check the updates, merge those that are partial sums, and return the others."""
-        updates = tuple(update for update in given if not isinstance(update, PartialSumFile))
+    def _check_and_merge(self, uploads: Sequence[UpdateFile]) -> tuple[UpdateFile, ...]:
+        """Check the uploads, merge those that are partial sums, and return the single updates."""
+        updates = tuple(upload for upload in uploads if not isinstance(upload, PartialSumFile))
         self._check(updates)
-        for update in given:
-            if isinstance(update, PartialSumFile):
-                merge_partial_sum(self, update)
+        for upload in uploads:
+            if isinstance(upload, PartialSumFile):
+                merge_partial_sum(self, upload)
         return updates
 
     def _check(self, updates: Sequence[UpdateFile]) -> None:
-        if self._broken:
+        if self._is_incomplete:
             raise RuntimeError(
                 "the sums are incomplete, because an earlier update could not be read completely"
             )
@@ -253,141 +261,138 @@ class ExactMean:
                 )
             update.check_layout(self._base.layout)
 
-    def _count(self, updates: Sequence[UpdateFile]) -> None:
+    def _record(self, updates: Sequence[UpdateFile]) -> None:
         self.updates += [(update.index, update.samples) for update in updates]
 
-    def _parts(self, index: int, sums: Integers) -> Iterator[Part]:
-        dtype, values = self._dtypes[index], self._base.layout.tensors[index].values
-        size = STRIPE_BYTES // 4 if dtype.code == "F32" and kernels is not None else _PART_VALUES
-        for start in range(0, values, size):
-            stop = min(start + size, values)
-            blocks = slice(start // BLOCK_VALUES, -(-stop // BLOCK_VALUES))
+    def _split_tensor(self, index: int, sums: Integers) -> Iterator[Part]:
+        """Yield the parts of a tensor, each with its rows of the accumulators ``sums``."""
+        dtype = self._dtypes[index]
+        values = self._base.layout.tensors[index].values
+        part_values = _PART_VALUES
+        if dtype.code == "F32" and kernels is not None:
+            # The kernel makes only one pass, so a part need not fit in the CPU cache.
+            part_values = STRIPE_BYTES // dtype.size
+        for start in range(0, values, part_values):
+            stop = min(start + part_values, values)
+            blocks = slice(start // BLOCK_VALUES, count_blocks(stop))
             yield Part(index, start, stop, blocks, ExactSum(dtype, stop - start, sums[blocks]))
 
-    def _add(
-        self, memory: Raw, stripes: Sequence[Sequence[Part]], updates: Sequence[UpdateFile]
+    def _add_stripes(
+        self, memory: Raw, stripes: Sequence[_Stripe], updates: Sequence[UpdateFile]
     ) -> None:
-        indices = [update.checked.layout.indices for update in updates]
         for stripe in stripes:
-            for part, buffer in zip(stripe, self._buffers(memory, stripe), strict=True):
-                self._add_part(part, buffer, updates, indices)
+            for part, buffer in _assign_buffers(memory, stripe):
+                self._add_part(part, buffer, updates)
 
-    def _add_part(
-        self,
-        part: Part,
-        buffer: Raw,
-        updates: Sequence[UpdateFile],
-        indices: Sequence[Mapping[str, int]],
-    ) -> None:
+    def _add_part(self, part: Part, buffer: Raw, updates: Sequence[UpdateFile]) -> None:
+        """Add one part of each update to its sums. ``buffer`` is scratch memory for the values."""
         name = self._base.layout.tensors[part.index].name
-        for update, index_of in zip(updates, indices, strict=True):
-            index = index_of[name]
+        for update in updates:
+            # An update may store its tensors in a different order than the global model.
+            index = update.checked.layout.indices[name]
             values = update.values(index, part.start * buffer.itemsize, buffer)
-            part.sum.add(
-                values,
-                update.checked.exponents[index][:, part.blocks],
-                1 if self._summed[part.index] else update.samples,
-            )
+            exponents = update.checked.exponents[index][:, part.blocks]
+            weight = 1 if self._is_summed[part.index] else update.samples
+            part.sum.add(values, exponents, weight)
 
-    def _mean_part(self, part: Part, raw: Raw, samples: int) -> None:
-        dtype, constants = self._dtypes[part.index], part.sum.constants
+    def _write_mean(self, part: Part, out: Raw, samples: int) -> None:
+        """Write the bits of a part's mean to ``out``."""
+        dtype = self._dtypes[part.index]
+        tensor = self._base.layout.tensors[part.index]
+        divisor = 1 if self._is_summed[part.index] else samples
         try:
             with np.errstate(over="raise"):
-                part.sum.mean(raw, 1 if self._summed[part.index] else samples)
+                part.sum.mean(out, divisor)
         except (OverflowError, FloatingPointError):
-            name = self._base.layout.tensors[part.index].name
             raise InvalidResultError(
-                f"the sum of tensor {name!r} overflows {dtype.native}"
+                f"the sum of tensor {tensor.name!r} overflows {dtype.native}"
             ) from None
-        # The mean is also still 0 wherever the model has an infinity.
-        if dtype.kind is DtypeKind.FLOAT and np.count_nonzero(raw) < raw.size:
-            # Preserve infinities and the sign of zeros, so that a value that no worker changes
-            # stays bit-identical.
-            base = np.empty_like(raw)
-            self._base.read(part.index, part.start * raw.itemsize, base.view(np.uint8).data)
-            same = (raw == 0) & (base == dtype.sign)
-            if constants is not None:
-                same |= constants.ravel()[: raw.size]
-            np.copyto(raw, base, where=same)
 
-    def _buffers(self, memory: Raw, stripe: Sequence[Part], half: int = 0) -> Iterator[Raw]:
-        """Yield memory for the values of each part of a stripe, from the first or second ``half``
-        of a lane's memory.
-        """
-        start = half * STRIPE_BYTES
-        for part in stripe:
-            dtype = self._dtypes[part.index]
-            size = (part.stop - part.start) * dtype.size
-            yield memory[start : start + size].view(dtype.unsigned)
-            start += _aligned(size)
+        # A value that no worker changes must stay bit-identical, but the sums turn negative zero,
+        # infinity and NaN into 0. So if the mean has zeros, restore these from the global model.
+        if dtype.kind is DtypeKind.FLOAT and np.count_nonzero(out) < out.size:
+            base = self._base.copy_values(tensor, part.start, out.size)
+            negative_zero = dtype.sign
+            keeps_base = (out == 0) & (base == negative_zero)
+            if part.sum.constants is not None:
+                keeps_base |= part.sum.constants.ravel()[: out.size]
+            np.copyto(out, base, where=keeps_base)
 
     def _pieces(self, last: Sequence[UpdateFile]) -> Iterator[MeanPiece]:
-        self._broken = bool(last)
-        indices = [update.checked.layout.indices for update in last]
+        """Yield the mean with double buffering.
+
+        Each lane computes one stripe in one half of its memory. Meanwhile the caller consumes the
+        previous stripes, which are in the other halves.
+        """
+        self._is_incomplete = bool(last)
         samples = self.samples + sum(update.samples for update in last)
 
-        def compute(memory: Raw, stripe: Sequence[Part], half: int) -> None:
-            for part, raw in zip(stripe, self._buffers(memory, stripe, half), strict=True):
-                self._add_part(part, raw, last, indices)
-                self._mean_part(part, raw, samples)
+        def compute(memory: Raw, stripe: _Stripe) -> None:
+            for part, buffer in _assign_buffers(memory, stripe):
+                self._add_part(part, buffer, last)
+                self._write_mean(part, buffer, samples)
 
-        def computed(group: Sequence[tuple[Raw, Sequence[Part]]], half: int) -> Iterator[MeanPiece]:
-            for memory, stripe in group:
-                for part, raw in zip(stripe, self._buffers(memory, stripe, half), strict=True):
-                    yield MeanPiece(part.index, part.start, raw)
-
-        # Each lane computes a stripe. While the caller writes these, the lanes compute the next
-        # ones in the other half of their memory.
-        previous: Sequence[tuple[Raw, Sequence[Part]]] = ()
-        half = 0
-        for stripes in _grouped(self._stripes, len(self._workspace.buffers)):
-            group = list(zip(self._workspace.buffers, stripes, strict=False))
-            wait = self._workspace.start_all(
-                [partial(compute, memory, stripe, half) for memory, stripe in group]
-            )
+        lanes = self._workspace.buffers
+        finished: list[tuple[Raw, _Stripe]] = []
+        for turn, stripes in enumerate(_batches(self._stripes, len(lanes))):
+            offset = (turn % 2) * STRIPE_BYTES
+            halves = [memory[offset:] for memory in lanes]
+            running = list(zip(halves, stripes, strict=False))
+            jobs = [partial(compute, memory, stripe) for memory, stripe in running]
+            wait = self._workspace.start_all(jobs)
             try:
-                yield from computed(previous, 1 - half)
+                yield from _pieces_of(finished)
             finally:
-                wait()
-            previous, half = group, 1 - half
-        yield from computed(previous, 1 - half)
-        self._broken = False
-        self._count(last)
+                wait()  # even if the caller stops early, no thread may go on using the memory
+            finished = running
+        yield from _pieces_of(finished)
+        self._is_incomplete = False
+        self._record(last)
 
 
-@dataclass(frozen=True, slots=True)
-class Part:
-    """The values from ``start`` to ``stop`` of the tensor at ``index``, with the ``blocks`` that
-    they span and their running ``sum``.
-    """
-
-    index: int
-    start: int
-    stop: int
-    blocks: slice
-    sum: ExactSum
+def _accumulator_blocks(tensor: Tensor) -> int:
+    """Return how many blocks of 64-bit accumulators a tensor needs. float64 uses only planes."""
+    return 0 if tensor.dtype == "F64" else count_blocks(tensor.values)
 
 
-def _stripes(parts: Iterable[Part], dtypes: Sequence[Dtype]) -> Iterator[list[Part]]:
+def _group_into_stripes(parts: Iterable[Part]) -> Iterator[_Stripe]:
     """Group consecutive parts into stripes, so that many small tensors are passed on together."""
     stripe: list[Part] = []
-    free = STRIPE_BYTES
+    free_bytes = STRIPE_BYTES
     for part in parts:
-        size = _aligned((part.stop - part.start) * dtypes[part.index].size)
-        if size > free:
+        size = _aligned((part.stop - part.start) * part.sum.dtype.size)
+        if size > free_bytes:
             yield stripe
-            stripe, free = [], STRIPE_BYTES
+            stripe = []
+            free_bytes = STRIPE_BYTES
         stripe.append(part)
-        free -= size
+        free_bytes -= size
     if stripe:
         yield stripe
 
 
+def _assign_buffers(memory: Raw, stripe: _Stripe) -> Iterator[tuple[Part, Raw]]:
+    """Yield each part of a stripe with the slice of ``memory`` that holds its values."""
+    offset = 0
+    for part in stripe:
+        dtype = part.sum.dtype
+        size = (part.stop - part.start) * dtype.size
+        yield part, memory[offset : offset + size].view(dtype.unsigned)
+        offset += _aligned(size)
+
+
+def _pieces_of(finished: Sequence[tuple[Raw, _Stripe]]) -> Iterator[MeanPiece]:
+    """Yield the pieces of stripes whose means have been written to their memory."""
+    for memory, stripe in finished:
+        for part, raw in _assign_buffers(memory, stripe):
+            yield MeanPiece(part.index, part.start, raw)
+
+
 def _aligned(size: int) -> int:
-    """Round up to a multiple of 8, so that each part starts at an aligned address."""
-    return -(-size // 8) * 8
+    """Round up a size in bytes, so that each part starts at an aligned address."""
+    return ceil_div(size, _ALIGNMENT_BYTES) * _ALIGNMENT_BYTES
 
 
-def _grouped(stripes: Sequence[list[Part]], count: int) -> Iterator[Sequence[list[Part]]]:
-    for first in range(0, len(stripes), count):
-        yield stripes[first : first + count]
+def _batches(stripes: Sequence[_Stripe], size: int) -> Iterator[Sequence[_Stripe]]:
+    for first in range(0, len(stripes), size):
+        yield stripes[first : first + size]

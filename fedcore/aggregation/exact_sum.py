@@ -18,11 +18,12 @@ Demmel and Nguyen, Parallel Reproducible Summation, IEEE Transactions on Compute
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT, DtypeKind
+from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT, DtypeKind, count_blocks
 from fedcore.aggregation.tensors.kernels import kernels
 
 if TYPE_CHECKING:
@@ -34,11 +35,15 @@ if TYPE_CHECKING:
 Integers: TypeAlias = "NDArray[np.int64]"
 Doubles: TypeAlias = "NDArray[np.float64]"
 
-_FULL = 2.0**62
+_ACCUMULATOR_LIMIT = 2.0**62
 """Accumulators stay below this bound. One bit is left unused to allow for rounding in
 `ExactSum._loads`."""
 PLANE_BITS = 32
-_DIGIT = 2**PLANE_BITS - 1
+_DIGIT_MASK = 2**PLANE_BITS - 1
+_PADDING_DIGITS = 3
+"""Number of zero digits below the lowest plane, so that `_leading_bits` can always look down."""
+_TAIL_MASK = 2**11 - 1
+"""The low bits of a 64-bit integer that do not fit in the 53 bits of a float64."""
 _BLOCKS_AT_ONCE = 512
 """Number of blocks whose planes are combined at once, which bounds the memory needed."""
 
@@ -53,8 +58,11 @@ class SumState(NamedTuple):
     integers: Integers
     """Shape (blocks, 64), or (0, 64) for float64. The last block is padded with zeros."""
     units: Integers
+    """Shape (blocks,)."""
     planes: Integers
+    """Shape (rows,)."""
     blocks: Integers
+    """Shape (rows,)."""
     digits: Integers
     """Shape (rows, 64)."""
     constants: Integers
@@ -64,15 +72,14 @@ class SumState(NamedTuple):
         """Return the state of a range of blocks, renumbered from 0."""
         rows = (blocks.start <= self.blocks) & (self.blocks < blocks.stop)
         constants = self.constants - blocks.start * BLOCK_VALUES
-        inside = (constants >= 0) & (constants < (blocks.stop - blocks.start) * BLOCK_VALUES)
-        moved = self.blocks[rows] - blocks.start
+        value_count = (blocks.stop - blocks.start) * BLOCK_VALUES
         return SumState(
-            self.integers[blocks],
-            self.units[blocks],
-            self.planes[rows],
-            moved,
-            self.digits[rows],
-            constants[inside],
+            integers=self.integers[blocks],
+            units=self.units[blocks],
+            planes=self.planes[rows],
+            blocks=self.blocks[rows] - blocks.start,
+            digits=self.digits[rows],
+            constants=constants[(constants >= 0) & (constants < value_count)],
         )
 
 
@@ -97,13 +104,13 @@ class ExactSum:
     """
 
     def __init__(self, dtype: Dtype, size: int, sums: Integers) -> None:
-        blocks = -(-size // BLOCK_VALUES)
+        blocks = count_blocks(size)
         self.constants: NDArray[np.bool_] | None = None
         self.dtype = dtype
         self._size = size
         self._sums = sums
         if self.has_integers:
-            sums.reshape(-1)[size:] = 0
+            sums.reshape(-1)[size:] = 0  # the padding of the last block
         self._units = np.full(blocks, NO_EXPONENT, np.int16)
         """Base-2 logarithms of the units; `NO_EXPONENT` while a sum is 0 and its memory has not
         been used."""
@@ -117,217 +124,292 @@ class ExactSum:
         ``raw`` holds their bits as unsigned integers of shape (size,). ``exponents`` is int16, of
         shape (2, blocks).
         """
+        # 1. Add the blocks that fit to the 64-bit accumulators. The others are called wide.
         if not self.has_integers:
-            left = np.arange(self._units.size)
+            wide = np.arange(self._units.size)
         elif self.dtype.code == "F32" and kernels is not None:
-            left = kernels.add(self._sums, self._units, self._loads, raw, exponents, samples)
+            wide = kernels.add(self._sums, self._units, self._loads, raw, exponents, samples)
         else:
-            left = self._add_in_numpy(raw, exponents, samples)
-        if left.size:
-            self._empty(left)
-            values = _blocks_of(raw, left)
-            if np.any(exponents[1, left] == NO_EXPONENT):
-                values = self._without_constants(values, left)
-            for part in self.dtype.doubles(values):
-                self._add_to_planes(left, part, samples)
+            wide = self._add_in_numpy(raw, exponents, samples)
+        if not wide.size:
+            return
+
+        # 2. Empty the accumulators of the wide blocks, so that later updates may fit again.
+        self._move_to_planes(wide)
+
+        # 3. Add the wide blocks to the planes. Infinity and NaN are only marked, and count as 0.
+        values = _blocks_of(raw, wide)
+        _, high = exponents
+        if np.any(high[wide] == NO_EXPONENT):
+            values = self._extract_constants(values, wide)
+        for summand in self.dtype.doubles(values):
+            self._add_to_planes(wide, summand, samples)
 
     def mean(self, out: Raw, samples: int) -> None:
-        """Write the sums divided by ``samples`` to ``out``, as the bits of values rounded to the
-        dtype.
+        """Divide the sums by ``samples``, round them to the dtype, and write their bits to ``out``.
 
         ``out`` has shape (size,).
         """
+        # 1. Divide the accumulators. That is the result for all blocks without planes.
         if self.dtype.code == "F32" and kernels is not None:
             kernels.mean(self._sums, self._units, out, samples)
         elif self.has_integers:
             self.dtype.store(self._quotients(samples).ravel()[: self._size], out)
         else:
             out.fill(0)
-        wide = (
-            np.flatnonzero(np.any([plane.slots >= 0 for plane in self._planes.values()], axis=0))
-            if self._planes
-            else np.empty(0, int)
-        )
-        rest = out.size % BLOCK_VALUES
-        rows = out[: out.size - rest].reshape(-1, BLOCK_VALUES)
+        if not self._planes:
+            return
+
+        # 2. Overwrite the blocks that have planes with the quotients of their complete sums.
+        wide = np.flatnonzero(np.any([plane.slots >= 0 for plane in self._planes.values()], axis=0))
         for start in range(0, wide.size, _BLOCKS_AT_ONCE):
             blocks = wide[start : start + _BLOCKS_AT_ONCE]
-            self._empty(blocks)
+            self._move_to_planes(blocks)
             means = np.empty((blocks.size, BLOCK_VALUES), out.dtype)
             self.dtype.store(self._wide_quotients(blocks, samples), means)
-            if blocks[-1] == len(rows):
-                out[out.size - rest :] = means[-1, :rest]
-                blocks, means = blocks[:-1], means[:-1]
-            rows[blocks] = means
+            _store_blocks(out, blocks, means)
 
     @property
     def has_integers(self) -> bool:
         """Whether the sums have 64-bit accumulators. Those of float64 values use only planes."""
         return len(self._sums) > 0
 
-    def state(self, first: int) -> SumState:
-        """Return the state of the sums, with the blocks numbered from ``first``."""
-        units = np.where(self._units == NO_EXPONENT, 0, self._units).astype(np.int64)
-        rows = [
-            (number, np.flatnonzero(plane.slots >= 0), plane)
-            for number, plane in sorted(self._planes.items())
-        ]
+    def state(self, first_block: int) -> SumState:
+        """Return the state of the sums, with the blocks numbered from ``first_block``."""
+        # Each list starts with an empty array, because there may be no planes to concatenate.
+        planes = [np.empty(0, np.int64)]
+        blocks = [np.empty(0, np.int64)]
+        digits = [np.empty((0, BLOCK_VALUES), np.int64)]
+        for number, plane in sorted(self._planes.items()):
+            used_blocks = np.flatnonzero(plane.slots >= 0)
+            planes.append(np.full(used_blocks.size, number))
+            blocks.append(used_blocks + first_block)
+            digits.append(plane.digits[plane.slots[used_blocks]])
+
+        constants = np.empty(0, np.int64)
+        if self.constants is not None:
+            constants = np.flatnonzero(self.constants) + first_block * BLOCK_VALUES
         return SumState(
-            self._sums,
-            units,
-            np.concatenate(
-                [
-                    np.empty(0, np.int64),
-                    *(np.full(blocks.size, number) for number, blocks, _ in rows),
-                ]
-            ),
-            np.concatenate([np.empty(0, np.int64), *(blocks + first for _, blocks, _ in rows)]),
-            np.concatenate(
-                [
-                    np.empty((0, BLOCK_VALUES), np.int64),
-                    *(plane.digits[plane.slots[blocks]] for _, blocks, plane in rows),
-                ]
-            ),
-            np.flatnonzero([] if self.constants is None else self.constants) + first * BLOCK_VALUES,
+            integers=self._sums,
+            units=np.where(self._units == NO_EXPONENT, 0, self._units).astype(np.int64),
+            planes=np.concatenate(planes),
+            blocks=np.concatenate(blocks),
+            digits=np.concatenate(digits),
+            constants=constants,
         )
 
     def merge(self, state: SumState) -> None:
         """Add sums that were accumulated elsewhere for the same positions of the tensor."""
         if self.has_integers:
-            load = np.abs(state.integers.astype(np.float64)).max(axis=1) * np.ldexp(
-                1.0, state.units
-            )
-            low = np.where(load == 0, NO_EXPONENT, state.units).astype(np.int16)
-            left = self._make_room(low, load)
-            integers = state.integers.copy()
-            integers[left] = 0
-            self._sums += integers << (low - self._units)[:, None]
-            self._empty(left)
-            self._add_integers_to_planes(left, state.integers[left], low[left])
+            self._merge_integers(state)
         for number in np.unique(state.planes):
             rows = state.planes == number
             self._add_to_plane(int(number), state.blocks[rows], state.digits[rows])
         if state.constants.size:
-            self._constants().reshape(-1)[state.constants] = True
+            self._constant_flags().reshape(-1)[state.constants] = True
+
+    def _merge_integers(self, state: SumState) -> None:
+        """Add the 64-bit accumulators of ``state`` to these."""
+        # 1. Agree on a unit for each block. A block of zeros puts no demand on it.
+        largest = np.abs(state.integers.astype(np.float64)).max(axis=1)
+        load = largest * np.ldexp(1.0, state.units)
+        low = np.where(load == 0, NO_EXPONENT, state.units).astype(np.int16)
+        wide = self._make_room(low, load)
+
+        # 2. Add the blocks that fit, shifted to that unit.
+        integers = state.integers.copy()
+        integers[wide] = 0
+        self._sums += integers << (low - self._units)[:, None]
+
+        # 3. For the other blocks, both summands go to the planes.
+        self._move_to_planes(wide)
+        self._add_integers_to_planes(wide, state.integers[wide], low[wide])
 
     def _add_in_numpy(self, raw: Raw, exponents: Exponents, samples: int) -> NDArray[Any]:
-        """Do what `Kernels.add` does, for all dtypes."""
+        """Add the blocks that fit to the accumulators, and return the indices of the others.
+
+        This does what `Kernels.add` does, but for all dtypes.
+        """
         low, high = exponents
-        with np.errstate(over="ignore"):  # infinity does not fit either
-            left = self._make_room(low, samples * np.ldexp(1.0, high))
+        with np.errstate(over="ignore"):  # a load that overflows to infinity does not fit either
+            wide = self._make_room(low, samples * np.ldexp(1.0, high))
         values = _blocks_of(raw, np.arange(low.size))
-        values[left] = 0
+        values[wide] = 0
         if self.dtype.kind is DtypeKind.FLOAT:
+            # Count in each block's unit. The product is exact: 24 bits of a value times 29 bits of
+            # samples fit in the 53 bits of a float64.
             terms = self.dtype.doubles(values)[0]
-            terms *= samples * np.ldexp(1.0, -self._units)[:, None]  # exact: 24 bits times 29 bits
+            terms *= samples * np.ldexp(1.0, -self._units)[:, None]
             self._sums += terms.astype(np.int64)
         else:
             self._sums += values.view(self.dtype.native).astype(np.int64) * samples
-        return left
+        return wide
 
     def _make_room(self, low: NDArray[np.int16], load: Doubles) -> NDArray[Any]:
-        """Rescale the accumulators for terms in units of ``2**low``.
+        """Prepare the accumulators for terms that are multiples of ``2**low``, up to ``load``.
 
-        Return the indices of the blocks that would overflow 64 bits.
+        Both arguments have shape (blocks,). Return the indices of the blocks that would overflow 64
+        bits. Their sums, units and loads stay as they are.
         """
-        units, loads = np.minimum(self._units, low), self._loads + load
-        left = loads * np.ldexp(1.0, -units) >= _FULL
-        units[left], loads[left] = self._units[left], self._loads[left]
+        # 1. Find the unit and the bound that each block would have after the addition.
+        units = np.minimum(self._units, low)
+        loads = self._loads + load
+        overflows = loads * np.ldexp(1.0, -units) >= _ACCUMULATOR_LIMIT
+        units[overflows] = self._units[overflows]
+        loads[overflows] = self._loads[overflows]
+
+        # 2. Clear the memory of unused blocks, which may hold the sums of an earlier round.
         unused = self._units == NO_EXPONENT
         self._sums[unused] = 0
+
+        # 3. Where the unit has become finer, the same sum counts more units.
         finer = np.flatnonzero((units < self._units) & ~unused)
         self._sums[finer] <<= (self._units - units)[finer, None]
-        self._units, self._loads = units, loads
-        return np.flatnonzero(left)
+        self._units = units
+        self._loads = loads
+        return np.flatnonzero(overflows)
 
-    def _empty(self, blocks: NDArray[Any]) -> None:
-        """Move the integers of these blocks to planes."""
-        if self.has_integers:
-            used = blocks[self._units[blocks] != NO_EXPONENT]
-            self._add_integers_to_planes(used, self._sums[used], self._units[used])
-            self._sums[blocks] = 0
-            self._units[used], self._loads[used] = NO_EXPONENT, 0.0
+    def _move_to_planes(self, blocks: NDArray[Any]) -> None:
+        """Add the accumulators of these blocks to the planes, and reset them."""
+        if not self.has_integers:
+            return
+        used = blocks[self._units[blocks] != NO_EXPONENT]
+        self._add_integers_to_planes(used, self._sums[used], self._units[used])
+        self._sums[blocks] = 0
+        self._units[used] = NO_EXPONENT
+        self._loads[used] = 0.0
 
     def _add_integers_to_planes(
         self, blocks: NDArray[Any], integers: Integers, units: NDArray[np.int16]
     ) -> None:
+        """Add ``integers * 2**units``. Their shapes are (blocks, 64) and (blocks,)."""
         scale = np.ldexp(1.0, units)[:, None]
+        # An int64 does not fit in a float64, so its upper and lower halves are added separately.
         self._add_to_planes(
-            blocks, (integers >> PLANE_BITS).astype(np.float64) * scale * 2.0**PLANE_BITS, 1
+            blocks, (integers >> PLANE_BITS).astype(np.float64) * scale * 2.0**PLANE_BITS, samples=1
         )
-        self._add_to_planes(blocks, (integers & _DIGIT).astype(np.float64) * scale, 1)
+        self._add_to_planes(blocks, (integers & _DIGIT_MASK).astype(np.float64) * scale, samples=1)
 
     def _add_to_planes(self, blocks: NDArray[Any], values: Doubles, samples: int) -> None:
-        """Add ``samples * values``; ``values`` has the shape (blocks, 64)."""
+        """Add ``samples * values`` to the planes; ``values`` has the shape (blocks, 64).
+
+        Each pass takes the most significant 32-bit digit off the values, until nothing is left.
+        """
         while largest := np.abs(values).max(initial=0.0):
-            number = (int(np.frexp(largest)[1]) - 1) // PLANE_BITS
-            # The unit itself may not be representable as a float64.
-            half = 2.0 ** (number * PLANE_BITS // 2)
-            integers = np.trunc(values / half / half)
-            values = values - integers * half * half
-            self._add_to_plane(number, blocks, integers.astype(np.int64) * samples)
+            leading_bit = int(np.frexp(largest)[1]) - 1
+            number = leading_bit // PLANE_BITS
+            # The unit of the plane may not fit in a float64, so its square root is applied twice.
+            unit_root = 2.0 ** (number * PLANE_BITS // 2)
+            digits = np.trunc(values / unit_root / unit_root)
+            values = values - digits * unit_root * unit_root
+            self._add_to_plane(number, blocks, digits.astype(np.int64) * samples)
 
     def _add_to_plane(self, number: int, blocks: NDArray[Any], terms: Integers) -> None:
-        """Add integers to a plane, and their upper bits to the next one."""
-        above = (terms + (terms >> 63 & _DIGIT)) >> PLANE_BITS  # rounded towards 0
-        for plane_number, digits in ((number + 1, above), (number, terms - (above << PLANE_BITS))):
-            used = digits.any(axis=1)
-            if used.any():
-                plane = self._planes.setdefault(plane_number, _Plane(self._units.size))
-                plane.add(*((blocks, digits) if used.all() else (blocks[used], digits[used])))
+        """Add integers of shape (blocks, 64) to a plane, and their upper bits to the next plane."""
+        # A shift rounds down. Adding 2**32 - 1 to the negative terms makes it round towards 0, so
+        # that a small negative term needs no digit in the next plane.
+        upper = (terms + ((terms >> 63) & _DIGIT_MASK)) >> PLANE_BITS
+        lower = terms - (upper << PLANE_BITS)
+        for plane_number, digits in ((number + 1, upper), (number, lower)):
+            # Planes are sparse, so blocks of zeros are left out.
+            is_used = digits.any(axis=1)
+            if not is_used.any():
+                continue
+            plane = self._planes.setdefault(plane_number, _Plane(self._units.size))
+            if is_used.all():
+                plane.add(blocks, digits)  # saves a copy
+            else:
+                plane.add(blocks[is_used], digits[is_used])
 
-    def _constants(self) -> NDArray[np.bool_]:
+    def _constant_flags(self) -> NDArray[np.bool_]:
+        """Return `constants`, which is allocated when it is first needed."""
         if self.constants is None:
             self.constants = np.zeros((self._units.size, BLOCK_VALUES), np.bool_)
         return self.constants
 
-    def _without_constants(self, values: Raw, blocks: NDArray[Any]) -> Raw:
-        infinite = self.dtype.not_finite(values)
-        self._constants()[blocks] |= infinite
-        return np.where(infinite, values.dtype.type(0), values)
+    def _extract_constants(self, values: Raw, blocks: NDArray[Any]) -> Raw:
+        """Mark infinity and NaN in `constants`, and return the values with zeros in their place."""
+        is_constant = self.dtype.not_finite(values)
+        self._constant_flags()[blocks] |= is_constant
+        return np.where(is_constant, values.dtype.type(0), values)
 
     def _quotients(self, samples: int) -> Any:
-        """Return the means of all integers."""
+        """Return the accumulators divided by ``samples``, of shape (blocks, 64)."""
         match self.dtype.kind:
             case DtypeKind.FLOAT:
-                return (
-                    self._sums
-                    / (
-                        samples
-                        * np.ldexp(1.0, np.where(self._units == NO_EXPONENT, 0, -self._units))
-                    )[:, None]
-                )
+                # The sums count in units, so the divisor must too. An unused block has no unit.
+                shifts = np.where(self._units == NO_EXPONENT, 0, -self._units)
+                divisors = samples * np.ldexp(1.0, shifts)
+                return self._sums / divisors[:, None]
             case DtypeKind.INTEGER:
                 return self._sums if samples == 1 else _rounded_quotients(self._sums, samples)
             case DtypeKind.BOOL:
-                return 2 * self._sums > samples
+                return 2 * self._sums > samples  # a majority vote
 
     def _wide_quotients(self, blocks: NDArray[Any], samples: int) -> Any:
-        """Return the means of these blocks, whose sums are in planes."""
-        lowest = min(self._planes) - 3  # so that each digit has three below it
-        digits = np.zeros((max(self._planes) + 2 - lowest, blocks.size, BLOCK_VALUES), np.int64)
+        """Return the means of blocks whose sums are entirely in planes, of shape (blocks, 64)."""
+        # 1. Gather each sum as one long number, with its digits along the first axis. An extra
+        # digit at the top takes the carries.
+        lowest_plane = min(self._planes) - _PADDING_DIGITS
+        highest_plane = max(self._planes) + 1
+        digits = np.zeros((highest_plane + 1 - lowest_plane, blocks.size, BLOCK_VALUES), np.int64)
         for number, plane in self._planes.items():
             slots = plane.slots[blocks]
-            digits[number - lowest] = np.where((slots < 0)[:, None], 0, plane.digits[slots])
-        _carry(digits[3:])
+            digits[number - lowest_plane] = np.where((slots < 0)[:, None], 0, plane.digits[slots])
+
+        # 2. Split it into sign and magnitude. After carrying, only the top digit can be negative.
+        unpadded = digits[_PADDING_DIGITS:]
+        _carry(unpadded)
         signs = np.where(digits[-1] < 0, -1, 1)
-        digits[3:] *= signs
-        _carry(digits[3:])
+        unpadded *= signs
+        _carry(unpadded)
+
+        # 3. Divide. Integers are assembled as Python ints, which have no size limit.
         if self.dtype.kind is not DtypeKind.FLOAT:
-            sums = sum(
-                digit.astype(object) << PLANE_BITS * number
-                for number, digit in enumerate(digits, lowest)
+            magnitudes = sum(
+                digit.astype(object) << (PLANE_BITS * number)
+                for number, digit in enumerate(digits, lowest_plane)
                 if number >= 0
             )
-            return _rounded_quotients(sums * signs, samples)
+            return _rounded_quotients(magnitudes * signs, samples)
+        return self._float_quotients(digits, lowest_plane, samples) * signs
+
+    def _float_quotients(self, digits: Integers, lowest_plane: int, samples: int) -> Any:
+        """Divide non-negative long numbers of shape (digits, blocks, 64), and round to float64."""
+        # The leading 64 bits of a number are enough to round its quotient.
         heads, exponents = _leading_bits(digits)
+        exponents += PLANE_BITS * lowest_plane
         divide = _precise_quotients if self.dtype.code == "F64" else np.divide
-        exponents += PLANE_BITS * lowest
         means = np.ldexp(divide(heads, float(samples)), exponents)
-        # Ldexp has rounded these again.
-        for place in map(tuple, np.argwhere((means <= np.finfo(np.float64).tiny) & (heads > 0))):
+
+        # Where a result is subnormal, `ldexp` has rounded it a second time. Python's division of
+        # integers rounds only once.
+        is_subnormal = (means <= np.finfo(np.float64).tiny) & (heads > 0)
+        for place in map(tuple, np.argwhere(is_subnormal)):
             means[place] = int(heads[place]) / (int(samples) << -int(exponents[place]))
-        return means * signs
+        return means
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """Consecutive values of one tensor that are computed at once, and their running sums.
+
+    Attributes
+    ----------
+    index : int
+        Index of the tensor in the global model.
+    start, stop : int
+        Range of the values in the flattened tensor.
+    blocks : slice
+        The blocks of the tensor that they span.
+    sum : ExactSum
+    """
+
+    index: int
+    start: int
+    stop: int
+    blocks: slice
+    sum: ExactSum
 
 
 class _Plane:
@@ -342,76 +424,105 @@ class _Plane:
         self.digits: Integers = np.empty((0, BLOCK_VALUES), np.int64)
 
     def add(self, blocks: NDArray[Any], digits: Integers) -> None:
-        new = blocks[self.slots[blocks] < 0]
-        if new.size:
-            self.slots[new] = np.arange(len(self.digits), len(self.digits) + new.size)
+        """Add digits of shape (blocks, 64), and append rows for the blocks that have none yet."""
+        new_blocks = blocks[self.slots[blocks] < 0]
+        if new_blocks.size:
+            rows = len(self.digits)
+            self.slots[new_blocks] = np.arange(rows, rows + new_blocks.size)
             self.digits = np.concatenate(
-                [self.digits, np.zeros((new.size, BLOCK_VALUES), np.int64)]
+                [self.digits, np.zeros((new_blocks.size, BLOCK_VALUES), np.int64)]
             )
         slots = self.slots[blocks]
-        # All blocks of a part: faster as a slice.
-        if np.array_equal(slots, np.arange(slots[0], slots[0] + slots.size)):
-            self.digits[slots[0] : slots[0] + slots.size] += digits
+        first = slots[0]
+        # The rows are often consecutive, and a slice is faster than an array of indices.
+        if np.array_equal(slots, np.arange(first, first + slots.size)):
+            self.digits[first : first + slots.size] += digits
         else:
             self.digits[slots] += digits
 
 
+def _split_blocks(raw: Raw) -> tuple[Raw, Raw]:
+    """Return views of the complete blocks, of shape (blocks, 64), and of the remaining values."""
+    end = raw.size - raw.size % BLOCK_VALUES
+    return raw[:end].reshape(-1, BLOCK_VALUES), raw[end:]
+
+
 def _blocks_of(raw: Raw, blocks: NDArray[Any]) -> Raw:
-    """Return the values of these blocks in an array of shape (blocks, 64); the last block may be
-    padded with zeros.
+    """Return a copy of the blocks with these ascending indices, of shape (blocks, 64).
+
+    An incomplete last block is padded with zeros.
     """
-    rest = raw.size % BLOCK_VALUES
-    rows = raw[: raw.size - rest].reshape(-1, BLOCK_VALUES)
-    if not blocks.size or blocks[-1] < len(rows):
-        return np.take(rows, blocks, axis=0)
-    last = np.zeros((1, BLOCK_VALUES), raw.dtype)
-    last[0, :rest] = raw[raw.size - rest :]
-    return np.concatenate([rows[blocks[:-1]], last])
+    complete, remainder = _split_blocks(raw)
+    if not blocks.size or blocks[-1] < len(complete):
+        return np.take(complete, blocks, axis=0)
+    padded = np.zeros((1, BLOCK_VALUES), raw.dtype)
+    padded[0, : remainder.size] = remainder
+    return np.concatenate([complete[blocks[:-1]], padded])
+
+
+def _store_blocks(out: Raw, blocks: NDArray[Any], values: Raw) -> None:
+    """Write ``values`` of shape (blocks, 64) to these blocks of ``out``; see `_blocks_of`."""
+    complete, remainder = _split_blocks(out)
+    if blocks[-1] < len(complete):
+        complete[blocks] = values
+    else:
+        complete[blocks[:-1]] = values[:-1]
+        remainder[:] = values[-1, : remainder.size]
 
 
 def _carry(digits: Integers) -> None:
-    """Propagate carries along the first axis, so that all digits except the last are in [0, 2**32 -
-    1].
-    """
-    for plane_number in range(len(digits) - 1):
-        digits[plane_number + 1] += digits[plane_number] >> PLANE_BITS
-        digits[plane_number] &= _DIGIT
+    """Propagate carries along the first axis, so that all digits but the last are in [0, 2**32)."""
+    for position in range(len(digits) - 1):
+        digits[position + 1] += digits[position] >> PLANE_BITS
+        digits[position] &= _DIGIT_MASK
 
 
 def _leading_bits(digits: Integers) -> tuple[NDArray[np.uint64], NDArray[np.int64]]:
-    """Return the first 64 bits of each number, and the exponent of the last of them.
+    """Round long numbers to their leading 64 bits, as ``heads * 2**exponents``.
 
-    The lowest three digits must be 0.
+    ``digits`` has the 32-bit digits of each number along its first axis, the least significant
+    first. The lowest three must be 0.
 
-    The last bit is sticky: it is set if any later bit is. Converting to float64 therefore rounds as
-    the full number would.
+    The last bit of a head is sticky: it is set if any later bit is. Converting a head to float64
+    therefore rounds as the full number would.
     """
     words = digits.view(np.uint64)
-    heads, exponents = np.zeros(words.shape[1:], np.uint64), np.zeros(words.shape[1:], np.int64)
-    for plane_number in range(len(words) - 1, 2, -1):
-        leading = (words[plane_number] != 0) & (heads == 0)
-        if leading.any():
-            one, two, three = words[plane_number], words[plane_number - 1], words[plane_number - 2]
-            shift = (PLANE_BITS - np.frexp(one.astype(np.float64))[1]).astype(np.uint64)
-            head = (one << np.uint64(32) | two) << shift | three >> (np.uint64(32) - shift)
-            rest = three << shift & np.uint64(_DIGIT)
-            for lower in words[3 : plane_number - 2]:
-                rest |= lower
-            np.copyto(heads, head | (rest != 0), where=leading)
-            np.copyto(
-                exponents, PLANE_BITS * (plane_number - 1) - shift.astype(np.int64), where=leading
-            )
+    digit_bits = np.uint64(PLANE_BITS)
+    heads = np.zeros(words.shape[1:], np.uint64)
+    exponents = np.zeros(words.shape[1:], np.int64)
+    for position in reversed(range(_PADDING_DIGITS, len(words))):
+        # 1. Going down from the top, find the numbers whose first nonzero digit is here.
+        starts_here = (words[position] != 0) & (heads == 0)
+        if not starts_here.any():
+            continue
+
+        # 2. Join two digits, shift out their leading zeros, and fill up from the third digit.
+        third, second, first = words[position - 2 : position + 1]
+        shift = (PLANE_BITS - np.frexp(first.astype(np.float64))[1]).astype(np.uint64)
+        head = (((first << digit_bits) | second) << shift) | (third >> (digit_bits - shift))
+
+        # 3. Collect all bits below the head for the sticky bit.
+        dropped = (third << shift) & np.uint64(_DIGIT_MASK)
+        for lower_digit in words[_PADDING_DIGITS : position - 2]:
+            dropped |= lower_digit
+        np.copyto(heads, head | (dropped != 0), where=starts_here)
+        second_exponent = PLANE_BITS * (position - 1)
+        np.copyto(exponents, second_exponent - shift.astype(np.int64), where=starts_here)
     return heads, exponents
 
 
 def _precise_quotients(heads: NDArray[np.uint64], samples: float) -> Doubles:
-    """Divide with an error of barely more than half a unit in the last place; a quotient that is a
-    float64 is exact.
+    """Divide 64-bit integers without first rounding them to float64.
+
+    The error is barely more than half a unit in the last place, and a quotient that is a float64
+    is exact.
     """
-    tail = heads & np.uint64(2**11 - 1)
-    high = (heads - tail).astype(np.float64)
-    quotients = high / samples
-    return quotients + (_remainders(high, quotients, samples) + tail) / samples
+    # Divide the upper 53 bits, which are exact as a float64.
+    tail = heads & np.uint64(_TAIL_MASK)
+    upper = (heads - tail).astype(np.float64)
+    quotients = upper / samples
+    # Correct that by the quotient of what is left: the remainder and the lower 11 bits.
+    return quotients + (_remainders(upper, quotients, samples) + tail) / samples
 
 
 def _remainders(dividends: Doubles, quotients: Doubles, divisor: float) -> Doubles:
@@ -423,7 +534,9 @@ def _remainders(dividends: Doubles, quotients: Doubles, divisor: float) -> Doubl
     18, 1971.
     """
     products = quotients * divisor
-    (high, low), (divisor_high, divisor_low) = _halves(quotients), _halves(divisor)
+    # The products of halves are exact, so together they give the rounding error of `products`.
+    high, low = _halves(quotients)
+    divisor_high, divisor_low = _halves(divisor)
     errors = (
         high * divisor_high - products + high * divisor_low + low * divisor_high + low * divisor_low
     )
@@ -432,7 +545,7 @@ def _remainders(dividends: Doubles, quotients: Doubles, divisor: float) -> Doubl
 
 
 def _halves(number: Any) -> tuple[Any, Any]:
-    """Return two numbers of 26 bits whose sum is ``number``."""
+    """Return two numbers of 26 bits whose sum is ``number`` (Veltkamp's splitting)."""
     scaled = number * (2.0**27 + 1)
     high = scaled - (scaled - number)
     return high, number - high
@@ -441,5 +554,7 @@ def _halves(number: Any) -> tuple[Any, Any]:
 def _rounded_quotients(sums: Any, samples: int) -> Any:
     """Divide integers, including Python ints in an object array, and round half to even."""
     quotients = sums // samples
-    remainders = 2 * (sums - quotients * samples) + (quotients & 1)
-    return quotients + (remainders > samples)
+    # Round up if twice the remainder exceeds the divisor. Adding 1 for an odd quotient makes a tie
+    # round up too.
+    doubled_remainders = 2 * (sums - quotients * samples) + (quotients & 1)
+    return quotients + (doubled_remainders > samples)

@@ -60,7 +60,8 @@ class WeightedMean:
     ) -> RoundAggregation:
         """Start the aggregation of a round."""
         del state
-        return _MeanRound(base, self.begin_mean(base, parameters, workspace or Workspace(), seed))
+        mean = self.begin_mean(base, parameters, workspace or Workspace(), seed)
+        return _MeanRound(base, mean)
 
     def begin_mean(
         self, base: BaseVersion, parameters: Mapping[str, str], workspace: Workspace, seed: str
@@ -74,6 +75,8 @@ class WeightedMean:
 
 
 class _MeanRound:
+    """A `RoundAggregation` that writes the mean as the new global model."""
+
     def __init__(self, base: BaseVersion, mean: Mean) -> None:
         self._base = base
         self._mean = mean
@@ -85,6 +88,7 @@ class _MeanRound:
         self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()
     ) -> CheckedLayout:
         del write_state
+        # This raises if there are no updates, so it must come before the header is written.
         pieces = self._mean.pieces(*last)
         writer = SafetensorsWriter(self._base.layout, write)
         for piece in pieces:

@@ -19,9 +19,7 @@ if TYPE_CHECKING:
 
 
 class Algorithm(Protocol):
-    """An algorithm that ``spec.aggregation.algorithm`` can name, or one that is followed by a
-    server optimizer.
-    """
+    """A value of ``spec.aggregation.algorithm``, with or without a server optimizer."""
 
     @property
     def name(self) -> str:
@@ -33,18 +31,14 @@ class Algorithm(Protocol):
 
     @property
     def keeps_updates(self) -> bool:
-        """Whether the files of added updates must be kept until `RoundAggregation.finish` has
-        returned.
-        """
+        """Whether the files of updates are needed until `RoundAggregation.finish` has returned."""
 
     @property
     def keeps_state(self) -> bool:
         """Whether each checkpoint includes a state file."""
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:
-        """Return the problems with ``spec.aggregation.parameters``, each starting with the name of
-        the parameter.
-        """
+        """Return the problems with ``spec.aggregation.parameters``, each as ``NAME: problem``."""
 
     def min_updates(self, parameters: Mapping[str, str]) -> int:
         """Return the minimum number of updates per round. The job's quorum must not be lower."""
@@ -97,8 +91,9 @@ class RoundAggregation(Protocol):
     def finish(
         self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()
     ) -> CheckedLayout:
-        """Write the new global model as a complete safetensors file, and return what `check_file`
-        would return for it.
+        """Write the new global model as a complete safetensors file.
+
+        Return what `check_file` would return for that file.
 
         Parameters
         ----------

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedcore.aggregation.exact_sum import PLANE_BITS
-from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT
+from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT, ceil_div
 
 if TYPE_CHECKING:
     from fedcore.aggregation.tensors.dtypes import Exponents
@@ -22,16 +22,18 @@ _SAMPLES_BITS = 20
 """Extra bits that a sum needs for the weights. It is a constant, so that other workers' sample
 counts do not affect whether an update is refused.
 """
-_INTEGER_BITS = 62
+_ACCUMULATOR_BITS = 62
+"""A sum of up to this many bits needs no planes."""
 _BLOCK_BYTES = 8 * BLOCK_VALUES
+"""Memory for the int64 of one block, in the accumulators or in one plane."""
 _DOUBLE_PLANES = 4
 """Number of planes that ordinary float64 values may need."""
 _MIN_BYTES = 2**20
-_ANY = np.array([[-87], [64]], np.int16)
+_DEFAULT_RANGE = np.array([[-87], [64]], np.int16)
 """The expected range where the global model is all zeros, as in a linear model's first round:
 float32 values from 2**-64 to 2**64."""
-_SHARE_OF_ONE = 1 / 8
-_SHARE_OF_ALL = 4
+_SHARE_PER_UPDATE = 1 / 8
+_SHARE_PER_ROUND = 4
 
 
 class MemoryBudget:
@@ -49,78 +51,92 @@ class MemoryBudget:
 
     def __init__(self, base: CheckedLayout) -> None:
         self._layout = base.layout
-        exponents = self._joined(base)
-        self._base = self._all = np.where(exponents[1] == -NO_EXPONENT, _ANY, exponents)
-        self._ends = np.cumsum([exponents.shape[1] for exponents in base.exponents], dtype=np.int64)
-        usual = np.array(
-            [_DOUBLE_PLANES if tensor.dtype == "F64" else 0 for tensor in base.layout.tensors],
-            np.int16,
-        )
-        self._usual = np.maximum(
-            _planes(self._base), np.repeat(usual, np.diff(self._ends, prepend=0))
-        )
-        sums = self._usual.size * _BLOCK_BYTES
-        self._limit, self._total = (
-            max(_MIN_BYTES, int(sums * share)) for share in (_SHARE_OF_ONE, _SHARE_OF_ALL)
-        )
-        self._judged: tuple[CheckedLayout, Exponents] | None = None
-        """Cache for `add`: the update that `refusal` checked last, and the exponent range of all
-        updates including it."""
+        exponents = self._join_exponents(base)
+        is_zero = exponents[1] == -NO_EXPONENT
+        self._base_range = np.where(is_zero, _DEFAULT_RANGE, exponents)
+        self._round_range = self._base_range
+        """The exponent range of each block in the global model and all accepted updates."""
+
+        # The planes that the global model itself needs are not counted against an update.
+        block_counts = np.array([ranges.shape[1] for ranges in base.exponents], np.int64)
+        self._tensor_ends = np.cumsum(block_counts)
+        planes_by_tensor = [
+            _DOUBLE_PLANES if tensor.dtype == "F64" else 0 for tensor in base.layout.tensors
+        ]
+        planes_by_block = np.repeat(np.array(planes_by_tensor, np.int16), block_counts)
+        self._free_planes = np.maximum(_count_planes(self._base_range), planes_by_block)
+
+        self._accumulator_bytes = self._free_planes.size * _BLOCK_BYTES
+        self._update_limit = max(_MIN_BYTES, int(self._accumulator_bytes * _SHARE_PER_UPDATE))
+        self._round_limit = max(_MIN_BYTES, self._accumulator_bytes * _SHARE_PER_ROUND)
+
+        # So that `add` need not repeat the work of `refusal`.
+        self._last_checked: CheckedLayout | None = None
+        self._range_with_last_checked = self._round_range
 
     def refusal(self, update: CheckedLayout) -> str | None:
         """Return why an update does not fit in the budget, or None."""
-        exponents = self._joined(update)
-        union = _union(self._all, exponents)
-        self._judged = update, union
-        widest = int((union[1] - union[0]).max(initial=0)) + _SAMPLES_BITS
-        # Enough to decide for a small model.
-        if -(-widest // PLANE_BITS) * self._usual.size * _BLOCK_BYTES <= self._limit:
+        exponents = self._join_exponents(update)
+        round_range = _union(self._round_range, exponents)
+        self._last_checked = update
+        self._range_with_last_checked = round_range
+
+        # A shortcut for small models: it fits even if every block is as wide as the widest.
+        low, high = round_range
+        widest_bits = int((high - low).max(initial=0)) + _SAMPLES_BITS
+        if ceil_div(widest_bits, PLANE_BITS) * self._accumulator_bytes <= self._update_limit:
             return None
-        together = self._more_planes(union).sum() * _BLOCK_BYTES
-        if together <= self._limit:
+
+        # If all updates together stay within the limit for one, then so does this one.
+        round_bytes = self._extra_planes(round_range).sum() * _BLOCK_BYTES
+        if round_bytes <= self._update_limit:
             return None
-        planes = self._more_planes(_union(self._base, exponents))
-        alone = planes.sum() * _BLOCK_BYTES
-        if alone <= self._limit and together <= self._total:
+
+        update_planes = self._extra_planes(_union(self._base_range, exponents))
+        update_bytes = update_planes.sum() * _BLOCK_BYTES
+        if update_bytes <= self._update_limit and round_bytes <= self._round_limit:
             return None
-        worst = int(np.argmax([part.sum() for part in np.split(planes, self._ends[:-1])]))
+
+        planes_by_tensor = [part.sum() for part in np.split(update_planes, self._tensor_ends[:-1])]
+        worst_tensor = self._layout.tensors[int(np.argmax(planes_by_tensor))]
         return (
             "its values differ so much from the global model, most in tensor "
-            f"{self._layout.tensors[worst].name!r}, that exact sums would need {alone / 1e6:.0f} "
-            f"MB more; allowed: {self._limit / 1e6:.0f} MB. Has training diverged?"
+            f"{worst_tensor.name!r}, that exact sums would need {update_bytes / 1e6:.0f} "
+            f"MB more; allowed: {self._update_limit / 1e6:.0f} MB. Has training diverged?"
         )
 
     def add(self, update: CheckedLayout) -> None:
         """Count an update that was accepted."""
-        judged, self._judged = self._judged, None
-        self._all = (
-            judged[1]
-            if judged is not None and judged[0] is update
-            else _union(self._all, self._joined(update))
-        )
+        if update is self._last_checked:
+            self._round_range = self._range_with_last_checked
+        else:
+            self._round_range = _union(self._round_range, self._join_exponents(update))
+        self._last_checked = None
 
-    def _joined(self, checked: CheckedLayout) -> Exponents:
-        """Return the exponents of all blocks, in the order of the global model."""
+    def _join_exponents(self, checked: CheckedLayout) -> Exponents:
+        """Return the exponents of all blocks of a file, in the order of the global model."""
         indices = checked.layout.indices
         parts = [checked.exponents[indices[tensor.name]] for tensor in self._layout.tensors]
-        return (
-            parts[0]
-            if len(parts) == 1
-            else np.concatenate([np.empty((2, 0), np.int16), *parts], axis=1)
-        )
+        if not parts:
+            return np.empty((2, 0), np.int16)
+        if len(parts) == 1:
+            return parts[0]  # saves a copy
+        return np.concatenate(parts, axis=1)
 
-    def _more_planes(self, exponents: Exponents) -> Exponents:
-        """Return how many more planes each block needs than usual."""
-        return np.maximum(_planes(exponents) - self._usual, 0)
+    def _extra_planes(self, exponents: Exponents) -> Exponents:
+        """Return how many planes each block needs beyond those that are free."""
+        return np.maximum(_count_planes(exponents) - self._free_planes, 0)
 
 
-def _planes(exponents: Exponents) -> Exponents:
+def _count_planes(exponents: Exponents) -> Exponents:
     """Return how many planes the sums of each block need."""
-    bits = exponents[1] - exponents[0] + np.int16(_SAMPLES_BITS)
-    return np.where(bits > _INTEGER_BITS, -(-bits // PLANE_BITS), np.int16(0))
+    low, high = exponents
+    bits = high - low + np.int16(_SAMPLES_BITS)
+    return np.where(bits > _ACCUMULATOR_BITS, ceil_div(bits, PLANE_BITS), np.int16(0))
 
 
-def _union(one: Exponents, other: Exponents) -> Exponents:
-    union = np.minimum(one, other)
-    np.maximum(one[1], other[1], out=union[1])
+def _union(first: Exponents, second: Exponents) -> Exponents:
+    """Return the ranges that cover both: the minimum of the lows and the maximum of the highs."""
+    union = np.minimum(first, second)
+    np.maximum(first[1], second[1], out=union[1])
     return union

@@ -1,5 +1,4 @@
-"""Server optimizers, which use the delta between the mean of the updates and the global model as a
-pseudo-gradient.
+"""Server optimizers: they use the mean delta of the updates as a pseudo-gradient.
 
 Their state, one or two numbers for each trained value, is stored with each checkpoint, so restarts
 do not affect the result. Tensors that are not trained, such as the statistics of a BatchNorm, get
@@ -22,7 +21,7 @@ import numpy as np
 
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.fedavg import WeightedMean
-from fedcore.aggregation.tensors.dtypes import DTYPES, dtype_of
+from fedcore.aggregation.tensors.dtypes import dtype_of
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.aggregation.tensors.model_file import SafetensorsWriter
 from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
@@ -47,25 +46,25 @@ Step: TypeAlias = "Callable[[NDArray[Any], NDArray[Any], Mapping[str, float]], N
 """Returns the weight change, given the pseudo-gradient, the state (one row per moment) and the
 parameters. Updates the state in place."""
 
-_SHARES = ("momentum", "beta1", "beta2")
+_DECAY_RATES = ("momentum", "beta1", "beta2")
 """Decay parameters, in [0, 1). All other parameters are positive."""
 
 
 def step_with_momentum(
-    gradient: NDArray[Any], state: NDArray[Any], values: Mapping[str, float]
+    gradient: NDArray[Any], state: NDArray[Any], settings: Mapping[str, float]
 ) -> NDArray[Any]:
     """FedAvgM: ``m = momentum * m + gradient``, and a step of ``learningRate * m``.
 
     ``gradient`` and the result are float64, of shape (n,). ``state`` has shape (1, n) and is
     updated in place.
     """
-    state[0] = values["momentum"] * state[0] + gradient
-    change: NDArray[Any] = values["learningRate"] * state[0]
+    state[0] = settings["momentum"] * state[0] + gradient
+    change: NDArray[Any] = settings["learningRate"] * state[0]
     return change
 
 
 def step_of_adagrad(
-    gradient: NDArray[Any], state: NDArray[Any], values: Mapping[str, float]
+    gradient: NDArray[Any], state: NDArray[Any], settings: Mapping[str, float]
 ) -> NDArray[Any]:
     """FedAdagrad: ``v = v + gradient**2``.
 
@@ -73,47 +72,45 @@ def step_of_adagrad(
     updated in place.
     """
     state[1] += gradient**2
-    return _adaptive_step(gradient, state, values)
+    return _adaptive_step(gradient, state, settings)
 
 
 def step_of_adam(
-    gradient: NDArray[Any], state: NDArray[Any], values: Mapping[str, float]
+    gradient: NDArray[Any], state: NDArray[Any], settings: Mapping[str, float]
 ) -> NDArray[Any]:
     """FedAdam: ``v = beta2 * v + (1 - beta2) * gradient**2``.
 
     ``gradient`` and the result are float64, of shape (n,). ``state`` has shape (2, n) and is
     updated in place.
     """
-    state[1] = values["beta2"] * state[1] + (1 - values["beta2"]) * gradient**2
-    return _adaptive_step(gradient, state, values)
+    state[1] = settings["beta2"] * state[1] + (1 - settings["beta2"]) * gradient**2
+    return _adaptive_step(gradient, state, settings)
 
 
 def step_of_yogi(
-    gradient: NDArray[Any], state: NDArray[Any], values: Mapping[str, float]
+    gradient: NDArray[Any], state: NDArray[Any], settings: Mapping[str, float]
 ) -> NDArray[Any]:
     """FedYogi: ``v = v - (1 - beta2) * gradient**2 * sign(v - gradient**2)``.
 
     ``gradient`` and the result are float64, of shape (n,). ``state`` has shape (2, n) and is
     updated in place.
     """
-    state[1] -= (1 - values["beta2"]) * gradient**2 * np.sign(state[1] - gradient**2)
-    return _adaptive_step(gradient, state, values)
+    state[1] -= (1 - settings["beta2"]) * gradient**2 * np.sign(state[1] - gradient**2)
+    return _adaptive_step(gradient, state, settings)
 
 
 def _adaptive_step(
-    gradient: NDArray[Any], state: NDArray[Any], values: Mapping[str, float]
+    gradient: NDArray[Any], state: NDArray[Any], settings: Mapping[str, float]
 ) -> NDArray[Any]:
-    """Update ``m = beta1 * m + (1 - beta1) * gradient``, and take a step of
-    ``learningRate * m / (sqrt(v) + tau)``.
-    """
-    state[0] = values["beta1"] * state[0] + (1 - values["beta1"]) * gradient
-    change: NDArray[Any] = values["learningRate"] * state[0] / (np.sqrt(state[1]) + values["tau"])
+    """Update the first moment m, and return a step of ``learningRate * m / (sqrt(v) + tau)``."""
+    m, v = state  # views of its rows
+    m[:] = settings["beta1"] * m + (1 - settings["beta1"]) * gradient
+    change: NDArray[Any] = settings["learningRate"] * m / (np.sqrt(v) + settings["tau"])
     return change
 
 
 class ServerOptimizer(WeightedMean):
-    """An algorithm that moves the global model towards the mean with an optimizer step, instead of
-    replacing it with the mean.
+    """An algorithm that takes an optimizer step towards the mean, instead of adopting the mean.
 
     Parameters
     ----------
@@ -142,26 +139,28 @@ class ServerOptimizer(WeightedMean):
         """Return this optimizer, stepping towards the result of another rule."""
         return ServerOptimizer(self.name, self._step, self._defaults, rule)
 
-    def _of_rule(self, parameters: Mapping[str, str]) -> dict[str, str]:
-        return {
-            name: text for name, text in parameters.items() if name in self._rule.parameter_names
-        }
+    def _rule_parameters(self, parameters: Mapping[str, str]) -> dict[str, str]:
+        """Return the parameters that belong to the rule, not to the optimizer."""
+        names = self._rule.parameter_names
+        return {name: text for name, text in parameters.items() if name in names}
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:
         """Return the problems with the parameters of the optimizer and of its rule."""
-        problems = self._rule.check_parameters(self._of_rule(parameters))
-        known = (*self._rule.parameter_names, *self._defaults)
+        problems = self._rule.check_parameters(self._rule_parameters(parameters))
+        valid_names = (*self._rule.parameter_names, *self._defaults)
         for name, text in parameters.items():
-            if name not in known:
-                problems.append(f"{name}: {self.name} has {', '.join(known)}")
+            if name not in valid_names:
+                problems.append(f"{name}: {self.name} has {', '.join(valid_names)}")
             elif name in self._defaults and not _is_allowed(name, text):
-                allowed = "a number from 0 to below 1" if name in _SHARES else "a number above 0"
+                allowed = (
+                    "a number from 0 to below 1" if name in _DECAY_RATES else "a number above 0"
+                )
                 problems.append(f'{name}: invalid value "{text}"; allowed: {allowed}')
         return problems
 
     def min_updates(self, parameters: Mapping[str, str]) -> int:
         """Return the minimum number of updates of the underlying rule."""
-        return self._rule.min_updates(self._of_rule(parameters))
+        return self._rule.min_updates(self._rule_parameters(parameters))
 
     def begin(
         self,
@@ -172,31 +171,37 @@ class ServerOptimizer(WeightedMean):
         seed: str = "",
     ) -> _OptimizerRound:
         """Start the aggregation of a round."""
-        values = {
+        settings = {
             name: float(parameters.get(name, default)) for name, default in self._defaults.items()
         }
         mean = self._rule.begin_mean(
-            base, self._of_rule(parameters), workspace or Workspace(), seed
+            base, self._rule_parameters(parameters), workspace or Workspace(), seed
         )
-        return _OptimizerRound(base, self._step, values, state, mean)
+        return _OptimizerRound(base, self._step, settings, state, mean)
 
 
 class _OptimizerRound:
+    """A `RoundAggregation` that writes the result of an optimizer step, and the new state.
+
+    The state file has one tensor of shape (values, moments) for each trained tensor. The moments of
+    a value lie side by side, so that model and state can be written in one pass.
+    """
+
     def __init__(
         self,
         base: BaseVersion,
         step: Step,
-        values: Mapping[str, float],
+        settings: Mapping[str, float],
         state: StoredFile | None,
         mean: Mean,
     ) -> None:
         self._base = base
         self._step = step
-        self._values = values
+        self._settings = settings
         self._state = state
         self._mean = mean
-        self._rows = 2 if "tau" in values else 1
-        """Number of state values per model value."""
+        is_adaptive = "tau" in settings
+        self._moments = 2 if is_adaptive else 1
 
     def add(self, *updates: UpdateFile) -> None:
         self._mean.add(*updates)
@@ -205,73 +210,77 @@ class _OptimizerRound:
         self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()
     ) -> CheckedLayout:
         assert write_state is not None, "the algorithm keeps a state"
+        # This raises if there are no updates, so it must come before the headers are written.
         pieces = self._mean.pieces(*last)
-        trained = [
-            index
-            for index, tensor in enumerate(self._base.layout.tensors)
-            if self._is_trained(tensor)
-        ]
-        # Each row of the state holds the moments of one model value, so that model and state can be
-        # written in one pass.
-        layout = Layout((), 0, 0).replaced(
-            Tensor(
-                tensor.name,
-                "F64" if tensor.dtype == "F64" else "F32",
-                (tensor.values, self._rows),
-                0,
-                0,
-            )
-            for tensor in (self._base.layout.tensors[index] for index in trained)
-        )
-        positions = {index: position for position, index in enumerate(trained)}
-        version, state = (
-            SafetensorsWriter(self._base.layout, write),
-            SafetensorsWriter(layout, write_state),
-        )
+        layout = self._base.layout
+        state_layout = self._state_layout()
+        model_writer = SafetensorsWriter(layout, write)
+        state_writer = SafetensorsWriter(state_layout, write_state)
         for piece in pieces:
-            if piece.index in positions:
-                state.append(
-                    positions[piece.index],
-                    self._take_step(piece, layout.tensors[positions[piece.index]]),
-                )
-            version.append(piece.index, piece.raw)
-        state.finish()
-        return version.finish()
+            # A tensor that is not trained has no state, and keeps the mean.
+            state_index = state_layout.indices.get(layout.tensors[piece.index].name)
+            if state_index is not None:
+                state_bits = self._take_step(piece, state_layout.tensors[state_index])
+                state_writer.append(state_index, state_bits)
+                del state_bits  # frees it before the next piece's is allocated
+            model_writer.append(piece.index, piece.raw)
+        state_writer.finish()
+        return model_writer.finish()
 
-    def _is_trained(self, tensor: Tensor) -> bool:
-        return is_trained(self._base.layout, tensor) and tensor.values > 0
+    def _state_layout(self) -> Layout:
+        layout = self._base.layout
+        tensors = []
+        for tensor in layout.tensors:
+            if is_trained(layout, tensor) and tensor.values > 0:
+                dtype = "F64" if tensor.dtype == "F64" else "F32"
+                tensors.append(Tensor(tensor.name, dtype, (tensor.values, self._moments), 0, 0))
+        return Layout((), 0, 0).replaced(tensors)  # this computes the offsets and sizes
 
-    def _take_step(self, piece: MeanPiece, stored: Tensor) -> NDArray[Any]:
-        """Replace the mean in a piece by the new weights, and return the bits of their state."""
-        dtype, kept = dtype_of(self._base.layout.tensors[piece.index]), DTYPES[stored.dtype]
-        raw = np.empty_like(piece.raw)
-        self._base.read(piece.index, piece.start * dtype.size, raw.view(np.uint8).data)
-        base, mean = dtype.doubles(raw)[0], dtype.doubles(piece.raw)[0]
-        bits = np.empty(piece.raw.size * self._rows, kept.unsigned)
-        if self._state is None:
-            state = np.zeros((self._rows, piece.raw.size))
-            state[1:] = self._values.get("tau", 0.0) ** 2
-        else:
-            before = self._state.values(
-                self._state.checked.layout.indices[stored.name],
-                piece.start * self._rows * kept.size,
-                bits,
-            )
-            state = kept.doubles(before)[0].reshape(-1, self._rows).T.copy()
-        with np.errstate(all="ignore"):  # checked below
+    def _take_step(self, piece: MeanPiece, state_tensor: Tensor) -> NDArray[Any]:
+        """Replace the mean in a piece with the new weights, and return the bits of their state."""
+        tensor = self._base.layout.tensors[piece.index]
+        dtype = dtype_of(tensor)
+        state_dtype = dtype_of(state_tensor)
+
+        # 1. Read the old weights, the mean and the state as float64.
+        base = dtype.doubles(self._base.copy_values(tensor, piece.start, piece.raw.size))[0]
+        mean = dtype.doubles(piece.raw)[0]
+        mean_is_finite = not dtype.not_finite(piece.raw).any()
+        state_bits = np.empty(piece.raw.size * self._moments, state_dtype.unsigned)
+        state = self._read_state(piece, state_tensor, state_bits)
+
+        with np.errstate(all="ignore"):  # step 4 detects an overflow
+            # 2. Take the step. Where the global model has an infinity or NaN, the mean is kept.
             gradient = np.where(np.isfinite(mean) & np.isfinite(base), mean - base, 0.0)
             weights = np.where(
-                np.isfinite(base), base + self._step(gradient, state, self._values), mean
+                np.isfinite(base), base + self._step(gradient, state, self._settings), mean
             )
-            finite = not dtype.not_finite(piece.raw).any()
+            # 3. Round the weights and the state to the dtypes in which they are stored.
             dtype.store(weights, piece.raw)
-            kept.store(state.T.ravel(), bits)
-        if (finite and dtype.not_finite(piece.raw).any()) or kept.not_finite(bits).any():
+            state_dtype.store(state.T.ravel(), state_bits)
+
+        # 4. The step must not have created an infinity or NaN.
+        weights_overflowed = mean_is_finite and dtype.not_finite(piece.raw).any()
+        if weights_overflowed or state_dtype.not_finite(state_bits).any():
             raise InvalidResultError(
-                f"the server optimizer's step is too large for tensor {stored.name!r}; lower "
+                f"the server optimizer's step is too large for tensor {tensor.name!r}; lower "
                 "learningRate"
             )
-        return bits
+        return state_bits
+
+    def _read_state(
+        self, piece: MeanPiece, state_tensor: Tensor, buffer: NDArray[Any]
+    ) -> NDArray[np.float64]:
+        """Return the state of a piece, of shape (moments, values). ``buffer`` is scratch memory."""
+        if self._state is None:
+            # In the first round, m is 0 and v is tau**2, as in Reddi et al.
+            state = np.zeros((self._moments, piece.raw.size))
+            state[1:] = self._settings.get("tau", 0.0) ** 2
+            return state
+        dtype = dtype_of(state_tensor)
+        index = self._state.checked.layout.indices[state_tensor.name]
+        bits = self._state.values(index, piece.start * self._moments * dtype.size, buffer)
+        return dtype.doubles(bits)[0].reshape(-1, self._moments).T.copy()
 
 
 def _is_allowed(name: str, text: str) -> bool:
@@ -279,7 +288,9 @@ def _is_allowed(name: str, text: str) -> bool:
         value = float(text)
     except ValueError:
         return False
-    return 0 <= value < 1 if name in _SHARES else 0 < value < math.inf
+    if name in _DECAY_RATES:
+        return 0 <= value < 1
+    return 0 < value < math.inf
 
 
 FEDAVGM = ServerOptimizer("fedavgm", step_with_momentum, {"learningRate": 1.0, "momentum": 0.9})

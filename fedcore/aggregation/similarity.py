@@ -1,14 +1,13 @@
-"""``aggregation.compareUpdates``: the norm of each update's delta, and its cosine similarity to the
-others.
+"""``aggregation.compareUpdates``: the norm of each update's delta, and its similarity to the rest.
 
-A difference is one vector of all trained floats (`fedcore.aggregation.tensors.roles`), as for
+A delta is one vector of all trained floats (`fedcore.aggregation.tensors.roles`), as for
 ``aggregation.maxNorm``.
 """
 
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -52,67 +51,72 @@ def compare_updates(base: BaseVersion, updates: Sequence[UpdateFile]) -> list[Co
     """
     updates = sorted(updates, key=lambda update: update.index)
 
-    def differences() -> Iterator[NDArray[np.float64]]:
-        for tensor, start, count in trained_chunks(
-            base.layout, min(_PIECE_VALUES, _MAX_VALUES_IN_MEMORY // len(updates))
-        ):
-            old = _read(base, tensor, start, count)
-            yield np.stack(
-                [
-                    dtype_of(tensor).subtract(_read(update, tensor, start, count), old)
-                    for update in updates
-                ]
-            )
-
-    compared = _compare(differences(), [update.samples for update in updates])
+    samples = [update.samples for update in updates]
+    norms, cosines = _norms_and_cosines(_read_deltas(base, updates), samples)
     return [
-        Comparison(update.worker, *pair) for update, pair in zip(updates, compared, strict=True)
+        Comparison(update.worker, _finite_or_none(norm), _finite_or_none(cosine))
+        for update, norm, cosine in zip(updates, norms, cosines, strict=True)
     ]
 
 
-def _compare(
-    differences: Iterator[NDArray[np.float64]], samples: Sequence[int]
-) -> list[tuple[float | None, float | None]]:
-    """Return the norm and cosine of each delta.
+def _read_deltas(base: BaseVersion, updates: Sequence[UpdateFile]) -> Iterator[NDArray[np.float64]]:
+    """Yield the deltas of all updates, in chunks of shape (updates, values)."""
+    chunk_values = min(_PIECE_VALUES, _MAX_VALUES_IN_MEMORY // len(updates))
+    for tensor, start, count in trained_chunks(base.layout, chunk_values):
+        dtype = dtype_of(tensor)
+        old = _read(base, tensor, start, count)
+        yield np.stack(
+            [dtype.subtract(_read(update, tensor, start, count), old) for update in updates]
+        )
 
-    The deltas arrive in chunks of shape (deltas, values).
+
+def _norms_and_cosines(
+    chunks: Iterator[NDArray[np.float64]], samples: Sequence[int]
+) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return the norm of each delta, and its cosine with the weighted sum of the other deltas.
+
+    The sum has the same direction as the mean. Both results have the shape (updates,).
     """
     weights = np.array(samples, np.float64)[:, None]
-    sums = np.zeros((3, len(samples)))
+    delta_squares, other_squares, products = np.zeros((3, len(samples)))
     with np.errstate(all="ignore"):
-        for own in differences:
-            others = _sum_others(own * weights)
-            sums += [
-                np.einsum("ij,ij->i", *pair)
-                for pair in ((own, own), (others, others), (own, others))
-            ]
-        norms, lengths = np.sqrt(sums[0]), np.sqrt(sums[:2]).prod(axis=0)
-        cosines = np.where(np.isfinite(lengths), sums[2] / lengths, np.nan).clip(-1, 1)
-    return [(_known(norm), _known(cosine)) for norm, cosine in zip(norms, cosines, strict=True)]
+        for deltas in chunks:
+            others = _sum_others(deltas * weights)
+            delta_squares += _dot_rows(deltas, deltas)
+            other_squares += _dot_rows(others, others)
+            products += _dot_rows(deltas, others)
+        norms = np.sqrt(delta_squares)
+        norm_products = norms * np.sqrt(other_squares)
+        # Dividing by a norm that has overflowed would give a cosine of 0 instead of none.
+        cosines = np.where(np.isfinite(norm_products), products / norm_products, np.nan)
+        return norms, cosines.clip(-1, 1)
+
+
+def _dot_rows(first: NDArray[np.float64], second: NDArray[np.float64]) -> Any:
+    return np.einsum("ij,ij->i", first, second)
 
 
 def _read(file: StoredFile, tensor: Tensor, start: int, count: int) -> Raw:
     dtype = dtype_of(tensor)
-    return file.values(
-        file.checked.layout.indices[tensor.name],
-        start * dtype.size,
-        np.empty(count, dtype.unsigned),
-    )
+    index = file.checked.layout.indices[tensor.name]
+    return file.values(index, start * dtype.size, np.empty(count, dtype.unsigned))
 
 
 def _sum_others(rows: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return for each row the sum of all others.
+    """Return for each row the sum of all other rows.
 
-    Subtracting a huge row from the total would leave only rounding errors.
+    One pass adds the rows before it, and a second pass those after it. Subtracting a huge row from
+    the total instead would leave only rounding errors.
     """
     others = np.zeros_like(rows)
-    for order in (range(len(rows)), reversed(range(len(rows)))):
-        passed = np.zeros(rows.shape[1])
+    forwards = range(len(rows))
+    for order in (forwards, reversed(forwards)):
+        running_sum = np.zeros(rows.shape[1])
         for index in order:
-            others[index] += passed
-            passed += rows[index]
+            others[index] += running_sum
+            running_sum += rows[index]
     return others
 
 
-def _known(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     return float(value) if math.isfinite(value) else None

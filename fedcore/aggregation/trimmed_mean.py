@@ -1,5 +1,6 @@
-"""Coordinate-wise trimmed mean: the largest and smallest values are dropped, so a few bad updates
-have limited influence.
+"""Coordinate-wise trimmed mean, which limits the influence of a few bad updates.
+
+At each position, the largest and smallest values are dropped.
 
 Updates are first averaged in small groups that change every round. Otherwise the values of an
 honest worker whose data differ from those of all others would always be left out. Each update
@@ -36,7 +37,9 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.dtypes import Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
 
-_TRIM, _GROUP = "trim", "group"
+_TRIM = "trim"
+_GROUP = "group"
+_MAX_GROUP_SIZE = 100
 _DEFAULTS = {_TRIM: "0.2", _GROUP: "2"}
 _PIECE_VALUES = 2**16
 
@@ -74,45 +77,57 @@ class TrimmedMean(WeightedMean):
             if name not in _DEFAULTS
         ]
         values = {**_DEFAULTS, **parameters}
-        try:
-            right = 0 < float(values[_TRIM]) < 0.5
-        except ValueError:
-            right = False
-        if not right:
+        if not _is_valid_trim(values[_TRIM]):
             problems.append(
                 f'{_TRIM}: invalid value "{values[_TRIM]}"; allowed: a number above 0 and below 0.5'
             )
-        group = values[_GROUP]
-        if not (group.isascii() and group.isdigit() and 1 <= int(group) <= 100):
+        if not _is_valid_group_size(values[_GROUP]):
             problems.append(
-                f'{_GROUP}: invalid value "{group}"; allowed: a whole number from 1 to 100'
+                f'{_GROUP}: invalid value "{values[_GROUP]}"; allowed: a whole number from 1 to '
+                f"{_MAX_GROUP_SIZE}"
             )
         return problems
 
     def min_updates(self, parameters: Mapping[str, str]) -> int:
         """Return the number of updates needed to form enough groups to drop one at each end."""
-        trim, group = _read(parameters)
-        return (math.ceil(1 / trim) - 1) * group + 1
+        trim, group_size = _parse_parameters(parameters)
+        min_groups = math.ceil(1 / trim)
+        return (min_groups - 1) * group_size + 1  # the last group may have a single update
 
     def begin_mean(
         self, base: BaseVersion, parameters: Mapping[str, str], workspace: Workspace, seed: str
-    ) -> _TrimmedMean:
+    ) -> _TrimmedAccumulator:
         """Return the accumulator that combines the updates."""
         del workspace
-        return _TrimmedMean(base, *_read(parameters), seed)
+        trim, group_size = _parse_parameters(parameters)
+        return _TrimmedAccumulator(base, trim, group_size, seed)
 
 
-def _read(parameters: Mapping[str, str]) -> tuple[float, int]:
+def _is_valid_trim(text: str) -> bool:
+    try:
+        return 0 < float(text) < 0.5
+    except ValueError:
+        return False
+
+
+def _is_valid_group_size(text: str) -> bool:
+    return text.isascii() and text.isdigit() and 1 <= int(text) <= _MAX_GROUP_SIZE
+
+
+def _parse_parameters(parameters: Mapping[str, str]) -> tuple[float, int]:
+    """Return the fraction to trim and the size of a group."""
     values = {**_DEFAULTS, **parameters}
     return float(values[_TRIM]), int(values[_GROUP])
 
 
-class _TrimmedMean:
-    def __init__(self, base: BaseVersion, trim: float, group: int, seed: str) -> None:
+class _TrimmedAccumulator:
+    """A `Mean` that collects the updates, and reads them only when the result is needed."""
+
+    def __init__(self, base: BaseVersion, trim: float, group_size: int, seed: str) -> None:
         self._seed = seed
         self._base = base
         self._trim = trim
-        self._group = group
+        self._group_size = group_size
         self._updates: list[UpdateFile] = []
 
     def add(self, *updates: UpdateFile) -> None:
@@ -124,16 +139,19 @@ class _TrimmedMean:
         self.add(*last)
         if not self._updates:
             raise NoUpdatesError("cannot compute a mean without updates")
-        return self._pieces(self._buckets())
+        return self._pieces(self._draw_groups())
 
     def _pieces(self, groups: list[list[UpdateFile]]) -> Iterator[MeanPiece]:
         for index, tensor in enumerate(self._base.layout.tensors):
             dtype = dtype_of(tensor)
             for start in range(0, tensor.values, _PIECE_VALUES):
                 raw = np.empty(min(_PIECE_VALUES, tensor.values - start), dtype.unsigned)
-                means = np.stack([self._mean(group, tensor.name, start, raw) for group in groups])
-                value = trimmed_mean(means, self._trim)
-                dtype.store(value if dtype.kind is DtypeKind.FLOAT else np.rint(value), raw)
+                # Until it receives the result, `raw` serves as the buffer for reading.
+                means = np.stack([_group_mean(group, tensor.name, start, raw) for group in groups])
+                result = trimmed_mean(means, self._trim)
+                if dtype.kind is not DtypeKind.FLOAT:
+                    result = np.rint(result)
+                dtype.store(result, raw)
                 self._keep_unanimous(tensor.name, start * dtype.size, raw)
                 yield MeanPiece(index, start, raw)
 
@@ -147,45 +165,48 @@ class _TrimmedMean:
             update.values(update.checked.layout.indices[name], offset, buffer)
             for update in self._updates
         )
-        first, unanimous = next(pieces).copy(), np.ones(len(result), bool)
+        first = next(pieces).copy()  # the next piece overwrites the buffer
+        unanimous = np.ones(len(result), bool)
         for piece in pieces:
             unanimous &= piece == first
             if not unanimous.any():
                 return
         result[unanimous] = first[unanimous]
 
-    def _buckets(self) -> list[list[UpdateFile]]:
-        """Shuffle the updates into buckets.
+    def _draw_groups(self) -> list[list[UpdateFile]]:
+        """Shuffle the updates into groups.
 
         The order depends only on the job's seed and the round, so a restart changes nothing.
         """
-        updates = sorted(
-            self._updates,
-            key=lambda update: hashlib.sha256(
-                f"bucket:{self._seed}:{update.index}".encode()
-            ).digest(),
-        )
-        return [
-            updates[start : start + self._group] for start in range(0, len(updates), self._group)
-        ]
 
-    @staticmethod
-    def _mean(group: Sequence[UpdateFile], name: str, start: int, buffer: Raw) -> NDArray[Any]:
-        total: Any = 0.0
-        for update in group:
-            own = update.checked.layout.indices[name]
-            dtype = dtype_of(update.checked.layout.tensors[own])
-            total = total + sum(dtype.doubles(update.values(own, start * dtype.size, buffer)))
-        mean: NDArray[Any] = total / len(group)
-        return mean
+        def random_key(update: UpdateFile) -> bytes:
+            return hashlib.sha256(f"bucket:{self._seed}:{update.index}".encode()).digest()
+
+        shuffled = sorted(self._updates, key=random_key)
+        size = self._group_size
+        return [shuffled[start : start + size] for start in range(0, len(shuffled), size)]
+
+
+def _group_mean(group: Sequence[UpdateFile], name: str, start: int, buffer: Raw) -> NDArray[Any]:
+    """Return the unweighted mean of as many values as ``buffer`` holds, from index ``start``."""
+    total: Any = 0.0
+    for update in group:
+        index = update.checked.layout.indices[name]
+        dtype = dtype_of(update.checked.layout.tensors[index])
+        raw = update.values(index, start * dtype.size, buffer)
+        total = total + sum(dtype.doubles(raw))
+    mean: NDArray[Any] = total / len(group)
+    return mean
 
 
 def trimmed_mean(values: NDArray[Any], share: float) -> NDArray[Any]:
-    """Return the mean over the first axis without the smallest and largest values: the fraction
-    ``share`` of each, rounded down.
+    """Return the mean over the first axis, without the smallest and the largest values.
 
-    ``values`` is float64, of shape (updates, n). The result is float64, of shape (n,).
+    The fraction ``share`` of the values, rounded down, is dropped at each end. ``values`` is
+    float64, of shape (updates, n). The result is float64, of shape (n,).
     """
-    cut = int(share * len(values) + 1e-9)
-    kept: NDArray[Any] = np.sort(values, axis=0)[cut : len(values) - cut].mean(axis=0)
-    return kept
+    # The tolerance keeps a product such as 0.29 * 100 = 28.999... from being rounded down.
+    dropped = int(share * len(values) + 1e-9)
+    middle = np.sort(values, axis=0)[dropped : len(values) - dropped]
+    mean: NDArray[Any] = middle.mean(axis=0)
+    return mean

@@ -63,11 +63,10 @@ class Codec:
     @property
     def option(self) -> Option:
         """What the codec needs from a job, and what it rules out."""
-        return Option(
-            "transport.upload",
-            (self.name,),
-            {Capability.EACH_UPDATE, *([Capability.DELTA] if self.compresses else [])},
-        )
+        needs = {Capability.EACH_UPDATE}
+        if self.compresses:
+            needs.add(Capability.DELTA)
+        return Option("transport.upload", (self.name,), needs)
 
     @property
     def compresses(self) -> bool:
@@ -86,17 +85,13 @@ class Codec:
         return layout.file_bytes
 
     def decoder(self, base: BaseVersion) -> Decoder | None:  # noqa: ARG002 - for subclasses
-        """Return a decoder for one update of this global model; None if uploads are stored as they
-        arrive.
-        """
+        """Return a decoder for one update, or None if uploads are stored as they arrive."""
         return None
 
     def validator(
         self, base: BaseVersion | None, size_bytes: int, max_norm: float | None
     ) -> Validator:
-        """Return a validator for one stored upload of ``size_bytes``; see `UpdateValidator` for the
-        parameters.
-        """
+        """Return a validator for one stored upload; see `UpdateValidator` for the parameters."""
         return UpdateValidator(base, size_bytes=size_bytes, max_norm=max_norm)
 
 

@@ -1,5 +1,6 @@
-"""The uploads of a simulation: each is the exact sum of many clients' updates
-(`fedcore.aggregation.partial_sum`).
+"""The uploads of a simulation: each is the exact sum of many clients' updates.
+
+See `fedcore.aggregation.partial_sum`.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ if TYPE_CHECKING:
 _MAX_GROWTH = 1024
 """Size of an exact sum relative to its model. It is far above that of the widest sums, and only
 stops endless uploads."""
+_SLACK_BYTES = 2**24
 
 
 class PartialSumCodec(Codec):
-    """The coordinator's side.
+    """Receives partial sums at the coordinator.
 
     The worker has already validated and transformed each client's update.
     """
@@ -30,7 +32,7 @@ class PartialSumCodec(Codec):
 
     def size(self, layout: Layout) -> int:
         """Return an upper bound, because the size depends on the values."""
-        return _MAX_GROWTH * layout.file_bytes + 2**24
+        return _MAX_GROWTH * layout.file_bytes + _SLACK_BYTES
 
     def validator(
         self, base: BaseVersion | None, size_bytes: int, max_norm: float | None

@@ -1,5 +1,6 @@
-"""Quantized deltas in 16 or 8 bits: a worker packs its delta from the global model, and the
-coordinator unpacks the new weights.
+"""Quantized deltas in 16 or 8 bits.
+
+A worker packs its delta from the global model, and the coordinator unpacks the new weights.
 
 The delta is quantized rather than the weights, because most steps are much smaller than the weights
 and would be lost. The residual is added to the next update (error feedback, see `Quantization`), so
@@ -21,14 +22,13 @@ Schemes, ICML 2019, arXiv:1901.09847.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from itertools import accumulate
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from fedcore._util.files.scratch import ScratchBuffer, note_read
 from fedcore.aggregation.codecs.codec import Codec
-from fedcore.aggregation.tensors.dtypes import DTYPES, dtype_of, view_values
+from fedcore.aggregation.tensors.dtypes import DTYPES, ceil_div, dtype_of, view_values
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, InvalidResultError
 from fedcore.aggregation.tensors.model_file import SafetensorsWriter
 from fedcore.aggregation.tensors.safetensors_header import Layout, header_size
@@ -48,7 +48,9 @@ SCALED_VALUES = 1024
 """In ``int8``, this many values share a float32 scale, stored before them. In larger blocks, one
 outlier would erase more small deltas."""
 _PIECE_VALUES = 64 * SCALED_VALUES
-_HALF = DTYPES["BF16"]
+_BFLOAT16 = DTYPES["BF16"]
+_FLOAT32_BYTES = 4
+_MAX_INT8 = 127
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +58,7 @@ class _Piece:
     """Consecutive values of a tensor."""
 
     index: int
-    """Of the tensor."""
+    """Index of the tensor in its file."""
     start: int
     count: int
     dtype: Dtype
@@ -66,37 +68,32 @@ class _Piece:
 
     def read(self, base: BaseVersion) -> Raw:
         """Return this piece's values in a stored model, as unsigned integer bits of shape (n,)."""
-        return base.values(
-            self.index, self.start * self.dtype.size, np.empty(self.count, self.dtype.unsigned)
-        )
+        buffer = np.empty(self.count, self.dtype.unsigned)
+        return base.values(self.index, self.start * self.dtype.size, buffer)
 
     def view(self, layout: Layout, file: memoryview) -> Raw:
-        """Return a view of this piece's values in a complete file, as unsigned integer bits of
-        shape (n,).
-        """
+        """Return a view of this piece in a complete file: unsigned integer bits of shape (n,)."""
         return view_values(layout, file, layout.tensors[self.index], self.start, self.count)
 
-    def find_in(self, other: Layout, own: Layout) -> _Piece:
-        """Return the same values in another file, which may store its tensors in a
-        different order.
-        """
-        return replace(self, index=other.indices[own.tensors[self.index].name])
+    def find_in(self, target: Layout, source: Layout) -> _Piece:
+        """Translate this piece of ``source`` to ``target``, whose tensor order may differ."""
+        name = source.tensors[self.index].name
+        return replace(self, index=target.indices[name])
 
     def size(self, kind: Compression) -> int:
         """Return the number of bytes that are sent."""
         if not self.packed:
             return self.count * self.dtype.size
-        return (
-            2 * self.count
-            if kind == "bfloat16"
-            else self.count + 4 * -(-self.count // SCALED_VALUES)
-        )
+        if kind == "bfloat16":
+            return self.count * _BFLOAT16.size
+        return ceil_div(self.count, SCALED_VALUES) * _FLOAT32_BYTES + self.count
 
 
 def _pieces(layout: Layout, kind: Compression) -> Iterator[_Piece]:
     for index, tensor in enumerate(layout.tensors):
         dtype = dtype_of(tensor)
-        packed = is_trained(layout, tensor) and (kind == "int8" or dtype.size > 2)
+        gets_smaller = kind == "int8" or dtype.size > _BFLOAT16.size
+        packed = is_trained(layout, tensor) and gets_smaller
         for start in range(0, tensor.values, _PIECE_VALUES):
             yield _Piece(index, start, min(_PIECE_VALUES, tensor.values - start), dtype, packed)
 
@@ -114,43 +111,48 @@ def saved_bytes(layout: Layout, kind: Compression) -> int:
     return layout.data_bytes - packed_size(layout, kind)
 
 
-def _round(change: NDArray[np.float64], kind: Compression) -> bytes:
-    """Quantize a delta."""
+def _quantize(delta: NDArray[np.float64], kind: Compression) -> bytes:
+    """Return the bytes that are sent for a delta. In ``int8``, the scales precede the values."""
     if kind == "bfloat16":
-        bits = np.empty(change.size, np.uint16)
-        _HALF.store(change, bits)
+        bits = np.empty(delta.size, np.uint16)
+        _BFLOAT16.store(delta, bits)
         return bits.tobytes()
-    blocks = np.zeros((-(-change.size // SCALED_VALUES), SCALED_VALUES))
-    blocks.reshape(-1)[: change.size] = change
-    scales = (np.abs(blocks).max(axis=1) / 127).astype(np.float32)
-    steps = np.divide(
-        blocks, scales[:, None], out=np.zeros_like(blocks), where=scales[:, None] != 0
-    )
-    # A non-finite value makes its scale non-finite, and with it the unpacked weights, which the
-    # coordinator rejects.
-    rounded = np.nan_to_num(np.rint(steps)).clip(-127, 127).astype(np.int8).reshape(-1)
-    return bytes(scales.tobytes() + rounded[: change.size].tobytes())
+
+    # 1. Cut the delta into blocks, and pad the last one with zeros.
+    blocks = np.zeros((ceil_div(delta.size, SCALED_VALUES), SCALED_VALUES))
+    blocks.reshape(-1)[: delta.size] = delta
+    # 2. Scale each block so that its largest magnitude becomes 127. A block of zeros stays 0.
+    scales = (np.abs(blocks).max(axis=1) / _MAX_INT8).astype(np.float32)
+    divisors = scales[:, None]
+    steps = np.divide(blocks, divisors, out=np.zeros_like(blocks), where=divisors != 0)
+    # 3. Round. A non-finite value is not lost here: it makes its scale non-finite, and with it the
+    # unpacked weights, which the coordinator rejects.
+    rounded = np.nan_to_num(np.rint(steps)).clip(-_MAX_INT8, _MAX_INT8).astype(np.int8)
+    return bytes(scales.tobytes() + rounded.reshape(-1)[: delta.size].tobytes())
 
 
-def _move(base: Raw, sent: memoryview, piece: _Piece, kind: Compression) -> Raw:
-    """Return the bits of the new values, given those of the global model and the
-    transmitted delta.
-    """
+def _dequantize(sent: memoryview, count: int, kind: Compression) -> NDArray[np.float64]:
+    """Return the delta of ``count`` values that the bytes from `_quantize` stand for."""
     if kind == "bfloat16":
-        change = _HALF.doubles(np.frombuffer(sent, np.uint16))[0]
-    else:
-        scales = np.frombuffer(sent, np.float32, -(-piece.count // SCALED_VALUES))
-        change = np.repeat(scales.astype(np.float64), SCALED_VALUES)[: piece.count] * np.frombuffer(
-            sent, np.int8, offset=scales.nbytes
-        )
+        return _BFLOAT16.doubles(np.frombuffer(sent, np.uint16))[0]
+    scales = np.frombuffer(sent, np.float32, ceil_div(count, SCALED_VALUES))
+    steps = np.frombuffer(sent, np.int8, offset=scales.nbytes)
+    return np.repeat(scales.astype(np.float64), SCALED_VALUES)[:count] * steps
+
+
+def _apply_delta(base: Raw, sent: memoryview, piece: _Piece, kind: Compression) -> Raw:
+    """Return the bits of the values ``base`` plus a quantized delta, rounded to their dtype."""
+    delta = _dequantize(sent, piece.count, kind)
     moved = np.empty_like(base)
-    piece.dtype.store(piece.dtype.doubles(base)[0] + change, moved)
-    return np.where(change == 0, base, moved)
+    piece.dtype.store(piece.dtype.doubles(base)[0] + delta, moved)
+    # A value that does not change keeps its bits, even if it is negative zero or NaN.
+    return np.where(delta == 0, base, moved)
 
 
 class Quantization(Codec):
-    """The codecs ``bfloat16`` and ``int8``, with error feedback: the rounding residual is client
-    state, and is added to the next delta.
+    """The codecs ``bfloat16`` and ``int8``, with error feedback.
+
+    The residual that rounding leaves is client state, and is added to the next delta.
 
     Parameters
     ----------
@@ -159,45 +161,62 @@ class Quantization(Codec):
     """
 
     def __init__(self, kind: Compression) -> None:
-        self.name = self._kind = kind
+        self.name = kind
+        self._kind = kind
 
     def encode(self, update: Update) -> memoryview:
-        """Return the quantized delta, and leave its residuals in ``update.state``: a float32 array
-        of shape (values,) for each tensor.
+        """Return the quantized delta, and leave its residuals in ``update.state``.
+
+        Each packed tensor has one residual: a float32 array of shape (values,).
         """
-        layout, pieces = update.base.layout, list(_pieces(update.base.layout, self._kind))
+        layout = update.base.layout
+        pieces = list(_pieces(layout, self._kind))
         body = ScratchBuffer(sum(piece.size(self._kind) for piece in pieces))
-        residuals = ScratchBuffer(sum(4 * piece.count for piece in pieces if piece.packed))
-        sizes: dict[str, int] = {}
+        packed_values = sum(piece.count for piece in pieces if piece.packed)
+        residuals = ScratchBuffer(packed_values * _FLOAT32_BYTES)
+        residual_sizes: dict[str, int] = {}
         for piece in pieces:
-            old, new = piece.view(layout, update.base.body), piece.view(layout, update.weights.body)
-            if not piece.packed:
-                body.write(new.tobytes())
-                continue
-            key = f"residual/{layout.tensors[piece.index].name}"
-            sizes[key] = piece.start + piece.count
-            residual = (
-                update.state[key][piece.start : sizes[key]]
-                if key in update.state
-                else np.zeros(1, np.float32)
-            )
-            note_read(residual, residual.nbytes)
-            with np.errstate(all="ignore"):  # the coordinator rejects what is not finite
-                wanted = piece.dtype.subtract(new, old) + residual
-                sent = _round(wanted, self._kind)
-                moved = piece.dtype.subtract(_move(old, memoryview(sent), piece, self._kind), old)
-                np.frombuffer(residuals.next_piece(4 * piece.count), np.float32)[:] = wanted - moved
-            body.write(sent)
-        update.state.update(
-            zip(
-                sizes,
-                np.split(
-                    np.frombuffer(residuals.finish(), np.float32), list(accumulate(sizes.values()))
-                ),
-                strict=False,
-            )
-        )
+            if piece.packed:
+                tensor = layout.tensors[piece.index]
+                key = f"residual/{tensor.name}"
+                residual_sizes[key] = tensor.values
+                body.write(self._encode_piece(update, piece, key, residuals))
+            else:
+                body.write(piece.view(layout, update.weights.body).tobytes())
+
+        # The new residuals of all tensors lie in one buffer, one after the other.
+        all_residuals = np.frombuffer(residuals.finish(), np.float32)
+        start = 0
+        for key, size in residual_sizes.items():
+            update.state[key] = all_residuals[start : start + size]
+            start += size
         return body.finish()
+
+    def _encode_piece(
+        self, update: Update, piece: _Piece, key: str, residuals: ScratchBuffer
+    ) -> bytes:
+        """Quantize one piece, and append its new residual to ``residuals``.
+
+        The previous residual of its tensor, if there is one, is ``update.state[key]``.
+        """
+        old = piece.view(update.base.layout, update.base.body)
+        new = piece.view(update.base.layout, update.weights.body)
+        residual = np.zeros(1, np.float32)
+        if key in update.state:
+            residual = update.state[key][piece.start : piece.start + piece.count]
+        note_read(residual, residual.nbytes)
+
+        with np.errstate(all="ignore"):  # the coordinator rejects what is not finite
+            intended_delta = piece.dtype.subtract(new, old) + residual
+            sent = _quantize(intended_delta, self._kind)
+            # Decode as the coordinator will, so that the residual includes the final rounding.
+            decoded = _apply_delta(old, memoryview(sent), piece, self._kind)
+            achieved_delta = piece.dtype.subtract(decoded, old)
+            new_residual = np.frombuffer(
+                residuals.next_piece(piece.count * _FLOAT32_BYTES), np.float32
+            )
+            new_residual[:] = intended_delta - achieved_delta
+        return sent
 
     def size(self, layout: Layout) -> int:
         """Return the length in bytes of an encoded update."""
@@ -209,8 +228,7 @@ class Quantization(Codec):
 
 
 class Unpacker:
-    """Rebuilds an update's complete file on the coordinator, from a body that arrives in chunks of
-    any size.
+    """Rebuilds an update's complete file from a body that arrives in chunks of any size.
 
     Parameters
     ----------
@@ -223,37 +241,39 @@ class Unpacker:
     def __init__(self, base: BaseVersion, kind: Compression) -> None:
         self._base = base
         self._kind = kind
-        self._rest = bytearray()
+        self._pending = bytearray()
         self._pieces = _pieces(base.layout, kind)
         self._next = next(self._pieces, None)
-        self._begun = False
+        self._has_header = False
 
     def feed(self, sent: memoryview) -> Iterator[memoryview]:
         """Yield the parts of the file that are complete with the next bytes."""
-        if not self._begun:
-            self._begun = True
+        # The upload has no header, because it would equal that of the global model.
+        if not self._has_header:
+            self._has_header = True
             header = bytearray(self._base.layout.header_bytes)
             self._base.readinto_at(0, memoryview(header))
             yield memoryview(header)
-        self._rest += sent
-        while self._next is not None and len(self._rest) >= (size := self._next.size(self._kind)):
-            piece, part = self._next, bytes(self._rest[:size])
-            del self._rest[:size]
+
+        self._pending += sent
+        while self._next is not None:
+            piece = self._next
+            size = piece.size(self._kind)
+            if len(self._pending) < size:
+                return
+            part = memoryview(bytes(self._pending[:size]))
+            del self._pending[:size]
             self._next = next(self._pieces, None)
-            if not piece.packed:
-                yield memoryview(part)
-                continue
-            with np.errstate(all="ignore"):
-                yield (
-                    _move(piece.read(self._base), memoryview(part), piece, self._kind)
-                    .view(np.uint8)
-                    .data
-                )
+            if piece.packed:
+                old = piece.read(self._base)
+                with np.errstate(all="ignore"):  # the validator rejects what is not finite
+                    new = _apply_delta(old, part, piece, self._kind)
+                part = new.view(np.uint8).data
+            yield part
 
 
 class StepRounder:
-    """Quantizes a new global model as it is written, so that it equals the previous one plus a
-    quantized delta.
+    """Rounds a new global model as it is written, to the previous one plus a quantized delta.
 
     Parameters
     ----------
@@ -283,7 +303,7 @@ class StepRounder:
         self._layout = self._version.layout
         self._write_step = write_step
         self._header_left = self._layout.header_bytes
-        self._rest = bytearray()
+        self._pending = bytearray()
         self._pieces = _pieces(layout, kind)
         self._next = next(self._pieces, None)
         write_step(memoryview(layout.encode()))
@@ -296,27 +316,34 @@ class StepRounder:
         InvalidResultError
             A rounded value overflows its dtype.
         """
-        self._rest += part[self._header_left :]
+        # Skip the header, which the constructor has already written.
+        self._pending += part[self._header_left :]
         self._header_left = max(self._header_left - part.nbytes, 0)
-        while (piece := self._next) is not None and len(self._rest) >= (
-            size := piece.count * piece.dtype.size
-        ):
-            sent = memoryview(self._rest[:size])
-            del self._rest[:size]
-            new = np.frombuffer(sent, piece.dtype.unsigned)
-            if piece.packed:
-                with np.errstate(all="ignore"):
-                    old = piece.find_in(self._base.layout, self._layout).read(self._base)
-                    sent = memoryview(_round(piece.dtype.subtract(new, old), self._kind))
-                    new = _move(old, sent, piece, self._kind)
-                if not np.isfinite(piece.dtype.subtract(new, old)).all():
-                    raise InvalidResultError(
-                        f"tensor {self._layout.tensors[piece.index].name!r} is too large for "
-                        "transport.download"
-                    )
-            self._write_step(sent)
-            self._version.append(piece.index, new)
+        while self._next is not None:
+            size = self._next.count * self._next.dtype.size
+            if len(self._pending) < size:
+                return
+            values = memoryview(self._pending[:size])
+            del self._pending[:size]
+            self._write_piece(self._next, values)
             self._next = next(self._pieces, None)
+
+    def _write_piece(self, piece: _Piece, values: memoryview) -> None:
+        """Write one piece to the delta and to the quantized model, given its unquantized bytes."""
+        new = np.frombuffer(values, piece.dtype.unsigned)
+        if not piece.packed:
+            self._write_step(values)
+            self._version.append(piece.index, new)
+            return
+        old = piece.find_in(self._base.layout, self._layout).read(self._base)
+        with np.errstate(all="ignore"):  # checked below
+            sent = memoryview(_quantize(piece.dtype.subtract(new, old), self._kind))
+            rounded = _apply_delta(old, sent, piece, self._kind)
+        if not np.isfinite(piece.dtype.subtract(rounded, old)).all():
+            name = self._layout.tensors[piece.index].name
+            raise InvalidResultError(f"tensor {name!r} is too large for transport.download")
+        self._write_step(sent)
+        self._version.append(piece.index, rounded)
 
     def finish(self) -> CheckedLayout:
         """Return the result that validating the quantized model would give."""
@@ -330,10 +357,10 @@ def apply_step(
     kind: Compression,
     spare: bytearray | None = None,
 ) -> bytearray:
-    """Return the next global model's file, given the previous file ``base`` with the layout
-    ``before``, and the delta.
+    """Return the file of the next global model, given the previous file and the delta ``step``.
 
-    It is written to ``spare`` if that has the right size.
+    ``base`` is the previous file, and ``before`` its layout. The result is written to ``spare`` if
+    that has the right size.
 
     Raises
     ------
@@ -341,29 +368,26 @@ def apply_step(
         The delta's header is damaged, or does not fit the previous file.
     """
     header = bytes(step[: header_size(step)])
-    layout, step = Layout.from_header(header), step[len(header) :]
-    if _trained_tensors(layout) != _trained_tensors(before) or step.nbytes != packed_size(
-        layout, kind
-    ):
+    layout = Layout.from_header(header)
+    has_same_tensors = _trained_tensors(layout) == _trained_tensors(before)
+    if not has_same_tensors or step.nbytes != len(header) + packed_size(layout, kind):
         raise InvalidHeaderError("the delta does not fit the previous global model")
-    file = (
-        spare
-        if spare is not None and len(spare) == layout.file_bytes
-        else bytearray(layout.file_bytes)
-    )
+
+    file = spare
+    if file is None or len(file) != layout.file_bytes:
+        file = bytearray(layout.file_bytes)
     file[: len(header)] = header
+    offset = len(header)
     for piece in _pieces(layout, kind):
-        sent, step, new = (
-            step[: piece.size(kind)],
-            step[piece.size(kind) :],
-            piece.view(layout, memoryview(file)),
-        )
-        with np.errstate(all="ignore"):
-            new[:] = (
-                _move(piece.find_in(before, layout).view(before, base), sent, piece, kind)
-                if piece.packed
-                else np.frombuffer(sent, new.dtype)
-            )
+        sent = step[offset : offset + piece.size(kind)]
+        offset += sent.nbytes
+        new = piece.view(layout, memoryview(file))
+        if piece.packed:
+            old = piece.find_in(before, layout).view(before, base)
+            with np.errstate(all="ignore"):
+                new[:] = _apply_delta(old, sent, piece, kind)
+        else:
+            new[:] = np.frombuffer(sent, new.dtype)
     return file
 
 

@@ -1,5 +1,4 @@
-"""The dtypes that can be averaged, and the exponent range of each block of values, which exact sums
-need.
+"""The dtypes that can be averaged, and the exponent ranges that their exact sums need.
 
 Values are handled as integers, because NaN would disturb comparisons. Without their sign bit, IEEE
 754 numbers are ordered like the integers with the same bits, and infinity and NaN come after all
@@ -11,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 from functools import reduce
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import ml_dtypes
 import numpy as np
@@ -37,11 +36,24 @@ blocks). A block's values are multiples of 2**low, and smaller than 2**high in m
 A block of zeros has low = `NO_EXPONENT` and high = -`NO_EXPONENT`; one with infinity or NaN has
 high = `NO_EXPONENT`.
 """
+_Integral = TypeVar("_Integral", int, "NDArray[np.int16]")
+
 BLOCK_VALUES = 64
 """Number of consecutive values whose sums share a unit. With 256, a block's range of magnitudes
 would exceed 64 bits more often."""
 NO_EXPONENT = 2047
-_OF_ZEROS = np.array([[NO_EXPONENT], [-NO_EXPONENT]], np.int16)
+"""Stands for an infinite exponent. It is beyond those of all dtypes."""
+_EXPONENTS_OF_ZEROS = np.array([[NO_EXPONENT], [-NO_EXPONENT]], np.int16)
+
+
+def ceil_div(dividend: _Integral, divisor: int) -> _Integral:
+    """Divide an integer, or each entry of an array of them, and round up."""
+    return -(-dividend // divisor)
+
+
+def count_blocks(values: int) -> int:
+    """Return the number of blocks that hold this many values. The last may be incomplete."""
+    return ceil_div(values, BLOCK_VALUES)
 
 
 class DtypeKind(Enum):
@@ -103,53 +115,59 @@ class Dtype:
         return (self.infinity >> self.mantissa_bits) // 2
 
     def magnitudes(self, raw: Raw) -> Any:
-        """Return the magnitudes of ``raw``, with the same shape and unsigned dtype: as bits for
-        floats, and as values for integers.
+        """Return the magnitudes of ``raw``: as bits for floats, and as values for integers.
+
+        The result has the shape and the unsigned dtype of ``raw``.
         """
         if self.kind is DtypeKind.FLOAT:
             return raw & raw.dtype.type(self.sign - 1)
         return np.abs(raw.view(self.native)).view(raw.dtype)
 
     def exponents(self, values: int) -> Exponents:
-        """Return the exponents of an all-zero tensor with this many values, as int16 of shape (2,
-        blocks).
-        """
-        return _OF_ZEROS.repeat(-(-values // BLOCK_VALUES), axis=1)
+        """Return the exponents of a tensor of this many zeros, as int16 of shape (2, blocks)."""
+        return _EXPONENTS_OF_ZEROS.repeat(count_blocks(values), axis=1)
 
     def include(self, raw: Raw, start: int, exponents: Exponents) -> Exponents:
-        """Update a tensor's exponents with the values from index ``start``, and return a view of
-        the affected blocks.
+        """Widen the exponent ranges of a tensor so that they cover its values from index ``start``.
 
         ``raw`` holds the values' bits, of shape (n,). ``exponents`` is int16, of shape (2, blocks),
-        and is updated in place.
+        and is updated in place. The result is a view of the blocks that contain the values.
         """
-        block, offset = divmod(start, BLOCK_VALUES)
-        first = BLOCK_VALUES - offset
-        own = exponents[:, block : -(-(start + raw.size) // BLOCK_VALUES)]
+        first_block, offset = divmod(start, BLOCK_VALUES)
+        affected = exponents[:, first_block : count_blocks(start + raw.size)]
         if self.code in {"F32", "I64"} and kernels is not None:
-            kernels.exponents(raw, first, own)
-            return own
-        starts = np.maximum(np.arange(-offset, raw.size, BLOCK_VALUES), 0)
-        magnitudes, one = self.magnitudes(raw), raw.dtype.type(1)
-        maximum = np.maximum.reduceat(magnitudes, starts)
+            kernels.exponents(raw, BLOCK_VALUES - offset, affected)
+            return affected
+
+        # 1. Find the largest magnitude of each block. The first block may begin before ``raw``.
+        block_starts = np.maximum(np.arange(-offset, raw.size, BLOCK_VALUES), 0)
+        magnitudes = self.magnitudes(raw)
+        largest = np.maximum.reduceat(magnitudes, block_starts)
+
+        # 2. Derive the exponent range of the new values.
         if self.kind is DtypeKind.FLOAT:
-            # 0 - 1 is the largest number, so zeros do not count
-            minimum = np.minimum.reduceat(magnitudes - one, starts) + one
-            low, high = (
-                np.maximum(extreme >> self.mantissa_bits, one).astype(np.int16) - self.bias
-                for extreme in (minimum, maximum)
-            )
-            low -= self.mantissa_bits
-            high = np.where(maximum >= self.infinity, NO_EXPONENT, high + 1)
+            # Subtracting 1 wraps a zero around to the largest number, so the minimum ignores zeros.
+            last_bit = raw.dtype.type(1)
+            smallest = np.minimum.reduceat(magnitudes - last_bit, block_starts) + last_bit
+            low = self._leading_exponents(smallest) - self.mantissa_bits
+            high = self._leading_exponents(largest) + 1
+            high = np.where(largest >= self.infinity, NO_EXPONENT, high)
         else:
-            low, high = np.zeros(maximum.size, np.int16), np.frexp(maximum.astype(np.float64))[1]
-        np.minimum(
-            own[0], np.where(maximum == 0, NO_EXPONENT, low), out=own[0], casting="same_kind"
-        )
-        np.maximum(
-            own[1], np.where(maximum == 0, -NO_EXPONENT, high), out=own[1], casting="same_kind"
-        )
-        return own
+            low = np.zeros(largest.size, np.int16)
+            _, high = np.frexp(largest.astype(np.float64))
+
+        # 3. Join it with the range so far. A block of zeros widens nothing.
+        is_zero = largest == 0
+        lows, highs = affected
+        np.minimum(lows, np.where(is_zero, NO_EXPONENT, low), out=lows, casting="same_kind")
+        np.maximum(highs, np.where(is_zero, -NO_EXPONENT, high), out=highs, casting="same_kind")
+        return affected
+
+    def _leading_exponents(self, magnitudes: Raw) -> Any:
+        """Return the unbiased exponents of floats that are given as bits without a sign."""
+        # A subnormal number stores 0, but is scaled like the numbers that store 1.
+        biased = np.maximum(magnitudes >> self.mantissa_bits, magnitudes.dtype.type(1))
+        return biased.astype(np.int16) - self.bias
 
     def not_finite(self, raw: Raw) -> Any:
         """Return a bool array with the shape of ``raw`` that marks infinity and NaN.
@@ -159,15 +177,15 @@ class Dtype:
         return self.magnitudes(raw) >= raw.dtype.type(self.infinity)
 
     def doubles(self, raw: Raw) -> list[NDArray[np.float64]]:
-        """Return float64 arrays with the shape of ``raw`` whose sum is exactly the values: two for
-        64-bit integers, otherwise one.
+        """Return float64 arrays with the shape of ``raw`` whose sum is exactly the values.
+
+        A 64-bit integer does not fit in a float64, so it takes two arrays. Other dtypes take one.
         """
         values = raw.view(self.native)
         if self.kind is DtypeKind.INTEGER and self.size == 8:
-            return [
-                (values >> 32).astype(np.float64) * 2.0**32,
-                (raw & raw.dtype.type(2**32 - 1)).astype(np.float64),
-            ]
+            upper_half = (values >> 32).astype(np.float64) * 2.0**32
+            lower_half = (raw & raw.dtype.type(2**32 - 1)).astype(np.float64)
+            return [upper_half, lower_half]
         return [values.astype(np.float64)]
 
     def subtract(self, new: Raw, old: Raw) -> NDArray[np.float64]:
@@ -175,15 +193,15 @@ class Dtype:
 
         Equal bits give 0, even for infinity and NaN.
         """
-        before, change = (reduce(np.add, self.doubles(values)) for values in (old, new))
+        before = reduce(np.add, self.doubles(old))
+        change = reduce(np.add, self.doubles(new))
         with np.errstate(invalid="ignore", over="ignore"):
             change -= before
         change[old == new] = 0.0
         return change
 
     def store(self, values: NDArray[Any], out: Raw) -> None:
-        """Round float64 values half to even and write their bits to ``out``, which has the same
-        shape.
+        """Round float64 values half to even, and write their bits to ``out`` of the same shape.
 
         Integers are only converted.
         """
@@ -195,9 +213,12 @@ class Dtype:
 
 def _describe(code: str) -> Dtype:
     dtype = NUMPY_DTYPES[code]
-    if dtype.kind in "biu":
-        return Dtype(code, DtypeKind.BOOL if dtype.kind == "b" else DtypeKind.INTEGER, dtype)
-    return Dtype(code, DtypeKind.FLOAT, dtype, int(ml_dtypes.finfo(dtype).nmant))  # type: ignore[no-untyped-call]
+    if dtype.kind == "b":
+        return Dtype(code, DtypeKind.BOOL, dtype)
+    if dtype.kind in "iu":
+        return Dtype(code, DtypeKind.INTEGER, dtype)
+    mantissa_bits = int(ml_dtypes.finfo(dtype).nmant)  # type: ignore[no-untyped-call]
+    return Dtype(code, DtypeKind.FLOAT, dtype, mantissa_bits)
 
 
 DTYPES = {
@@ -239,17 +260,16 @@ def dtype_of(tensor: Tensor) -> Dtype:
 
 
 def view_values(layout: Layout, file: memoryview, tensor: Tensor, start: int, count: int) -> Raw:
-    """Return a view of ``count`` values from index ``start`` of the same-named tensor in a complete
-    file with this layout.
+    """Return a view of ``count`` values of a tensor, from its flat index ``start``.
 
-    The result holds the values' bits as unsigned integers of shape (count,).
+    ``file`` is a complete file with this layout. The tensor is looked up by its name, so it may
+    come from another layout. The result holds bits, as unsigned integers of shape (count,).
     """
-    dtype, offset = (
-        dtype_of(tensor),
-        layout.header_bytes + layout.tensors[layout.indices[tensor.name]].offset,
-    )
+    dtype = dtype_of(tensor)
+    stored = layout.tensors[layout.indices[tensor.name]]
+    offset = layout.header_bytes + stored.offset + start * dtype.size
     note_read(file, count * dtype.size)
-    return np.frombuffer(file, dtype.unsigned, count, offset + start * dtype.size)
+    return np.frombuffer(file, dtype.unsigned, count, offset)
 
 
 CODES = {dtype.numpy: code for code, dtype in DTYPES.items()}

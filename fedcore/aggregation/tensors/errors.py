@@ -37,8 +37,9 @@ class NoUpdatesError(ValueError):
 
 
 class InvalidResultError(ValueError):
-    """Every update is valid, but their aggregate is not: a sum overflows its dtype, or the header
-    is too long.
+    """Every update is valid, but their aggregate is not.
+
+    For example, a sum overflows its dtype, or the header is too long.
     """
 
 

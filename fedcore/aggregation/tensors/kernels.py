@@ -1,8 +1,8 @@
-"""The inner loops of float32 means, masks and boosted trees in C (``kernels.c``), if the package
-was installed with a C compiler.
+"""The inner loops of float32 means, masks and boosted trees, compiled from ``kernels.c``.
 
-Each function makes one pass over the values and releases the GIL. Without the library, numpy
-computes the same bits in several passes.
+They are available if the package was installed with a C compiler. Each function makes one pass over
+the values and releases the GIL. Without the library, numpy computes the same bits in several
+passes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,19 @@ LIBRARY = "_kernels.so"
 """Built beside this file by ``hatch_build.py`` when the package is installed."""
 Array: TypeAlias = "NDArray[Any]"
 
-_ADDRESS, _COUNT, _DOUBLE = ctypes.c_void_p, ctypes.c_int64, ctypes.c_double
+_C_TYPES: dict[str, Any] = {
+    "ptr": ctypes.c_void_p,
+    "i32": ctypes.c_int32,
+    "i64": ctypes.c_int64,
+    "f32": ctypes.c_float,
+    "f64": ctypes.c_double,
+    "void": None,
+}
+"""The types in the signatures of the C functions."""
+_MAX_TERM = 2**51
+"""The C code converts a float64 to an integer with a shortcut that holds only below this bound."""
+_SUM_DIGITS = 3
+"""Number of 32-bit digits of an element in an unweighted sum of int64."""
 
 
 class Kernels:
@@ -39,68 +51,54 @@ class Kernels:
     def __init__(self, path: Path) -> None:
         library = ctypes.CDLL(str(path))
 
-        def bind(name: str, *parameters: Any, returns: Any = None) -> Any:
+        def bind(name: str, parameters: str, returns: str = "void") -> Any:
             function = library[f"fedcore_{name}"]
-            function.argtypes, function.restype = parameters, returns
+            function.argtypes = [_C_TYPES[parameter] for parameter in parameters.split()]
+            function.restype = _C_TYPES[returns]
             return function
 
-        self._add = bind("add_f32", *[_ADDRESS] * 6, _COUNT, _DOUBLE, _ADDRESS, returns=_COUNT)
-        self._mean = bind("mean_f32", *[_ADDRESS] * 3, _COUNT, _DOUBLE)
+        # Exact means. A dict has one function for each size of a value, in bytes.
+        self._add = bind("add_f32", "ptr ptr ptr ptr ptr ptr i64 f64 ptr", returns="i64")
+        self._mean = bind("mean_f32", "ptr ptr ptr i64 f64")
         self._exponents = {
-            size: bind(f"exponents_{name}", _ADDRESS, _COUNT, _COUNT, _ADDRESS, _ADDRESS)
-            for size, name in ((4, "f32"), (8, "i64"))
+            4: bind("exponents_f32", "ptr i64 i64 ptr ptr"),
+            8: bind("exponents_i64", "ptr i64 i64 ptr ptr"),
         }
+
+        # Secure aggregation.
         self._add_elements = {
-            size: bind(f"add_words{8 * size}", _ADDRESS, _ADDRESS, _COUNT, _COUNT)
-            for size in (4, 5)
+            4: bind("add_words32", "ptr ptr i64 i64"),
+            5: bind("add_words40", "ptr ptr i64 i64"),
         }
-        self._pack = bind("pack_words40", _ADDRESS, _ADDRESS, _COUNT)
-        self._terms = bind("terms_f32", *[_ADDRESS] * 3, _COUNT, _DOUBLE, _DOUBLE, returns=_COUNT)
-        self._exact_terms = bind("exact_terms", _ADDRESS, _ADDRESS, *[_COUNT] * 6)
-        self._pack_digits = bind("pack_digits", _ADDRESS, _ADDRESS, _COUNT, _COUNT)
-        self._summed_terms = bind("summed_terms", _ADDRESS, _ADDRESS, _COUNT)
-        self._summed_values = bind("summed_values", _ADDRESS, _ADDRESS, _COUNT, returns=_COUNT)
-        self._quantize = bind("quantize", _ADDRESS, _ADDRESS, _COUNT, _DOUBLE)
-        self._narrow = bind("narrow", _ADDRESS, *[_COUNT] * 4, *[_ADDRESS] * 3, returns=_COUNT)
-        self._split_rows = bind(
-            "split_rows",
-            _ADDRESS,
-            _COUNT,
-            _ADDRESS,
-            ctypes.c_float,
-            _COUNT,
-            _ADDRESS,
-            returns=_COUNT,
-        )
-        self._find_bins = bind(
-            "find_bins",
-            _ADDRESS,
-            _COUNT,
-            _ADDRESS,
-            _COUNT,
-            _ADDRESS,
-            ctypes.c_int32,
-            ctypes.c_int32,
-        )
-        self._best_split = bind("best_split", *[_ADDRESS] * 6, _COUNT, _COUNT, returns=_COUNT)
-        self._add_histogram = bind(
-            "add_histogram", _ADDRESS, _ADDRESS, _COUNT, *[_ADDRESS] * 3, _COUNT
-        )
+        self._pack = bind("pack_words40", "ptr ptr i64")
+        self._terms = bind("terms_f32", "ptr ptr ptr i64 f64 f64", returns="i64")
+        self._exact_terms = bind("exact_terms", "ptr ptr i64 i64 i64 i64 i64 i64")
+        self._pack_digits = bind("pack_digits", "ptr ptr i64 i64")
+        self._summed_terms = bind("summed_terms", "ptr ptr i64")
+        self._summed_values = bind("summed_values", "ptr ptr i64", returns="i64")
+        self._narrow = bind("narrow", "ptr i64 i64 i64 i64 ptr ptr ptr", returns="i64")
+
+        # Boosted trees.
+        self._split_rows = bind("split_rows", "ptr i64 ptr f32 i64 ptr", returns="i64")
+        self._find_bins = bind("find_bins", "ptr i64 ptr i64 ptr i32 i32")
+        self._quantize = bind("quantize", "ptr ptr i64 f64")
+        self._add_histogram = bind("add_histogram", "ptr ptr i64 ptr ptr ptr i64")
+        self._best_split = bind("best_split", "ptr ptr ptr ptr ptr ptr i64 i64", returns="i64")
 
     def add(
         self, sums: Array, units: Array, loads: Array, values: Array, exponents: Array, samples: int
     ) -> Array:
-        """Add ``samples * values`` to the sums of an `ExactSum`, and return the indices of the
-        blocks that do not fit in 64 bits.
+        """Add ``samples * values`` to the sums of an `ExactSum`, except where they would overflow.
 
         ``sums`` is int64, of shape (blocks, 64). ``units`` and ``loads`` have shape (blocks,) and
-        ``exponents`` (2, blocks). ``values`` holds float32 bits, of shape (n,). The result is an
-        integer array of shape (k,).
+        ``exponents`` (2, blocks). ``values`` holds float32 bits, of shape (n,). The result has the
+        indices of the blocks that do not fit in 64 bits, as integers of shape (k,).
         """
-        left = np.empty(units.size, np.int32)
+        wide_blocks = np.empty(units.size, np.int32)
         low, high = exponents
-        arrays = map(_address, (sums, units, loads, values, low, high))
-        return left[: self._add(*arrays, values.size, samples, _address(left))]
+        addresses = map(_address, (sums, units, loads, values, low, high))
+        wide_count = self._add(*addresses, values.size, samples, _address(wide_blocks))
+        return wide_blocks[:wide_count]
 
     def mean(self, sums: Array, units: Array, means: Array, samples: int) -> None:
         """Write ``sums / samples`` to ``means``.
@@ -110,55 +108,52 @@ class Kernels:
         """
         self._mean(_address(sums), _address(units), _address(means), means.size, samples)
 
-    def exponents(self, bits: Array, first: int, exponents: Array) -> None:
-        """Update ``exponents`` (int16, shape (2, blocks)) with float32 or int64 ``bits`` of shape
-        (n,).
+    def exponents(self, bits: Array, first_block_values: int, exponents: Array) -> None:
+        """Widen ``exponents``, int16 of shape (2, blocks), so that they cover the values.
 
-        The first block gets ``first``.
+        ``bits`` holds float32 or int64 values, of shape (n,). The first ``first_block_values`` of
+        them belong to the first block.
         """
         low, high = exponents
-        self._exponents[bits.itemsize](
-            _address(bits), bits.size, first, _address(low), _address(high)
-        )
+        kernel = self._exponents[bits.itemsize]
+        kernel(_address(bits), bits.size, first_block_values, _address(low), _address(high))
 
     def add_elements(self, elements: Array, packed: Array, *, subtract: bool) -> None:
-        """Add packed words (uint8, shape (4 n,) or (5 n,)) to uint64 ``elements`` of shape (n,) in
-        place, or subtract them.
+        """Add packed words to ``elements`` in place, or subtract them.
+
+        ``elements`` is uint64, of shape (n,). ``packed`` is uint8, of shape (4 n,) or (5 n,).
         """
         if elements.size:
-            self._add_elements[packed.size // elements.size](
-                _address(elements), _address(packed), elements.size, subtract
-            )
+            kernel = self._add_elements[packed.size // elements.size]
+            kernel(_address(elements), _address(packed), elements.size, subtract)
 
     def pack_elements(self, elements: Array, packed: Array) -> None:
-        """Pack the low 40 bits of uint64 ``elements`` of shape (n,) into ``packed``, a uint8 array
-        of shape (5 n,).
+        """Write the low 40 bits of each element to ``packed``.
+
+        ``elements`` is uint64, of shape (n,). ``packed`` is uint8, of shape (5 n,).
         """
         self._pack(_address(elements), _address(packed), elements.size)
 
     def terms(self, old: Array, new: Array, factor: float, maximum: float) -> Array | None:
-        """Return ``(new - old) * factor`` as uint64 ring elements of shape (n,), given float32 bits
-        of shape (n,).
+        """Return ``(new - old) * factor``, rounded, as uint64 ring elements of shape (n,).
 
-        Return None unless every delta is within ``maximum`` and ``maximum * factor`` is below
-        2**51.
+        ``old`` and ``new`` hold float32 bits, of shape (n,). Return None unless every delta is
+        within ``maximum`` and ``maximum * factor`` is below 2**51.
         """
+        if maximum * factor >= _MAX_TERM:
+            return None
         elements = np.empty(old.size, np.uint64)
-        return (
-            elements
-            if maximum * factor < 2**51
-            and self._terms(*map(_address, (elements, old, new)), elements.size, factor, maximum)
-            else None
-        )
+        addresses = map(_address, (elements, old, new))
+        all_fit = self._terms(*addresses, elements.size, factor, maximum)
+        return elements if all_fit else None
 
     def exact_terms(
         self, raw: Array, mantissa_bits: int, weight: int, digits: int, constant: int
     ) -> Array:
-        """Return ``weight`` times the floats whose bits are ``raw``, of shape (n,), as uint64
-        digits of shape (n * digits,).
+        """Return ``weight`` times the floats in ``raw``, as uint64 digits of shape (n * digits,).
 
-        The digits are signed, and their carries are not propagated. Infinity and NaN become
-        ``constant`` in the last digit.
+        ``raw`` holds their bits, of shape (n,). The digits are signed, and their carries are not
+        propagated. Infinity and NaN become ``constant`` in the last digit.
         """
         words = np.empty(raw.size * digits, np.uint64)
         self._exact_terms(
@@ -174,27 +169,29 @@ class Kernels:
         return words
 
     def pack_digits(self, words: Array, digits: int, packed: Array) -> None:
-        """Propagate the carries of uint64 ``words`` of shape (n * digits,), and write them to
-        ``packed``, uint32 of the same shape.
+        """Propagate the carries of ``words``, and write the digits to ``packed``.
+
+        ``words`` is uint64 and ``packed`` is uint32, both of shape (n * digits,).
         """
         self._pack_digits(_address(words), _address(packed), words.size, digits)
 
     def summed_terms(self, raw: Array) -> Array:
-        """Return the int64 whose bits are ``raw``, of shape (n,), as uint64 digits of shape (3 n,),
-        like `exact_terms`.
+        """Split int64 values into uint64 digits of shape (3 n,), like `exact_terms`.
+
+        ``raw`` holds their bits, of shape (n,).
         """
-        words = np.empty(3 * raw.size, np.uint64)
+        words = np.empty(_SUM_DIGITS * raw.size, np.uint64)
         self._summed_terms(_address(words), _address(raw), raw.size)
         return words
 
     def summed_values(self, words: Array) -> Array | None:
-        """Return the bits of int64 of shape (n,), given a sum of `summed_terms`, uint64 of shape (3
-        n,).
+        """Convert a sum of `summed_terms` back to int64, or return None if a value overflows.
 
-        Return None if one overflows.
+        ``words`` is uint64, of shape (3 n,). The result holds the values' bits, of shape (n,).
         """
-        raw = np.empty(words.size // 3, np.uint64)
-        return raw if self._summed_values(_address(raw), _address(words), raw.size) else None
+        raw = np.empty(words.size // _SUM_DIGITS, np.uint64)
+        all_fit = self._summed_values(_address(raw), _address(words), raw.size)
+        return raw if all_fit else None
 
     def narrow(
         self, words: Array, max_shift: int, max_bits: int, integers: Array, shifts: Array
@@ -207,16 +204,11 @@ class Kernels:
         integer array of shape (k,), and includes blocks with a magnitude above ``2**max_bits``,
         which must leave the last digit unused.
         """
-        left = np.empty(shifts.size, np.int32)
-        return left[
-            : self._narrow(
-                _address(words),
-                *words.shape,
-                max_shift,
-                max_bits,
-                *map(_address, (integers, shifts, left)),
-            )
-        ]
+        count, digits = words.shape
+        wide_blocks = np.empty(shifts.size, np.int32)
+        outputs = map(_address, (integers, shifts, wide_blocks))
+        wide_count = self._narrow(_address(words), count, digits, max_shift, max_bits, *outputs)
+        return wide_blocks[:wide_count]
 
     def split_rows(
         self, rows: Array, values: Array, threshold: float, *, missing_right: bool
@@ -226,23 +218,23 @@ class Kernels:
         Rows are int32 of shape (k,), and values float32 of shape (n,).
         """
         sides = np.empty_like(rows)
-        left = self._split_rows(
+        left_count = self._split_rows(
             _address(rows), rows.size, _address(values), threshold, missing_right, _address(sides)
         )
-        return sides[:left], sides[left:]
+        return sides[:left_count], sides[left_count:]
 
     def find_bins(self, bins: Array, values: Array, edges: Array) -> None:
-        """Write how many ``edges`` each value has reached, or one more than all for NaN, to
-        ``bins``, which may be strided.
+        """Write to ``bins`` how many ``edges`` each value has reached, or k + 1 for NaN.
 
-        ``bins`` is uint16 and ``values`` float32, both of shape (n,). ``edges`` is ascending
-        float32 of shape (k,).
+        ``bins`` is uint16 and may be strided. ``values`` is float32. Both have the shape (n,).
+        ``edges`` is ascending float32 of shape (k,).
         """
+        # The binary search needs a power of two as the length. No value reaches an edge of NaN.
         padded = np.full(1 << edges.size.bit_length(), np.nan, np.float32)
         padded[: edges.size] = edges
         self._find_bins(
             _address(bins),
-            bins.strides[0] // 2,
+            bins.strides[0] // bins.itemsize,
             _address(values),
             values.size,
             _address(padded),
@@ -251,10 +243,9 @@ class Kernels:
         )
 
     def quantize(self, steps: Array, values: Array, unit: float) -> None:
-        """Round ``values / unit``, float64 of shape (n,), into ``steps``, a column of int64 of
-        shape (n, 2).
+        """Round ``values / unit`` into ``steps``. NaN becomes 0.
 
-        NaN becomes 0.
+        ``values`` is float64, of shape (n,). ``steps`` is one column of int64 of shape (n, 2).
         """
         self._quantize(_address(steps), _address(values), values.size, unit)
 
@@ -291,13 +282,10 @@ class Kernels:
         ``limits`` is float64 of shape (4,). `fedcore.analyses.boosting.splits.SplitFinder`
         describes them.
         """
-        gain, arrays = (
-            _DOUBLE(min_gain),
-            map(_address, (below, histogram, total, candidates, limits)),
-        )
-        return self._best_split(
-            ctypes.byref(gain), *arrays, len(histogram), candidates.shape[1]
-        ), gain.value
+        gain = ctypes.c_double(min_gain)  # the kernel overwrites it with the best gain
+        addresses = map(_address, (below, histogram, total, candidates, limits))
+        best = self._best_split(ctypes.byref(gain), *addresses, len(histogram), candidates.shape[1])
+        return best, gain.value
 
 
 def load(folder: Path) -> Kernels | None:
@@ -314,8 +302,8 @@ def load(folder: Path) -> Kernels | None:
 def _address(array: Array) -> int:
     if array.size and array.flags.carray:  # several times faster, but only for writable arrays
         return ctypes.addressof(ctypes.c_char.from_buffer(array.data))
-    # Not `__array_interface__`: each call would intern the keys of its dict, and the interpreter
-    # rebuild its table of strings.
+    # `__array_interface__` would intern the keys of its dict on each call, which makes the
+    # interpreter rebuild its table of strings again and again.
     return int(array.ctypes.data)
 
 

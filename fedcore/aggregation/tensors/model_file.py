@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from fedcore.aggregation.tensors.dtypes import Exponents, Raw
+    from fedcore.aggregation.tensors.safetensors_header import Tensor
 
 
 ReadAt: TypeAlias = "Callable[[int, memoryview], int]"
@@ -63,8 +64,9 @@ def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
 
 @dataclass(frozen=True, slots=True)
 class CheckedLayout:
-    """The result of validating a file: it has the right length, and all its values are finite,
-    except for constants.
+    """The result of validating a file: its tensors, and the exponent ranges of their values.
+
+    The file has the right length, and all its values are finite, except for constants.
 
     Attributes
     ----------
@@ -97,8 +99,7 @@ class StoredFile:
     memory: memoryview | None = field(default=None, kw_only=True)
 
     def read(self, index: int, start: int, buffer: memoryview) -> None:
-        """Fill ``buffer`` with the bytes of the tensor at ``index``, beginning at its byte
-        ``start``.
+        """Fill ``buffer`` with the bytes of the tensor at ``index``, from its byte ``start``.
 
         Raises
         ------
@@ -108,8 +109,7 @@ class StoredFile:
         read_exactly(self.readinto_at, self._offset(index) + start, buffer)
 
     def values(self, index: int, start: int, buffer: Raw) -> Raw:
-        """Return as many values as ``buffer`` holds, beginning at byte ``start`` of the tensor at
-        ``index``.
+        """Return as many values as ``buffer`` holds, from byte ``start`` of tensor ``index``.
 
         They are read into ``buffer``, or returned as a view of `memory`. Either way, the result has
         the shape (n,) and unsigned dtype of ``buffer``.
@@ -123,6 +123,22 @@ class StoredFile:
             self.read(index, start, buffer.view(np.uint8).data)
             return buffer
         return np.frombuffer(self.memory, buffer.dtype, buffer.size, self._offset(index) + start)
+
+    def copy_values(self, tensor: Tensor, start: int, count: int) -> Raw:
+        """Return a copy of ``count`` values of a tensor, from its flat index ``start``.
+
+        The tensor is looked up by its name, so it may come from another layout. The result holds
+        bits, as unsigned integers of shape (count,).
+
+        Raises
+        ------
+        EOFError
+            The file is shorter than its header says.
+        """
+        raw = np.empty(count, dtype_of(tensor).unsigned)
+        index = self.checked.layout.indices[tensor.name]
+        self.read(index, start * raw.itemsize, raw.view(np.uint8).data)
+        return raw
 
     def _offset(self, index: int) -> int:
         layout = self.checked.layout
@@ -158,9 +174,7 @@ class UpdateFile(StoredFile):
     index: int
 
     def check_layout(self, base: Layout) -> None:
-        """Raise `UpdateRefusedError` if the tensors do not match the global model; see
-        `Layout.differs_from`.
-        """
+        """Raise `UpdateRefusedError` if the tensors do not match those of the global model."""
         if problem := self.checked.layout.differs_from(base):
             raise UpdateRefusedError(f"update of {self.worker}: {problem}")
 
@@ -204,18 +218,21 @@ class SafetensorsWriter:
             dtype.exponents(tensor.values)
             for dtype, tensor in zip(self._dtypes, self.layout.tensors, strict=True)
         )
-        self._index, self._start = 0, 0
+        self._index = 0
+        self._values_written = 0
+        """Number of values of the tensor at ``_index`` that have been written."""
         write(memoryview(header))
 
     def append(self, index: int, raw: Raw) -> None:
-        """Write the next values of the tensor at ``index``, given as unsigned integer bits of shape
-        (n,).
+        """Write the next values of the tensor at ``index``. Tensors must be written in order.
 
-        Tensors and their values must be written in order.
+        ``raw`` holds the values' bits, as unsigned integers of shape (n,).
         """
-        self._start = self._start if index == self._index else 0
-        self._dtypes[index].include(raw, self._start, self._exponents[index])
-        self._index, self._start = index, self._start + raw.size
+        if index != self._index:
+            self._index = index
+            self._values_written = 0
+        self._dtypes[index].include(raw, self._values_written, self._exponents[index])
+        self._values_written += raw.size
         self._write(raw.view(np.uint8).data)
 
     def finish(self) -> CheckedLayout:
@@ -232,23 +249,28 @@ def has_half_precision(layout: Layout) -> bool:
 
 
 def write_widened(source: StoredFile, write: Write) -> CheckedLayout:
-    """Copy a model with its half-precision tensors as float32, and return the result that
-    validating the copy would give.
+    """Copy a model, and convert its half-precision tensors to float32.
+
+    Return the result that validating the copy would give.
     """
     layout = source.checked.layout
-    tensors = [
-        replace(tensor, dtype="F32") if tensor.dtype in _HALF_PRECISION else tensor
-        for tensor in layout.tensors
-    ]
-    writer = SafetensorsWriter(layout.replaced(tensors), write)
-    for index, (old, new) in enumerate(zip(layout.tensors, tensors, strict=True)):
-        dtype, wide = dtype_of(old), dtype_of(new)
-        for start in range(0, old.values, _PIECE_VALUES):
-            raw = np.empty(min(_PIECE_VALUES, old.values - start), dtype.unsigned)
+    widened_tensors = [_widen(tensor) for tensor in layout.tensors]
+    writer = SafetensorsWriter(layout.replaced(widened_tensors), write)
+    for index, tensor in enumerate(layout.tensors):
+        dtype = dtype_of(tensor)
+        wide_dtype = dtype_of(widened_tensors[index])
+        for start in range(0, tensor.values, _PIECE_VALUES):
+            raw = np.empty(min(_PIECE_VALUES, tensor.values - start), dtype.unsigned)
             raw = source.values(index, start * dtype.size, raw)
-            if old.dtype != new.dtype:
+            if tensor.dtype in _HALF_PRECISION:
                 values = dtype.doubles(raw)[0]
-                raw = np.empty(values.size, wide.unsigned)
-                wide.store(values, raw)
+                raw = np.empty(values.size, wide_dtype.unsigned)
+                wide_dtype.store(values, raw)
             writer.append(index, raw)
     return writer.finish()
+
+
+def _widen(tensor: Tensor) -> Tensor:
+    if tensor.dtype in _HALF_PRECISION:
+        return replace(tensor, dtype="F32")
+    return tensor

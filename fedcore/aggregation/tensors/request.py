@@ -18,7 +18,7 @@ from fedcore.aggregation.tensors.dtypes import DTYPES
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.roles import TensorRole
 from fedcore.aggregation.tensors.safetensors_header import MAX_EXTENT, MAX_RANK, Layout, Tensor
-from fedcore.aggregation.tensors.weights_file import Weights, WeightsFile
+from fedcore.aggregation.tensors.weights_file import Weights, WeightsFile, storage_order
 from fedcore.protocol.conflicts import EACH_REPLY, EXTRA_ARRAYS, OTHER_REPLIES
 
 if TYPE_CHECKING:
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 RESERVED = "fedcore."
 """Prefix of the tensors that are not part of the model."""
-REQUEST, EXTRA = f"{RESERVED}request", f"{RESERVED}extra/"
+REQUEST = f"{RESERVED}request"
+EXTRA = f"{RESERVED}extra/"
 MAX_REPLY_BYTES = 2**36
 
 Reduction: TypeAlias = Literal["mean", "sum", "min", "max", "concat", "each"]
@@ -93,16 +94,7 @@ class RequestFile:
             ) from None
         if not {tensor.dtype for tensor in call.reply.values()} <= DTYPES.keys():
             raise WeightsFormatError("the strategy's request has an unsupported dtype")
-        tensors = [Tensor(name, one.dtype, one.shape, 0, 0) for name, one in call.reply.items()]
-        tensors.sort(
-            key=lambda tensor: (-DTYPES[tensor.dtype].numpy.itemsize, tensor.dtype, tensor.name)
-        )
-        roles = {
-            name: role for name, role in (file.layout.roles or {}).items() if name in call.reply
-        }
-        roles |= {name: TensorRole.SUM for name, one in call.reply.items() if one.reduce == "sum"}
-        empty = Layout((), 0, 0, roles or None, any_length="concat" in call.reductions)
-        layout = empty.replaced(tensors, names=call.reply)
+        layout = _reply_layout(call, file.layout)
         if layout.data_bytes > MAX_REPLY_BYTES:
             raise WeightsFormatError(
                 f"the strategy's request asks for a reply of {layout.data_bytes} bytes"
@@ -123,9 +115,7 @@ class RequestFile:
 
     @property
     def is_model_update(self) -> bool:
-        """Whether this asks for the mean of the trained models, so that each reply is an update of
-        the model.
-        """
+        """Whether this asks for the mean of trained models, so that each reply is an update."""
         replied = {name: (tensor.dtype, tensor.shape) for name, tensor in self.call.reply.items()}
         return (
             self.call.method == "train"
@@ -135,50 +125,68 @@ class RequestFile:
 
     @property
     def options(self) -> list[Option]:
-        """What distinguishes this request from plain training, as options that others may conflict
-        with.
-        """
+        """How this request differs from plain training, as options that can cause conflicts."""
         if self.is_model_update:
-            return (
-                [EXTRA_ARRAYS]
-                if any(name.startswith(EXTRA) for name in self.file.layout.names)
-                else []
-            )
-        return [OTHER_REPLIES] if self.call.is_additive else [OTHER_REPLIES, EACH_REPLY]
+            has_extras = any(name.startswith(EXTRA) for name in self.file.layout.names)
+            return [EXTRA_ARRAYS] if has_extras else []
+        if self.call.is_additive:
+            return [OTHER_REPLIES]
+        return [OTHER_REPLIES, EACH_REPLY]
 
     def blank_reply(self) -> WeightsFile:
-        """Return the file for the task's reply to overwrite, which is also the base of the reply's
-        delta.
+        """Return the file that the task's reply overwrites, which is also the base of its delta.
 
         Averaged tensors that match a tensor of the model start with its values. All others start as
         zeros.
         """
-        buffer, source = bytearray(self.reply_layout.file_bytes), self.file.layout
-        buffer[: self.reply_layout.header_bytes] = self.reply_layout.encode()
-        for tensor in self.reply_layout.tensors:
-            own = source.tensor(tensor.name) if tensor.name in source.indices else None
+        layout = self.reply_layout
+        model_layout = self.file.layout
+        buffer = bytearray(layout.file_bytes)
+        buffer[: layout.header_bytes] = layout.encode()
+        for tensor in layout.tensors:
             if (
-                own is not None
-                and (own.dtype, own.shape) == (tensor.dtype, tensor.shape)
-                and self.call.reply[tensor.name].reduce == "mean"
+                tensor.name not in model_layout.indices
+                or self.call.reply[tensor.name].reduce != "mean"
             ):
-                start, target = (
-                    source.header_bytes + own.offset,
-                    self.reply_layout.header_bytes + tensor.offset,
-                )
-                buffer[target : target + own.nbytes] = self.file.body[start : start + own.nbytes]
-        return WeightsFile(buffer, self.reply_layout)
+                continue
+            source = model_layout.tensor(tensor.name)
+            if source.dtype == tensor.dtype and source.shape == tensor.shape:
+                start = layout.header_bytes + tensor.offset
+                buffer[start : start + tensor.nbytes] = _bytes_of(self.file, source)
+        return WeightsFile(buffer, layout)
 
     def arguments(self) -> tuple[Weights, Weights]:
-        """Return copies of the model and of the extra arrays, with the shapes and dtypes of
-        `WeightsFile.tensors`.
+        """Return copies of the model and of the extra arrays.
+
+        They have the shapes and dtypes of `WeightsFile.tensors`.
         """
         tensors = {name: np.array(array) for name, array in self.file.tensors().items()}
-        return model_tensors(tensors), {
+        extras = {
             name.removeprefix(EXTRA): array
             for name, array in tensors.items()
             if name.startswith(EXTRA)
         }
+        return model_tensors(tensors), extras
+
+
+def _reply_layout(call: Call, request_layout: Layout) -> Layout:
+    """Return the layout of the file in which clients reply to a call."""
+    tensors = [Tensor(name, reply.dtype, reply.shape, 0, 0) for name, reply in call.reply.items()]
+    tensors.sort(key=storage_order)
+
+    # A tensor keeps the role that it has in the model, unless it is summed.
+    model_roles = request_layout.roles or {}
+    roles = {name: role for name, role in model_roles.items() if name in call.reply}
+    for name, reply in call.reply.items():
+        if reply.reduce == "sum":
+            roles[name] = TensorRole.SUM
+    empty = Layout((), 0, 0, roles or None, any_length="concat" in call.reductions)
+    return empty.replaced(tensors, names=call.reply)
+
+
+def _bytes_of(file: WeightsFile, tensor: Tensor) -> memoryview:
+    start = file.layout.header_bytes + tensor.offset
+    return file.body[start : start + tensor.nbytes]
 
 
 def model_signature(layout: Layout) -> dict[str, tuple[str, tuple[int, ...]]]:
@@ -192,11 +200,9 @@ def model_signature(layout: Layout) -> dict[str, tuple[str, tuple[int, ...]]]:
 
 def model_tensors(tensors: Weights) -> Weights:
     """Return the arrays that belong to the model, with their shapes and dtypes unchanged."""
-    return (
-        {name: array for name, array in tensors.items() if not name.startswith(RESERVED)}
-        if REQUEST in tensors
-        else tensors
-    )
+    if REQUEST not in tensors:
+        return tensors
+    return {name: array for name, array in tensors.items() if not name.startswith(RESERVED)}
 
 
 def model_file(file: WeightsFile) -> WeightsFile:
@@ -204,10 +210,10 @@ def model_file(file: WeightsFile) -> WeightsFile:
     if REQUEST not in file.layout.indices:
         return file
     source = file.layout
-    kept = [tensor for tensor in source.tensors if not tensor.name.startswith(RESERVED)]
+    tensors = [tensor for tensor in source.tensors if not tensor.name.startswith(RESERVED)]
     roles = {
         name: role for name, role in (source.roles or {}).items() if not name.startswith(RESERVED)
     }
-    layout = Layout((), 0, 0, roles or None, source.names).replaced(kept)
-    parts = (file.body[source.header_bytes + tensor.offset :][: tensor.nbytes] for tensor in kept)
+    layout = Layout((), 0, 0, roles or None, source.names).replaced(tensors)
+    parts = (_bytes_of(file, tensor) for tensor in tensors)
     return WeightsFile(bytearray().join([layout.encode(), *parts]), layout)

@@ -56,8 +56,5 @@ def parse_roles(text: str, tensors: Collection[str]) -> Roles:
 
 def dump_roles(roles: Roles) -> str:
     """Return the value of `ROLES_KEY`."""
-    return json.dumps(
-        {name: role for name, role in roles.items() if role is not TensorRole.TRAINED},
-        ensure_ascii=False,
-        separators=(",", ":"),
-    )
+    not_trained = {name: role for name, role in roles.items() if role is not TensorRole.TRAINED}
+    return json.dumps(not_trained, ensure_ascii=False, separators=(",", ":"))

@@ -1,5 +1,4 @@
-"""Parse and write the header of a safetensors file: names, dtypes, shapes and positions of its
-tensors.
+"""Parse and write safetensors headers: the names, dtypes, shapes and positions of the tensors.
 
 A file starts with the length of the header (8 bytes, little-endian) and the header as JSON; the
 bytes of the tensors follow without gaps. The header comes from an untrusted sender, so it is parsed
@@ -15,7 +14,6 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -56,11 +54,10 @@ NUMPY_DTYPES: dict[str, np.dtype[Any]] = {
 }
 """All dtypes of the format. Those that cannot be averaged are refused later, with a better message
 (`dtypes`)."""
-DTYPE_BITS = {
-    code: 8 if code == "BOOL" else int(re.findall("[0-9]+", code)[0]) for code in NUMPY_DTYPES
-}
+DTYPE_BITS = {code: 8 * dtype.itemsize for code, dtype in NUMPY_DTYPES.items()}
 """Bits per value in a file. The format packs values of fewer than 8 bits, whereas numpy pads them
 to a byte."""
+DTYPE_BITS.update(F6_E2M3=6, F6_E3M2=6, F4=4)
 _MEMBERS = {"dtype", "shape", "data_offsets"}
 _METADATA = "__metadata__"
 
@@ -86,8 +83,7 @@ class Tensor:
 
 @dataclass(frozen=True)
 class Layout:
-    """The tensors of a file, in the order of their bytes, which may differ from the order in the
-    JSON.
+    """The tensors of a file, in the order of their bytes. The JSON may have a different order.
 
     Attributes
     ----------
@@ -129,19 +125,22 @@ class Layout:
     # All workers send the same header; a strategy also has those of its request and state.
     @lru_cache(maxsize=4)
     def _parse(cls, raw: bytes) -> Layout:
-        expected = header_size(raw) if len(raw) >= PREFIX_BYTES else PREFIX_BYTES
+        expected = PREFIX_BYTES
+        if len(raw) >= PREFIX_BYTES:
+            expected = header_size(raw)
         if len(raw) != expected:
             raise InvalidHeaderError(
                 f"header length mismatch: got {len(raw)} bytes, expected {expected}"
             )
-        entries = _load(raw[PREFIX_BYTES:])
-        roles = _roles(entries.pop(_METADATA, None), entries)
+        entries = _parse_json(raw[PREFIX_BYTES:])
+        metadata = entries.pop(_METADATA, None)
+        roles = _roles_from_metadata(metadata, entries)
+        tensors = [_parse_tensor(name, entry) for name, entry in entries.items()]
         # Empty tensors have the same offset as the next one: they come before it, in the order of
         # the header.
-        tensors = sorted(
-            (_tensor(name, entry) for name, entry in entries.items()),
-            key=lambda tensor: (tensor.offset, tensor.nbytes),
-        )
+        tensors.sort(key=lambda tensor: (tensor.offset, tensor.nbytes))
+
+        # The tensors must neither overlap nor leave gaps.
         end = 0
         for tensor in tensors:
             if tensor.offset != end:
@@ -152,29 +151,28 @@ class Layout:
         return cls(tuple(tensors), len(raw), end, roles, tuple(entries))
 
     def replaced(self, tensors: Iterable[Tensor], names: Iterable[str] | None = None) -> Layout:
-        """Return the layout of a new file with the same roles and these tensors, in this byte
-        order; offsets and lengths are set.
+        """Return the layout of a new file with the same roles and these tensors.
+
+        The tensors are stored in the given order. Their offsets and lengths are computed here.
 
         ``names`` is the order of the header, by default the current one. Unknown names are ignored,
         and unlisted tensors come last.
         """
-        placed, end = [], 0
+        placed = []
+        end = 0
         for tensor in tensors:
-            placed.append(
-                Tensor(
-                    tensor.name,
-                    tensor.dtype,
-                    tensor.shape,
-                    end,
-                    tensor.values * DTYPE_BITS[tensor.dtype] // 8,
-                )
-            )
-            end += placed[-1].nbytes
-        present = dict.fromkeys(tensor.name for tensor in placed)
-        listed = dict.fromkeys(
-            name for name in (self.names if names is None else names) if name in present
-        )
-        layout = Layout(tuple(placed), 0, end, self.roles, tuple(listed | present), self.any_length)
+            nbytes = tensor.values * DTYPE_BITS[tensor.dtype] // 8
+            placed.append(Tensor(tensor.name, tensor.dtype, tensor.shape, end, nbytes))
+            end += nbytes
+
+        if names is None:
+            names = self.names
+        present = {tensor.name for tensor in placed}
+        listed_names = [name for name in names if name in present]
+        all_names = [tensor.name for tensor in placed]
+        header_order = tuple(dict.fromkeys(listed_names + all_names))  # without the repetitions
+
+        layout = Layout(tuple(placed), 0, end, self.roles, header_order, self.any_length)
         return replace(layout, header_bytes=len(layout.encode()))
 
     @cached_property
@@ -200,27 +198,34 @@ class Layout:
         return self.header_bytes + self.data_bytes
 
     def encode(self, metadata: Mapping[str, str] | None = None) -> bytes:
-        """Return the header of a file with these tensors, their order and their roles, padded to a
-        multiple of 8 bytes.
+        """Return the header of a file with these tensors, their order and their roles.
 
         ``metadata`` has more entries for ``__metadata__``.
         """
-        metadata = {
-            **({} if self.roles is None else {ROLES_KEY: dump_roles(self.roles)}),
-            **(metadata or {}),
-        }
-        entries: dict[str, Any] = {_METADATA: metadata} if metadata else {}
-        entries |= {
-            tensor.name: {
+        all_metadata = {}
+        if self.roles is not None:
+            all_metadata[ROLES_KEY] = dump_roles(self.roles)
+        all_metadata.update(metadata or {})
+
+        entries: dict[str, Any] = {}
+        if all_metadata:
+            entries[_METADATA] = all_metadata
+        for tensor in map(self.tensor, self.names):
+            entries[tensor.name] = {
                 "dtype": tensor.dtype,
                 "shape": list(tensor.shape),
                 "data_offsets": [tensor.offset, tensor.offset + tensor.nbytes],
             }
-            for tensor in map(self.tensor, self.names)
-        }
         text = json.dumps(entries, ensure_ascii=False, separators=(",", ":")).encode()
+        # Pad to a multiple of 8 bytes, so that the tensors start at an aligned address.
         text += b" " * (-len(text) % 8)
         return len(text).to_bytes(PREFIX_BYTES, "little") + text
+
+    def allows_shape(self, tensor: Tensor, shape: tuple[int, ...]) -> bool:
+        """Return whether values of this shape can take the place of one of these tensors."""
+        if self.any_length:
+            return len(shape) == len(tensor.shape) and shape[1:] == tensor.shape[1:]
+        return shape == tensor.shape
 
     def differs_from(self, base: Layout) -> str | None:
         """Return the first difference in names, dtypes or shapes, or None.
@@ -230,20 +235,15 @@ class Layout:
         """
         if self.tensors == base.tensors:
             return None
-        for tensor in base.tensors:
-            if tensor.name not in self.indices:
-                return f"tensor {_quote(tensor.name)} is missing"
-            own = self.tensor(tensor.name)
-            wanted = (
-                replace(tensor, shape=own.shape[:1] + tensor.shape[1:])
-                if base.any_length and own.shape and tensor.shape
-                else tensor
-            )
-            if (own.dtype, own.shape) != (wanted.dtype, wanted.shape):
-                but = ", with any length of the first axis" if base.any_length else ""
+        for expected in base.tensors:
+            if expected.name not in self.indices:
+                return f"tensor {_quote(expected.name)} is missing"
+            actual = self.tensor(expected.name)
+            if actual.dtype != expected.dtype or not base.allows_shape(expected, actual.shape):
+                allowance = ", with any length of the first axis" if base.any_length else ""
                 return (
-                    f"tensor {_quote(tensor.name)} is {_shorten(str(own))}, expected "
-                    f"{_shorten(str(tensor))} as in the global model{but}"
+                    f"tensor {_quote(expected.name)} is {_shorten(str(actual))}, expected "
+                    f"{_shorten(str(expected))} as in the global model{allowance}"
                 )
         for tensor in self.tensors:
             if tensor.name not in base.indices:
@@ -252,8 +252,7 @@ class Layout:
 
 
 def header_size(prefix: bytes | bytearray | memoryview, limit_bytes: int = MAX_HEADER_BYTES) -> int:
-    """Return the length of a file's header from its first 8 bytes, which are included in the
-    length.
+    """Read the length of a file's header from its first 8 bytes. The result includes them.
 
     Raises
     ------
@@ -269,12 +268,15 @@ def header_size(prefix: bytes | bytearray | memoryview, limit_bytes: int = MAX_H
     return size
 
 
-def _load(text: bytes) -> dict[str, Any]:
+def _parse_json(text: bytes) -> dict[str, Any]:
+    """Parse a JSON object strictly: without duplicate keys, NaN or infinity."""
     if not text.startswith(b"{"):
         raise InvalidHeaderError("the header is not a JSON object")
     try:
         entries = json.loads(
-            text.decode("utf-8"), object_pairs_hook=_unique, parse_constant=_refuse_constant
+            text.decode("utf-8"),
+            object_pairs_hook=_refuse_duplicates,
+            parse_constant=_refuse_constant,
         )
     except UnicodeDecodeError as error:
         raise InvalidHeaderError(
@@ -282,16 +284,14 @@ def _load(text: bytes) -> dict[str, Any]:
         ) from error
     except RecursionError:
         raise InvalidHeaderError("the header is nested too deeply") from None
+    except InvalidHeaderError:
+        raise  # from one of the hooks; the next clause would catch it too
     except ValueError as error:  # includes JSONDecodeError, and integers with too many digits
-        raise (
-            error
-            if isinstance(error, InvalidHeaderError)
-            else InvalidHeaderError(f"the header is not JSON: {error}")
-        ) from None
+        raise InvalidHeaderError(f"the header is not JSON: {error}") from None
     return dict(entries)
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     entries = dict(pairs)
     if len(entries) != len(pairs):
         seen: set[str] = set()
@@ -306,7 +306,7 @@ def _refuse_constant(text: str) -> NoReturn:
     raise InvalidHeaderError(f"the header is not JSON: {text}")
 
 
-def _roles(metadata: Any, tensors: Collection[str]) -> Roles | None:
+def _roles_from_metadata(metadata: Any, tensors: Collection[str]) -> Roles | None:
     if metadata is None:  # MLX writes null for files without metadata
         return None
     if not isinstance(metadata, dict) or not all(
@@ -323,43 +323,48 @@ def _roles(metadata: Any, tensors: Collection[str]) -> Roles | None:
         ) from None
 
 
-def _tensor(name: str, entry: Any) -> Tensor:
+def _parse_tensor(name: str, entry: Any) -> Tensor:
+    """Check one entry of the header, which may be any JSON value, and return its tensor."""
     label = f"tensor {_quote(name)}"
     try:
-        name.encode()
+        name.encode()  # JSON escapes can produce lone surrogates
     except UnicodeEncodeError:
         raise InvalidHeaderError(f"{label}: the name is not UTF-8") from None
     if not isinstance(entry, dict) or entry.keys() != _MEMBERS:
         raise InvalidHeaderError(
             f"{label} must have the members dtype, shape and data_offsets, and no others"
         )
-    dtype, shape, offsets = entry["dtype"], entry["shape"], entry["data_offsets"]
+    dtype = entry["dtype"]
+    shape = entry["shape"]
+    offsets = entry["data_offsets"]
     if not isinstance(dtype, str) or dtype not in DTYPE_BITS:
         raise InvalidHeaderError(f"{label} has an unknown dtype {_shorten(repr(dtype))}")
-    if not _integers(shape) or len(shape) > MAX_RANK:
+    if not _is_size_list(shape) or len(shape) > MAX_RANK:
         raise InvalidHeaderError(
             f"{label} has an invalid shape {_shorten(repr(shape))}; expected a list of up to "
             f"{MAX_RANK} sizes"
         )
-    if not _integers(offsets) or len(offsets) != 2 or offsets[0] > offsets[1]:
+    if not _is_size_list(offsets) or len(offsets) != 2 or offsets[0] > offsets[1]:
         raise InvalidHeaderError(
             f"{label} has invalid data_offsets {_shorten(repr(offsets))}; expected [start, end]"
         )
+    start, end = offsets
+    nbytes = end - start
     bits = math.prod(shape) * DTYPE_BITS[dtype]
-    nbytes = offsets[1] - offsets[0]
     if bits != nbytes * 8:
-        needed = _shorten(str(-(-bits // 8)))
+        needed = _shorten(str((bits + 7) // 8))
         raise InvalidHeaderError(
             f"{label} has {nbytes} bytes, expected {needed} for dtype {dtype} and shape "
             f"{_shorten(repr(shape))}"
         )
-    return Tensor(name, dtype, tuple(shape), offsets[0], nbytes)
+    return Tensor(name, dtype, tuple(shape), start, nbytes)
 
 
-def _integers(values: Any) -> bool:
-    return isinstance(values, list) and all(
-        type(value) is int and 0 <= value < MAX_EXTENT for value in values
-    )
+def _is_size_list(values: Any) -> bool:
+    if not isinstance(values, list):
+        return False
+    # `isinstance` would also accept booleans.
+    return all(type(value) is int and 0 <= value < MAX_EXTENT for value in values)
 
 
 def _quote(name: str) -> str:

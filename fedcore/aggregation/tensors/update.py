@@ -23,15 +23,17 @@ CHUNK_VALUES = 2**16
 class ModelBytes(NamedTuple):
     """A complete safetensors file, with its parsed header.
 
-    It may be mapped from disk, so use one `view` after the other.
+    The file may be mapped from disk. Work on one `view` at a time, so that the pages of earlier
+    views can be released.
     """
 
     layout: Layout
     body: memoryview
 
     def view(self, tensor: Tensor, start: int, count: int) -> Raw:
-        """Return a view of a tensor's values from flat index ``start``, as unsigned integer bits of
-        shape (count,).
+        """Return a view of a tensor's values from flat index ``start``.
+
+        The result holds their bits, as unsigned integers of shape (count,).
         """
         return view_values(self.layout, self.body, tensor, start, count)
 
@@ -50,7 +52,7 @@ class Update:
         Weight of the update in the mean.
     state : dict of ndarray
         On the client: arrays that the codec carries from round to round. They are read-only, so
-        replace them. That is kept only if the update counts.
+        replace them. The new state is kept only if the update counts.
     """
 
     weights: ModelBytes
@@ -60,17 +62,15 @@ class Update:
 
 
 def is_trained(layout: Layout, tensor: Tensor) -> bool:
-    """Return whether a tensor is part of an update's delta: it holds floats, and is neither a
-    statistic nor a constant.
-    """
-    return (
-        dtype_of(tensor).kind is DtypeKind.FLOAT and layout.role(tensor.name) is TensorRole.TRAINED
-    )
+    """Return whether a tensor is part of an update's delta: it holds trained floats."""
+    is_float = dtype_of(tensor).kind is DtypeKind.FLOAT
+    return is_float and layout.role(tensor.name) is TensorRole.TRAINED
 
 
 def trained_chunks(layout: Layout, size: int = CHUNK_VALUES) -> Iterator[tuple[Tensor, int, int]]:
-    """Yield tensor, first flat index and number of values for chunks of up to ``size`` values that
-    cover all trained tensors.
+    """Split all trained tensors into chunks of up to ``size`` values.
+
+    Yield the tensor, the first flat index and the number of values of each chunk.
     """
     for tensor in layout.tensors:
         if is_trained(layout, tensor):

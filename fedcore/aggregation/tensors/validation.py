@@ -1,7 +1,7 @@
-"""Validate an update while its bytes arrive, so that an invalid one is refused early and a valid
-one is read only once.
+"""Validate an update while its bytes arrive.
 
-The same pass finds the exponents of each block of values, which the exact sums need.
+An invalid update is thus refused early, and a valid one is read only once. The same pass finds the
+exponents of each block of values, which the exact sums need.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from fedcore.protocol.reasons import Rejection
 if TYPE_CHECKING:
     from fedcore.aggregation.tensors.dtypes import Dtype, Exponents, Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion, ReadAt
+    from fedcore.aggregation.tensors.safetensors_header import Tensor
 
 
 PIECE_BYTES = 256 * 1024
@@ -52,6 +53,7 @@ global model by more than this many powers of two.
 Legitimate first values reach 2**80, for example fourth powers of counts. Diverging training does
 not stop at 2**100.
 """
+_HEADER_SLACK_BYTES = 65_536
 
 
 class UpdateValidator:
@@ -86,23 +88,25 @@ class UpdateValidator:
         self._size_bytes = size_bytes
         self._max_norm = None if base is None else max_norm
         self._squares = 0.0
+        """The squared L2 norm of the delta so far."""
         # Parsed JSON takes about fifty times the memory of its text, so the header may not be much
         # longer than the global model's.
-        self._max_header_bytes = (
-            MAX_HEADER_BYTES
-            if base is None
-            else min(MAX_HEADER_BYTES, 2 * base.layout.header_bytes + 65_536)
-        )
+        self._max_header_bytes = MAX_HEADER_BYTES
+        if base is not None:
+            allowed_bytes = 2 * base.layout.header_bytes + _HEADER_SLACK_BYTES
+            self._max_header_bytes = min(MAX_HEADER_BYTES, allowed_bytes)
         self._header = bytearray()
         self._header_bytes = PREFIX_BYTES
+        """Length of the header. Until its prefix has arrived, only that is counted."""
         self._received = 0
         self._layout: Layout | None = None
         self._dtypes: list[Dtype] = []
         self._exponents: tuple[Exponents, ...] = ()
         self._index = -1
-        self._left = 0
-        """Bytes of the tensor at ``_index`` that have not arrived."""
-        self._split = bytearray()
+        """Index of the tensor that is arriving."""
+        self._missing_bytes = 0
+        """Bytes of that tensor that have not arrived."""
+        self._partial_value = bytearray()
         """First bytes of a value whose other bytes are in the next piece."""
         self._rejected: Rejected | None = None
 
@@ -148,170 +152,168 @@ class UpdateValidator:
 
     def _feed_header(self, view: memoryview) -> memoryview:
         """Collect the header, parse it when it is complete, and return the bytes after it."""
-        while self._rejected is None and self._layout is None and len(view):
-            part = view[: self._header_bytes - len(self._header)]
-            self._header += part
-            view = view[len(part) :]
+        try:
+            # The prefix says how long the header is.
+            if len(self._header) < PREFIX_BYTES:
+                view = self._collect_header(view)
+                if len(self._header) < PREFIX_BYTES:
+                    return view
+                self._header_bytes = header_size(self._header, self._max_header_bytes)
+
+            view = self._collect_header(view)
             if len(self._header) < self._header_bytes:
-                break
-            try:
-                if (
-                    self._header_bytes == PREFIX_BYTES
-                    and (size := header_size(self._header, self._max_header_bytes)) > PREFIX_BYTES
-                ):
-                    self._header_bytes = size
-                    continue
-                layout = Layout.from_header(self._header)
-            except InvalidHeaderError as error:
-                self._rejected = Rejected(Rejection.HEADER, str(error))
-            else:
-                self._header = bytearray()
-                self._begin(layout)
+                return view
+            layout = Layout.from_header(self._header)
+        except InvalidHeaderError as error:
+            self._rejected = Rejected(Rejection.HEADER, str(error))
+            return view
+        self._header = bytearray()
+        self._rejected = self._begin_tensors(layout)
         return view
 
-    def _begin(self, layout: Layout) -> None:
-        if self._size_bytes not in {None, layout.file_bytes}:
-            self._rejected = self._wrong_length(self._size_bytes or 0, layout)
-            return
-        difference = None if self._base is None else layout.differs_from(self._base.layout)
-        if difference is None:
-            try:
-                self._dtypes = [dtype_of(tensor) for tensor in layout.tensors]
-            except UnsupportedTensorError as error:
-                difference = str(error)
-        if difference is not None:
-            self._rejected = Rejected(Rejection.LAYOUT, difference)
-            return
+    def _collect_header(self, view: memoryview) -> memoryview:
+        """Take as many bytes as the header still lacks, and return the others."""
+        missing_bytes = self._header_bytes - len(self._header)
+        self._header += view[:missing_bytes]
+        return view[missing_bytes:]
+
+    def _begin_tensors(self, layout: Layout) -> Rejected | None:
+        """Prepare for the tensors, or return the problem that the header alone reveals."""
+        if self._size_bytes is not None and self._size_bytes != layout.file_bytes:
+            return self._wrong_length(self._size_bytes, layout)
+        if self._base is not None:
+            difference = layout.differs_from(self._base.layout)
+            if difference is not None:
+                return Rejected(Rejection.LAYOUT, difference)
+        try:
+            self._dtypes = [dtype_of(tensor) for tensor in layout.tensors]
+        except UnsupportedTensorError as error:
+            return Rejected(Rejection.LAYOUT, str(error))
         self._layout = layout
-        self._exponents = tuple(
-            dtype.exponents(tensor.values)
-            for dtype, tensor in zip(self._dtypes, layout.tensors, strict=True)
-        )
+        self._exponents = assume_zeros(layout).exponents
+        return None
 
     def _feed_data(self, view: memoryview) -> None:
+        """Divide bytes after the header among the tensors that they belong to."""
         assert self._layout is not None
+        tensors = self._layout.tensors
         while len(view) and self._rejected is None:
-            if not self._left:
+            if self._missing_bytes:
+                part = view[: self._missing_bytes]
+                view = view[len(part) :]
+                self._feed_tensor(part, offset=tensors[self._index].nbytes - self._missing_bytes)
+                self._missing_bytes -= len(part)
+            elif self._index + 1 < len(tensors):
                 self._index += 1
-                if self._index == len(self._layout.tensors):
-                    self._rejected = self._wrong_length(
-                        max(self._received, self._size_bytes or 0), self._layout
-                    )
-                    return
-                self._left = self._layout.tensors[self._index].nbytes
-                continue
-            part = view[: self._left]
-            view = view[len(part) :]
-            self._feed_tensor(part, self._layout.tensors[self._index].nbytes - self._left)
-            self._left -= len(part)
+                self._missing_bytes = tensors[self._index].nbytes
+            else:  # there are bytes after the last tensor
+                size_bytes = max(self._received, self._size_bytes or 0)
+                self._rejected = self._wrong_length(size_bytes, self._layout)
 
     def _feed_tensor(self, part: memoryview, offset: int) -> None:
-        """Check bytes of one tensor, beginning at its byte ``offset``."""
-        size = self._dtypes[self._index].size
-        first = offset // size
-        if self._split:
-            missing = size - len(self._split)
-            self._split += part[:missing]
-            part = part[missing:]
-            if len(self._split) < size:
+        """Check bytes of the current tensor, beginning at its byte ``offset``."""
+        value_bytes = self._dtypes[self._index].size
+        first = offset // value_bytes
+
+        # 1. Complete the value in which the previous piece has ended.
+        if self._partial_value:
+            missing_bytes = value_bytes - len(self._partial_value)
+            self._partial_value += part[:missing_bytes]
+            part = part[missing_bytes:]
+            if len(self._partial_value) < value_bytes:
                 return
-            self._check_values(memoryview(bytes(self._split)), first)
-            self._split.clear()
+            self._check_values(memoryview(bytes(self._partial_value)), first)
+            self._partial_value.clear()
             first += 1
-        whole = len(part) - len(part) % size
-        for start in range(0, whole, LONG_PIECE_BYTES):
-            self._check_values(
-                part[start : min(whole, start + LONG_PIECE_BYTES)], first + start // size
-            )
-        self._split += part[whole:]
+
+        # 2. Check the complete values, in pieces that bound the size of the temporary arrays.
+        end = len(part) - len(part) % value_bytes
+        for start in range(0, end, LONG_PIECE_BYTES):
+            stop = min(end, start + LONG_PIECE_BYTES)
+            self._check_values(part[start:stop], first + start // value_bytes)
+
+        # 3. Keep the beginning of the next value.
+        self._partial_value += part[end:]
 
     def _check_values(self, values: memoryview, first: int) -> None:
-        if not len(values):
-            return
+        """Check complete values of the current tensor, beginning at its flat index ``first``."""
         dtype = self._dtypes[self._index]
         raw = np.frombuffer(values, dtype.unsigned)
-        high = int(dtype.include(raw, first, self._exponents[self._index])[1].max())
+        # One pass records the exponents for the sums, and finds all values below ``2**high``.
+        _, highs = dtype.include(raw, first, self._exponents[self._index])
+        high = int(highs.max())
+
         if dtype.kind is DtypeKind.BOOL and high > 1:
-            self._reject(
-                Rejection.OUT_OF_RANGE, f"has dtype bool and a byte {raw.max()}; allowed: 0 and 1"
+            problem = f"has dtype bool and a byte {raw.max()}; allowed: 0 and 1"
+            self._reject(Rejection.OUT_OF_RANGE, problem)
+        if dtype.kind is not DtypeKind.FLOAT:
+            return
+
+        has_non_finite = high == NO_EXPONENT
+        if has_non_finite and not self._any_values:
+            self._check_constants(raw, first)
+        # The first comparison is only a shortcut, since the limit is never below it.
+        elif high > MAX_GROWTH_BITS and high > self._find_max_exponent():
+            power_of_ten = int((high - 1) * math.log10(2))
+            problem = (
+                f"has a value above 1e{power_of_ten}, far from the global model; has training "
+                "diverged?"
             )
-        elif dtype.kind is DtypeKind.FLOAT:
-            if high == NO_EXPONENT and not self._any_values:
-                self._check_constants(raw, first)
-            elif high > MAX_GROWTH_BITS and high > self._find_max_exponent():
-                self._reject(
-                    Rejection.OUT_OF_RANGE,
-                    (
-                        f"has a value above 1e{int((high - 1) * math.log10(2))}, far from the "
-                        "global model; has training diverged?"
-                    ),
-                )
-            if self._max_norm is not None and self._rejected is None:
-                self._add_squares(raw, first)
+            self._reject(Rejection.OUT_OF_RANGE, problem)
+        if self._max_norm is not None and self._rejected is None:
+            self._add_squares(raw, first)
 
     def _find_max_exponent(self) -> int:
-        """Return the maximum exponent allowed for this tensor's values."""
-        if (
-            self._base is None
-            or self._max_norm is not None
-            or self._any_values
-            or self._base.layout.role(self._name) is not TensorRole.TRAINED
-        ):
+        """Return the maximum exponent allowed in the current tensor; `NO_EXPONENT` allows any."""
+        # A job that limits the norm needs no other guard against divergence.
+        if self._base is None or self._max_norm is not None or self._any_values:
             return NO_EXPONENT
-        largest = self._base.checked.exponents[self._base.layout.indices[self._name]][1].max(
-            initial=0
-        )
-        return int(largest) + MAX_GROWTH_BITS
+        # Only training diverges. A statistic may have any magnitude.
+        if self._base.layout.role(self._tensor.name) is not TensorRole.TRAINED:
+            return NO_EXPONENT
+        base_index = self._base.layout.indices[self._tensor.name]
+        _, base_highs = self._base.checked.exponents[base_index]
+        return int(base_highs.max(initial=0)) + MAX_GROWTH_BITS
 
     def _check_constants(self, raw: Raw, first: int) -> None:
-        """Reject infinity and NaN, unless the global model has the same value at that position.
-
-        Initial weights may have them in tensors that are not trained. If they declare no roles,
-        they may have infinity anywhere, but not NaN.
-        """
-        dtype, name = self._dtypes[self._index], self._name
+        """Reject infinity and NaN, except where they are constants of the model."""
         assert self._layout is not None
-        wrong = dtype.not_finite(raw)
+        dtype = self._dtypes[self._index]
+        is_invalid = dtype.not_finite(raw)
         if self._base is not None:
-            wrong &= raw != self._base_values(raw, first)
+            # An update may keep those that the global model has at the same position.
+            is_invalid &= raw != self._base.copy_values(self._tensor, first, raw.size)
         elif self._layout.roles is None:
-            wrong &= dtype.magnitudes(raw) != dtype.infinity
-        elif self._layout.role(name) is not TensorRole.TRAINED:
-            return
-        if wrong.any():
-            self._reject(
-                Rejection.NON_FINITE,
-                f"has NaN or infinity at flat index {first + int(wrong.argmax())}",
-            )
+            # Initial weights that declare no roles may have infinity anywhere, but not NaN.
+            is_invalid &= dtype.magnitudes(raw) != dtype.infinity
+        elif self._layout.role(self._tensor.name) is not TensorRole.TRAINED:
+            return  # initial weights may have both in tensors that are not trained
+        if is_invalid.any():
+            position = first + int(is_invalid.argmax())
+            self._reject(Rejection.NON_FINITE, f"has NaN or infinity at flat index {position}")
 
     def _add_squares(self, raw: Raw, first: int) -> None:
-        """Accumulate the squared norm of the delta."""
+        """Accumulate the squared norm of the delta, which covers only the trained tensors."""
         assert self._base is not None
-        if self._base.layout.role(self._name) is TensorRole.TRAINED:
-            (new,), (old,) = (
-                self._dtypes[self._index].doubles(values)
-                for values in (raw, self._base_values(raw, first))
-            )
-            with np.errstate(over="ignore", invalid="ignore"):  # equal infinities differ by NaN
-                difference = np.where(new == old, 0.0, new - old)
-                self._squares += float(difference @ difference)
-
-    def _base_values(self, raw: Raw, first: int) -> Raw:
-        """Return the global model's values at the same position."""
-        assert self._base is not None
-        values = np.empty_like(raw)
-        self._base.read(
-            self._base.layout.indices[self._name], first * raw.itemsize, values.view(np.uint8).data
-        )
-        return values
+        if self._base.layout.role(self._tensor.name) is not TensorRole.TRAINED:
+            return
+        dtype = self._dtypes[self._index]
+        new = dtype.doubles(raw)[0]
+        old = dtype.doubles(self._base.copy_values(self._tensor, first, raw.size))[0]
+        with np.errstate(over="ignore", invalid="ignore"):
+            delta = np.where(new == old, 0.0, new - old)  # equal infinities would differ by NaN
+            self._squares += float(delta @ delta)
 
     @property
-    def _name(self) -> str:
+    def _tensor(self) -> Tensor:
+        """The tensor that is arriving."""
         assert self._layout is not None
-        return self._layout.tensors[self._index].name
+        return self._layout.tensors[self._index]
 
     def _reject(self, reason: Rejection, problem: str) -> None:
-        self._rejected = self._rejected or Rejected(reason, f"tensor {self._name!r} {problem}")
+        """Record a problem of the current tensor, unless an earlier one has been found."""
+        if self._rejected is None:
+            self._rejected = Rejected(reason, f"tensor {self._tensor.name!r} {problem}")
 
     @staticmethod
     def _wrong_length(size_bytes: int, layout: Layout) -> Rejected:
@@ -326,22 +328,22 @@ def assume_zeros(layout: Layout) -> CheckedLayout:
 
     That also serves for a file whose values are never summed.
     """
-    return CheckedLayout(
-        layout, tuple(dtype_of(tensor).exponents(tensor.values) for tensor in layout.tensors)
-    )
+    exponents = tuple(dtype_of(tensor).exponents(tensor.values) for tensor in layout.tensors)
+    return CheckedLayout(layout, exponents)
 
 
 def check_file(
     read_at: ReadAt, size_bytes: int, base: BaseVersion | None = None, *, any_values: bool = False
 ) -> CheckedLayout | Rejected:
-    """Check a complete file, such as a version after a restart or the initial weights; see
-    `UpdateValidator`.
+    """Check a complete file, such as a version after a restart or the initial weights.
+
+    See `UpdateValidator` for the parameters.
     """
-    check = UpdateValidator(base, size_bytes=size_bytes, any_values=any_values)
+    validator = UpdateValidator(base, size_bytes=size_bytes, any_values=any_values)
     buffer = memoryview(bytearray(min(PIECE_BYTES, size_bytes)))
     for offset in range(0, size_bytes, PIECE_BYTES):
         piece = buffer[: min(PIECE_BYTES, size_bytes - offset)]
         read_exactly(read_at, offset, piece)
-        if rejected := check.feed(piece):
+        if rejected := validator.feed(piece):
             return rejected
-    return check.finish()
+    return validator.finish()

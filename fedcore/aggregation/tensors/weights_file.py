@@ -11,14 +11,13 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedcore._util.files import scratch
-from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, CODES, DTYPES
+from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, CODES, DTYPES, count_blocks
 from fedcore.aggregation.tensors.errors import (
     InvalidHeaderError,
     WeightsFormatError,
@@ -65,25 +64,7 @@ class WeightsFile:
         self._lent: Weights = {}
         """The views that `tensors` returned last, by which `overwrite` recognizes training in
         place."""
-        if layout is not None:
-            self._layout = layout
-            return
-        try:
-            self._layout = Layout.from_header(buffer[: header_size(buffer[:PREFIX_BYTES])])
-        except InvalidHeaderError as error:
-            raise WeightsFormatError(f"cannot read the downloaded weights: {error}") from error
-        if self._layout.file_bytes != len(buffer):
-            expected = self._layout.file_bytes
-            raise WeightsFormatError(
-                f"cannot read the downloaded weights: got {len(buffer)} bytes, expected "
-                f"{expected} by their header"
-            )
-        for tensor in self._layout.tensors:
-            if tensor.dtype not in DTYPES:
-                raise WeightsFormatError(
-                    f'cannot train tensor "{tensor.name}" of dtype {tensor.dtype}; supported: '
-                    f"{', '.join(DTYPES)}"
-                )
+        self._layout = layout or _read_layout(buffer)
 
     @classmethod
     def encode(
@@ -92,8 +73,7 @@ class WeightsFile:
         roles: Mapping[str, str] | None = None,
         buffer: bytearray | None = None,
     ) -> WeightsFile:
-        """Return a new file with these tensors, keeping their shapes and dtypes, and with their
-        roles if they are known.
+        """Return a new file with these tensors and roles. Their shapes and dtypes are kept.
 
         It is written to ``buffer`` if that has the right size and holds none of the tensors.
 
@@ -102,19 +82,16 @@ class WeightsFile:
         WeightsMismatchError
             A tensor has an unsupported dtype, or a role is invalid.
         """
-        given = {name: np.asarray(value) for name, value in weights.items()}
-        layout, header = encode_header(given, roles)
-        if (
-            buffer is None
-            or len(buffer) != len(header) + layout.data_bytes
-            or _holds_any(buffer, given)
-        ):
-            # Filled in place: a second copy of a large model may not fit.
-            buffer = bytearray(len(header) + layout.data_bytes)
+        arrays = {name: np.asarray(value) for name, value in weights.items()}
+        layout, header = encode_header(arrays, roles)
+        file_bytes = len(header) + layout.data_bytes
+        if buffer is None or len(buffer) != file_bytes or _holds_any(buffer, arrays):
+            buffer = bytearray(file_bytes)
+        # The file is filled in place, because a second copy of a large model may not fit in memory.
         buffer[: len(header)] = header
         file = cls(buffer)
         for tensor in layout.tensors:
-            file._view(tensor)[...] = given[tensor.name]
+            file._view(tensor)[...] = arrays[tensor.name]
         return file
 
     def take_buffer(self) -> bytearray | None:
@@ -158,34 +135,37 @@ class WeightsFile:
             scratch.copy_into(self.body, saved)
 
     def joined(self) -> tuple[WeightsFile, dict[str, slice]]:
-        """Return a copy whose bytes form a single tensor, and the range of its blocks that belongs
-        to each original tensor.
+        """Return a copy whose bytes form a single tensor, and the blocks of each original tensor.
 
         The exact sums of a small model take a fraction of the time if it is one tensor. A model
         that is not all float32, or has tensors that are not trained, is returned as it is, without
         blocks.
         """
-        tensors, size = self._layout.tensors, 4 * BLOCK_VALUES
+        tensors = self._layout.tensors
         if self._layout.roles or any(tensor.dtype != "F32" for tensor in tensors):
             return self, {}
-        stops = [0, *accumulate(-(-tensor.nbytes // size) for tensor in tensors)]
-        whole = Layout((), 0, 0).replaced(
-            [Tensor("all tensors", "F32", (stops[-1] * BLOCK_VALUES,), 0, 0)]
-        )
-        placed = tuple(
-            replace(tensor, offset=start * size)
-            for tensor, start in zip(tensors, stops, strict=False)
-        )
-        file = WeightsFile(
-            bytearray(whole.file_bytes), replace(whole, tensors=placed, names=self._layout.names)
-        )
-        file.body[: whole.header_bytes] = whole.encode()
+
+        # 1. Start each tensor at a new block, so that no block has values of two tensors.
+        block_bytes = BLOCK_VALUES * DTYPES["F32"].size
+        placed = []
+        blocks = {}
+        end = 0
+        for tensor in tensors:
+            start = end
+            end += count_blocks(tensor.values)
+            placed.append(replace(tensor, offset=start * block_bytes))
+            if tensor.values:
+                blocks[tensor.name] = slice(start, end)
+
+        # 2. The header in the bytes describes one tensor, but the object's layout has the original
+        # ones. So tasks still see those, while whoever parses the bytes sees a single tensor.
+        joined_tensor = Tensor("all tensors", "F32", (end * BLOCK_VALUES,), 0, 0)
+        stored_layout = Layout((), 0, 0).replaced([joined_tensor])
+        visible_layout = replace(stored_layout, tensors=tuple(placed), names=self._layout.names)
+        file = WeightsFile(bytearray(stored_layout.file_bytes), visible_layout)
+        file.body[: stored_layout.header_bytes] = stored_layout.encode()
         file.overwrite(self.tensors())
-        return file, {
-            tensor.name: slice(*ends)
-            for tensor, ends in zip(tensors, pairwise(stops), strict=True)
-            if tensor.values
-        }
+        return file, blocks
 
     @property
     def layout(self) -> Layout:
@@ -199,7 +179,8 @@ class WeightsFile:
 
     def tensors(self) -> Weights:
         """Return the tensors in header order, as writable views with the stored shapes and dtypes.
-        bfloat16 becomes a float32 copy.
+
+        A bfloat16 tensor becomes a float32 copy instead.
         """
         arrays = {name: self._array(self._layout.tensor(name)) for name in self._layout.names}
         self._lent = {
@@ -226,77 +207,95 @@ class WeightsFile:
             Names or shapes differ from those of `tensors`, or the values cannot be converted to a
             dtype. Nothing was written.
         """
-        lent, self._lent = self._lent, {}
-        tensors = self._layout.tensors
-        if len(weights) == len(lent) == len(tensors) and all(
-            _is_unchanged_view(weights.get(t.name), lent[t.name], t) for t in tensors
-        ):
-            return  # trained in place
-        given = {name: np.asarray(value) for name, value in weights.items()}
-        self._check_match(given, method)
-        if any(given[tensor.name].shape != tensor.shape for tensor in self._layout.tensors):
-            self._layout = self._layout.replaced(
-                replace(tensor, shape=given[tensor.name].shape) for tensor in self._layout.tensors
-            )
-            self._buffer = bytearray(self._layout.file_bytes)
-            self._buffer[: self._layout.header_bytes] = self._layout.encode()
-        targets = {tensor.name: self._view(tensor) for tensor in self._layout.tensors}
-        values = {
-            t.name: _as_single(given[t.name]) if t.dtype == "BF16" else given[t.name]
-            for t in self._layout.tensors
-        }
-        changed = {
-            name: value for name, value in values.items() if not _same_memory(value, targets[name])
-        }
-        whole = np.frombuffer(self._buffer, np.uint8)
-        # A task may return one tensor's view under another name: copy it before its memory is
-        # overwritten.
-        changed = {
-            name: value.copy() if np.may_share_memory(value, whole) else value
-            for name, value in changed.items()
-        }
-        with np.errstate(over="ignore", invalid="ignore"):  # validation names the tensor
-            for name, value in changed.items():
-                # `_check_match` has checked the dtypes
-                np.copyto(targets[name], value, casting="unsafe")
+        is_trained_in_place = self._are_lent_views(weights)
+        self._lent = {}
+        if is_trained_in_place:
+            return
+        arrays = {name: np.asarray(value) for name, value in weights.items()}
+        self._check_names(arrays, method)
+        for tensor in self._layout.tensors:
+            self._check_array(tensor, arrays[tensor.name], method)
+        self._resize_for(arrays)
 
-    def _check_match(self, given: dict[str, Array], method: str) -> None:
-        expected = {tensor.name: tensor for tensor in self._layout.tensors}
-        source, verb = (
-            ("it was given", "was given")
-            if method == "train"
-            else ("the request describes", "the request describes")
+        # Collect all values before any is written. A task may return one tensor's view under
+        # another name, which must be copied before its memory is overwritten.
+        file_memory = np.frombuffer(self._buffer, np.uint8)
+        writes = []
+        for tensor in self._layout.tensors:
+            target = self._view(tensor)
+            value = arrays[tensor.name]
+            if tensor.dtype == "BF16":
+                value = _as_single(value)
+            if _same_memory(value, target):
+                continue
+            if np.may_share_memory(value, file_memory):
+                value = value.copy()
+            writes.append((target, value))
+        with np.errstate(over="ignore", invalid="ignore"):  # validation names the tensor
+            for target, value in writes:
+                np.copyto(target, value, casting="unsafe")  # the dtypes were checked above
+
+    def _are_lent_views(self, weights: Weights) -> bool:
+        """Return whether these are the very views that `tensors` has returned, for all tensors."""
+        tensors = self._layout.tensors
+        if not len(weights) == len(self._lent) == len(tensors):
+            return False
+        return all(
+            _is_unchanged_view(weights.get(tensor.name), self._lent[tensor.name], tensor)
+            for tensor in tensors
         )
-        if given.keys() != expected.keys():
-            missing, unknown = (
-                sorted(expected.keys() - given.keys()),
-                list(map(str, given.keys() - expected.keys())),
-            )
-            problems = [f"missing: {', '.join(missing)}"] if missing else []
-            problems += [f"{len(unknown)} unknown"] if unknown else []
-            detail = f"unknown: {', '.join(sorted(unknown))}" if unknown else ""
+
+    def _resize_for(self, arrays: Weights) -> None:
+        """Start a new file if the arrays have other lengths than the tensors."""
+        tensors = self._layout.tensors
+        if all(arrays[tensor.name].shape == tensor.shape for tensor in tensors):
+            return
+        resized = [replace(tensor, shape=arrays[tensor.name].shape) for tensor in tensors]
+        self._layout = self._layout.replaced(resized)
+        self._buffer = bytearray(self._layout.file_bytes)
+        self._buffer[: self._layout.header_bytes] = self._layout.encode()
+
+    def _check_names(self, arrays: Weights, method: str) -> None:
+        """Raise `WeightsMismatchError` unless the arrays have exactly the names of the tensors."""
+        expected = self._layout.indices.keys()
+        if arrays.keys() == expected:
+            return
+        missing = sorted(expected - arrays.keys())
+        unknown = sorted(map(str, arrays.keys() - expected))
+        problems = []
+        detail = ""
+        if missing:
+            problems.append(f"missing: {', '.join(missing)}")
+        if unknown:
+            # Names that the task has invented may contain data, so the message only counts them.
+            problems.append(f"{len(unknown)} unknown")
+            detail = f"unknown: {', '.join(unknown)}"
+        source = "it was given" if method == "train" else "the request describes"
+        raise WeightsMismatchError(
+            f"{method}() must return the tensors that {source}; {'; '.join(problems)}", detail
+        )
+
+    def _check_array(self, tensor: Tensor, value: Array, method: str) -> None:
+        """Raise `WeightsMismatchError` unless the array can be stored in this tensor."""
+        task_dtype_code = "F32" if tensor.dtype == "BF16" else tensor.dtype
+        dtype = DTYPES[task_dtype_code].numpy
+        has_shape = self._layout.allows_shape(tensor, value.shape)
+        if not has_shape or not np.can_cast(value.dtype, dtype, "same_kind"):
+            source = "was given" if method == "train" else "the request describes"
             raise WeightsMismatchError(
-                f"{method}() must return the tensors that {source}; {'; '.join(problems)}", detail
+                f'{method}() returned tensor "{tensor.name}" as {value.dtype.name} '
+                f"{list(value.shape)}, but {source} {dtype} {list(tensor.shape)}"
             )
-        for name, tensor in expected.items():
-            dtype = DTYPES["F32" if tensor.dtype == "BF16" else tensor.dtype].numpy
-            value, free = given[name], int(self._layout.any_length)
-            fits = value.ndim == len(tensor.shape) and value.shape[free:] == tensor.shape[free:]
-            if not fits or not np.can_cast(value.dtype, dtype, "same_kind"):
-                returned, wanted = (
-                    f"{value.dtype.name} {list(value.shape)}",
-                    f"{dtype} {list(tensor.shape)}",
-                )
+
+        # Wider floats are rounded, but wider integers would wrap around unnoticed.
+        is_wider_integer = dtype.kind in "iu" and not np.can_cast(value.dtype, dtype)
+        if is_wider_integer and value.size:
+            limits = np.iinfo(dtype)
+            if value.min() < limits.min or value.max() > limits.max:
                 raise WeightsMismatchError(
-                    f'{method}() returned tensor "{name}" as {returned}, but {verb} {wanted}'
+                    f'{method}() returned tensor "{tensor.name}" with integers that do not fit in '
+                    f"{dtype}"
                 )
-            if dtype.kind in "iu" and not np.can_cast(value.dtype, dtype) and value.size:
-                limits = np.iinfo(dtype)
-                if value.min() < limits.min or value.max() > limits.max:
-                    raise WeightsMismatchError(
-                        f'{method}() returned tensor "{name}" with integers that do not fit in '
-                        f"{dtype}"
-                    )
 
     def _array(self, tensor: Tensor) -> Array:
         view = self._view(tensor)
@@ -310,19 +309,48 @@ class WeightsFile:
         return np.frombuffer(self._buffer, dtype, tensor.values, start).reshape(tensor.shape)
 
 
-def encode_header(weights: Weights, roles: Mapping[str, str] | None = None) -> tuple[Layout, bytes]:
-    """Return the places of arrays in a new file that keeps their shapes and dtypes, and its header.
+def _read_layout(buffer: bytearray) -> Layout:
+    """Parse the header of a complete file, and check that a task can be given its tensors."""
+    try:
+        header_bytes = header_size(buffer[:PREFIX_BYTES])
+        layout = Layout.from_header(buffer[:header_bytes])
+    except InvalidHeaderError as error:
+        raise WeightsFormatError(f"cannot read the downloaded weights: {error}") from error
+    if layout.file_bytes != len(buffer):
+        raise WeightsFormatError(
+            f"cannot read the downloaded weights: got {len(buffer)} bytes, expected "
+            f"{layout.file_bytes} by their header"
+        )
+    for tensor in layout.tensors:
+        if tensor.dtype not in DTYPES:
+            raise WeightsFormatError(
+                f'cannot train tensor "{tensor.name}" of dtype {tensor.dtype}; supported: '
+                f"{', '.join(DTYPES)}"
+            )
+    return layout
 
-    Raises like `WeightsFile.encode`.
+
+def storage_order(tensor: Tensor) -> tuple[int, str, str]:
+    """Return a sort key that puts the widest dtypes first, so that each tensor is aligned."""
+    return -DTYPE_BITS[tensor.dtype], tensor.dtype, tensor.name
+
+
+def encode_header(weights: Weights, roles: Mapping[str, str] | None = None) -> tuple[Layout, bytes]:
+    """Return the layout and the header of a new file that keeps these arrays' shapes and dtypes.
+
+    It raises the same errors as `WeightsFile.encode`.
     """
     tensors = [
         Tensor(name, _safetensors_dtype(name, value), value.shape, 0, 0)
         for name, value in weights.items()
     ]
-    # The widest first, so that each tensor is aligned in memory.
-    tensors.sort(key=lambda tensor: (-DTYPE_BITS[tensor.dtype], tensor.dtype, tensor.name))
+    tensors.sort(key=storage_order)
     layout = Layout((), 0, 0).replaced(tensors, names=weights)
-    header = layout.encode(None if roles is None else {ROLES_KEY: json.dumps(dict(roles))})
+    metadata = {}
+    if roles is not None:
+        metadata[ROLES_KEY] = json.dumps(dict(roles))
+    header = layout.encode(metadata)
+    # Parsing the header checks the names and the roles.
     try:
         Layout.from_header(header)
     except InvalidHeaderError as error:
@@ -340,6 +368,7 @@ def _safetensors_dtype(name: str, value: Array) -> str:
 
 
 def _is_unchanged_view(value: object, view: Array, tensor: Tensor) -> bool:
+    # A task can change the shape or dtype of an array in place.
     return value is view and view.shape == tensor.shape and view.dtype == DTYPES[tensor.dtype].numpy
 
 
