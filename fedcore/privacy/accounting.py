@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from functools import lru_cache, reduce
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -28,8 +28,13 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-_MIN_NOISE, _MAX_NOISE = 0.5, 4096.0
-"""Range of the noise multiplier. Below it, the accountant's time and memory grow quickly."""
+_MIN_NOISE = 0.5
+"""Smallest noise multiplier. Below it, the accountant's time and memory grow quickly."""
+_MAX_NOISE = 4096.0
+_COARSE_GRID = 1e-3
+_FINE_GRID = 1e-4
+"""Spacings of the discretized privacy loss. The coarse one takes a tenth of the time."""
+_MIN_LOSS_FOR_COARSE_GRID = 0.005
 _MAX_STEPS = 10**6
 """Maximum number of steps in a plan. It bounds what a coordinator can make the accountant
 compute."""
@@ -61,27 +66,39 @@ def compute_epsilon(history: Iterable[GaussianSteps], delta: float) -> float:
     AccountingError
         The accountant is not installed.
     """
-    totals: Counter[tuple[float, float]] = Counter()
-    unsampled = []
-    for one in history:
-        if one.sampling_rate == 1:
-            unsampled.append(one.steps / one.noise_multiplier**2)
+    # Steps of the same kind, that is with the same sampling rate and noise, are composed at once.
+    step_counts: Counter[tuple[float, float]] = Counter()
+    unsampled_precisions = []
+    for entry in history:
+        if entry.sampling_rate == 1:
+            unsampled_precisions.append(entry.steps / entry.noise_multiplier**2)
         else:
-            totals[one.sampling_rate, one.noise_multiplier] += one.steps
-    # These compose exactly to one Gaussian mechanism: Dong, Roth and Su 2019, arXiv:1905.02383,
-    # corollary 3.3.
-    if unsampled:
-        totals[1.0, math.fsum(unsampled) ** -0.5] = 1
-    return _compose(tuple(totals.items()), delta) if totals else 0.0
+            step_counts[entry.sampling_rate, entry.noise_multiplier] += entry.steps
+
+    # Steps without sampling compose exactly to one Gaussian mechanism, whose 1 / noise**2 is the
+    # sum of theirs: Dong, Roth and Su 2019, arXiv:1905.02383, corollary 3.3.
+    if unsampled_precisions:
+        combined_noise = math.fsum(unsampled_precisions) ** -0.5
+        step_counts[1.0, combined_noise] = 1
+    if not step_counts:
+        return 0.0
+    return _compose(tuple(step_counts.items()), delta)
 
 
 @lru_cache(maxsize=4096)  # many simulated clients have the same history
-def _compose(totals: tuple[tuple[tuple[float, float], int], ...], delta: float) -> float:
-    # The discretization must be finer than the privacy loss of one step, about rate / noise. The
-    # coarse one takes a tenth of the time.
-    grid = 1e-3 if all(rate / noise >= 0.005 for (rate, noise), _ in totals) else 1e-4
-    losses = (_loss_of_one_step(*kind, grid).self_compose(steps) for kind, steps in totals)
-    return float(reduce(lambda both, one: both.compose(one), losses).get_epsilon_for_delta(delta))
+def _compose(step_counts: tuple[tuple[tuple[float, float], int], ...], delta: float) -> float:
+    """Return the epsilon of steps that are given as ((sampling rate, noise multiplier), count)."""
+    # The grid must be finer than the privacy loss of one step, which is about rate / noise.
+    smallest_loss = min(rate / noise for (rate, noise), _ in step_counts)
+    grid = _COARSE_GRID if smallest_loss >= _MIN_LOSS_FOR_COARSE_GRID else _FINE_GRID
+    losses = (
+        _loss_of_one_step(rate, noise, grid).self_compose(steps)
+        for (rate, noise), steps in step_counts
+    )
+    total_loss = next(losses)
+    for loss in losses:
+        total_loss = total_loss.compose(loss)
+    return float(total_loss.get_epsilon_for_delta(delta))
 
 
 @lru_cache(maxsize=1024)
@@ -92,8 +109,9 @@ def calibrate_noise(
     delta: float,
     others: tuple[GaussianSteps, ...] = (),
 ) -> float:
-    """Return the smallest noise multiplier (at least 0.5, to within 0.2 %) for which the steps and
-    ``others`` cost at most ``epsilon``.
+    """Return the smallest noise multiplier for which the steps cost at most ``epsilon``.
+
+    The budget must also cover ``others``. The result is at least 0.5, and accurate to 0.2 %.
 
     Raises
     ------
@@ -102,30 +120,29 @@ def calibrate_noise(
     """
 
     def suffices(noise: float) -> bool:
-        return (
-            compute_epsilon(
-                [
-                    *others,
-                    GaussianSteps(sampling_rate=sampling_rate, noise_multiplier=noise, steps=steps),
-                ],
-                delta,
-            )
-            <= epsilon
-        )
+        planned = GaussianSteps(sampling_rate=sampling_rate, noise_multiplier=noise, steps=steps)
+        return compute_epsilon([*others, planned], delta) <= epsilon
 
     if steps > _MAX_STEPS or not suffices(_MAX_NOISE):
         raise AccountingError(
             f"no noise multiplier keeps {count(steps, 'step')} within epsilon {epsilon:g}; "
             "reduce rounds or epochs, or increase the batch size"
         )
-    # Search from above, because evaluating a guess with far too little noise is expensive.
+
+    # 1. Halve the noise while it suffices. The search starts from above, because evaluating a guess
+    # with far too little noise is expensive.
     enough = _MAX_NOISE
     while enough > _MIN_NOISE and suffices(enough / 2):
         enough /= 2
-    low = max(enough / 2, _MIN_NOISE)
-    while enough > low * _TOLERANCE:
-        middle = math.sqrt(low * enough)
-        low, enough = (low, middle) if suffices(middle) else (middle, enough)
+
+    # 2. Bisect the last interval on a logarithmic scale.
+    lower_bound = max(enough / 2, _MIN_NOISE)
+    while enough > lower_bound * _TOLERANCE:
+        middle = math.sqrt(lower_bound * enough)
+        if suffices(middle):
+            enough = middle
+        else:
+            lower_bound = middle
     return enough
 
 
@@ -146,50 +163,57 @@ def _loss_of_one_step(sampling_rate: float, noise_multiplier: float, grid: float
         ) from error
 
     def distribution(adjacency: Any) -> Any:
-        bounds = GaussianPrivacyLoss(
+        # 1. Find the grid points that cover the possible privacy losses.
+        loss = GaussianPrivacyLoss(
             noise_multiplier, sampling_prob=sampling_rate, adjacency_type=adjacency
-        ).connect_dots_bounds()
-        first, last = (
-            math.floor(bounds.epsilon_lower / grid),
-            math.ceil(bounds.epsilon_upper / grid),
         )
-        deltas = _deltas(
-            np.arange(first, last + 1) * grid,
-            sampling_rate,
-            noise_multiplier,
-            remove=adjacency == AdjacencyType.REMOVE,
-        )
-        # A sparse distribution would compute size ** steps as an integer when it is composed.
-        return create_pmf_pessimistic_connect_dots_fixed_gap(
-            grid, first, last, deltas
-        ).to_dense_pmf()
+        bounds = loss.connect_dots_bounds()
+        first = math.floor(bounds.epsilon_lower / grid)
+        last = math.ceil(bounds.epsilon_upper / grid)
+        # 2. Compute delta at all of them at once.
+        epsilons = np.arange(first, last + 1) * grid
+        is_removal = adjacency == AdjacencyType.REMOVE
+        deltas = _deltas(epsilons, sampling_rate, noise_multiplier, remove=is_removal)
+        # 3. Connect the dots. The result must be dense, because a sparse distribution would compute
+        # size ** steps as an integer when it is composed.
+        pmf = create_pmf_pessimistic_connect_dots_fixed_gap(grid, first, last, deltas)
+        return pmf.to_dense_pmf()
 
-    return PrivacyLossDistribution(
-        distribution(AdjacencyType.REMOVE),
-        distribution(AdjacencyType.ADD) if sampling_rate < 1 else None,
-    )
+    removal = distribution(AdjacencyType.REMOVE)
+    # Without sampling, adding a unit has the same privacy loss as removing one.
+    addition = distribution(AdjacencyType.ADD) if sampling_rate < 1 else None
+    return PrivacyLossDistribution(removal, addition)
 
 
 def _deltas(
     epsilons: NDArray[np.float64], rate: float, noise: float, *, remove: bool
 ) -> NDArray[np.float64]:
-    """Return the delta of one step at each epsilon, if a unit is removed from the dataset or added
-    to it.
+    """Return the delta of one step at each epsilon, if a unit is removed or added.
 
-    The outputs are N(0) without the unit, and (1 - rate) N(0) + rate N(1) with it. Collecting terms
-    turns the hockey-stick divergence into the integral of the positive part of ``first`` N(1) -
-    ``second`` N(0), or its mirror image: Balle and Wang 2018, arXiv:1805.06530.
+    The output of a step is distributed as N(0) without the unit, and as (1 - rate) N(0) + rate N(1)
+    with it, where N(m) has the mean m and the standard deviation ``noise``. Delta is the integral
+    of the positive part of P - exp(epsilon) Q, where P and Q are these two densities in either
+    order: Balle and Wang 2018, arXiv:1805.06530.
     """
     from scipy.special import ndtr
 
-    growth = np.exp(epsilons)
+    # 1. Collect terms, so that the integrand is ``plus * N(1) - minus * N(0)`` or its mirror image.
+    exp_epsilons = np.exp(epsilons)
     if rate == 1:
-        first, second = np.ones_like(growth), growth
+        plus = np.ones_like(exp_epsilons)
+        minus = exp_epsilons
     elif remove:
-        first, second = np.full_like(growth, rate), np.expm1(epsilons) + rate
+        plus = np.full_like(exp_epsilons, rate)
+        minus = np.expm1(epsilons) + rate
     else:
-        first, second = -np.expm1(epsilons + math.log1p(-rate)), rate * growth
+        plus = -np.expm1(epsilons + math.log1p(-rate))
+        minus = rate * exp_epsilons
+
+    # 2. The integrand is positive on one side of a cutoff, so the integral consists of two tails.
     with np.errstate(divide="ignore", invalid="ignore"):
-        cutoff = noise * np.log(first / second)
-    deltas = first * ndtr(cutoff + 0.5 / noise) - second * ndtr(cutoff - 0.5 / noise)
-    return np.where((first > 0) & (second > 0), deltas, first - second).clip(0, 1)
+        cutoff = noise * np.log(plus / minus)
+    deltas = plus * ndtr(cutoff + 0.5 / noise) - minus * ndtr(cutoff - 0.5 / noise)
+
+    # 3. Unless both coefficients are positive, the integrand has the same sign everywhere.
+    has_cutoff = (plus > 0) & (minus > 0)
+    return np.where(has_cutoff, deltas, plus - minus).clip(0, 1)

@@ -1,8 +1,7 @@
 """Exceptions of the privacy accounting.
 
 Exception
-└── AccountingError  a budget cannot be enforced: the ledger is unusable, no noise fits, or the
-accountant is not installed
+└── AccountingError  the ledger is unusable, no noise fits, or the accountant is not installed
 """
 
 

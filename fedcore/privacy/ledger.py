@@ -1,5 +1,6 @@
-"""A dataset's privacy ledger: one JSON line per round of private training or evaluation on it,
-across all jobs.
+"""A dataset's privacy ledger, which is shared by all jobs.
+
+It has one JSON line for each round of private training or evaluation on the dataset.
 
 Training is charged before it starts, so a crash still spends the budget. Reading, checking and
 charging happen under one lock, so two jobs cannot both spend the remaining budget. Each line has a
@@ -31,6 +32,8 @@ _LOCK_SECONDS = 300.0
 """Lock timeout. Each worker holds the lock while it computes an epsilon, which takes up to a few
 seconds."""
 
+_LINE_START = b'{"sampling_rate":'
+
 
 class Charge(GaussianSteps):
     """The charge for one round of training, or for one evaluation."""
@@ -60,8 +63,10 @@ class Ledger:
 
     def charge(self, charge: Charge) -> None:
         """Append a charge. It is durable when this returns."""
+        line = dump_checked(charge.model_dump(mode="json")) + b"\n"
+        # Write after the last complete line, over anything that a crash has left there.
         self._file.seek(self._length)
-        self._length += self._file.write(dump_checked(charge.model_dump(mode="json")) + b"\n")
+        self._length += self._file.write(line)
         self._file.truncate()
         self._file.flush()
         sync_file(self._file.fileno())
@@ -80,7 +85,7 @@ def open_ledger(path: Path) -> Iterator[Ledger]:
     AccountingError
         It cannot be read or written, is damaged, or stays locked.
     """
-    with _naming(path):
+    with _as_accounting_error(path):
         descriptor = lock_file(path, _LOCK_SECONDS)
         if descriptor is None:
             raise AccountingError(
@@ -100,30 +105,41 @@ def read_ledger(path: Path | GuardedPath) -> list[Charge]:
     AccountingError
         It cannot be read, or is damaged.
     """
-    with _naming(path):
-        return _parse(path, path.read_bytes())[0]
+    with _as_accounting_error(path):
+        charges, _ = _parse(path, path.read_bytes())
+    return charges
 
 
 def _parse(path: Path | GuardedPath, content: bytes) -> tuple[list[Charge], int]:
     """Return the charges and their length in bytes.
 
-    A truncated charge is ignored, because its training never started.
+    A truncated charge at the end is ignored, because its training never started.
     """
-    *lines, rest = content.split(b"\n")
-    start, torn = b'{"sampling_rate":', rest.rstrip(b"\0")
+    *lines, unterminated = content.split(b"\n")
     charges = []
-    try:
-        for line in lines:
-            charges.append(_parse_line(line))  # noqa: PERF401 - the message needs the number of the line
-    except ValueError:
-        pass
-    else:
-        # A complete charge without a trailing newline may have been spent, and the file then saved
-        # by an editor.
-        if start.startswith(torn[: len(start)]) and not torn.rstrip().endswith(b"}"):
-            return charges, len(content) - len(rest)
-    raise AccountingError(
-        f"{path}:{len(charges) + 1}: this line of the privacy ledger is damaged; restore the file "
+    for number, line in enumerate(lines, start=1):
+        try:
+            charges.append(_parse_line(line))
+        except ValueError:
+            raise _damaged_line(path, number) from None
+    if not _is_truncated_charge(unterminated):
+        raise _damaged_line(path, len(lines) + 1)
+    return charges, len(content) - len(unterminated)
+
+
+def _is_truncated_charge(tail: bytes) -> bool:
+    """Return whether the bytes after the last newline, if any, can be an interrupted write."""
+    # After a crash, a file system may fill the unwritten part of a file with zeros.
+    text = tail.rstrip(b"\0")
+    starts_like_charge = _LINE_START.startswith(text[: len(_LINE_START)])
+    # A complete charge may have been spent, and its newline then removed by an editor.
+    is_complete = text.rstrip().endswith(b"}")
+    return starts_like_charge and not is_complete
+
+
+def _damaged_line(path: Path | GuardedPath, number: int) -> AccountingError:
+    return AccountingError(
+        f"{path}:{number}: this line of the privacy ledger is damaged; restore the file "
         "from a backup"
     )
 
@@ -137,7 +153,7 @@ def _parse_line(line: bytes) -> Charge:
 
 
 @contextmanager
-def _naming(path: Path | GuardedPath) -> Iterator[None]:
+def _as_accounting_error(path: Path | GuardedPath) -> Iterator[None]:
     try:
         yield
     except OSError as error:

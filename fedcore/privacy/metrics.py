@@ -1,5 +1,4 @@
-"""Validation metrics with differential privacy: noisy means of bounded values
-(``privacy.metrics``).
+"""``privacy.metrics``: validation metrics with differential privacy, as means of bounded values.
 
 The job declares the names and ranges, because both would otherwise depend on the data. Each record
 or patient contributes two numbers per metric: its value, scaled to [-1, 1], and a count of 1. A
@@ -59,33 +58,56 @@ def noisy_metrics(
     noise : float
         The noise multiplier.
     """
-    means = {name: limits for name, limits in ranges.items() if name != ROC_AUC}
-    sums = np.zeros((len(means), 2))
-    for row, (name, (low, high)) in zip(sums, means.items(), strict=True):
+    # 1. Compute the exact sums: a total and a count for each mean, and the bins of the histogram.
+    mean_ranges = {name: limits for name, limits in ranges.items() if name != ROC_AUC}
+    sums = np.zeros((len(mean_ranges), 2))
+    for row, (name, (low, high)) in enumerate(mean_ranges.items()):
         if name in values:
-            scaled = (np.clip(np.asarray(values[name], np.float64), low, high) - low) / (
-                high - low
-            ) * 2 - 1
-            known = ~np.isnan(scaled)
-            scaled = scaled[known]
-            if patients is not None:
-                counts = np.bincount(patients[known])
-                scaled = np.bincount(patients[known], scaled)[counts > 0] / counts[counts > 0]
-            row[:] = math.fsum(scaled), len(scaled)
-    bins = _histogram(values.get(ROC_AUC), patients) if ROC_AUC in ranges else np.zeros(0)
+            contributions = _scaled_contributions(values[name], patients, low, high)
+            sums[row] = math.fsum(contributions), len(contributions)
+    bins = np.zeros(0)
+    if ROC_AUC in ranges:
+        bins = _histogram(values.get(ROC_AUC), patients)
+
+    # 2. Add the noise. One unit changes the total and the count of a mean by a vector of length
+    # at most sqrt(2). The histogram is scaled to the same sensitivity.
     clip = math.sqrt(2 * len(ranges))
     deviation = noise * clip
     noisy = add_noise(np.append(sums, math.sqrt(2) * bins), clip, noise)
-    histogram = [*noisy[sums.size :] / math.sqrt(2), deviation**2 / 2] if bins.size else []
-    # Dividing by a noisy count overestimates by (deviation / count)^2 on average, which the second
-    # term of the divisor cancels.
-    return {
-        name: float(low + (total / (count + deviation**2 / count) + 1) / 2 * (high - low))
-        for (name, (low, high)), (total, count) in zip(
-            means.items(), noisy[: sums.size].reshape(-1, 2), strict=True
-        )
-        if count > _MIN_COUNT_DEVIATIONS * deviation
-    } | {f"{ROC_AUC}[{index}]": float(entry) for index, entry in enumerate(histogram)}
+    noisy_sums = noisy[: sums.size].reshape(-1, 2)
+    noisy_bins = noisy[sums.size :] / math.sqrt(2)
+
+    # 3. Turn the noisy sums into means in the declared ranges.
+    released = {}
+    for row, (name, (low, high)) in enumerate(mean_ranges.items()):
+        total, count = noisy_sums[row]
+        if count > _MIN_COUNT_DEVIATIONS * deviation:
+            # Dividing by a noisy count overestimates by (deviation / count)^2 on average, which the
+            # second term of the divisor cancels.
+            scaled_mean = total / (count + deviation**2 / count)
+            released[name] = float(low + (scaled_mean + 1) / 2 * (high - low))
+
+    # 4. Release the bins, followed by the variance of the noise in each.
+    if ROC_AUC in ranges:
+        for index, entry in enumerate([*noisy_bins, deviation**2 / 2]):
+            released[f"{ROC_AUC}[{index}]"] = float(entry)
+    return released
+
+
+def _scaled_contributions(
+    values: NDArray[Any], patients: NDArray[np.intp] | None, low: float, high: float
+) -> NDArray[Any]:
+    """Return one number from -1 to 1 for each record or patient that has a value."""
+    clipped = np.clip(np.asarray(values, np.float64), low, high)
+    scaled: NDArray[Any] = (clipped - low) / (high - low) * 2 - 1
+    has_value = ~np.isnan(scaled)
+    scaled = scaled[has_value]
+    if patients is None:
+        return scaled
+    counts = np.bincount(patients[has_value])
+    totals = np.bincount(patients[has_value], weights=scaled)
+    patient_means: NDArray[Any] = totals[counts > 0] / counts[counts > 0]
+    return patient_means
 
 
 def _histogram(
@@ -93,21 +115,24 @@ def _histogram(
 ) -> NDArray[np.float64]:
     """Return the weight of negatives and positives in each bin of logits, interleaved.
 
-    A patient's records share the weight 1.
+    ``pairs`` has the label and the logit of each record. A patient's records share the weight 1.
     """
     if pairs is None:
         return np.zeros(2 * NOISY_BINS)
-    known = np.isin(pairs[:, 0], (0, 1)) & ~np.isnan(pairs[:, 1])
-    labels, logits = pairs[known].T
-    bins = np.clip(
-        (np.clip(logits, -_LOGIT_RANGE, _LOGIT_RANGE) / _LOGIT_RANGE + 1) * NOISY_BINS / 2,
-        0,
-        NOISY_BINS - 1,
-    ).astype(np.intp)
-    weights = None if patients is None else 1 / np.bincount(patients[known])[patients[known]]
-    return np.bincount(2 * bins + labels.astype(np.intp), weights, 2 * NOISY_BINS).astype(
-        np.float64
-    )
+    is_valid = np.isin(pairs[:, 0], (0, 1)) & ~np.isnan(pairs[:, 1])
+    labels, logits = pairs[is_valid].T
+
+    # The bins have equal widths. The outermost two also take the logits beyond the range.
+    scaled = np.clip(logits, -_LOGIT_RANGE, _LOGIT_RANGE) / _LOGIT_RANGE
+    bins = np.clip((scaled + 1) * NOISY_BINS / 2, 0, NOISY_BINS - 1).astype(np.intp)
+    cells = 2 * bins + labels.astype(np.intp)
+
+    weights = None
+    if patients is not None:
+        valid_patients = patients[is_valid]
+        records_per_patient = np.bincount(valid_patients)
+        weights = 1 / records_per_patient[valid_patients]
+    return np.bincount(cells, weights, minlength=2 * NOISY_BINS).astype(np.float64)
 
 
 def as_evaluation(samples: int, released: Mapping[str, float]) -> ClientMetrics:
@@ -116,6 +141,8 @@ def as_evaluation(samples: int, released: Mapping[str, float]) -> ClientMetrics:
     if not released.keys() >= set(names):
         return ClientMetrics(samples, dict(released))
     statistic = from_numbers("noisy_roc_auc", *(released[name] for name in names))
-    own = {} if (value := statistic.value()) is None else {ROC_AUC: value}
-    means = {name: mean for name, mean in released.items() if name not in names}
-    return ClientMetrics(samples, means | own, statistics={ROC_AUC: statistic.to_text()})
+    metrics = {name: mean for name, mean in released.items() if name not in names}
+    auc = statistic.value()
+    if auc is not None:
+        metrics[ROC_AUC] = auc
+    return ClientMetrics(samples, metrics, statistics={ROC_AUC: statistic.to_text()})

@@ -22,6 +22,7 @@ ACM TOMS 3(3), 1977.
 from __future__ import annotations
 
 import decimal
+import itertools
 import math
 import os
 from collections.abc import Callable
@@ -58,30 +59,32 @@ _VALUES_AT_ONCE = 2**16
 
 
 def secure_bytes(count: int) -> bytes:
-    """Return cryptographically secure random bytes: AES-256 in counter mode, with a new key from
-    the operating system.
+    """Return cryptographically secure random bytes.
+
+    They are the output of AES-256 in counter mode, with a new key from the operating system.
     """
-    return (
-        Cipher(algorithms.AES(os.urandom(32)), modes.CTR(bytes(16)))
-        .encryptor()
-        .update(bytes(count))
-    )
+    cipher = Cipher(algorithms.AES(os.urandom(32)), modes.CTR(bytes(16)))
+    return cipher.encryptor().update(bytes(count))
 
 
 def lattice_spacing(clip: float, size: int) -> float:
-    """Return the power of two to whose multiples `add_noise` rounds a sum of ``size`` values with
-    the L2 clipping norm ``clip``.
+    """Return the power of two to whose multiples `add_noise` rounds a sum.
+
+    The sum has ``size`` values, and its terms have the L2 clipping norm ``clip``.
     """
     if not 1e-100 <= clip <= 1e100:
         raise ValueError(f"the clipping norm must be between 1e-100 and 1e100, not {clip}")
-    return math.ldexp(0.5, math.frexp(clip * _ROUNDING_SHARE / math.sqrt(max(size, 1)))[1])
+    # Rounding adds spacing * sqrt(size) to the sensitivity, which must stay within its share.
+    largest_spacing = clip * _ROUNDING_SHARE / math.sqrt(max(size, 1))
+    _, exponent = math.frexp(largest_spacing)
+    return math.ldexp(0.5, exponent)
 
 
 def sensitivity(clip: float, size: int) -> float:
-    """Return how far one term with an L2 norm of at most ``clip`` can move a rounded sum of
-    ``size`` values: at most 1.0015 ``clip``.
+    """Return how far one term can move a rounded sum of ``size`` values: at most 1.0015 ``clip``.
 
-    Rounding moves each value of each of the two neighboring sums by at most half the spacing.
+    The term has an L2 norm of at most ``clip``. Rounding moves each value of each of the two
+    neighboring sums by at most half the spacing.
     """
     return clip * (1 + _ARITHMETIC_SHARE) + lattice_spacing(clip, size) * math.sqrt(size)
 
@@ -125,18 +128,24 @@ def add_noise(
     if total.dtype != np.float64 or total.size > size:
         raise ValueError(refusal)
     spacing = lattice_spacing(clip, size)
-    scale = noise_multiplier * sensitivity(clip, size) / spacing
-    values, result = total.reshape(-1), np.empty(total.size)
+    deviation = noise_multiplier * sensitivity(clip, size) / spacing  # in lattice points
+    values = total.reshape(-1)
+    result = np.empty(total.size)
     for start in range(0, total.size, _VALUES_AT_ONCE):
-        points = result[start : start + _VALUES_AT_ONCE]
-        # Exact, because it is a power of two.
-        np.multiply(values[start : start + _VALUES_AT_ONCE], 1 / spacing, out=points)
+        chunk = slice(start, start + _VALUES_AT_ONCE)
+        points = result[chunk]
+        # 1. Round to the lattice. The scaling is exact, because the spacing is a power of two.
+        np.multiply(values[chunk], 1 / spacing, out=points)
         if not np.isfinite(points).all():
             raise ValueError(refusal)
         np.rint(points, out=points)
-        # Integer noise has no negative zero, so the sum has none either: its sign would be that of
-        # the unrounded value.
-        points += rounded_gaussian(scale, len(points), source) if scale else 0
+        # 2. Add integer noise. The addition also removes negative zeros, whose sign would reveal
+        # that of the unrounded value, so it is needed even without noise.
+        if deviation:
+            points += rounded_gaussian(deviation, len(points), source)
+        else:
+            points += 0
+        # 3. Return to the original unit.
         points *= spacing
     return result.reshape(total.shape)
 
@@ -144,8 +153,9 @@ def add_noise(
 def rounded_gaussian(
     scale: float, count: int, source: RandomBytes = secure_bytes
 ) -> NDArray[np.int64]:
-    """Return independent samples of ``round(scale * Z)`` for a standard normal ``Z``, as an int64
-    array of shape (count,).
+    """Return independent samples of ``round(scale * Z)``, as int64 of shape (count,).
+
+    ``Z`` is standard normal.
 
     The distribution is exact, tails included. If u is uniform in (0, 1) and v in (-0.875, 0.875),
     then z = v / u is standard normal given that z^2 <= -4 ln u. The first 53 bits of u and v almost
@@ -161,62 +171,77 @@ def rounded_gaussian(
         raise ValueError(
             f"the standard deviation must be between 0 and 2^44 lattice points, not {scale}"
         )
-    samples, filled = np.empty(count, np.int64), 0
+    samples = np.empty(count, np.int64)
+    filled = 0
     while filled < count:
-        candidates = min(_BLOCK, (count - filled) * 3 // 2 + 8)  # 72 % are accepted
-        words = np.frombuffer(source(16 * candidates), "<i8").reshape(2, candidates)
-        u_bits, v_bits = words[0] & (2**53 - 1), words[1] >> 11
-        u = np.maximum(u_bits * 2.0**-53, 2.0**-53)
-        z = v_bits * (_WIDTH * 2.0**-52) / u
-        excess = z * z + 4 * np.log(u)
-        # For u >= 2^-30 and |z| <= 15, the undrawn bits and all rounding move z by less than
-        # `error`, and `excess` by less than 32 times that; the rest of its margin is for the
-        # logarithm. A larger |z| is rejected in any case.
-        error = 2.0**-46 / u
-        scaled = z * scale
-        rounded = np.rint(scaled)
-        accepted = excess < 0
-        unsettled = (
-            (np.abs(excess) <= 256 * error)
-            | (u < 2.0**-30)
-            | (accepted & (np.abs(scaled - rounded) >= 0.5 - scale * error))
-        )
-        for index in np.flatnonzero(unsettled):
-            sample = _resolve(int(u_bits[index]), int(v_bits[index]), scale, source)
-            accepted[index], rounded[index] = sample is not None, sample or 0
-        found = rounded.compress(accepted)[: count - filled]
-        samples[filled : filled + len(found)] = found
-        filled += len(found)
+        missing = count - filled
+        candidates = min(_BLOCK, missing * 3 // 2 + 8)  # 72 % are accepted
+        accepted = _try_candidates(candidates, scale, source)[:missing]
+        samples[filled : filled + len(accepted)] = accepted
+        filled += len(accepted)
     return samples
+
+
+def _try_candidates(candidates: int, scale: float, source: RandomBytes) -> NDArray[np.float64]:
+    """Draw pairs (u, v), and return ``round(scale * v / u)`` for those that are accepted."""
+    # 1. Draw the first 53 bits of u in (0, 1), and of v in (-0.875, 0.875) with its sign.
+    words = np.frombuffer(source(16 * candidates), "<i8").reshape(2, candidates)
+    u_bits = words[0] & (2**53 - 1)
+    v_bits = words[1] >> 11
+    u = np.maximum(u_bits * 2.0**-53, 2.0**-53)
+    z = v_bits * (_WIDTH * 2.0**-52) / u
+
+    # 2. In floating point, test whether z^2 <= -4 ln u, and round.
+    excess = z * z + 4 * np.log(u)
+    accepted = excess < 0
+    scaled = z * scale
+    rounded: NDArray[np.float64] = np.rint(scaled)
+
+    # 3. Find the candidates for which either result could be wrong. For u >= 2^-30 and |z| <= 15,
+    # the undrawn bits and all rounding move z by less than `error`, and `excess` by less than 32
+    # times that; the rest of its margin is for the logarithm. A larger |z| is rejected in any case.
+    error = 2.0**-46 / u
+    is_test_unsure = (np.abs(excess) <= 256 * error) | (u < 2.0**-30)
+    is_rounding_unsure = accepted & (np.abs(scaled - rounded) >= 0.5 - scale * error)
+
+    # 4. Decide those in exact arithmetic.
+    for index in np.flatnonzero(is_test_unsure | is_rounding_unsure):
+        sample = _resolve(int(u_bits[index]), int(v_bits[index]), scale, source)
+        accepted[index] = sample is not None
+        if sample is not None:
+            rounded[index] = sample
+    return rounded.compress(accepted)
 
 
 def _resolve(u_bits: int, v_bits: int, scale: float, source: RandomBytes) -> int | None:
     """Return the sample of a candidate, or None if it is rejected.
 
-    Draws bits until all their continuations give the same answer.
+    The bits drawn so far confine (u, v) to a small rectangle. More bits are drawn until all points
+    of the rectangle give the same answer.
     """
     bits = 53
     while True:
-        u_bits, v_bits, bits = (
-            (u_bits << 64) + int.from_bytes(source(8)),
-            (v_bits << 64) + int.from_bytes(source(8)),
-            bits + 64,
-        )
+        # 1. Shrink the rectangle by 64 bits in each direction.
+        u_bits = (u_bits << 64) + int.from_bytes(source(8))
+        v_bits = (v_bits << 64) + int.from_bytes(source(8))
+        bits += 64
         if not u_bits:
-            continue
+            continue  # v / u is still unbounded
+
+        # 2. Compute z = v / u at its corners, where z has its extremes.
         corners = [
             Fraction(2 * _WIDTH) * Fraction(v, u)
-            for v in (v_bits, v_bits + 1)
-            for u in (u_bits, u_bits + 1)
+            for v, u in itertools.product((v_bits, v_bits + 1), (u_bits, u_bits + 1))
         ]
         squares = [z * z for z in corners]
-        # The logarithm of `decimal` is correctly rounded. With this many digits, its error is far
-        # below the width of u's interval.
+
+        # 3. Bound -4 ln u over the rectangle. The logarithm of `decimal` is correctly rounded. With
+        # this many digits, its error is far below the width of u's interval.
         context = decimal.Context(prec=bits // 3 + 10)
-        limit, margin = (
-            -4 * Fraction(context.ln(context.divide(u_bits, 2**bits))),
-            Fraction(8, u_bits),
-        )
+        limit = -4 * Fraction(context.ln(context.divide(u_bits, 2**bits)))
+        margin = Fraction(8, u_bits)
+
+        # 4. Reject if all points fail the test. Accept if all pass it and round to one integer.
         if min(squares) > limit + margin:
             return None
         samples = {round(z * Fraction(scale)) for z in corners}

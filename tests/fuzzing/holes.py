@@ -92,8 +92,8 @@ POLICY_HOLES = {
         [
             (
                 "privacy/secure_aggregation/member.py",
-                "if self._trust.all_members else",
-                "if self._trust.all_members and what == UPDATES else",
+                "if self._trust.all_members:",
+                "if self._trust.all_members and what == UPDATES:",
             )
         ],
     ),

@@ -20,8 +20,7 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from fedcore.aggregation.tensors.dtypes import Raw
-    from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile
+    from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
     from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
 
 _BITS = 32
@@ -31,37 +30,28 @@ _NAME = "clipped_sum"
 
 
 def check_tensors(layout: Layout) -> None:
-    """Raise `InvalidResultError` unless each tensor is either trained and holds floats, or is a
-    constant.
+    """Raise `InvalidResultError` unless each tensor holds trained floats or is a constant.
 
     Noise would make a variance negative and a counter meaningless, and without noise they would
     reveal the data.
     """
     for tensor in layout.tensors:
         role = layout.role(tensor.name)
-        if tensor.values and role is not TensorRole.CONSTANT and not is_trained(layout, tensor):
-            raise InvalidResultError(
-                f"client-level differential privacy cannot protect tensor {tensor.name!r}, which "
-                f"{'is a buffer or statistic' if role is TensorRole.STATISTIC else f'has the dtype {tensor.dtype}'}; "  # noqa: E501
-                "use GroupNorm instead of BatchNorm, keep the tensor on the client, or give it "
-                'the role "constant"'
-            )
-
-
-def read_chunk(file: StoredFile, tensor: Tensor, start: int, count: int) -> Raw:
-    """Return a copy of ``count`` values of the same-named tensor from flat index ``start``, as
-    unsigned integer bits of shape (count,).
-    """
-    raw = np.empty(count, dtype_of(tensor).unsigned)
-    file.read(
-        file.checked.layout.indices[tensor.name], start * raw.itemsize, raw.view(np.uint8).data
-    )
-    return raw
+        if not tensor.values or role is TensorRole.CONSTANT or is_trained(layout, tensor):
+            continue
+        if role is TensorRole.STATISTIC:
+            problem = "is a buffer or statistic"
+        else:
+            problem = f"has the dtype {tensor.dtype}"
+        raise InvalidResultError(
+            f"client-level differential privacy cannot protect tensor {tensor.name!r}, which "
+            f"{problem}; use GroupNorm instead of BatchNorm, keep the tensor on the client, or "
+            'give it the role "constant"'
+        )
 
 
 class ClippedSum:
-    """Adds the deltas of updates with equal weights, each clipped to one L2 norm over all trained
-    tensors.
+    """Adds deltas with equal weights, each clipped to one L2 norm over all trained tensors.
 
     Deltas are rounded towards zero, which cannot lengthen them, and added as integers. So the sum
     depends neither on the order of the updates nor on how they are divided among processes.
@@ -83,7 +73,9 @@ class ClippedSum:
         check_tensors(base.layout)
         self._base = base
         self._clip = clip
-        self._unit = math.ldexp(1.0, math.frexp(clip)[1] - _BITS)
+        _, clip_exponent = math.frexp(clip)
+        self._unit = math.ldexp(1.0, clip_exponent - _BITS)
+        """The power of two in whose multiples the sum is counted."""
         self._chunks = list(trained_chunks(base.layout))
         self.size = sum(count for _, _, count in self._chunks)
         """Number of values in all trained tensors."""
@@ -119,28 +111,36 @@ class ClippedSum:
     def _add(self, update: UpdateFile) -> None:
         update.check_layout(self._base.layout)
 
-        def delta(chunk: tuple[Tensor, int, int]) -> NDArray[np.float64]:
-            return dtype_of(chunk[0]).subtract(
-                read_chunk(update, *chunk), read_chunk(self._base, *chunk)
-            )
-
-        # Read the update twice, to avoid a float64 copy of it.
+        # 1. Measure the norm. The update is read twice, which avoids a float64 copy of all of it.
         with np.errstate(over="ignore", invalid="ignore"):
-            norm = math.sqrt(sum(float(np.square(delta(chunk)).sum()) for chunk in self._chunks))
+            squares = sum(
+                float(np.square(self._delta(update, *chunk)).sum()) for chunk in self._chunks
+            )
+        norm = math.sqrt(squares)
         if not math.isfinite(norm):
             return
-        factor, position = self._clip / max(norm, self._clip) / self._unit, 0
-        for chunk in self._chunks:
-            self._total[position : position + chunk[2]] += (delta(chunk) * factor).astype(np.int64)
-            position += chunk[2]
+
+        # 2. Clip the delta and count it in units. The conversion to int64 rounds towards zero.
+        factor = self._clip / max(norm, self._clip) / self._unit
+        position = 0
+        for tensor, start, count in self._chunks:
+            total = self._total[position : position + count]
+            total += (self._delta(update, tensor, start, count) * factor).astype(np.int64)
+            position += count
+
+    def _delta(
+        self, update: UpdateFile, tensor: Tensor, start: int, count: int
+    ) -> NDArray[np.float64]:
+        new = update.copy_values(tensor, start, count)
+        old = self._base.copy_values(tensor, start, count)
+        return dtype_of(tensor).subtract(new, old)
 
     def _merge(self, partial: PartialSumFile) -> None:
         tensors = partial.checked.layout.tensors
-        if [(tensor.name, tensor.dtype, tensor.shape) for tensor in tensors] != [
-            (_NAME, "I64", (self.size,))
-        ]:
+        contents = [(tensor.name, tensor.dtype, tensor.shape) for tensor in tensors]
+        if contents != [(_NAME, "I64", (self.size,))]:
             raise UpdateRefusedError(
                 f"the upload of {partial.worker} is not a sum of clipped deltas of this model; "
                 "upgrade the worker"
             )
-        self._total += read_chunk(partial, tensors[0], 0, self.size).view(np.int64)
+        self._total += partial.copy_values(tensors[0], 0, self.size).view(np.int64)

@@ -1,5 +1,6 @@
-"""The trusted part of the coordinator: it samples clients in secret, charges the privacy budget,
-and adds the noise.
+"""The trusted part of the coordinator in a job with client-level differential privacy.
+
+It samples clients in secret, charges the privacy budget, and adds the noise.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from fedcore.aggregation.tensors.dtypes import dtype_of
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.aggregation.tensors.update import CHUNK_VALUES, is_trained
 from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_epsilon
-from fedcore.privacy.client_level.clipped_sum import ClippedSum, read_chunk
+from fedcore.privacy.client_level.clipped_sum import ClippedSum
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.privacy.noise import add_noise, secure_bytes
@@ -26,8 +27,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+    from numpy.typing import NDArray
+
     from fedcore.aggregation.exact_mean import Workspace
+    from fedcore.aggregation.tensors.dtypes import Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
+    from fedcore.aggregation.tensors.safetensors_header import Tensor
     from fedcore.spec import Spec
 
 
@@ -72,23 +77,29 @@ class Curator:
     def __init__(self, spec: Spec, ledger: Path, job: str, run_id: str, version: int) -> None:
         assert spec.client_privacy is not None
         self.privacy = spec.client_privacy
-        self._path, self._job, self._run_id = ledger, job, run_id
-        self._clients, self._expected = spec.clients, expected_clients(spec)
+        self._path = ledger
+        self._job = job
+        self._run_id = run_id
+        self._clients = spec.clients
+        self._expected = expected_clients(spec)
         self._secret = secure_bytes(32)
-        self._round: tuple[int, int] | None = None
+        self._authorized: tuple[int, int] | None = None
+        """The number and the divisor of the round that may be charged next."""
+
         with open_ledger(ledger) as opened:
             charges = opened.charges
+        # Each completed round was charged first, so a shorter ledger has lost some of the spending.
         if len(charges) < version:
             raise AccountingError(
                 f"the privacy ledger {ledger} has {len(charges)} of the run's "
                 f"{count(version, 'round')}; restore the file"
             )
+
         rate = self._expected / self._clients
-        noise = (
-            charges[0].noise_multiplier
-            if charges
-            else calibrate_noise(rate, spec.rounds, self.privacy.epsilon, self.privacy.delta)
-        )
+        if charges:
+            noise = charges[0].noise_multiplier
+        else:
+            noise = calibrate_noise(rate, spec.rounds, self.privacy.epsilon, self.privacy.delta)
         self._step = GaussianSteps(sampling_rate=rate, noise_multiplier=noise, steps=1)
         self._account(charges)
         log_event(
@@ -108,15 +119,16 @@ class Curator:
 
         Each is included independently of all others (Poisson sampling).
         """
-        stream = hashlib.shake_256(self._secret + round_number.to_bytes(8)).digest(
-            8 * self._clients
-        )
+        # Each client gets a secret uniform number of 64 bits.
+        stream = hashlib.shake_256(self._secret + round_number.to_bytes(8))
+        draws = np.frombuffer(stream.digest(8 * self._clients), "<u8")
+        # The limit is rounded down, so the probability never exceeds the accountant's rate.
         limit = np.uint64((self._expected << 64) // self._clients - 1)
-        return [int(index) for index in np.flatnonzero(np.frombuffer(stream, "<u8") <= limit)]
+        return [int(index) for index in np.flatnonzero(draws <= limit)]
 
     def authorize(self, round_number: int, divisor: int) -> None:
         """Allow one noisy mean. ``divisor`` must not depend on who was sampled or has answered."""
-        self._round = round_number, divisor
+        self._authorized = (round_number, divisor)
 
     def begin_mean(self, base: BaseVersion, workspace: Workspace) -> NoisyMean:
         """Return the accumulator of a round; see `Workspace`."""
@@ -131,22 +143,21 @@ class Curator:
         AccountingError
             The ledger cannot be written, or the round is not covered.
         """
-        if self._round is None or not self.has_budget:
+        if self._authorized is None or not self.has_budget:
             raise AccountingError("this round is not covered by the privacy budget")
-        (number, divisor), self._round = self._round, None
+        round_number, divisor = self._authorized
+        self._authorized = None  # one authorization allows one release
         with open_ledger(self._path) as ledger:
-            step, now = self._step.model_dump(), datetime.now(UTC)
-            ledger.charge(
-                Charge(
-                    **step,
-                    at=now,
-                    job=self._job,
-                    run=self._run_id,
-                    index=0,
-                    round=number,
-                    unit="client",
-                )
+            charge = Charge(
+                **self._step.model_dump(),
+                at=datetime.now(UTC),
+                job=self._job,
+                run=self._run_id,
+                index=0,
+                round=round_number,
+                unit="client",
             )
+            ledger.charge(charge)
         self._account(ledger.charges)
         return self._step.noise_multiplier, divisor
 
@@ -178,29 +189,37 @@ class NoisyMean(ClippedSum):
             A noisy value does not fit its dtype.
         """
         self.add(*last)
-        return self._pieces(*self._curator.charge())
+        noise_multiplier, divisor = self._curator.charge()
+        return self._pieces(noise_multiplier, divisor)
 
     def _pieces(self, noise_multiplier: float, divisor: int) -> Iterator[MeanPiece]:
-        layout, position = self._base.layout, 0
+        layout = self._base.layout
+        position = 0  # in the sum, which has only the trained tensors
         for index, tensor in enumerate(layout.tensors):
-            dtype = dtype_of(tensor)
             for start in range(0, tensor.values, CHUNK_VALUES):
-                raw = read_chunk(
-                    self._base, tensor, start, min(CHUNK_VALUES, tensor.values - start)
+                raw = self._base.copy_values(
+                    tensor, start, min(CHUNK_VALUES, tensor.values - start)
                 )
                 if is_trained(layout, tensor):
-                    noisy = add_noise(
+                    change = add_noise(
                         self.values(position, raw.size),
                         self._clip,
                         noise_multiplier,
                         size=self.size,
                     )
+                    change /= divisor
+                    _add_in_place(tensor, raw, change)
                     position += raw.size
-                    before = dtype.doubles(raw)[0]
-                    with np.errstate(over="ignore"):
-                        dtype.store(before + noisy / divisor, raw)
-                    if (dtype.not_finite(raw) & np.isfinite(before)).any():
-                        raise InvalidResultError(
-                            f"the noise is too large for tensor {tensor.name!r}; lower privacy.clip"
-                        )
                 yield MeanPiece(index, start, raw)
+
+
+def _add_in_place(tensor: Tensor, raw: Raw, change: NDArray[np.float64]) -> None:
+    """Add ``change`` to values of a tensor, given as bits, and raise if one of them overflows."""
+    dtype = dtype_of(tensor)
+    before = dtype.doubles(raw)[0]
+    with np.errstate(over="ignore"):
+        dtype.store(before + change, raw)
+    if (dtype.not_finite(raw) & np.isfinite(before)).any():
+        raise InvalidResultError(
+            f"the noise is too large for tensor {tensor.name!r}; lower privacy.clip"
+        )

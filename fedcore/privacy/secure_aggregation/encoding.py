@@ -20,12 +20,18 @@ import numpy as np
 
 from fedcore._util.files.scratch import ScratchBuffer
 from fedcore.aggregation.codecs.codec import Codec, SealedUpdate
-from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
+from fedcore.aggregation.tensors.dtypes import DtypeKind, ceil_div, dtype_of
 from fedcore.aggregation.tensors.kernels import kernels
 from fedcore.aggregation.tensors.model_file import CheckedLayout
 from fedcore.aggregation.tensors.update import CHUNK_VALUES, is_trained
 from fedcore.aggregation.tensors.validation import MAX_GROWTH_BITS, Rejected
-from fedcore.privacy.secure_aggregation.ring import DIGIT_BITS, DIGIT_MASK, pack, pack_digits
+from fedcore.privacy.secure_aggregation.ring import (
+    CHUNK_WORDS,
+    DIGIT_BITS,
+    DIGIT_MASK,
+    pack,
+    pack_digits,
+)
 from fedcore.protocol.cohort import NO_CHANGE
 from fedcore.protocol.reasons import Rejection
 
@@ -37,33 +43,42 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.dtypes import Dtype, Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion
     from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
-    from fedcore.aggregation.tensors.update import Update
+    from fedcore.aggregation.tensors.update import ModelBytes, Update
     from fedcore.privacy.secure_aggregation.masks import Masks
     from fedcore.privacy.secure_aggregation.ring import Words
     from fedcore.protocol.messages import FixedPointEncoding
 
-CHUNK_WORDS = 2**16
-"""Words that are processed at once, so that they fit in the CPU cache along with their masks."""
 COUNTER_BITS = 6
 """Number of high bits of an exact element that serve as a counter. It counts the members that kept
 an infinity or NaN of the global model at this position.
 """
 _CONSTANT = 1 << (DIGIT_BITS - COUNTER_BITS)
 """The last digit of an element that stands for an infinity or NaN."""
-_WEIGHT_BITS, _HEADROOM_BITS = 29, 5 + 1 + COUNTER_BITS
-"""Spare bits of an exact element: for the weight; and for the sum over a group's 32 members, the
-sign, and the counter."""
-SCALED_HEADROOM_BITS = 5 + 1 + 1
+_WEIGHT_BITS = 29
+"""Bits of the largest number of samples."""
+_GROUP_BITS = 5
+"""Bits by which a sum over the 32 members of a group can exceed its terms."""
+_SIGN_BITS = 1
+_HEADROOM_BITS = _GROUP_BITS + _SIGN_BITS + COUNTER_BITS
+"""Spare bits of an exact element."""
+_EXPONENT_STEP = 4
+"""Exponents are rounded up to a multiple of this, so that they tell other members less."""
+_MAX_KERNEL_EXPONENT = 512
+"""The kernel multiplies by the inverse of the step, which must stay far within float64."""
+SCALED_HEADROOM_BITS = _GROUP_BITS + _SIGN_BITS + 1
 """Spare bits of a scaled word: for the sum over a group's members, the sign, and one bit to detect
 sums that valid updates cannot produce.
 """
 
 
 def lowest_bit(dtype: Dtype) -> int:
-    """Return the base-2 logarithm of the smallest positive value of a dtype, which is the unit of
-    its exact elements.
+    """Return the base-2 logarithm of a dtype's smallest positive value.
+
+    That value is the unit of its exact elements.
     """
-    return 1 - dtype.bias - dtype.mantissa_bits if dtype.kind is DtypeKind.FLOAT else 0
+    if dtype.kind is DtypeKind.FLOAT:
+        return 1 - dtype.bias - dtype.mantissa_bits
+    return 0
 
 
 def exact_digits(dtype: Dtype, *, is_summed: bool = False) -> int:
@@ -72,11 +87,12 @@ def exact_digits(dtype: Dtype, *, is_summed: bool = False) -> int:
 
     A sum of int64 has no weights, and takes 3. With 2, its overflow would go unnoticed.
     """
-    bits = dtype.bias + 1 - lowest_bit(dtype) if dtype.kind is DtypeKind.FLOAT else 8 * dtype.size
-    return -(
-        -(bits + (0 if is_summed and dtype.code == "I64" else _WEIGHT_BITS) + _HEADROOM_BITS)
-        // DIGIT_BITS
-    )
+    if dtype.kind is DtypeKind.FLOAT:
+        value_bits = dtype.bias + 1 - lowest_bit(dtype)
+    else:
+        value_bits = 8 * dtype.size
+    weight_bits = 0 if is_summed and dtype.code == "I64" else _WEIGHT_BITS
+    return ceil_div(value_bits + weight_bits + _HEADROOM_BITS, DIGIT_BITS)
 
 
 class UploadSection(NamedTuple):
@@ -97,27 +113,28 @@ class UploadSection(NamedTuple):
     @property
     def is_integer_sum(self) -> bool:
         """Whether this is an unweighted sum of int64, such as a histogram."""
-        return self.tensor.dtype == "I64" and self.digits == exact_digits(
-            dtype_of(self.tensor), is_summed=True
-        )
+        if self.tensor.dtype != "I64":
+            return False
+        return self.digits == exact_digits(dtype_of(self.tensor), is_summed=True)
 
     def chunks(self) -> Iterator[tuple[int, int]]:
         """Yield the first flat index and the number of values of consecutive chunks."""
         size = CHUNK_WORDS // self.digits
-        return (
-            (start, min(size, self.tensor.values - start))
-            for start in range(0, self.tensor.values, size)
-        )
+        for start in range(0, self.tensor.values, size):
+            yield start, min(size, self.tensor.values - start)
 
     def word_range(self, start: int, count: int) -> slice:
         """Return where these values are among the words of an upload."""
-        return slice(
-            self.first_word + start * self.digits, self.first_word + (start + count) * self.digits
-        )
+        first = self.first_word + start * self.digits
+        return slice(first, first + count * self.digits)
+
+    def packed_bytes(self, count: int) -> int:
+        """Return how many bytes this many values take in an upload."""
+        return count * self.digits * self.width // 8
 
     def byte_offset(self, start: int) -> int:
         """Return where the value at a flat index is among the bytes of an upload."""
-        return self.first_byte + start * self.digits * self.width // 8
+        return self.first_byte + self.packed_bytes(start)
 
     def pack(self, words: Words, out: memoryview) -> None:
         """Write uint64 ``words`` of shape (values * digits,) to the start of ``out``.
@@ -146,39 +163,61 @@ class UploadFormat:
     """
 
     def __init__(self, layout: Layout, encoding: FixedPointEncoding) -> None:
-        floats = (
-            (position, one)
-            for position, one in enumerate(layout.tensors)
-            if dtype_of(one).kind is DtypeKind.FLOAT
-        )
-        scaled, spent = set(), 0
-        for size, position in sorted(
-            (one.values * exact_digits(dtype_of(one)) * 4, position) for position, one in floats
-        ):
-            spent += size
-            if spent > encoding.exact_bytes:
-                scaled.add(position)
         self.sections: list[UploadSection] = []
-        self.words = self.size_bytes = self.scales = 0
+        self.words = 0
+        self.size_bytes = 0
+        self.scales = 0
+        scaled_positions = _choose_scaled_tensors(layout, encoding.exact_bytes)
         for position, tensor in enumerate(layout.tensors):
-            if tensor.values:
+            if not tensor.values:
+                continue
+            if position in scaled_positions:
+                width = encoding.width
+                digits = 1
+                scale = self.scales
+                self.scales += 1
+            else:
+                width = DIGIT_BITS
                 digits = exact_digits(dtype_of(tensor), is_summed=layout.is_summed(tensor))
-                section = UploadSection(
-                    position, tensor, DIGIT_BITS, digits, None, self.words, self.size_bytes
-                )
-                if position in scaled:
-                    section = section._replace(width=encoding.width, digits=1, scale=self.scales)
-                self.sections.append(section)
-                self.words, self.size_bytes = (
-                    section.word_range(0, tensor.values).stop,
-                    section.byte_offset(tensor.values),
-                )
-                self.scales += position in scaled
+                scale = None
+            section = UploadSection(
+                position, tensor, width, digits, scale, self.words, self.size_bytes
+            )
+            self.sections.append(section)
+            self.words += tensor.values * digits
+            self.size_bytes += section.packed_bytes(tensor.values)
+
+    def chunks(self) -> Iterator[tuple[UploadSection, int, int]]:
+        """Yield the section, the first flat index and the number of values of all chunks."""
+        for section in self.sections:
+            for start, count in section.chunks():
+                yield section, start, count
+
+
+def _choose_scaled_tensors(layout: Layout, exact_bytes: int) -> set[int]:
+    """Return the positions of the float tensors that the budget for exact tensors cannot cover.
+
+    The budget is spent on the smallest tensors first.
+    """
+    costs = []
+    for position, tensor in enumerate(layout.tensors):
+        dtype = dtype_of(tensor)
+        if dtype.kind is DtypeKind.FLOAT:
+            size_bytes = tensor.values * exact_digits(dtype) * DIGIT_BITS // 8
+            costs.append((size_bytes, position))
+    scaled_positions = set()
+    spent_bytes = 0
+    for size_bytes, position in sorted(costs):
+        spent_bytes += size_bytes
+        if spent_bytes > exact_bytes:
+            scaled_positions.add(position)
+    return scaled_positions
 
 
 def step_exponent(exponent: int, width: int) -> int:
-    """Return the base-2 logarithm of the step of a scaled tensor whose weighted deltas are below
-    ``2**exponent``.
+    """Return the base-2 logarithm of the step to which a scaled tensor is rounded.
+
+    Its weighted deltas are below ``2**exponent``, and its words have ``width`` bits.
     """
     return exponent - (width - SCALED_HEADROOM_BITS)
 
@@ -203,71 +242,83 @@ class EncodedUpdate(SealedUpdate):
     @property
     def is_empty(self) -> bool:
         """Whether the update is bit-identical to the global model, and so changes nothing."""
-        update = self._update
-        chunks = (
-            (section.tensor, *chunk)
-            for section in self._upload.sections
-            for chunk in section.chunks()
-        )
-        is_sum = any(update.base.layout.is_summed(tensor) for tensor in update.base.layout.tensors)
-        return not is_sum and all(
-            np.array_equal(update.weights.view(*chunk), update.base.view(*chunk))
-            for chunk in chunks
-        )
+        base = self._update.base
+        # A summed tensor is a result, even if all its values equal those that it started with.
+        if any(base.layout.is_summed(tensor) for tensor in base.layout.tensors):
+            return False
+        for section, start, count in self._upload.chunks():
+            new = self._update.weights.view(section.tensor, start, count)
+            old = base.view(section.tensor, start, count)
+            if not np.array_equal(new, old):
+                return False
+        return True
 
     def mask(self, exponents: Sequence[int], masks: Masks) -> memoryview:
         """Return the body of the upload. ``exponents`` are the largest ones among the members."""
         body = ScratchBuffer(self._upload.size_bytes)
-        for section in self._upload.sections:
-            dtype = dtype_of(section.tensor)
-            weight = (
-                1 if self._update.base.layout.is_summed(section.tensor) else self._update.samples
-            )
-            for start, count in section.chunks():
-                new = self._update.weights.view(section.tensor, start, count)
-                if section.is_integer_sum and kernels is not None:
-                    words = kernels.summed_terms(new)
-                elif section.scale is None:
-                    words = _exact_words(dtype, new, weight, section.digits)
-                else:
-                    old = self._update.base.view(section.tensor, start, count)
-                    words = _scaled_words(
-                        dtype, old, new, weight, exponents[section.scale], section.width
-                    )
-                masks.apply(words, section.width)
-                section.pack(
-                    words,
-                    body.next_piece(
-                        section.byte_offset(start + count) - section.byte_offset(start)
-                    ),
-                )
+        for section, start, count in self._upload.chunks():
+            words = self._encode_chunk(section, start, count, exponents)
+            masks.apply(words, section.width)
+            section.pack(words, body.next_piece(section.packed_bytes(count)))
         return body.finish()
+
+    def _encode_chunk(
+        self, section: UploadSection, start: int, count: int, exponents: Sequence[int]
+    ) -> Words:
+        """Return the words of some values of a tensor, without masks."""
+        update = self._update
+        new = update.weights.view(section.tensor, start, count)
+        if section.is_integer_sum and kernels is not None:
+            return kernels.summed_terms(new)
+        dtype = dtype_of(section.tensor)
+        weight = 1 if update.base.layout.is_summed(section.tensor) else update.samples
+        if section.scale is None:
+            return _exact_words(dtype, new, weight, section.digits)
+        old = update.base.view(section.tensor, start, count)
+        return _scaled_words(dtype, old, new, weight, exponents[section.scale], section.width)
 
 
 def _exact_words(dtype: Dtype, raw: Raw, weight: int, digits: int) -> Words:
-    """Return the weighted values in units of the dtype's lowest bit, as signed digits whose carries
-    are not propagated.
+    """Return the weighted values in units of the dtype's lowest bit, of shape (n * digits,).
+
+    The digits are signed, and their carries are not propagated.
     """
     if kernels is not None and dtype.kind is DtypeKind.FLOAT:
         return kernels.exact_terms(raw, dtype.mantissa_bits, weight, digits, _CONSTANT)
-    rows, constant = np.arange(raw.size), np.zeros(raw.size, np.bool_)
-    magnitude, shift = dtype.magnitudes(raw).astype(np.uint64), np.zeros(raw.size, np.uint64)
+
+    # 1. Write each value as a sign and ``magnitude << shift``.
+    magnitude = dtype.magnitudes(raw).astype(np.uint64)
     if dtype.kind is DtypeKind.FLOAT:
-        negative, constant = raw >= raw.dtype.type(dtype.sign), dtype.not_finite(raw)
-        magnitude[constant] = 0
-        shift = np.maximum(magnitude >> np.uint64(dtype.mantissa_bits), np.uint64(1)) - np.uint64(1)
-        # Leaves the implicit bit of a normal number.
-        magnitude -= shift << np.uint64(dtype.mantissa_bits)
+        is_negative = raw >= raw.dtype.type(dtype.sign)
+        is_constant = dtype.not_finite(raw)
+        magnitude[is_constant] = 0
+        # The shift is the stored exponent minus 1, or 0 for a subnormal number. Subtracting it from
+        # the exponent field leaves the implicit bit of a normal number.
+        mantissa_bits = np.uint64(dtype.mantissa_bits)
+        shift = np.maximum(magnitude >> mantissa_bits, np.uint64(1)) - np.uint64(1)
+        magnitude -= shift << mantissa_bits
     else:
-        negative = raw.view(dtype.native) < 0
-    columns, bits = (shift >> 5).astype(np.intp), shift & 31
-    factor = np.where(negative, -weight, weight)
+        is_negative = raw.view(dtype.native) < 0
+        is_constant = np.zeros(raw.size, np.bool_)
+        shift = np.zeros(raw.size, np.uint64)
+
+    # 2. A shifted magnitude spans up to three digits. Weight each of them. The spare column takes
+    # the third one where it lies beyond the element; it is 0 there.
+    first_digit = (shift // DIGIT_BITS).astype(np.intp)
+    bit_shift = shift & (DIGIT_BITS - 1)
+    pieces = (
+        magnitude << bit_shift,
+        magnitude >> (DIGIT_BITS - bit_shift),
+        magnitude >> DIGIT_BITS >> (DIGIT_BITS - bit_shift),
+    )
+    factor = np.where(is_negative, -weight, weight)
+    rows = np.arange(raw.size)
     words = np.zeros((raw.size, digits + 1), np.int64)
-    for column, piece in enumerate(
-        (magnitude << bits, magnitude >> (32 - bits), magnitude >> 32 >> (32 - bits))
-    ):
-        words[rows, columns + column] = (piece & DIGIT_MASK).astype(np.int64) * factor
-    words[constant, digits - 1] = _CONSTANT
+    for offset, piece in enumerate(pieces):
+        words[rows, first_digit + offset] = (piece & DIGIT_MASK).astype(np.int64) * factor
+
+    # 3. An infinity or NaN only adds 1 to the counter in the last digit.
+    words[is_constant, digits - 1] = _CONSTANT
     return words[:, :digits].ravel().view(np.uint64)
 
 
@@ -278,8 +329,10 @@ def _scaled_words(
     if exponent == NO_CHANGE:
         return np.zeros(new.size, np.uint64)
     step = step_exponent(exponent, width)
-    if kernels is not None and dtype.code == "F32" and abs(step) < 512:
-        words = kernels.terms(old, new, math.ldexp(weight, -step), math.ldexp(1 / weight, exponent))
+    if kernels is not None and dtype.code == "F32" and abs(step) < _MAX_KERNEL_EXPONENT:
+        factor = math.ldexp(weight, -step)
+        largest_delta = math.ldexp(1 / weight, exponent)
+        words = kernels.terms(old, new, factor, largest_delta)
         if words is not None:
             return words
     steps: NDArray[np.float64] = np.rint(np.ldexp(dtype.subtract(new, old), -step) * weight)
@@ -290,21 +343,20 @@ class _LengthValidator:
     """A validator that checks only the length of an upload, because masked words look random."""
 
     def __init__(self, layout: Layout, expected: int, size_bytes: int) -> None:
-        detail = (
-            f"the upload has {size_bytes} bytes, but a masked update of the global model has "
-            f"{expected}"
-        )
-        self._result = (
-            CheckedLayout(layout, ())
-            if size_bytes == expected
-            else Rejected(Rejection.LENGTH, detail)
-        )
+        self._layout = layout
+        self._rejected: Rejected | None = None
+        if size_bytes != expected:
+            detail = (
+                f"the upload has {size_bytes} bytes, but a masked update of the global model has "
+                f"{expected}"
+            )
+            self._rejected = Rejected(Rejection.LENGTH, detail)
 
     def feed(self, piece: memoryview | bytes) -> Rejected | None:  # noqa: ARG002 - the signature of `Validator`
-        return self._result if isinstance(self._result, Rejected) else None
+        return self._rejected
 
     def finish(self) -> CheckedLayout | Rejected:
-        return self._result
+        return self._rejected or CheckedLayout(self._layout, exponents=())
 
 
 class SecureCodec(Codec):
@@ -327,60 +379,69 @@ class SecureCodec(Codec):
 
         A rejection never quotes a value of the update.
         """
-        layout, encoding = update.base.layout, self._encoding
-        upload, exponents, squares = UploadFormat(layout, encoding), [], 0.0
+        layout = update.base.layout
+        max_norm = self._encoding.max_norm
+        upload = UploadFormat(layout, self._encoding)
+        exponents = []
+        squares = 0.0
         for section in upload.sections:
             tensor = section.tensor
             if dtype_of(tensor).kind is not DtypeKind.FLOAT:
-                continue
-            largest, own_squares = self._measure(update, section)
-            if not math.isfinite(largest):
+                continue  # it is exact, and has no infinity or NaN
+            largest_delta, tensor_squares = self._measure(update, section)
+            if not math.isfinite(largest_delta):
                 return Rejected(Rejection.NON_FINITE, f"tensor {tensor.name!r} has NaN or infinity")
             if is_trained(layout, tensor):
-                squares += own_squares
-                if encoding.max_norm is None and _has_diverged(update, section, largest):
+                squares += tensor_squares
+                # A job that limits the norm needs no other guard against divergence.
+                if max_norm is None and _has_diverged(update, section, largest_delta):
                     detail = (
                         f"tensor {tensor.name!r} has a value far from the global model; has "
                         "training diverged?"
                     )
                     return Rejected(Rejection.OUT_OF_RANGE, detail)
             if section.scale is not None:
-                bits = math.frexp(largest)[1] + (
-                    0 if layout.is_summed(tensor) else (update.samples - 1).bit_length()
-                )
-                exponents.append(-(-bits // 4) * 4 if largest else NO_CHANGE)
-        if encoding.max_norm is not None and math.sqrt(squares) > encoding.max_norm:
+                weight = 1 if layout.is_summed(tensor) else update.samples
+                exponents.append(_choose_exponent(largest_delta, weight))
+
+        if max_norm is not None and math.sqrt(squares) > max_norm:
             return Rejected(
-                Rejection.NORM, f"the L2 norm of its delta exceeds maxNorm ({encoding.max_norm:g})"
+                Rejection.NORM, f"the L2 norm of its delta exceeds maxNorm ({max_norm:g})"
             )
         return EncodedUpdate(update, upload, exponents)
 
     def _measure(self, update: Update, section: UploadSection) -> tuple[float, float]:
-        """Return the largest absolute delta of a float tensor, and the sum of the squares if the
-        job limits the norm.
+        """Return the largest absolute delta of a float tensor, and the sum of the squared deltas.
+
+        The largest delta is infinite if the tensor has a new infinity or NaN. The sum is complete
+        only if the job limits the norm.
         """
-        tensor, dtype = section.tensor, dtype_of(section.tensor)
-        has_limit = self._encoding.max_norm is not None
-        largest = squares = 0.0
+        tensor = section.tensor
+        dtype = dtype_of(tensor)
+        can_use_float32 = dtype.code == "F32" and self._encoding.max_norm is None
+        largest = 0.0
+        squares = 0.0
         for start in range(0, tensor.values, CHUNK_VALUES):
-            old, new = (
-                model.view(tensor, start, min(CHUNK_VALUES, tensor.values - start))
-                for model in (update.base, update.weights)
-            )
+            count = min(CHUNK_VALUES, tensor.values - start)
+            old = update.base.view(tensor, start, count)
+            new = update.weights.view(tensor, start, count)
             with np.errstate(invalid="ignore", over="ignore"):
-                # Rounding to float32 keeps a delta on the same side of each power of two.
-                peak = (
-                    _peak(new.view("<f4") - old.view("<f4"))
-                    if dtype.code == "F32" and not has_limit
-                    else math.nan
-                )
-                if not math.isfinite(peak):
-                    delta = dtype.subtract(new, old)
-                    # Needs no finite delta: a running minimum may start at infinity, for example.
-                    if section.scale is None:
-                        delta = np.where(dtype.not_finite(new), delta, np.nan_to_num(delta))
-                    peak, squares = _peak(delta), squares + float(np.square(delta).sum())
-            largest = max(largest, peak if math.isfinite(peak) else math.inf)
+                # Try float32 first, which is faster. Its rounding keeps a delta on the same side of
+                # each power of two, so the result still bounds the exponent.
+                if can_use_float32:
+                    peak = _peak(new.view("<f4") - old.view("<f4"))
+                    if math.isfinite(peak):
+                        largest = max(largest, peak)
+                        continue
+                delta = dtype.subtract(new, old)
+                # An exact tensor sends values, not deltas, so only its new values must be finite. A
+                # running minimum may start at infinity, for example.
+                if section.scale is None:
+                    delta = np.where(dtype.not_finite(new), delta, np.nan_to_num(delta))
+                peak = _peak(delta)
+                squares += float(np.square(delta).sum())
+            # `max` would ignore a NaN.
+            largest = max(largest, peak) if math.isfinite(peak) else math.inf
         return largest, squares
 
     def size(self, layout: Layout) -> int:
@@ -396,7 +457,17 @@ class SecureCodec(Codec):
         return _LengthValidator(base.layout, self.size(base.layout), size_bytes)
 
 
+def _choose_exponent(largest_delta: float, weight: int) -> int:
+    """Return an exponent such that ``weight * largest_delta`` is below ``2**exponent``."""
+    if not largest_delta:
+        return NO_CHANGE
+    _, delta_bits = math.frexp(largest_delta)
+    weight_bits = (weight - 1).bit_length()
+    return ceil_div(delta_bits + weight_bits, _EXPONENT_STEP) * _EXPONENT_STEP
+
+
 def _peak(values: NDArray[np.floating]) -> float:
+    """Return the largest magnitude, or NaN if there is one, without allocating an array."""
     return float(np.maximum(values.max(), -values.min()))
 
 
@@ -404,13 +475,19 @@ def _has_diverged(update: Update, section: UploadSection, largest_delta: float) 
     """Apply the limit that `UpdateValidator` applies to updates that the coordinator can read."""
     if largest_delta < 2.0**MAX_GROWTH_BITS:
         return False
-    tensor, dtype = section.tensor, dtype_of(section.tensor)
-    old, new = (
-        _peak(
-            np.array(
-                [_peak(dtype.doubles(model.view(tensor, *chunk))[0]) for chunk in section.chunks()]
-            )
-        )
-        for model in (update.base, update.weights)
-    )
-    return math.isfinite(old) and math.frexp(new)[1] > max(math.frexp(old)[1], 0) + MAX_GROWTH_BITS
+    old_peak = _tensor_peak(update.base, section)
+    if not math.isfinite(old_peak):
+        return False
+    _, old_exponent = math.frexp(old_peak)
+    _, new_exponent = math.frexp(_tensor_peak(update.weights, section))
+    return new_exponent > max(old_exponent, 0) + MAX_GROWTH_BITS
+
+
+def _tensor_peak(model: ModelBytes, section: UploadSection) -> float:
+    """Return the largest magnitude in one tensor of a model."""
+    dtype = dtype_of(section.tensor)
+    peaks = [
+        _peak(dtype.doubles(model.view(section.tensor, start, count))[0])
+        for start, count in section.chunks()
+    ]
+    return _peak(np.array(peaks))

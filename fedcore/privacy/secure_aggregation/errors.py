@@ -61,9 +61,8 @@ class InvalidSharesError(ValueError):
     """
 
     def __init__(self, senders: list[int]) -> None:
-        super().__init__(
-            f"invalid encrypted shares from {', '.join(f'worker-{index}' for index in senders)}"
-        )
+        names = ", ".join(f"worker-{index}" for index in senders)
+        super().__init__(f"invalid encrypted shares from {names}")
         self.senders = senders
 
 

@@ -28,8 +28,9 @@ acted on it."""
 
 
 class SumHistory:
-    """The members of each sum that this worker has helped to unmask, by global model and by what
-    was added up.
+    """The members of each sum that this worker has helped to unmask.
+
+    A sum is identified by the SHA-256 of its global model, ``base``, and by ``what`` was added up.
 
     Parameters
     ----------
@@ -47,19 +48,16 @@ class SumHistory:
         self._read_bytes = 0
 
     def members(self, base: str, what: str = UPDATES) -> tuple[int, ...]:
-        """Return the members of an earlier sum from the global model with this SHA-256, or an empty
-        tuple.
-        """
-        return tuple(map(int, self._get(self._key(base, what)).split()))
+        """Return the members of an earlier sum, or an empty tuple if there was none."""
+        indexes = self._get(self._key(base, what)).split()
+        return tuple(map(int, indexes))
 
     def add(self, base: str, sums: Mapping[str, Collection[int]]) -> None:
         """Record the members of these sums, durably."""
-        self._append(
-            {
-                self._key(base, what): " ".join(map(str, sorted(members)))
-                for what, members in sums.items()
-            }
-        )
+        entries = {}
+        for what, members in sums.items():
+            entries[self._key(base, what)] = " ".join(map(str, sorted(members)))
+        self._append(entries)
 
     def epochs(self, base: str) -> float:
         """Return the epochs of this worker's first upload from a global model, or 0."""
@@ -70,27 +68,33 @@ class SumHistory:
         self._append({self._key(base, _EPOCHS): repr(epochs)})
 
     def _get(self, key: str) -> str:
-        if (
-            key not in self._entries
-            and self._path is not None
-            and _size(self._path) > self._read_bytes
-        ):
-            with self._path.open("rb") as file:
-                file.seek(self._read_bytes)
-                complete = b"".join(file.read().rpartition(_END.encode())[:2])
-            self._read_bytes += len(complete)
-            for found, value in _LINE.findall(complete.decode("ascii", "replace")):
-                self._entries.setdefault(found, value)
+        """Return the first value that any process has recorded for a key, or an empty string."""
+        if key not in self._entries:
+            self._read_new_lines()
         return self._entries.get(key, "")
 
+    def _read_new_lines(self) -> None:
+        if self._path is None or _size(self._path) <= self._read_bytes:
+            return
+        with self._path.open("rb") as file:
+            file.seek(self._read_bytes)
+            content = file.read()
+        # Another process may still be writing the last line, so leave that for the next time.
+        complete = content[: content.rfind(_END.encode()) + 1]
+        self._read_bytes += len(complete)
+        for key, value in _LINE.findall(complete.decode("ascii", "replace")):
+            self._entries.setdefault(key, value)
+
     def _append(self, entries: Mapping[str, str]) -> None:
-        new = {key: value for key, value in entries.items() if not self._get(key)}
+        """Record the entries whose keys have no value yet."""
+        new_entries = {key: value for key, value in entries.items() if not self._get(key)}
         if self._path is None:
-            self._entries |= new
-        elif new:
-            append_durably(
-                self._path, "".join(f"\n{key} {value}{_END}" for key, value in new.items())
-            )
+            self._entries |= new_entries
+        elif new_entries:
+            # They count only once they are read back, because another process may have come first.
+            # The leading newline separates them from a line that a crash has cut short.
+            lines = [f"\n{key} {value}{_END}" for key, value in new_entries.items()]
+            append_durably(self._path, "".join(lines))
 
     def _key(self, base: str, what: str) -> str:
         return hashlib.sha256(f"{self._scope}\n{base}\n{what}".encode()).hexdigest()[:32]

@@ -44,7 +44,7 @@ class Secret:
         raw = bytearray(derive(root, purpose))
         # Clamp as in RFC 7748 now, so that the secret-shared number is the one that is used.
         raw[0] &= 0xF8
-        raw[31] = raw[31] & 0x7F | 0x40
+        raw[31] = (raw[31] & 0x7F) | 0x40
         return cls(bytes(raw))
 
     @classmethod
@@ -79,25 +79,29 @@ class Secret:
             The public key is a low-order point, which gives everybody the same shared secret.
         """
         if other not in self._exchanged:
-            self._exchanged[other] = self._key.exchange(
-                X25519PublicKey.from_public_bytes(bytes.fromhex(other))
-            )
+            self._exchanged[other] = self._key.exchange(_parse_public(other))
         return derive(self._exchanged[other], purpose)
+
+
+def _parse_public(text: str) -> X25519PublicKey:
+    return X25519PublicKey.from_public_bytes(bytes.fromhex(text))
 
 
 def is_weak(public: str) -> bool:
     """Return whether a public key is a low-order point."""
     try:
-        _ANY_KEY.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(public)))
+        _ANY_KEY.exchange(_parse_public(public))
     except ValueError:
         return True
     return False
 
 
 def coefficients(root: bytes, purpose: str, count: int) -> list[int]:
-    """Return the random coefficients for `shamir.split`, derived from the root so that a restarted
-    worker creates the same shares.
+    """Return the random coefficients for `shamir.split`.
+
+    They are derived from the root, so that a restarted worker creates the same shares.
     """
+    # With twice as many bytes as the prime has, the remainder has no measurable bias.
     return [
         int.from_bytes(derive(root, f"{purpose} {number}", 2 * KEY_BYTES), "little") % PRIME
         for number in range(count)

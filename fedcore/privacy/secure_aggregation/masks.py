@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from fedcore.privacy.secure_aggregation.encoding import CHUNK_WORDS
-from fedcore.privacy.secure_aggregation.ring import add_packed
+from fedcore.privacy.secure_aggregation.ring import CHUNK_WORDS, add_packed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -36,21 +35,26 @@ class Masks:
     """
 
     def __init__(self, added: Iterable[bytes], subtracted: Iterable[bytes] = ()) -> None:
-        self._streams = [(_stream(key), False) for key in added] + [
-            (_stream(key), True) for key in subtracted
-        ]
+        self._added = [_stream(key) for key in added]
+        self._subtracted = [_stream(key) for key in subtracted]
+        # The cipher requires room for one block more than it writes.
         self._memory = np.empty(len(_ZEROS) + _BLOCK_BYTES, np.uint8).data
 
     def apply(self, words: Words, width: int) -> None:
-        """Add all masks to the next words of ``width`` bits, a contiguous uint64 array of shape
-        (n,), in place.
+        """Apply the next part of all masks to words of ``width`` bits, in place.
+
+        ``words`` is a contiguous uint64 array of shape (n,).
         """
         for start in range(0, words.size, CHUNK_WORDS):
             piece = words[start : start + CHUNK_WORDS]
+            # Encrypting zeros yields the key stream itself.
             zeros = _ZEROS[: piece.size * width // 8]
-            for stream, subtract in self._streams:
+            for stream in self._added:
                 stream.update_into(zeros, self._memory)
-                add_packed(piece, self._memory, width, subtract=subtract)
+                add_packed(piece, self._memory, width)
+            for stream in self._subtracted:
+                stream.update_into(zeros, self._memory)
+                add_packed(piece, self._memory, width, subtract=True)
 
 
 def _stream(key: bytes) -> CipherContext:

@@ -5,14 +5,20 @@ from __future__ import annotations
 import heapq
 import math
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from fedcore.aggregation.exact_mean import ExactMean, MeanPiece
 from fedcore.aggregation.exact_sum import SumState
 from fedcore.aggregation.similarity import compare_updates
-from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, DtypeKind, dtype_of
+from fedcore.aggregation.tensors.dtypes import (
+    BLOCK_VALUES,
+    DtypeKind,
+    ceil_div,
+    count_blocks,
+    dtype_of,
+)
 from fedcore.aggregation.tensors.errors import InvalidResultError, NoUpdatesError
 from fedcore.aggregation.tensors.kernels import kernels
 from fedcore.aggregation.tensors.model_file import (
@@ -22,14 +28,19 @@ from fedcore.aggregation.tensors.model_file import (
     read_exactly,
 )
 from fedcore.privacy.secure_aggregation.encoding import (
-    CHUNK_WORDS,
     COUNTER_BITS,
     SCALED_HEADROOM_BITS,
     UploadFormat,
     lowest_bit,
     step_exponent,
 )
-from fedcore.privacy.secure_aggregation.ring import DIGIT_BITS, add_packed, carry, signed
+from fedcore.privacy.secure_aggregation.ring import (
+    CHUNK_WORDS,
+    DIGIT_BITS,
+    add_packed,
+    carry,
+    signed,
+)
 from fedcore.protocol.cohort import NO_CHANGE
 
 if TYPE_CHECKING:
@@ -38,8 +49,9 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.aggregation.exact_mean import Workspace
+    from fedcore.aggregation.exact_sum import Part
     from fedcore.aggregation.similarity import Comparison
-    from fedcore.aggregation.tensors.dtypes import Dtype, Raw
+    from fedcore.aggregation.tensors.dtypes import Dtype
     from fedcore.aggregation.tensors.model_file import BaseVersion, ReadAt
     from fedcore.privacy.secure_aggregation.encoding import UploadSection
     from fedcore.privacy.secure_aggregation.masks import Masks
@@ -52,6 +64,16 @@ _MIN_CHUNKS = 4
 _PRECISE_BITS = 13
 """A sum that stays below this many bits is not accurate to four digits. The largest term has at
 least 20 bits."""
+_MAX_SAFE_EXPONENT = 1000
+"""Powers of two with a smaller exponent, positive or negative, are normal float64 numbers."""
+
+
+class _Upload(NamedTuple):
+    """Where to read a masked update or a saved sum, and the group whose sum it is added to."""
+
+    group: int
+    read_at: ReadAt
+    offset: int
 
 
 class MaskedMean:
@@ -90,56 +112,62 @@ class MaskedMean:
         self.updates: list[tuple[int, int]] = []
         self.imprecise: set[str] = set()
         self._base = base
-        self._upload = UploadFormat(base.layout, encoding)
-        self._chunks = [
-            (section, *chunk) for section in self._upload.sections for chunk in section.chunks()
-        ]
-        self._group_of = {index: group.number for group in groups for index in group.organisations}
         self._workspace = workspace
-        numbers = sorted(set(self._group_of.values()))
-        self._memory = dict(
-            zip(
-                numbers,
-                workspace.sums([-(-self._upload.words // BLOCK_VALUES)] * len(numbers)),
-                strict=True,
-            )
-        )
+        self._format = UploadFormat(base.layout, encoding)
+        self._chunks = list(self._format.chunks())
+        self._group_of: dict[int, int] = {}
+        """The number of each worker's group, by its index."""
+        for group in groups:
+            self._group_of |= dict.fromkeys(group.organisations, group.number)
+        group_numbers = sorted(set(self._group_of.values()))
+        memory = workspace.sums([count_blocks(self._format.words) for _ in group_numbers])
+        self._memory = dict(zip(group_numbers, memory, strict=True))
         self._sums: dict[int, Words] = {}
+        """The sum of each group that has updates so far. It lies in the group's ``_memory``."""
         self._exponents: dict[int, Sequence[int]] = {}
-        self._names: dict[int, str] = {}
+        """The exponents of each group whose sum has been unmasked."""
+        self._worker_names: dict[int, str] = {}
 
     # -- masked sums -------------------------------------------------------------------------------
 
     def add(self, *updates: UpdateFile) -> None:
         """Add masked updates to the sums of their groups."""
-        self._add([(self._group_of[update.index], update.readinto_at, 0) for update in updates])
+        uploads = [
+            _Upload(self._group_of[update.index], update.readinto_at, offset=0)
+            for update in updates
+        ]
+        self._add(uploads)
         self.updates += [(update.index, update.samples) for update in updates]
-        self._names |= {update.index: update.worker for update in updates}
+        self._worker_names |= {update.index: update.worker for update in updates}
 
-    def _add(self, sources: Sequence[tuple[int, ReadAt, int]]) -> None:
-        """Add uploads, each given by its group, its file and its offset in that file."""
-        for group, _, _ in sources:
-            if group not in self._sums:
-                self._sums[group] = (
-                    self._memory[group].reshape(-1)[: self._upload.words].view(np.uint64)
-                )
-                self._sums[group].fill(0)
+    def _add(self, uploads: Sequence[_Upload]) -> None:
+        # The memory may hold the sums of an earlier round, so clear it when it is first used.
+        for upload in uploads:
+            if upload.group not in self._sums:
+                words = self._memory[upload.group].reshape(-1)[: self._format.words]
+                words.fill(0)
+                self._sums[upload.group] = words.view(np.uint64)
 
-        def add_chunks(chunks: Sequence[tuple[UploadSection, int, int]]) -> None:
-            memory = np.empty(8 * CHUNK_WORDS, np.uint8).data
-            for section, start, count in chunks:
-                piece = memory[: section.byte_offset(start + count) - section.byte_offset(start)]
-                for group, read_at, offset in sources:
-                    read_exactly(read_at, offset + section.byte_offset(start), piece)
-                    add_packed(
-                        self._sums[group][section.word_range(start, count)], piece, section.width
-                    )
+        # Each lane adds all uploads to its own share of the chunks.
+        lanes = len(self._workspace.buffers)
+        chunks_per_lane = max(ceil_div(len(self._chunks), lanes), _MIN_CHUNKS)
+        jobs = [
+            partial(self._add_chunks, uploads, self._chunks[first : first + chunks_per_lane])
+            for first in range(0, max(len(self._chunks), 1), chunks_per_lane)
+        ]
+        wait = self._workspace.start_all(jobs)
+        wait()
 
-        share = max(-(-len(self._chunks) // len(self._workspace.buffers)), _MIN_CHUNKS)
-        starts = range(0, max(len(self._chunks), 1), share)
-        self._workspace.start_all(
-            [partial(add_chunks, self._chunks[first : first + share]) for first in starts]
-        )()
+    def _add_chunks(
+        self, uploads: Sequence[_Upload], chunks: Sequence[tuple[UploadSection, int, int]]
+    ) -> None:
+        memory = np.empty(8 * CHUNK_WORDS, np.uint8).data
+        for section, start, count in chunks:
+            packed = memory[: section.packed_bytes(count)]
+            for upload in uploads:
+                read_exactly(upload.read_at, upload.offset + section.byte_offset(start), packed)
+                words = self._sums[upload.group][section.word_range(start, count)]
+                add_packed(words, packed, section.width)
 
     def dump(self) -> Iterator[memoryview]:
         """Yield the sum of each group in the format of an upload, piece by piece.
@@ -150,7 +178,7 @@ class MaskedMean:
         for _, words in sorted(self._sums.items()):
             for section, start, count in self._chunks:
                 section.pack(words[section.word_range(start, count)], memory)
-                yield memory[: section.byte_offset(start + count) - section.byte_offset(start)]
+                yield memory[: section.packed_bytes(count)]
 
     def load(self, read_at: ReadAt, updates: Sequence[tuple[int, str, int]]) -> None:
         """Restore the sums from the bytes of `dump`.
@@ -158,14 +186,13 @@ class MaskedMean:
         ``updates`` has the index, name and sample count of each worker in them.
         """
         groups = sorted({self._group_of[index] for index, _, _ in updates})
-        self._add(
-            [
-                (group, read_at, position * self._upload.size_bytes)
-                for position, group in enumerate(groups)
-            ]
-        )
+        saved_sums = [
+            _Upload(group, read_at, offset=position * self._format.size_bytes)
+            for position, group in enumerate(groups)
+        ]
+        self._add(saved_sums)
         self.updates += [(index, samples) for index, _, samples in updates]
-        self._names |= {index: name for index, name, _ in updates}
+        self._worker_names |= {index: name for index, name, _ in updates}
 
     def unmask(self, group: int, masks: Masks, exponents: Sequence[int]) -> None:
         """Remove the masks from the sum of a group whose members have agreed on these exponents.
@@ -175,33 +202,46 @@ class MaskedMean:
         InvalidResultError
             The result is not a sum of valid updates.
         """
-        if len(exponents) != self._upload.scales:
+        if len(exponents) != self._format.scales:
             raise InvalidResultError(
-                f"the members agreed on {len(exponents)} exponents, but {self._upload.scales} "
+                f"the members agreed on {len(exponents)} exponents, but {self._format.scales} "
                 "tensors are scaled"
             )
-        self._exponents[group], members = exponents, len(self._updates_of([group]))
-        for section in self._upload.sections:
-            peak = 0
-            for start, count in section.chunks():
-                words = self._sums[group][section.word_range(start, count)]
-                masks.apply(words, section.width)
-                if section.scale is not None:
-                    sums = words.view(np.int64)
-                    sums[:] = signed(words, section.width)
-                    peak = max(peak, int(sums.max()), -int(sums.min()))
+        self._exponents[group] = exponents
+        members = len(self._updates_of([group]))
+        for section in self._format.sections:
+            peak = self._unmask_section(group, section, masks)
+            if section.scale is None:
+                continue  # `pieces` checks the exact tensors
+
+            # Wrong masks leave random words, which almost surely exceed what valid terms add up to.
+            is_changed = exponents[section.scale] != NO_CHANGE
+            largest_term = 1 << (section.width - SCALED_HEADROOM_BITS) if is_changed else 0
+            if peak > members * largest_term:
+                raise _invalid_sum(section)
+            if is_changed and peak < 2**_PRECISE_BITS:
+                self.imprecise.add(section.tensor.name)
+
+    def _unmask_section(self, group: int, section: UploadSection, masks: Masks) -> int:
+        """Remove the masks from the sum of one tensor, in place.
+
+        If the tensor is scaled, also convert its words to int64, and return their largest
+        magnitude. Otherwise return 0.
+        """
+        peak = 0
+        for start, count in section.chunks():
+            words = self._sums[group][section.word_range(start, count)]
+            masks.apply(words, section.width)
             if section.scale is not None:
-                is_changed = exponents[section.scale] != NO_CHANGE
-                if peak > is_changed * members << (section.width - SCALED_HEADROOM_BITS):
-                    raise _invalid(section)
-                if is_changed and peak < 2**_PRECISE_BITS:
-                    self.imprecise.add(section.tensor.name)
+                sums = words.view(np.int64)
+                sums[:] = signed(words, section.width)
+                peak = max(peak, int(sums.max()), -int(sums.min()))
+        return peak
 
     # -- the mean ----------------------------------------------------------------------------------
 
     def pieces(self, *last: UpdateFile) -> Iterator[MeanPiece]:
-        """Yield the mean, tensor by tensor in the order of the global model, rounded to each
-        tensor's dtype.
+        """Yield the mean in the order of the global model, rounded to each tensor's dtype.
 
         Call `unmask` first.
 
@@ -222,21 +262,23 @@ class MaskedMean:
 
         Every worker is reported with its group's result.
         """
-        means = []
-        for group in sorted(self._sums):
-            body = bytearray()
-            writer = SafetensorsWriter(self._base.layout, body.extend)
-            for piece in self._pieces([group]):
-                writer.append(piece.index, piece.raw)
-            samples = sum(samples for _, samples in self._updates_of([group]))
-            means.append(
-                UpdateFile(writer.finish(), memory_reader(memoryview(body)), "", samples, group)
-            )
-        return [
-            compared._replace(worker=self._names[index], group=mean.index)
-            for mean, compared in zip(means, compare_updates(self._base, means), strict=True)
-            for index, _ in sorted(self._updates_of([mean.index]))
-        ]
+        groups = sorted(self._sums)
+        means = [self._mean_as_update(group) for group in groups]
+        by_worker = []
+        for group, comparison in zip(groups, compare_updates(self._base, means), strict=True):
+            for index, _ in sorted(self._updates_of([group])):
+                by_worker.append(comparison._replace(worker=self._worker_names[index], group=group))
+        return by_worker
+
+    def _mean_as_update(self, group: int) -> UpdateFile:
+        """Return the mean of one group as a file in memory, as if one worker had sent it."""
+        body = bytearray()
+        writer = SafetensorsWriter(self._base.layout, body.extend)
+        for piece in self._pieces([group]):
+            writer.append(piece.index, piece.raw)
+        samples = sum(samples for _, samples in self._updates_of([group]))
+        read_at = memory_reader(memoryview(body))
+        return UpdateFile(writer.finish(), read_at, worker="", samples=samples, index=group)
 
     def _updates_of(self, groups: Collection[int]) -> list[tuple[int, int]]:
         return [
@@ -244,80 +286,92 @@ class MaskedMean:
         ]
 
     def _pieces(self, groups: Sequence[int]) -> Iterator[MeanPiece]:
-        summed = self._integer_sums(groups)
-        exact = [
+        """Return the pieces of the mean over these groups. A tensor takes one of three ways."""
+        # 1. Sums of int64 can often be read off directly.
+        integer_sums = self._integer_sums(groups)
+
+        # 2. The other exact tensors go through `ExactMean`, which gives them the same bits as
+        # without secure aggregation.
+        exact_sections = [
             section
-            for section in self._upload.sections
-            if section.scale is None and section.position not in summed
+            for section in self._format.sections
+            if section.scale is None and section.position not in integer_sums
         ]
-        mean = ExactMean(self._base, only={section.position for section in exact})
-        for section in exact:
-            dtype = dtype_of(section.tensor)
-            for part in mean.parts[section.tensor.name]:
-                for group in groups:
-                    words = self._sums[group][
-                        section.word_range(part.start, part.stop - part.start)
-                    ]
-                    state = _exact_sums(dtype, words.reshape(-1, section.digits))
-                    if state.constants.size and not self._has_constants(
-                        section, part.start, state.constants
-                    ):
-                        raise _invalid(section)
-                    part.sum.merge(state)
-        mean.updates = self._updates_of(groups)
+        exact_mean = ExactMean(self._base, only={section.position for section in exact_sections})
+        for section in exact_sections:
+            for part in exact_mean.parts[section.tensor.name]:
+                self._merge_into(part, section, groups)
+        exact_mean.updates = self._updates_of(groups)
+
+        # 3. The scaled tensors are sums of deltas, whose mean is added to the global model.
+        scaled_pieces = self._scaled_pieces(groups, exact_mean.samples)
+
+        # Each way yields its tensors in the order of the global model.
         return heapq.merge(
-            mean.pieces(),
-            summed.values(),
-            self._scaled_pieces(groups, mean.samples),
-            key=lambda piece: piece.index,
+            exact_mean.pieces(), integer_sums.values(), scaled_pieces, key=lambda piece: piece.index
         )
+
+    def _merge_into(self, part: Part, section: UploadSection, groups: Sequence[int]) -> None:
+        """Add the unmasked sums of these groups to one part of an exact tensor."""
+        dtype = dtype_of(section.tensor)
+        word_range = section.word_range(part.start, part.stop - part.start)
+        for group in groups:
+            elements = self._sums[group][word_range].reshape(-1, section.digits)
+            state = _to_sum_state(dtype, elements)
+            # A valid update has an infinity or NaN only where the global model has it.
+            if state.constants.size and not self._has_constants(
+                section, part.start, state.constants
+            ):
+                raise _invalid_sum(section)
+            part.sum.merge(state)
 
     def _integer_sums(self, groups: Sequence[int]) -> dict[int, MeanPiece]:
         """Return the tensors that need neither a division nor rounding, by position.
 
-        `ExactMean` reports those that overflow.
+        This shortcut needs the kernels and a single group. It leaves out a tensor that overflows,
+        so that `ExactMean` reports the error.
         """
         if kernels is None or len(groups) > 1:
             return {}
-        words, sections = (
-            self._sums[groups[0]],
-            (one for one in self._upload.sections if one.is_integer_sum and one.tensor.values),
-        )
-        found = {
-            one.position: kernels.summed_values(words[one.word_range(0, one.tensor.values)])
-            for one in sections
-        }
-        return {
-            position: MeanPiece(position, 0, raw)
-            for position, raw in found.items()
-            if raw is not None
-        }
+        words = self._sums[groups[0]]
+        pieces = {}
+        for section in self._format.sections:
+            if section.is_integer_sum:
+                raw = kernels.summed_values(words[section.word_range(0, section.tensor.values)])
+                if raw is not None:
+                    pieces[section.position] = MeanPiece(section.position, 0, raw)
+        return pieces
 
     def _has_constants(self, section: UploadSection, start: int, places: NDArray[np.int64]) -> bool:
-        """Return whether the global model has an infinity or NaN at each of these ascending offsets
-        from ``start``.
+        """Return whether the global model has an infinity or NaN at each of these places.
+
+        ``places`` are ascending offsets from the tensor's flat index ``start``.
         """
         dtype = dtype_of(section.tensor)
-        return dtype.kind is DtypeKind.FLOAT and bool(
-            dtype.not_finite(self._read(section, start, int(places[-1]) + 1)[places]).all()
-        )
+        if dtype.kind is not DtypeKind.FLOAT:
+            return False
+        base = self._base.copy_values(section.tensor, start, int(places[-1]) + 1)
+        return bool(dtype.not_finite(base[places]).all())
 
     def _scaled_pieces(self, groups: Sequence[int], samples: int) -> Iterator[MeanPiece]:
+        """Yield the global model plus the mean delta, for each chunk of the scaled tensors."""
         for section, start, count in self._chunks:
             if section.scale is None:
                 continue
-            dtype, delta = dtype_of(section.tensor), np.zeros(count)
-            raw = self._read(section, start, count)
+            dtype = dtype_of(section.tensor)
             divisor = 1 if self._base.layout.is_summed(section.tensor) else samples
+            raw = self._base.copy_values(section.tensor, start, count)
+            delta = np.zeros(count)
             moved = np.empty_like(raw)
             try:
                 with np.errstate(over="raise", invalid="ignore"):
+                    # Each group has counted its deltas in steps of its own size.
                     for group in groups:
-                        sums = self._sums[group][section.word_range(start, count)].view(np.int64)
-                        delta += _times_power_of_two(
-                            sums / divisor,
-                            step_exponent(self._exponents[group][section.scale], section.width),
+                        steps = self._sums[group][section.word_range(start, count)].view(np.int64)
+                        exponent = step_exponent(
+                            self._exponents[group][section.scale], section.width
                         )
+                        delta += _times_power_of_two(steps / divisor, exponent)
                     dtype.store(dtype.doubles(raw)[0] + delta, moved)
             except FloatingPointError:
                 raise InvalidResultError(
@@ -327,71 +381,87 @@ class MaskedMean:
             np.copyto(raw, moved, where=delta != 0)
             yield MeanPiece(section.position, start, raw)
 
-    def _read(self, section: UploadSection, start: int, count: int) -> Raw:
-        raw = np.empty(count, dtype_of(section.tensor).unsigned)
-        self._base.read(section.position, start * raw.itemsize, raw.view(np.uint8).data)
-        return raw
-
 
 def _times_power_of_two(values: NDArray[np.float64], exponent: int) -> NDArray[np.float64]:
-    # The first is faster.
-    return (
-        values * math.ldexp(1.0, exponent) if abs(exponent) < 1000 else np.ldexp(values, exponent)
-    )
+    if abs(exponent) < _MAX_SAFE_EXPONENT:
+        return values * math.ldexp(1.0, exponent)  # faster than `np.ldexp`
+    return np.ldexp(values, exponent)
 
 
-def _exact_sums(dtype: Dtype, words: Words) -> SumState:
+def _to_sum_state(dtype: Dtype, words: Words) -> SumState:
     """Convert unmasked exact elements, given as digits of shape (values, digits)."""
+    # 1. Most blocks fit in 64-bit integers. Only the others, the wide blocks, need planes.
     integers, units, wide = _narrow(dtype, words)
     if not wide.size:
-        return SumState(integers, units, wide, wide, integers[:0], wide)
-    rows = (wide[:, None] * BLOCK_VALUES + np.arange(BLOCK_VALUES)).ravel()
-    digits = words.view(np.int64).take(rows, axis=0, mode="clip")
-    digits[rows >= len(words)] = 0
+        empty = np.empty(0, np.int64)
+        return SumState(
+            integers, units, planes=empty, blocks=empty, digits=integers[:0], constants=empty
+        )
+
+    # 2. Copy the elements of the wide blocks, with zeros as the padding of the last block.
+    value_indices = (wide[:, None] * BLOCK_VALUES + np.arange(BLOCK_VALUES)).ravel()
+    digits = words.view(np.int64).take(value_indices, axis=0, mode="clip")
+    digits[value_indices >= len(words)] = 0
     carry(digits)
-    half = 1 << (DIGIT_BITS - COUNTER_BITS - 1)
-    counter, top = np.divmod(digits[:, -1] + half, 2 * half)
-    digits[:, -1] = top - half
-    signs = np.where(top < half, -1, 1)[:, None]
+
+    # 3. Split the last digit into the counter of infinities and the signed top of the number. The
+    # bias keeps a negative number from borrowing from the counter.
+    bias = 1 << (DIGIT_BITS - COUNTER_BITS - 1)
+    counters, biased_tops = np.divmod(digits[:, -1] + bias, 2 * bias)
+    digits[:, -1] = biased_tops - bias
+    constants = value_indices[counters % 2**COUNTER_BITS != 0]
+
+    # 4. Give all digits the sign of their number. In two's complement, a small negative number has
+    # ones in all its high digits, and each would take a plane.
+    signs = np.where(biased_tops < bias, -1, 1)[:, None]
     digits *= signs
     carry(digits)
     digits *= signs
+
+    # 5. Turn each digit position that is in use into a plane, with one row for each wide block. The
+    # elements count in the dtype's lowest bit, which lies `shift` bits above the unit of a plane.
     used = np.flatnonzero(digits.any(axis=0))
     first_plane, shift = divmod(lowest_bit(dtype), DIGIT_BITS)
-    planes, blocks = np.repeat(used + first_plane, wide.size), np.tile(wide, used.size)
-    constants = rows[counter % 2**COUNTER_BITS != 0]
     return SumState(
         integers,
         units,
-        planes,
-        blocks,
-        (digits[:, used] << shift).T.reshape(-1, BLOCK_VALUES),
-        constants,
+        planes=np.repeat(used + first_plane, wide.size),
+        blocks=np.tile(wide, used.size),
+        digits=(digits[:, used] << shift).T.reshape(-1, BLOCK_VALUES),
+        constants=constants,
     )
 
 
 def _narrow(
     dtype: Dtype, words: Words
 ) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64]]:
-    """Return the integers and units of `SumState` for the blocks that fit in 64 bits, and the
-    indices of the others, which are slower.
+    """Convert the blocks of exact elements that fit in 64 bits.
+
+    Return the ``integers`` and ``units`` of a `SumState`, and the indices of the blocks that were
+    not converted. Without the kernels, and for float64, that is all of them.
     """
-    blocks, is_float = -(-len(words) // BLOCK_VALUES), dtype.kind is DtypeKind.FLOAT
-    integers, shifts = (
-        np.zeros((0 if dtype.code == "F64" else blocks, BLOCK_VALUES), np.int64),
-        np.zeros(blocks, np.int64),
-    )
+    value_count, digit_count = words.shape
+    blocks = count_blocks(value_count)
+    integer_blocks = 0 if dtype.code == "F64" else blocks
+    integers = np.zeros((integer_blocks, BLOCK_VALUES), np.int64)
+    shifts = np.zeros(blocks, np.int64)
     if kernels is None or dtype.code == "F64":
         return integers, shifts, np.arange(blocks)
-    # Larger floats take the other path, which notices a mean that overflows.
-    max_bits = min(
-        DIGIT_BITS * (words.shape[1] - 1), dtype.bias - lowest_bit(dtype) if is_float else 64
-    )
-    wide = kernels.narrow(words, max_bits if is_float else 0, max_bits, integers, shifts)
+
+    # The last digit has the counter of infinities, so a block that uses it is not converted.
+    available_bits = DIGIT_BITS * (digit_count - 1)
+    if dtype.kind is DtypeKind.FLOAT:
+        # Larger floats go to the planes, which notice a mean that overflows.
+        max_bits = min(available_bits, dtype.bias - lowest_bit(dtype))
+        max_shift = max_bits
+    else:
+        max_bits = min(available_bits, 64)
+        max_shift = 0  # sums of integers always have the unit 1
+    wide = kernels.narrow(words, max_shift, max_bits, integers, shifts)
     return integers, shifts + lowest_bit(dtype), wide.astype(np.int64)
 
 
-def _invalid(section: UploadSection) -> InvalidResultError:
+def _invalid_sum(section: UploadSection) -> InvalidResultError:
     return InvalidResultError(
         f"no valid updates add up to the sum of tensor {section.tensor.name!r}: a worker sent "
         "wrong values or masks"

@@ -9,7 +9,7 @@ import hashlib
 import struct
 from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from pydantic import Field
@@ -61,8 +61,9 @@ if TYPE_CHECKING:
 
 
 class MemberState(Message):
-    """State that must survive a worker restart, so that the worker never reuses a secret or reveals
-    both of a member's secrets.
+    """State that must survive a worker restart.
+
+    Without it, the worker could reuse a secret, or reveal both secrets of another member.
     """
 
     context: SumContext | None = None
@@ -123,10 +124,13 @@ class Trust:
 
     def organizations(self, members: Iterable[KeyOffer]) -> list[str]:
         """Return the organization of each member."""
-        return [
-            ORGANIZER if (self.roster or {}).get(one.index) == ORGANIZER else one.signer
-            for one in members
-        ]
+        roster = self.roster or {}
+        organizations = []
+        for member in members:
+            # The organizer's slots count as one organization, whichever keys they sign with.
+            is_organizer = roster.get(member.index) == ORGANIZER
+            organizations.append(ORGANIZER if is_organizer else member.signer)
+        return organizations
 
 
 class Binning(NamedTuple):
@@ -143,12 +147,17 @@ class Binning(NamedTuple):
 
 _FINE = Binning({}, {}, 0)
 
+_PAIR = "pair"
+_SELF_MASK = "own"
+_ENCRYPTION = "encryption"
+"""The purposes of a member's three secrets. They are also the names of the keys in `KeyOffer`."""
+
 
 class _Received(NamedTuple):
     """The decrypted shares and exponents that another member has sent to this one."""
 
-    pair: bytes
-    own: bytes
+    pair_share: bytes
+    self_mask_share: bytes
     exponents: tuple[int, ...]
 
 
@@ -190,10 +199,12 @@ class Member:
         self._history = history
         self._offered: KeyOffer | None = None
         """The latest keys, if this process has generated them."""
-        self._secrets: tuple[str, dict[str, Secret]] = "", {}
-        """A root, and the secrets that were derived from it, by purpose."""
+        self._cached_root = ""
+        self._cached_secrets: dict[str, Secret] = {}
+        """The secrets that were derived from ``_cached_root``, by purpose."""
 
-    def _keep(self, **changes: object) -> None:
+    def _update_state(self, **changes: object) -> None:
+        """Change fields of the state, and persist it."""
         self._state = self._state.model_copy(update=changes)
         self._save(self._state)
 
@@ -218,12 +229,14 @@ class Member:
             )
 
     def needs_rollback(self, run: str, round_number: int, rollbacks: int) -> bool:
-        """Return whether this worker has signed a sum of this round or a later one, and the run has
-        been rolled back since.
+        """Return whether this worker must accept a rollback before it can join this round.
+
+        That is so if it has signed a sum of this round or a later one, and the run has been rolled
+        back since.
         """
-        return round_number <= self._state.signed_rounds.get(
-            run, 0
-        ) and rollbacks > self._state.rollbacks.get(run, 0)
+        has_signed = round_number <= self._state.signed_rounds.get(run, 0)
+        has_new_rollback = rollbacks > self._state.rollbacks.get(run, 0)
+        return has_signed and has_new_rollback
 
     def roll_back(self, run: str, round_number: int, rollbacks: int) -> None:
         """Accept a rollback, which allows one more sum for each round from this one on.
@@ -231,21 +244,25 @@ class Member:
         A sum from a global model that has been used before must still have the same members.
         """
         state = self._state
-        self._keep(
+        self._update_state(
             signed="",
             signed_rounds={**state.signed_rounds, run: round_number - 1},
             rollbacks={**state.rollbacks, run: rollbacks},
         )
 
     def required_members(self, context: SumContext, what: str = UPDATES) -> tuple[int, ...]:
-        """Return the exact set of members that this worker requires in a sum, or an empty tuple if
-        any large enough set will do.
+        """Return the exact set of members that this worker requires in a sum.
 
-        ``what`` is the sum's name in the `SumHistory`: the updates, or a metric.
+        An empty tuple means that any large enough set will do. ``what`` is the sum's name in the
+        `SumHistory`: the updates, or a metric.
         """
-        return self._history.members(context.base, what) or (
-            tuple(self._group(context)) if self._trust.all_members else ()
-        )
+        # Two sums from the same global model would reveal the members in which they differ.
+        earlier_members = self._history.members(context.base, what)
+        if earlier_members:
+            return earlier_members
+        if self._trust.all_members:
+            return tuple(self._group(context))
+        return ()
 
     def offer(
         self,
@@ -265,47 +282,51 @@ class Member:
         unchanged.
         """
         self._refuse_round(context)
-        if self._state.draws.get(context.run, self._trust.draw) != self._trust.draw:
+        # With a different draw, the same update could end up in the sums of two groups.
+        first_draw = self._state.draws.get(context.run, self._trust.draw)
+        if first_draw != self._trust.draw:
             raise ProtocolViolationError(
                 Violation.OTHER_GROUP,
                 "seed or workersPerRound has changed since this run started; start a new run",
             )
-        draws = {**self._state.draws, context.run: self._trust.draw}
-        scales = None if exponents is None else tuple(exponents)
-        self._keep(
+        if exponents is not None:
+            exponents = tuple(exponents)
+        self._update_state(
             context=context,
             root=root.hex(),
-            exponents=scales,
+            exponents=exponents,
             is_empty=is_empty,
             cohort=None,
-            draws=draws,
+            draws={**self._state.draws, context.run: self._trust.draw},
         )
         self._offered = self._make_offer()
         return self._offered
 
     def share(self, cohort: SumCohort) -> tuple[dict[int, str], str]:
-        """Check the member list.
+        """Check the member list, and share this worker's secrets among its members.
 
-        Return encrypted shares of this worker's secrets for each other member, in hex, and their
-        signature.
+        Return the encrypted shares for each other member, in hex, and their signature.
         """
+        # One set of keys serves one list. Shares for a second list could reach other members.
         if self._state.cohort is None:
-            self._check(cohort)
-            self._keep(cohort=cohort)
+            self._check_cohort(cohort)
+            self._update_state(cohort=cohort)
         elif self._state.cohort.digest != cohort.digest:
             raise ProtocolViolationError(
                 Violation.SECOND_COHORT,
                 f"a different member list was already sent for round {cohort.context.round}",
             )
-        pair, own = self._shares
-        encrypted = {
-            one.index: encrypt_share(
-                self._share_key(one, self._index, one.index),
-                _raw(pair[one.index]) + _raw(own[one.index]) + self._scales,
-            ).hex()
-            for one in self._others
-        }
-        return encrypted, sign(self._key, cohort.shares_text(self._index, encrypted))
+
+        pair_shares = self._split_secret(_PAIR)
+        self_mask_shares = self._split_secret(_SELF_MASK)
+        salted_exponents = self._salted_exponents
+        encrypted = {}
+        for member in self._others:
+            key = self._share_key(member, sender=self._index, receiver=member.index)
+            content = pair_shares[member.index] + self_mask_shares[member.index] + salted_exponents
+            encrypted[member.index] = encrypt_share(key, content).hex()
+        signature = sign(self._key, cohort.shares_text(self._index, encrypted))
+        return encrypted, signature
 
     def mask_metrics(
         self,
@@ -320,39 +341,61 @@ class Member:
         Call it after `share`. A metric is left out if its holders are too few to hide it or are not
         the `required_members`, or if its bins are too fine.
         """
-        cohort, masked = self.cohort, {}
-        sums: dict[str, tuple[int, ...]] = {}
-        for name, what in sorted(
-            name_sums(metrics).items(), key=lambda item: -len(holders.get(item[0], ()))
-        ):
-            among, own = tuple(sorted(set(holders.get(name, ())))), metrics[name]
-            is_hidden = {self._index} <= set(among) <= cohort.by_index.keys() and self._count(
-                among
-            ) >= self._trust.min_organizations
-            if not is_hidden or (
-                sums.get(what) or self.required_members(cohort.context, what)
-            ) not in {(), among}:
+        context = self.cohort.context
+        history_names = name_sums(metrics)
+        masked = {}
+        joined_sums: dict[str, tuple[int, ...]] = {}
+        # Metrics that share a name in the history must have the same holders. The first one decides
+        # which, so start with those that have the most.
+        for name in sorted(metrics, key=lambda name: len(holders.get(name, ())), reverse=True):
+            metric = metrics[name]
+            history_name = history_names[name]
+            members = tuple(sorted(set(holders.get(name, ()))))
+            if not self._is_hidden_among(members):
                 continue
-            purpose = f"metric {cohort.digest} {','.join(map(str, among))} {name}"
-            if is_histogram(name) and not isinstance(own, tuple):
-                if self._trust.coarse and not self._is_coarse(name, among, binning):
-                    continue
-                if (bins := binning.bins.get(name, 0)) in BIN_COUNTS:
-                    counts = ",".join(str(binning.eval_samples.get(index, 0)) for index in among)
-                    own, purpose = coarsen(own, bins), f"bins {bins} {counts} {purpose}"
-            keys = self._by_sign(
-                {
-                    i: self._common("encryption", cohort.by_index[i], purpose)
-                    for i in among
-                    if i != self._index
-                }
-            )
-            masked[name], sums[what] = (
-                hide_metric(*own, *keys) if isinstance(own, tuple) else hide_statistic(own, *keys),
-                among,
-            )
-        self._history.add(cohort.context.base, sums)
+            required = joined_sums.get(history_name) or self.required_members(context, history_name)
+            if required and required != members:
+                continue
+            is_score_histogram = is_histogram(name) and not isinstance(metric, tuple)
+            needs_coarse_bins = is_score_histogram and self._trust.coarse
+            if needs_coarse_bins and not self._is_coarse(name, members, binning):
+                continue
+            masked[name] = self._mask_metric(name, metric, members, binning)
+            joined_sums[history_name] = members
+        self._history.add(context.base, joined_sums)
         return masked
+
+    def _is_hidden_among(self, holders: Collection[int]) -> bool:
+        """Return whether a sum over these holders hides this worker's value."""
+        return (
+            self._index in holders
+            and set(holders) <= self.cohort.by_index.keys()
+            and self._count_organizations(holders) >= self._trust.min_organizations
+        )
+
+    def _mask_metric(
+        self,
+        name: str,
+        metric: tuple[float, int] | Statistic,
+        holders: Sequence[int],
+        binning: Binning,
+    ) -> str:
+        """Mask one metric. A histogram is first reduced to the requested bins, if there are any."""
+        # The keys depend on everything that the coordinator has said about this sum. So the masks
+        # cancel only if it has told all holders the same.
+        purpose = f"metric {self.cohort.digest} {','.join(map(str, holders))} {name}"
+        bins = binning.bins.get(name, 0)
+        if is_histogram(name) and not isinstance(metric, tuple) and bins in BIN_COUNTS:
+            metric = coarsen(metric, bins)
+            counts = ",".join(str(binning.eval_samples.get(index, 0)) for index in holders)
+            purpose = f"bins {bins} {counts} {purpose}"
+
+        others = [self.cohort.by_index[index] for index in holders if index != self._index]
+        added, subtracted = self._pairwise_keys(_ENCRYPTION, others, purpose)
+        if isinstance(metric, tuple):
+            value, weight = metric
+            return hide_metric(value, weight, added, subtracted)
+        return hide_statistic(metric, added, subtracted)
 
     def _is_coarse(self, name: str, holders: Sequence[int], binning: Binning) -> bool:
         """Return whether the sites' counts justify a histogram's bins.
@@ -362,27 +405,18 @@ class Member:
         """
         counts = [binning.eval_samples.get(index, 0) for index in holders]
         sites = self._trust.organizations(self.cohort.by_index[index] for index in holders)
-        most = choose_bins(
+        max_bins = choose_bins(
             (site, count) for site, count in zip(sites, counts, strict=True) if site != ORGANIZER
         )
         bins = binning.bins.get(name, 0)
-        return (
-            bins in BIN_COUNTS
-            and bins <= most
-            and binning.eval_samples.get(self._index, 0) <= binning.own_samples
-        )
-
-    def _by_sign(self, common: Mapping[int, bytes]) -> tuple[list[bytes], list[bytes]]:
-        """Split this worker's pairwise keys into those whose masks it adds and those whose masks it
-        subtracts.
-        """
-        return [key for index, key in common.items() if index > self._index], [
-            key for index, key in common.items() if index < self._index
-        ]
+        # An overstated count would justify finer bins.
+        is_count_honest = binning.eval_samples.get(self._index, 0) <= binning.own_samples
+        return bins in BIN_COUNTS and bins <= max_bins and is_count_honest
 
     def masks(self, encrypted_shares: Mapping[int, str]) -> tuple[tuple[int, ...], Masks]:
-        """Return the largest exponent of each scaled tensor among the members, and the masks for
-        this worker's update.
+        """Return the exponents of the sum, and the masks for this worker's update.
+
+        The exponent of each scaled tensor is the largest one among the members.
 
         Only the process that generated the keys may do this. Another process may have trained
         different weights, and reusing the masks would reveal their difference.
@@ -392,31 +426,29 @@ class Member:
         InvalidSharesError
             Some members have not sent valid shares.
         """
-        own = self._state.exponents
+        local_exponents = self._state.exponents
         assert self._offered is not None, "generate new keys first"
-        assert own is not None, "the keys are only for metrics"
-        received = {one.index: self._receive(one, encrypted_shares) for one in self._others}
-        if invalid := [
-            index
-            for index, content in received.items()
-            if content is None or len(content.exponents) != len(own)
-        ]:
-            raise InvalidSharesError(invalid)
-        exponents = tuple(
-            map(
-                max,
-                zip(
-                    own,
-                    *(content.exponents for content in received.values() if content),
-                    strict=True,
-                ),
-            )
-        )
+        assert local_exponents is not None, "the keys are only for metrics"
+
+        # 1. Collect the exponents of all members. They came with their shares.
+        all_exponents = [local_exponents]
+        invalid_senders = []
+        for member in self._others:
+            received = self._receive(member, encrypted_shares)
+            if received is None or len(received.exponents) != len(local_exponents):
+                invalid_senders.append(member.index)
+            else:
+                all_exponents.append(received.exponents)
+        if invalid_senders:
+            raise InvalidSharesError(invalid_senders)
+        exponents = tuple(max(of_tensor) for of_tensor in zip(*all_exponents, strict=True))
+
+        # 2. Derive the keys of the masks. They depend on the exponents, so that the masks cancel
+        # only if all members use the same ones.
         purpose = self.cohort.mask_purpose(exponents)
-        added, subtracted = self._by_sign(
-            {one.index: self._common("pair", one, purpose) for one in self._others}
-        )
-        return exponents, Masks([self._secret("own").derive(purpose), *added], subtracted)
+        added, subtracted = self._pairwise_keys(_PAIR, self._others, purpose)
+        self_mask_key = self._secret(_SELF_MASK).derive(purpose)
+        return exponents, Masks([self_mask_key, *added], subtracted)
 
     def included(self, counted: Collection[int]) -> list[int]:
         """Return the members among the workers that the coordinator says it has counted."""
@@ -427,31 +459,34 @@ class Member:
 
         At most one list is ever signed per round.
         """
-        cohort = self.cohort
-        text = cohort.counted_text(counted).decode()
-        if text != self._state.signed:
-            self._refuse_round(cohort.context)
-            if (organizations := self._count(counted)) < self._trust.min_organizations:
-                raise ProtocolViolationError(
-                    Violation.SMALL_SUM,
-                    (
-                        f"{pluralize(organizations, 'organization')} would be included; this "
-                        f"worker requires {self._trust.min_organizations}"
-                    ),
-                )
-            included = self.included(counted)
-            self._refuse_other_members(cohort.context, included)
-            if not self._state.is_empty:
-                self._history.add(cohort.context.base, {UPDATES: included})
-                # Another job of this site may have come first.
-                self._refuse_other_members(cohort.context, included)
-            self._keep(
-                signed=text,
-                signed_rounds={
-                    **self._state.signed_rounds,
-                    cohort.context.run: cohort.context.round,
-                },
+        context = self.cohort.context
+        text = self.cohort.counted_text(counted).decode()
+        if text == self._state.signed:
+            return sign(self._key, text.encode())  # a repeated request reveals nothing new
+
+        # 1. Check the list.
+        self._refuse_round(context)
+        organizations = self._count_organizations(counted)
+        if organizations < self._trust.min_organizations:
+            raise ProtocolViolationError(
+                Violation.SMALL_SUM,
+                (
+                    f"{pluralize(organizations, 'organization')} would be included; this "
+                    f"worker requires {self._trust.min_organizations}"
+                ),
             )
+        included = self.included(counted)
+        self._refuse_other_members(context, included)
+
+        # 2. Record its members, which binds later sums from the same global model. Then check
+        # again, because another job of this site may have recorded different members first.
+        if not self._state.is_empty:
+            self._history.add(context.base, {UPDATES: included})
+            self._refuse_other_members(context, included)
+
+        # 3. Persist that this round is signed, before the signature exists.
+        signed_rounds = {**self._state.signed_rounds, context.run: context.round}
+        self._update_state(signed=text, signed_rounds=signed_rounds)
         return sign(self._key, text.encode())
 
     def open(
@@ -460,10 +495,10 @@ class Member:
         signatures: Mapping[int, str],
         encrypted_shares: Mapping[int, str],
     ) -> dict[int, str]:
-        """Reveal one share per member: of its self-mask key if its update is included, otherwise of
-        its pairwise key.
+        """Reveal one share per member, if enough members have signed the same list.
 
-        A member whose encrypted share is invalid is left out.
+        It is a share of the member's self-mask key if its update is included, and otherwise of its
+        pairwise key. A member whose encrypted share is invalid is left out.
 
         Parameters
         ----------
@@ -476,16 +511,17 @@ class Member:
         """
         cohort = self.cohort
         text = cohort.counted_text(counted)
-        valid = [
-            one
-            for one in cohort.members
-            if is_signed(one.signer, signatures.get(one.index, ""), text)
+        signers = [
+            member
+            for member in cohort.members
+            if is_signed(member.signer, signatures.get(member.index, ""), text)
         ]
-        if len(valid) < cohort.threshold:
+        # Otherwise the coordinator could collect both secrets of a member with different lists.
+        if len(signers) < cohort.threshold:
             raise ProtocolViolationError(
                 Violation.UNSIGNED_SUM,
                 (
-                    f"{pluralize(len(valid), 'member has', 'members have')} signed the list of "
+                    f"{pluralize(len(signers), 'member has', 'members have')} signed the list of "
                     f"included members; {cohort.threshold} are required"
                 ),
             )
@@ -503,25 +539,33 @@ class Member:
         others sign a shorter list, too few are left to reveal the self-mask of a member that it
         omits.
         """
-        return (
-            self._reveal(counted, encrypted_shares)
-            if self.cohort.by_index.keys() <= set(counted)
-            else None
-        )
+        is_complete = self.cohort.by_index.keys() <= set(counted)
+        if not is_complete:
+            return None
+        return self._reveal(counted, encrypted_shares)
 
     def _reveal(
         self, counted: Collection[int], encrypted_shares: Mapping[int, str]
     ) -> dict[int, str]:
-        # The others may have reached the threshold before this worker was asked.
+        """Return the one share of each member that the list ``counted`` allows, in hex."""
+        # Check and sign the list first. The others may have reached the threshold before this
+        # worker was asked to.
         self.agree(counted)
-        pair, own = self._shares
-        received = {one.index: self._receive(one, encrypted_shares) for one in self._others}
-        received[self._index] = _Received(_raw(pair[self._index]), _raw(own[self._index]), ())
-        return {
-            index: (one.own if index in counted else one.pair).hex()
-            for index, one in sorted(received.items())
-            if one is not None
-        }
+
+        pair_share = self._split_secret(_PAIR)[self._index]
+        self_mask_share = self._split_secret(_SELF_MASK)[self._index]
+        shares = {self._index: _Received(pair_share, self_mask_share, exponents=())}
+        for member in self._others:
+            received = self._receive(member, encrypted_shares)
+            if received is not None:
+                shares[member.index] = received
+
+        # Never reveal both shares of a member: together, its two secrets unmask its update.
+        revealed = {}
+        for index, received in sorted(shares.items()):
+            share = received.self_mask_share if index in counted else received.pair_share
+            revealed[index] = share.hex()
+        return revealed
 
     # -- checks ------------------------------------------------------------------------------------
 
@@ -536,37 +580,45 @@ class Member:
             raise ProtocolViolationError(Violation.SECOND_SUM, detail)
 
     def _refuse_other_members(self, context: SumContext, members: Collection[int]) -> None:
-        if (required := self.required_members(context)) and set(required) != set(members):
-            why = (
-                "an earlier sum from the same global model had them"
-                if self._history.members(context.base)
-                else "members: all"
-            )
-            detail = (
-                f"this worker joins only a sum of the workers {', '.join(map(str, required))} "
-                f"({why})"
-            )
-            raise ProtocolViolationError(Violation.OTHER_MEMBERS, detail)
+        """Refuse a sum of updates whose members differ from the `required_members`."""
+        required = self.required_members(context)
+        if not required or set(required) == set(members):
+            return
+        if self._history.members(context.base):
+            reason = "an earlier sum from the same global model had them"
+        else:
+            reason = "members: all"
+        indexes = ", ".join(map(str, required))
+        detail = f"this worker joins only a sum of the workers {indexes} ({reason})"
+        raise ProtocolViolationError(Violation.OTHER_MEMBERS, detail)
 
     def _group(self, context: SumContext) -> list[int]:
-        groups = split_groups(self._trust.workers, *self._trust.draw, context.round)
-        return next((group for group in groups if self._index in group), [])
+        """Return the indexes in this worker's group; none if the round has not sampled it."""
+        sample_size, seed = self._trust.draw
+        for group in split_groups(self._trust.workers, sample_size, seed, context.round):
+            if self._index in group:
+                return group
+        return []
 
-    def _count(self, indexes: Collection[int]) -> int:
+    def _count_organizations(self, indexes: Collection[int]) -> int:
         """Return the number of organizations among these members."""
-        return len(
-            set(
-                self._trust.organizations(
-                    one for one in self.cohort.members if one.index in indexes
-                )
-            )
-        )
+        members = [member for member in self.cohort.members if member.index in indexes]
+        return len(set(self._trust.organizations(members)))
 
-    def _check(self, cohort: SumCohort) -> None:
-        trust, members, own = self._trust, cohort.members, cohort.by_index.get(self._index)
-        if own is None or own.model_copy(update={"code": ""}) != (
-            self._offered or self._make_offer()
-        ):
+    def _check_cohort(self, cohort: SumCohort) -> None:
+        """Raise `ProtocolViolationError` unless it is safe to share secrets with these members."""
+        self._check_own_entry(cohort)
+        self._check_identities(cohort)
+        group = self._group(cohort.context)
+        self._check_group(cohort, group)
+        self._check_size(cohort)
+        self._check_threshold(cohort, group)
+
+    def _check_own_entry(self, cohort: SumCohort) -> None:
+        """Require this worker's latest keys, and the sum that they were made for."""
+        entry = cohort.by_index.get(self._index)
+        # The checksum of the code is not part of the offer that this class makes.
+        if entry is None or entry.model_copy(update={"code": ""}) != self._latest_offer():
             raise ProtocolViolationError(
                 Violation.OLD_COHORT, "the list does not contain the latest keys of this worker"
             )
@@ -578,77 +630,98 @@ class Member:
                     f"{cohort.context}"
                 ),
             )
-        for one in members:
-            if trust.roster is not None and trust.roster.get(one.index) not in {
-                one.signer,
-                ORGANIZER,
-            }:
+
+    def _check_identities(self, cohort: SumCohort) -> None:
+        """Require that each member's keys come from its organization, not from the coordinator."""
+        roster = self._trust.roster
+        for member in cohort.members:
+            # A slot of the organizer may have any key.
+            if roster is not None and roster.get(member.index) not in {member.signer, ORGANIZER}:
                 raise ProtocolViolationError(
                     Violation.UNKNOWN_KEY,
-                    f"the roster has a different key for worker-{one.index}, or none",
+                    f"the roster has a different key for worker-{member.index}, or none",
                 )
-            if one is not own and not is_signed(
-                one.signer, one.signature, one.text(cohort.context)
-            ):
+            if member is cohort.by_index[self._index]:
+                continue  # `_check_own_entry` has compared this entry, including its signature
+            if not is_signed(member.signer, member.signature, member.text(cohort.context)):
                 raise ProtocolViolationError(
                     Violation.UNKNOWN_KEY,
                     (
-                        f"the keys of worker-{one.index} are not signed by its organization for "
+                        f"the keys of worker-{member.index} are not signed by its organization for "
                         "this sum and these terms"
                     ),
                 )
-        group = self._group(cohort.context)
-        if outsiders := cohort.by_index.keys() - set(group):
+
+    def _check_group(self, cohort: SumCohort, group: Collection[int]) -> None:
+        """Require members of this worker's group, so that the coordinator cannot choose them."""
+        outsiders = cohort.by_index.keys() - set(group)
+        if outsiders:
             raise ProtocolViolationError(
                 Violation.OTHER_GROUP,
                 (
                     f"worker-{min(outsiders)} is not in this worker's group, in a job of "
-                    f"{trust.workers}"
+                    f"{self._trust.workers}"
                 ),
             )
-        signers = trust.organizations(members)
-        if len(set(signers)) < trust.min_organizations or len(cohort.by_index) < len(members):
+
+    def _check_size(self, cohort: SumCohort) -> None:
+        """Require enough organizations to hide an update, and no member that is listed twice."""
+        organizations = len(set(self._trust.organizations(cohort.members)))
+        has_duplicates = len(cohort.by_index) < len(cohort.members)
+        if organizations < self._trust.min_organizations or has_duplicates:
             raise ProtocolViolationError(
                 Violation.SMALL_COHORT,
                 (
-                    f"{pluralize(len(set(signers)), 'organization')}; this worker requires "
-                    f"{trust.min_organizations}"
+                    f"{pluralize(organizations, 'organization')}; this worker requires "
+                    f"{self._trust.min_organizations}"
                 ),
             )
-        minimum = unmasking_threshold(len(group), signers, trust.colluding)
-        if self._state.exponents is not None and self.required_members(cohort.context):
+
+    def _check_threshold(self, cohort: SumCohort, group: Collection[int]) -> None:
+        """Require that enough members must cooperate to unmask the sum."""
+        member_count = len(cohort.members)
+        organizations = self._trust.organizations(cohort.members)
+        minimum = unmasking_threshold(len(group), organizations, self._trust.colluding)
+
+        # If this worker requires certain members in a sum of updates, all must be needed to unmask
+        # it. Otherwise members that require less could unmask a smaller sum without this one.
+        is_sum_of_updates = self._state.exponents is not None
+        if is_sum_of_updates and self.required_members(cohort.context):
             self._refuse_other_members(cohort.context, cohort.by_index)
-            # Otherwise members that require less could unmask a smaller sum without this one.
-            minimum = max(minimum, len(members))
-        if not minimum <= cohort.threshold <= len(members):
+            minimum = max(minimum, member_count)
+
+        if not minimum <= cohort.threshold <= member_count:
             detail = (
-                f"{cohort.threshold} of {len(members)} members could unmask the sum; this worker "
+                f"{cohort.threshold} of {member_count} members could unmask the sum; this worker "
                 f"requires at least {minimum}"
             )
             raise ProtocolViolationError(Violation.SMALL_COHORT, detail)
 
-    def _receive(self, sender: KeyOffer, encrypted_shares: Mapping[int, str]) -> _Received | None:
+    def _receive(self, member: KeyOffer, encrypted_shares: Mapping[int, str]) -> _Received | None:
         """Decrypt what a member has sent.
 
         Return None if that fails, or if its exponents are not those that it committed to.
         """
-        key = self._share_key(sender, sender.index, self._index)
+        key = self._share_key(member, sender=member.index, receiver=self._index)
         try:
-            content = decrypt_share(key, bytes.fromhex(encrypted_shares.get(sender.index, "")))
-            exponents = struct.unpack(
-                f"<{len(content) // 2 - 3 * KEY_BYTES // 2}h", content[3 * KEY_BYTES :]
-            )
-        except (InvalidTag, ValueError, struct.error):
+            content = decrypt_share(key, bytes.fromhex(encrypted_shares.get(member.index, "")))
+        except (InvalidTag, ValueError):
             return None
-        is_committed = hashlib.sha256(content[2 * KEY_BYTES :]).hexdigest() == sender.scales
-        is_valid = is_committed and all(
-            NO_CHANGE <= exponent <= MAX_EXPONENT for exponent in exponents
-        )
-        return (
-            _Received(content[:KEY_BYTES], content[KEY_BYTES : 2 * KEY_BYTES], exponents)
-            if is_valid
-            else None
-        )
+
+        # The content has two shares and a salt, of 32 bytes each, and the exponents as int16.
+        salt_start = 2 * KEY_BYTES
+        exponents_start = 3 * KEY_BYTES
+        exponent_count, odd_bytes = divmod(len(content) - exponents_start, 2)
+        if exponent_count < 0 or odd_bytes:
+            return None
+        exponents = struct.unpack(f"<{exponent_count}h", content[exponents_start:])
+
+        # The commitment keeps a member from announcing different exponents to different members.
+        if hashlib.sha256(content[salt_start:]).hexdigest() != member.scales:
+            return None
+        if not all(NO_CHANGE <= exponent <= MAX_EXPONENT for exponent in exponents):
+            return None
+        return _Received(content[:KEY_BYTES], content[KEY_BYTES:salt_start], exponents)
 
     # -- secrets -----------------------------------------------------------------------------------
 
@@ -663,59 +736,75 @@ class Member:
 
     @property
     def _others(self) -> list[KeyOffer]:
-        return [one for one in self.cohort.members if one.index != self._index]
+        return [member for member in self.cohort.members if member.index != self._index]
 
     @property
-    def _scales(self) -> bytes:
+    def _salted_exponents(self) -> bytes:
         """A salt followed by the exponents.
 
         Without the salt, their hash would reveal them to a brute-force search.
         """
-        return derive(bytes.fromhex(self._state.root), "salt") + pack_exponents(
-            self._state.exponents or ()
-        )
+        salt = derive(bytes.fromhex(self._state.root), "salt")
+        return salt + pack_exponents(self._state.exponents or ())
 
     def _secret(self, purpose: str) -> Secret:
-        if self._secrets[0] != self._state.root:
-            self._secrets = self._state.root, {}
-        root, secrets = self._secrets
-        if purpose not in secrets:
-            secrets[purpose] = Secret.from_root(bytes.fromhex(root), purpose)
-        return secrets[purpose]
+        root = self._state.root
+        if root != self._cached_root:
+            self._cached_root = root
+            self._cached_secrets = {}
+        if purpose not in self._cached_secrets:
+            self._cached_secrets[purpose] = Secret.from_root(bytes.fromhex(root), purpose)
+        return self._cached_secrets[purpose]
+
+    def _latest_offer(self) -> KeyOffer:
+        """Return the latest keys. After a restart, they are derived again from the saved root."""
+        return self._offered or self._make_offer()
 
     def _make_offer(self) -> KeyOffer:
         assert self._state.context is not None
-        keys = {purpose: self._secret(purpose).public for purpose in ("pair", "own", "encryption")}
         offer = KeyOffer(
             index=self._index,
-            **keys,
-            scales=hashlib.sha256(self._scales).hexdigest(),
+            pair=self._secret(_PAIR).public,
+            own=self._secret(_SELF_MASK).public,
+            encryption=self._secret(_ENCRYPTION).public,
+            scales=hashlib.sha256(self._salted_exponents).hexdigest(),
             signer=public_text(self._key),
         )
-        return offer.model_copy(
-            update={"signature": sign(self._key, offer.text(self._state.context))}
-        )
+        signature = sign(self._key, offer.text(self._state.context))
+        return offer.model_copy(update={"signature": signature})
 
-    @property
-    def _shares(self) -> tuple[dict[int, int], dict[int, int]]:
-        """The shares of the secrets ``pair`` and ``own`` for all members, by index."""
-        cohort, root = self.cohort, bytes.fromhex(self._state.root)
-        pair, own = (
-            split(
-                self._secret(purpose).number,
-                coefficients(root, f"{purpose} share", cohort.threshold - 1),
-                cohort.by_index,
-            )
-            for purpose in ("pair", "own")
-        )
-        return pair, own
+    def _split_secret(self, purpose: str) -> dict[int, bytes]:
+        """Return each member's share of one of this worker's secrets, by index."""
+        cohort = self.cohort
+        root = bytes.fromhex(self._state.root)
+        polynomial = coefficients(root, f"{purpose} share", cohort.threshold - 1)
+        shares = split(self._secret(purpose).number, polynomial, cohort.by_index)
+        return {index: share.to_bytes(KEY_BYTES, "little") for index, share in shares.items()}
 
-    def _share_key(self, other: KeyOffer, sender: int, receiver: int) -> bytes:
-        return self._common(
-            "encryption", other, f"encryption {self.cohort.digest} {sender} {receiver}"
-        )
+    def _share_key(self, other: KeyOffer, *, sender: int, receiver: int) -> bytes:
+        """Return the key of the one message that ``sender`` encrypts for ``receiver``."""
+        purpose = f"encryption {self.cohort.digest} {sender} {receiver}"
+        return self._common_key(_ENCRYPTION, other, purpose)
 
-    def _common(self, kind: Literal["pair", "encryption"], other: KeyOffer, purpose: str) -> bytes:
+    def _pairwise_keys(
+        self, kind: str, others: Iterable[KeyOffer], purpose: str
+    ) -> tuple[list[bytes], list[bytes]]:
+        """Return the keys of the pairwise masks that this worker adds, and of those it subtracts.
+
+        Of each pair, the member with the lower index adds the mask, so that it cancels in the sum.
+        """
+        added = []
+        subtracted = []
+        for other in others:
+            key = self._common_key(kind, other, purpose)
+            if self._index < other.index:
+                added.append(key)
+            else:
+                subtracted.append(key)
+        return added, subtracted
+
+    def _common_key(self, kind: str, other: KeyOffer, purpose: str) -> bytes:
+        """Return a key that only this worker and ``other`` know, from their secrets of a kind."""
         try:
             return self._secret(kind).common(getattr(other, kind), purpose)
         except ValueError:
@@ -723,7 +812,3 @@ class Member:
                 Violation.UNKNOWN_KEY,
                 f"worker-{other.index} has a weak key that would let anyone decrypt its shares",
             ) from None
-
-
-def _raw(share: int) -> bytes:
-    return share.to_bytes(KEY_BYTES, "little")

@@ -1,5 +1,4 @@
-"""Secure aggregation of loss and metrics: the coordinator learns their weighted means, but no
-individual worker's values.
+"""Secure aggregation of loss and metrics: the coordinator learns only their weighted means.
 
 Not every worker has every metric, so each metric is summed separately among the workers that have
 it, its *holders*. Each pair of holders has a pairwise mask whose keys are not secret-shared. The
@@ -36,6 +35,7 @@ LARGEST_VALUE = 2.0**100
 """Up to this magnitude, the weighted values of a group fit in one ring element."""
 _MODULUS = 2**256
 _ONE = 2**96
+"""The ring element that stands for 1. Values are fixed-point numbers with 96 fractional bits."""
 
 
 def hide_metric(
@@ -43,13 +43,16 @@ def hide_metric(
 ) -> str:
     """Return the weighted value as a masked 256-bit ring element in hex. Each mask is 32 bytes."""
     masks = sum(map(int.from_bytes, added)) - sum(map(int.from_bytes, subtracted))
-    return f"{(round(value * _ONE) * weight + masks) % _MODULUS:064x}"
+    element = (round(value * _ONE) * weight + masks) % _MODULUS
+    return f"{element:064x}"
 
 
 def unmask_metric(elements: Iterable[str], weight: int) -> float:
     """Return the mean from the masked values of all holders, whose weights add up to ``weight``."""
     total = sum(int(element, 16) for element in elements)
-    return ((total + _MODULUS // 2) % _MODULUS - _MODULUS // 2) / (weight * _ONE)
+    # The upper half of the ring stands for negative numbers.
+    signed_total = (total + _MODULUS // 2) % _MODULUS - _MODULUS // 2
+    return signed_total / (weight * _ONE)
 
 
 def name_statistic(name: str, statistic: Statistic) -> str:
@@ -59,7 +62,7 @@ def name_statistic(name: str, statistic: Statistic) -> str:
 
 def metric_name(summed: str) -> str:
     """Return the name that the task gave to a statistic."""
-    return summed.split("/", 2)[2]
+    return summed.split("/", 2)[2]  # it follows the kind and the number of classes
 
 
 def is_histogram(summed: str) -> bool:
@@ -68,18 +71,19 @@ def is_histogram(summed: str) -> bool:
 
 
 def name_sums(names: Collection[str]) -> dict[str, str]:
-    """Map each of a worker's metrics to its name in the `SumHistory`, which allows one set of
-    holders per name and global model.
+    """Map each of a worker's metrics to its name in the `SumHistory`.
 
-    Statistics overlap: F1 and recall share the same counts, which also determine accuracy. Summing
-    two of them over different holders would reveal the difference, so all statistics share one
-    name, unless all are plain means.
+    The history allows one set of holders per name and global model. Statistics overlap: F1 and
+    recall share the same counts, which also determine accuracy. Summing two of them over different
+    holders would reveal the difference, so all statistics share one name, unless all are plain
+    means.
     """
-    overlap = any(
-        name.startswith(STATISTIC) and name.removeprefix(STATISTIC).partition("/")[0] not in MEANS
-        for name in names
-    )
-    return {name: STATISTIC if overlap and name.startswith(STATISTIC) else name for name in names}
+    history_names = {name: name for name in names}
+    statistics = [name for name in names if name.startswith(STATISTIC)]
+    kinds = [name.removeprefix(STATISTIC).partition("/")[0] for name in statistics]
+    if any(kind not in MEANS for kind in kinds):
+        history_names |= dict.fromkeys(statistics, STATISTIC)
+    return history_names
 
 
 def hide_statistic(
@@ -89,52 +93,64 @@ def hide_statistic(
 
     Each mask is the SHAKE-256 of a key.
     """
-    width = KINDS[statistic.kind].entry_bytes
-    length = width * (statistic.size + 1)
-    positive, negative = bytearray(length), bytearray(length)
+    entry_bytes = KINDS[statistic.kind].entry_bytes
+    length = entry_bytes * (statistic.size + 1)  # one more entry for the flag at the end
+
+    # 1. Form the sum of entry * 256**offset. Writing the magnitudes into two byte strings is much
+    # faster than adding long integers one by one.
+    positive = bytearray(length)
+    negative = bytearray(length)
     for index, entry in statistic.sent_entries.items():
-        (positive if entry > 0 else negative)[index * width : (index + 1) * width] = abs(
-            entry
-        ).to_bytes(width, "little")
-    plus, minus = (
-        sum(
-            int.from_bytes(part, "little")
-            for part in (own, *(hashlib.shake_256(key).digest(length) for key in keys))
-        )
-        for own, keys in ((positive, added), (negative, subtracted))
-    )
-    return base64.b64encode(
-        ((plus - minus) & ((1 << 8 * length) - 1)).to_bytes(length, "little")
-    ).decode()
+        target = positive if entry > 0 else negative
+        offset = index * entry_bytes
+        target[offset : offset + entry_bytes] = abs(entry).to_bytes(entry_bytes, "little")
+    total = int.from_bytes(positive, "little") - int.from_bytes(negative, "little")
+
+    # 2. Apply the masks.
+    total += sum(_expand_mask(key, length) for key in added)
+    total -= sum(_expand_mask(key, length) for key in subtracted)
+    return base64.b64encode(_low_bytes(total, length)).decode()
+
+
+def _expand_mask(key: bytes, length: int) -> int:
+    return int.from_bytes(hashlib.shake_256(key).digest(length), "little")
+
+
+def _low_bytes(number: int, length: int) -> bytes:
+    """Return ``number`` modulo ``256**length``, in little-endian bytes."""
+    all_bits = (1 << (8 * length)) - 1
+    return (number & all_bits).to_bytes(length, "little")
 
 
 def unmask_statistic(summed: str, elements: Iterable[str]) -> Statistic | None:
-    """Return the sum of the masked statistics of all holders; None if its name or an element is
-    malformed, or the sum is out of range.
+    """Return the sum of the masked statistics of all holders.
+
+    Return None if its name or an element is malformed, or if the sum is out of range.
     """
     try:
         kind, classes, _ = summed.removeprefix(STATISTIC).split("/", 2)
         empty = Statistic.from_text(f"{kind}/{classes}/")
-        parts = [base64.b64decode(element, validate=True) for element in elements]
+        terms = [base64.b64decode(element, validate=True) for element in elements]
     except ValueError:
         return None
-    width = KINDS[kind].entry_bytes
-    length, half = width * (empty.size + 1), 1 << 8 * width - 1
-    if any(len(part) != length for part in parts):
+    entry_bytes = KINDS[kind].entry_bytes
+    entry_count = empty.size + 1  # one more entry for the flag at the end
+    length = entry_bytes * entry_count
+    if any(len(term) != length for term in terms):
         return None
-    # So that a negative entry does not borrow from the next one.
-    parts.append(half.to_bytes(width, "little") * (empty.size + 1))
-    data = (
-        sum(int.from_bytes(part, "little") for part in parts) & ((1 << 8 * length) - 1)
-    ).to_bytes(length, "little")
-    *entries, dependent = (
-        int.from_bytes(data[start : start + width], "little") - half
-        for start in range(0, length, width)
-    )
-    statistic = Statistic(
-        kind,
-        empty.classes,
-        {index: entry for index, entry in enumerate(entries) if entry},
-        bool(dependent),
-    )
+
+    # 1. Add the terms, which cancels the masks. A bias of half its range is added to each entry, so
+    # that a negative entry does not borrow from the next one.
+    bias = 1 << (8 * entry_bytes - 1)
+    terms.append(bias.to_bytes(entry_bytes, "little") * entry_count)
+    total = _low_bytes(sum(int.from_bytes(term, "little") for term in terms), length)
+
+    # 2. Cut the sum into its entries, and remove the bias.
+    entries = [
+        int.from_bytes(total[offset : offset + entry_bytes], "little") - bias
+        for offset in range(0, length, entry_bytes)
+    ]
+    is_dependent = bool(entries.pop())
+    nonzero_entries = {index: entry for index, entry in enumerate(entries) if entry}
+    statistic = Statistic(kind, empty.classes, nonzero_entries, is_dependent)
     return statistic if statistic.is_valid else None

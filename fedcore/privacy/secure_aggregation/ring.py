@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 Words: TypeAlias = "NDArray[np.uint64]"
 
+CHUNK_WORDS = 2**16
+"""Words that are processed at once, so that they fit in the CPU cache along with their masks."""
 DIGIT_BITS = 32
 DIGIT_MASK = 2**DIGIT_BITS - 1
 _PACKED = {32: np.dtype("<u4"), 40: np.dtype([("low", "<u4"), ("high", "u1")]), 64: np.dtype("<u8")}
@@ -29,14 +31,16 @@ def pack(words: Words, width: int, out: memoryview) -> None:
     if width == 40 and kernels is not None:
         kernels.pack_elements(words, packed.view(np.uint8))
     elif width == 40:
-        packed["low"], packed["high"] = words, words >> np.uint64(32)
+        packed["low"] = words
+        packed["high"] = words >> np.uint64(32)
     else:
         packed[:] = words
 
 
 def pack_digits(words: Words, digits: int, out: memoryview) -> None:
-    """Propagate the carries of elements, given as uint64 ``words`` of shape (n * digits,), and
-    write them to the start of ``out``.
+    """Propagate the carries of ring elements, and write their digits to the start of ``out``.
+
+    ``words`` is uint64, of shape (n * digits,).
     """
     packed = np.frombuffer(out, _PACKED[DIGIT_BITS], words.size)
     if kernels is not None:
@@ -47,34 +51,38 @@ def pack_digits(words: Words, digits: int, out: memoryview) -> None:
 
 
 def add_packed(words: Words, body: memoryview, width: int, *, subtract: bool = False) -> None:
-    """Add the first n packed words of ``body`` to ``words``, a contiguous uint64 array of shape
-    (n,), in place, or subtract them.
+    """Add the first n packed words of ``body`` to ``words`` in place, or subtract them.
+
+    ``words`` is a contiguous uint64 array of shape (n,). A packed word has ``width`` bits.
     """
     packed = np.frombuffer(body, np.uint8, words.size * width // 8)
     if width < 64 and kernels is not None:
         kernels.add_elements(words, packed, subtract=subtract)
         return
-    # Eight bytes are read at a stride of five. The three extra bytes belong to the next word and
-    # land in the ignored bits.
-    other = (
-        np.ndarray(words.size, "<u8", packed.tobytes() + bytes(3), strides=(5,))
-        if width == 40
-        else packed.view(_PACKED[width])
-    )
-    (np.subtract if subtract else np.add)(words, other, out=words)
+    terms: NDArray[Any]
+    if width == 40:
+        # Eight bytes are read at a stride of five. The three extra bytes belong to the next word
+        # and land in the ignored bits.
+        terms = np.ndarray(words.size, "<u8", packed.tobytes() + bytes(3), strides=(5,))
+    else:
+        terms = packed.view(_PACKED[width])
+    if subtract:
+        words -= terms
+    else:
+        words += terms
 
 
 def signed(words: Words, width: int) -> NDArray[np.int64]:
-    """Return uint64 words as int64 from ``-2**(width - 1)`` to ``2**(width - 1) - 1``, with the
-    same shape.
-    """
-    unused = 64 - width
-    return (words << np.uint64(unused)).view(np.int64) >> unused
+    """Read the low ``width`` bits of uint64 words as signed numbers: int64 of the same shape."""
+    # The first shift drops the carries, and the second extends the sign.
+    unused_bits = 64 - width
+    return (words << np.uint64(unused_bits)).view(np.int64) >> unused_bits
 
 
 def carry(digits: NDArray[np.int64]) -> None:
-    """Propagate carries in an int64 array of shape (elements, digits), so that all digits but the
-    last are from 0 to 2**32 - 1.
+    """Propagate carries in place, so that all digits but the last are in [0, 2**32).
+
+    ``digits`` is int64, of shape (elements, digits).
     """
     for column in range(digits.shape[1] - 1):
         digits[:, column + 1] += digits[:, column] >> DIGIT_BITS

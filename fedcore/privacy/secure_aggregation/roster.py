@@ -21,23 +21,23 @@ def _checked_key(text: str) -> str:
     return text
 
 
-def read_roster(path: Path) -> dict[int, str]:
-    """Return the public keys by worker index, from a YAML mapping of indexes, such as ``0-3,7``, to
-    keys.
+_Indexes = Annotated[str, AfterValidator(parse_indexes)]
+_Key = Annotated[str, AfterValidator(_checked_key)]
 
-    A slot of the organizer has the word ``organizer`` instead of a key, and an unused slot
-    ``nobody``.
+
+def read_roster(path: Path) -> dict[int, str]:
+    """Return the public keys by worker index.
+
+    The file is a YAML mapping of indexes, such as ``0-3,7``, to keys. A slot of the organizer has
+    the word ``organizer`` instead of a key, and an unused slot ``nobody``.
 
     Raises
     ------
     ValueError
         The file cannot be read or is invalid. The message names file and line.
     """
-    entries = load_settings(
-        path,
-        dict[
-            Annotated[str, AfterValidator(parse_indexes)],
-            Annotated[str, AfterValidator(_checked_key)],
-        ],
-    )
-    return {int(index): key for indexes, key in entries.items() for index in indexes}
+    roster = {}
+    for indexes, key in load_settings(path, dict[_Indexes, _Key]).items():
+        for index in indexes:
+            roster[int(index)] = key
+    return roster

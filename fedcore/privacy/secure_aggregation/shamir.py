@@ -1,5 +1,4 @@
-"""Shamir's secret sharing: any ``threshold`` shares reconstruct the secret, and fewer reveal
-nothing about it.
+"""Shamir's secret sharing: any ``threshold`` shares reconstruct the secret; fewer reveal nothing.
 
 The secret is the value at 0 of a polynomial over GF(2**255 - 19), and a share is its value at
 another point. This field holds the private keys of X25519.
@@ -27,6 +26,7 @@ def split(secret: int, coefficients: Sequence[int], indexes: Iterable[int]) -> d
     """
     shares = {}
     for index in indexes:
+        # Horner's rule. The secret is the constant term.
         value = 0
         for coefficient in reversed((secret, *coefficients)):
             value = (value * (index + 1) + coefficient) % PRIME
@@ -38,9 +38,12 @@ def combine(shares: Mapping[int, int]) -> int:
     """Reconstruct the secret from shares keyed by index, by Lagrange interpolation at 0."""
     secret = 0
     for index, share in shares.items():
-        above = below = 1
+        # The weight of a share is the product of x_other / (x_other - x), where x is index + 1.
+        numerator = 1
+        denominator = 1
         for other in shares:
             if other != index:
-                above, below = above * (other + 1) % PRIME, below * (other - index) % PRIME
-        secret += share * above * pow(below, -1, PRIME)
+                numerator = numerator * (other + 1) % PRIME
+                denominator = denominator * (other - index) % PRIME
+        secret += share * numerator * pow(denominator, -1, PRIME)
     return secret % PRIME

@@ -40,47 +40,49 @@ def recover_masks(
     UnmaskingError
         There are too few shares, or too many are wrong.
     """
-    secrets = {
-        one.index: _recover(
-            cohort, one.index, one.own if one.index in counted else one.pair, answers
-        )
-        for one in cohort.members
-    }
+    # 1. Reconstruct one secret of each member: that of its self-mask if its update is in the sum,
+    # and that of its pairwise masks if it has dropped out.
+    secrets = {}
+    for member in cohort.members:
+        public_key = member.own if member.index in counted else member.pair
+        secrets[member.index] = _recover(cohort, member.index, public_key, answers)
+
+    # 2. Every self-mask was added, so it must be subtracted.
     purpose = cohort.mask_purpose(exponents)
-    added: list[bytes] = []
     subtracted = [secrets[index].derive(purpose) for index in counted]
-    for lost in secrets.keys() - set(counted):
+
+    # 3. Pairwise masks have canceled, except those shared with a dropout. Of each pair, the member
+    # with the lower index has added the mask, and the other has subtracted it.
+    added = []
+    for dropout in secrets.keys() - set(counted):
         for index in counted:
-            key = secrets[lost].common(cohort.by_index[index].pair, purpose)
-            # The member with the lower index has added it.
-            (subtracted if index < lost else added).append(key)
+            key = secrets[dropout].common(cohort.by_index[index].pair, purpose)
+            if index < dropout:
+                subtracted.append(key)
+            else:
+                added.append(key)
     return Masks(added, subtracted)
 
 
 def _recover(
-    cohort: SumCohort, index: int, public: str, answers: Mapping[int, Mapping[int, str]]
+    cohort: SumCohort, index: int, public_key: str, answers: Mapping[int, Mapping[int, str]]
 ) -> Secret:
-    """Reconstruct the secret that matches this public key.
-
-    If the result is wrong, retry with each share left out in turn.
-    """
+    """Reconstruct the secret of the member at ``index`` that matches this public key."""
+    failure = f"the sum of round {cohort.context.round} cannot be unmasked: worker-{index}"
     shares = [
-        (giver, int.from_bytes(bytes.fromhex(answer[index]), "little"))
-        for giver, answer in sorted(answers.items())
+        (holder, int.from_bytes(bytes.fromhex(answer[index]), "little"))
+        for holder, answer in sorted(answers.items())
         if index in answer
     ]
-    if len(shares) >= cohort.threshold:
-        for first in range(len(shares)):
-            secret = Secret.from_number(
-                combine(dict((shares + shares)[first : first + cohort.threshold]))
-            )
-            if secret.public == public:
-                return secret
-    detail = (
-        f"{count(len(shares), 'share')}, {cohort.threshold} are needed"
-        if len(shares) < cohort.threshold
-        else "a share is wrong"
-    )
-    raise UnmaskingError(
-        f"the sum of round {cohort.context.round} cannot be unmasked: worker-{index}: {detail}"
-    )
+    if len(shares) < cohort.threshold:
+        raise UnmaskingError(
+            f"{failure}: {count(len(shares), 'share')}, {cohort.threshold} are needed"
+        )
+
+    # A share may be wrong. If there are spare ones, rotating the list leaves out each in turn.
+    for first in range(len(shares)):
+        rotated = shares[first:] + shares[:first]
+        secret = Secret.from_number(combine(dict(rotated[: cohort.threshold])))
+        if secret.public == public_key:
+            return secret
+    raise UnmaskingError(f"{failure}: a share is wrong")
