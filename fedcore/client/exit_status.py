@@ -113,6 +113,11 @@ class ExitStatus:
     """For `ExitReason.STOPPED`: the reason or the phase with which the job has ended."""
 
     @property
+    def message_with_detail(self) -> str:
+        """The full message, for the worker's own log."""
+        return f"{self.message}: {self.detail}" if self.detail else self.message
+
+    @property
     def fixed_message(self) -> str:
         """A message that is safe to send to an untrusted coordinator.
 

@@ -85,17 +85,17 @@ def only(message: _Message, fields: Collection[str]) -> _Message:
 
 def without_free_text(report: UpdateReport) -> UpdateReport:
     """Return a report whose free text is replaced by fixed sentences."""
-    declined = (
-        report.declined
-        if report.declined in {"", BUDGET_SPENT, PublicCause.POLICY}
-        else str(PublicCause.FAILED)
-    )
     if is_permanently_declined(report):
         declined = REDACTED_PERMANENT_DECLINE
+    elif report.declined in {"", BUDGET_SPENT, PublicCause.POLICY}:
+        declined = report.declined
+    else:
+        declined = str(PublicCause.FAILED)
+    baseline_problem = str(PublicCause.FAILED) if report.baseline_problem else ""
     return report.model_copy(
         update={
             "declined": declined,
             "detail": "",
-            "baseline_problem": report.baseline_problem and str(PublicCause.FAILED),
+            "baseline_problem": baseline_problem,
         }
     )

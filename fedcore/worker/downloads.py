@@ -1,6 +1,4 @@
-"""Download global models, as complete files or as deltas from the previous version
-(``transport.download``).
-"""
+"""Download global models, whole or as deltas from the previous one (``transport.download``)."""
 
 from __future__ import annotations
 
@@ -29,16 +27,23 @@ class ModelDownloader:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._kept: tuple[Base, memoryview] | None = None
+        self._cached: tuple[Base, memoryview] | None = None
 
     def fetch(self, base: Base, buffer: bytearray | None) -> bytearray:
         """Return a global model's file, which the caller may modify.
 
-        Raises like `download` and `Session.download`.
+        ``buffer`` is reused if it has the right size. Raises like `download` and
+        `Session.download`.
         """
-        file = self._derive(base, buffer) or self.download(base, buffer)
-        self._kept = (base, scratch_copy(memoryview(file))) if self._session.welcome.steps else None
-        self._session.kept_version = None if self._kept is None else base.version
+        file = self._derive(base, buffer)
+        if file is None:
+            file = self.download(base, buffer)
+        if self._session.welcome.steps:
+            self._cached = (base, scratch_copy(memoryview(file)))
+            self._session.cached_version = base.version
+        else:
+            self._cached = None
+            self._session.cached_version = None
         return file
 
     def download(self, base: Base, buffer: bytearray | None = None) -> bytearray:
@@ -60,30 +65,39 @@ class ModelDownloader:
         )
 
     def _derive(self, base: Base, buffer: bytearray | None) -> bytearray | None:
-        """Reconstruct a global model from the cached one and a delta, if possible."""
-        if self._kept is None:
+        """Make a global model from the cached one; None if it has to be downloaded whole."""
+        if self._cached is None:
             return None
-        before, kept = self._kept
-        if before.id == base.id:
-            file = (
-                buffer if buffer is not None and len(buffer) == len(kept) else bytearray(len(kept))
-            )
-            copy_into(memoryview(file), kept)
-            return file
-        if base.step is None or before.version + 1 != base.version:
+        cached_base, cached_file = self._cached
+        if cached_base.id == base.id:
+            if buffer is None or len(buffer) != len(cached_file):
+                buffer = bytearray(len(cached_file))
+            copy_into(memoryview(buffer), cached_file)
+            return buffer
+        if cached_base.version + 1 == base.version:
+            return self._apply_delta(cached_file, base, buffer)
+        return None
+
+    def _apply_delta(
+        self, previous: memoryview, base: Base, buffer: bytearray | None
+    ) -> bytearray | None:
+        """Download the delta from the previous version and add it; None if that does not work."""
+        if base.step is None:
             return None
-        layout = Layout.from_header(bytes(kept[: header_size(kept[:PREFIX_BYTES])]))
-        # A strategy's result need not have the same tensors.
-        if (size := base.bytes - saved_bytes(layout, base.step)) <= 0:
+        header_bytes = header_size(previous[:PREFIX_BYTES])
+        layout = Layout.from_header(bytes(previous[:header_bytes]))
+        delta_bytes = base.bytes - saved_bytes(layout, base.step)
+        # A strategy's result need not have the same tensors as the previous version.
+        if delta_bytes <= 0:
             return None
+
+        address = base.model_copy(update={"href": base.href + STEP_SUFFIX, "bytes": delta_bytes})
         try:
-            step = self._session.download(
-                base.model_copy(update={"href": base.href + STEP_SUFFIX, "bytes": size})
-            )
+            delta = self._session.download(address)
         except ModelGoneError:
             return None
         with suppress(InvalidHeaderError):
-            file = apply_step(layout, kept, memoryview(step), base.step, buffer)
+            file = apply_step(layout, previous, memoryview(delta), base.step, buffer)
             if xxhash.xxh3_128_hexdigest(file) == base.id:
                 return file
         log_event("step_unusable", version=base.version)

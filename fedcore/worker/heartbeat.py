@@ -54,11 +54,13 @@ class HeartbeatThread:
     def activity(self, round_number: int | None) -> Iterator[Activity]:
         """Send heartbeats until the block ends; the worker must be registered."""
         activity = Activity(round_number)
-        delay = (
-            self._session.welcome.heartbeat_seconds / 2 if round_number is None else _FIRST_SECONDS
-        )
+        if round_number is None:
+            delay = self._session.welcome.heartbeat_seconds / 2
+        else:
+            delay = _FIRST_SECONDS
         with self._changed:
-            self._activity, self._due_at = activity, time.monotonic() + delay
+            self._activity = activity
+            self._due_at = time.monotonic() + delay
             if self._stopping:
                 activity.superseded.set()
             if self._due_at < self._wakes_at:
@@ -77,9 +79,7 @@ class HeartbeatThread:
         return self._activity
 
     def stop_work(self) -> None:
-        """Mark the current activity and all later ones as superseded, because the worker is
-        stopping.
-        """
+        """Supersede the current activity and all later ones, because the worker is stopping."""
         with self._changed:
             self._stopping = True
             if self._activity is not None:
@@ -93,7 +93,7 @@ class HeartbeatThread:
         self._thread.join(_FIRST_SECONDS)
 
     def _run(self) -> None:
-        while (activity := self._next()) is not None:
+        while (activity := self._wait_until_due()) is not None:
             try:
                 self._send_heartbeats(activity)
             except WorkerExitError as error:
@@ -109,31 +109,41 @@ class HeartbeatThread:
                 activity.ended.wait()
         self._session.disconnect()
 
-    def _next(self) -> Activity | None:
+    def _wait_until_due(self) -> Activity | None:
         """Wait until an activity needs a heartbeat, and return it; None after `close`."""
         with self._changed:
             while not self._closed:
                 now = time.monotonic()
-                if self._activity is not None and now >= self._due_at:
+                if now < self._due_at:
+                    # Even if this activity ends first, the next one need not wake the thread.
+                    self._wakes_at = min(self._due_at, now + _FIRST_SECONDS)
+                    self._changed.wait(self._wakes_at - now)
+                elif self._activity is None:
+                    self._wakes_at = math.inf
+                    self._changed.wait()
+                else:
                     return self._activity
-                is_idle = self._activity is None and now >= self._due_at
-                self._wakes_at = math.inf if is_idle else min(self._due_at, now + _FIRST_SECONDS)
-                self._changed.wait(None if is_idle else self._wakes_at - now)
             return None
 
     def _send_heartbeats(self, activity: Activity) -> None:
         while not activity.ended.is_set():
             began = time.monotonic()
-            interval = self._session.welcome.heartbeat_seconds
-            try:
-                if activity.round is None or activity.superseded.is_set():
-                    self._session.ping()
-                else:
-                    # The coordinator delays its response by one interval.
-                    interval = _MIN_INTERVAL_SECONDS
-                    if self._session.heartbeat(activity.round, activity.done, wait=True).superseded:
-                        activity.superseded.set()
-            except SessionLostError as error:
-                self._session.renew(error.session)
-                interval = _MIN_INTERVAL_SECONDS
-            activity.ended.wait(max(0.0, began + interval - time.monotonic()))
+            next_at = began + self._send_heartbeat(activity)
+            activity.ended.wait(max(0.0, next_at - time.monotonic()))
+
+    def _send_heartbeat(self, activity: Activity) -> float:
+        """Send one heartbeat, and return the seconds from its start to the next one."""
+        interval = self._session.welcome.heartbeat_seconds
+        try:
+            # There is no progress to report, so only show that the worker is alive.
+            if activity.round is None or activity.superseded.is_set():
+                self._session.ping()
+                return interval
+            reply = self._session.heartbeat(activity.round, activity.done, wait=True)
+        except SessionLostError as error:
+            self._session.renew(error.session)
+            return _MIN_INTERVAL_SECONDS
+        if reply.superseded:
+            activity.superseded.set()
+        # The coordinator has already delayed its response by one interval.
+        return _MIN_INTERVAL_SECONDS

@@ -92,11 +92,10 @@ def _serve_metrics(options: WorkerOptions) -> Observer:
 
 def _end(options: WorkerOptions, status: ExitStatus) -> int:
     write_termination(options.termination_file, status, with_detail=options.termination_detail)
-    message = f"{status.message}: {status.detail}" if status.detail else status.message
     log_event(
         "worker_ended",
         reason=str(status.reason),
         exit_code=status.exit_code,
-        message=message or None,
+        message=status.message_with_detail or None,
     )
     return status.exit_code

@@ -49,7 +49,8 @@ TASKS = counter(
 RPC_ATTEMPTS = counter(
     "fedcore_worker_rpc_attempts_total",
     "Requests to the coordinator by result: answered, failed with a retry to follow, refused",
-    *(Label("method", METHOD_LABELS), Label("result", ("ok", "retry", "failed"), initial=("ok",))),
+    Label("method", METHOD_LABELS),
+    Label("result", ("ok", "retry", "failed"), initial=("ok",)),
 )
 PAYLOAD = counter(
     "fedcore_worker_payload_bytes_total",

@@ -19,7 +19,7 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import after_stop
 from fedcore.client.lifecycle import Contribution
-from fedcore.client.task_runner import describe_training, ordered_epochs
+from fedcore.client.task_runner import base_id, describe_training, ordered_epochs
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import Result
 from fedcore.worker.assembly import refuse_conflicts
@@ -60,8 +60,7 @@ class _AnsweredOrder:
 
 
 def _identity(order: TaskOrder) -> tuple[object, ...]:
-    base_id = None if order.base is None else order.base.id
-    return order.kind, order.round, base_id, order.counted, order.clients
+    return order.kind, order.round, base_id(order), order.counted, order.clients
 
 
 class OrderPipeline:

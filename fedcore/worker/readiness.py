@@ -1,6 +1,4 @@
-"""The file for a pod's readiness probe: it exists while the worker is registered, and for a grace
-period after that.
-"""
+"""The file for a pod's readiness probe, which exists while the coordinator responds."""
 
 from __future__ import annotations
 
@@ -30,9 +28,7 @@ class ReadinessFile:
         self._exists = False
 
     def refresh(self) -> None:
-        """Create the file if necessary, and restart the grace period, because the coordinator has
-        responded.
-        """
+        """Create the file and restart the grace period, because the coordinator has responded."""
         self._refreshed_at = time.monotonic()
         if self._path is not None and not self._exists:
             self._path.touch()

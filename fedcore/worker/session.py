@@ -24,7 +24,7 @@ from tenacity.nap import sleep_using_event
 from fedcore._util.process.log import log_event
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus, after_fault
+from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus, after_fault
 from fedcore.client.transport.errors import (
     CaFileError,
     HttpStatusError,
@@ -137,12 +137,12 @@ class Session:
         self._breach: ExitStatus | None = None
         """Set once a welcome has contradicted the first one. Every later call then ends the
         worker."""
-        self._given: dict[str, NextReply] = {}
+        self._last_replies: dict[str, NextReply] = {}
         """The response to the last report, keyed by its session. It may contain the next task."""
         self._attached: dict[tuple[str, str | None], bytes] = {}
         """The file that was attached to the current task, keyed by model checksum and download
         path."""
-        self.kept_version: int | None = None
+        self.cached_version: int | None = None
         """Version of the global model that the worker has cached, and to which it can apply a
         delta."""
         self._body_limit = BodyLimit()
@@ -151,10 +151,7 @@ class Session:
         self._retrying = Retrying(
             retry=retry_if_exception_type(TransientError),
             wait=_pause_seconds,
-            stop=lambda _state: (
-                self._stopping.is_set()
-                or self._silent_seconds() > self._options.unreachable_seconds
-            ),
+            stop=self._should_give_up,
             sleep=sleep_using_event(self._stopping),
             before_sleep=self._log_outage,
             reraise=True,
@@ -174,13 +171,11 @@ class Session:
     # -- calls, in the order in which a worker makes them ------------------------------------------
 
     def load_certificates(self) -> None:
-        """Load the trusted certificates, so that a wrong ``--ca-file`` is found before anything is
-        sent.
-        """
+        """Load the trusted certificates now, to find a wrong ``--ca-file`` at the start."""
         try:
             self._client.load_certificates()
         except CaFileError as error:
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
+            raise WorkerExitError.invalid(str(error)) from error
 
     def register(self, abilities: Abilities, stalled: str = "") -> Welcome:
         """Register, or register again with other abilities.
@@ -201,13 +196,17 @@ class Session:
 
     def next_task(self) -> TaskOrder:
         """Return the next task; wait for one up to a heartbeat interval."""
-        given, self._attached = self._given.pop(self.id, None), {}
-        if given is not None and given.task is not None:
-            if given.task.base is not None:
-                self._attached = {(given.task.base.id, given.attached): given.weights}
+        self._attached = {}
+        # The response to the last report may have brought the task, and its model.
+        reply = self._last_replies.pop(self.id, None)
+        if reply is not None and reply.task is not None:
+            if reply.task.base is not None:
+                self._attached[reply.task.base.id, reply.attached] = reply.weights
             self._ready.refresh()
-            return given.task
-        wait, began = self._poll_seconds(), time.monotonic()
+            return reply.task
+
+        wait = self._poll_seconds()
+        began = time.monotonic()
         order = self._call(
             TaskOrder, "fedcore.next_task", wait, wait_seconds=wait, interruptible=True
         )
@@ -225,9 +224,10 @@ class Session:
         ModelGoneError
             The version no longer exists.
         """
-        into = Download(
-            base.bytes, buffer if buffer is not None and len(buffer) == base.bytes else bytearray()
-        )
+        # Without a fitting buffer, take memory only as bytes arrive, whatever size is announced.
+        if buffer is None or len(buffer) != base.bytes:
+            buffer = bytearray()
+        into = Download(base.bytes, buffer)
         attached = self._attached.pop((base.id, base.href), None)
         if attached is not None and len(attached) == base.bytes:
             into.buffer[:] = attached
@@ -236,7 +236,7 @@ class Session:
         try:
             self._retry("get_weights", lambda: self._client.download(base, session, into))
         except HttpStatusError as error:
-            if error.status in {404, 410}:
+            if error.status in {HTTPStatus.NOT_FOUND, HTTPStatus.GONE}:
                 raise ModelGoneError from error
             raise self._refused(error, session) from error
         return into.buffer
@@ -246,7 +246,8 @@ class Session:
 
         With ``wait``, return when the round is over or after a heartbeat interval.
         """
-        wait_seconds, done = self._poll_seconds() if wait else 0.0, self._gate.clear_progress(done)
+        wait_seconds = self._poll_seconds() if wait else 0.0
+        done = self._gate.clear_progress(done)
         return self._call(
             HeartbeatReply,
             "fedcore.heartbeat",
@@ -267,46 +268,38 @@ class Session:
 
         Return the reply and the seconds of the upload, during which ``busy`` sends heartbeats.
         """
-        began, body = time.monotonic(), answer.body
+        began = time.monotonic()
+        uploaded = None
         with busy:
             report = self._gate.clear_report(order, answer)
-            uploaded = (
-                None
-                if body is None
-                else self._upload(order.round, report.base, body, report, answer.compression)
-            )
-        seconds = max(
-            time.monotonic() - began - ((uploaded and uploaded.waited_seconds) or 0.0), 0.0
-        )
-        if uploaded is None or uploaded.upload:
-            return self._submit(
-                order.round,
-                report.model_copy(update={"upload": "" if uploaded is None else uploaded.upload}),
-            ), seconds
-        return SubmitReply(
-            result=uploaded.result or Result.REJECTED, reason=uploaded.reason
-        ), seconds
+            if answer.body is not None:
+                uploaded = self._upload(order.round, answer.body, report, answer.compression)
+        seconds = time.monotonic() - began
+        if uploaded is None:
+            return self._submit(order.round, report, upload_id=""), seconds
+
+        # The time for which the coordinator held its response back is not part of the upload.
+        seconds = max(seconds - (uploaded.waited_seconds or 0.0), 0.0)
+        # The coordinator has stored the weights, and still needs the report.
+        if uploaded.upload:
+            return self._submit(order.round, report, upload_id=uploaded.upload), seconds
+        result = uploaded.result or Result.REJECTED
+        return SubmitReply(result=result, reason=uploaded.reason), seconds
 
     def _upload(
-        self,
-        round_number: int,
-        base_id: str,
-        body: memoryview,
-        report: UpdateReport,
-        compression: str,
+        self, round_number: int, body: memoryview, report: UpdateReport, compression: str
     ) -> UploadReply:
         """Upload the weights of an update with their report.
 
         If the reply has an ``upload`` id, the report has to be submitted as well.
         """
-        welcome, header = self.welcome, report.to_header()
-        session, limit = welcome.session, self._body_limit if welcome.resumable_uploads else None
-        headers = {
-            NEXT_HEADER: self._next_request().model_dump_json(exclude_none=True),
-            **({REPORT_HEADER: header} if header else {}),
-        }
-        headers |= {COMPRESSION_HEADER: compression} if compression else {}
-        upload = OutgoingUpload(self._client, round_number, base_id, body, session, headers, limit)
+        welcome = self.welcome
+        session = welcome.session
+        limit = self._body_limit if welcome.resumable_uploads else None
+        headers = self._upload_headers(report, compression)
+        upload = OutgoingUpload(
+            self._client, round_number, report.base, body, session, headers, limit
+        )
 
         def attempt() -> UploadReply | None:
             # The coordinator may have refused the last request before it ended, which some proxies
@@ -325,17 +318,26 @@ class Session:
                 reply = self._retry("put_upload", attempt)
         except UploadBlockedError as error:
             self._observer.request_ended("put_upload", "failed")
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
+            raise WorkerExitError.invalid(str(error)) from error
         except HttpStatusError as error:
             raise self._refused(error, session) from error
         self._keep_next(session, reply)
         return reply
 
-    def _submit(self, round_number: int, report: UpdateReport) -> SubmitReply:
-        """Report an uploaded update, the result of an evaluation, or the answer to a step of secure
-        aggregation.
-        """
+    def _upload_headers(self, report: UpdateReport, compression: str) -> dict[str, str]:
+        headers = {NEXT_HEADER: self._next_request().model_dump_json(exclude_none=True)}
+        # A report that is too long for a header is submitted after the upload.
+        report_header = report.to_header()
+        if report_header:
+            headers[REPORT_HEADER] = report_header
+        if compression:
+            headers[COMPRESSION_HEADER] = compression
+        return headers
+
+    def _submit(self, round_number: int, report: UpdateReport, upload_id: str) -> SubmitReply:
+        """Send a report by itself, or after the upload with this ID."""
         session = self.id
+        report = report.model_copy(update={"upload": upload_id})
         update = to_struct(report, defaults=False) | {"next": self._next_request().to_wire()}
         reply = self._call(SubmitReply, "fedcore.submit", round_number, update)
         self._keep_next(session, reply)
@@ -348,11 +350,11 @@ class Session:
         return NextRequest(
             wait_seconds=min(_NEXT_SECONDS, self.welcome.heartbeat_seconds / 4),
             model=True,
-            kept=self.kept_version,
+            kept=self.cached_version,
         )
 
     def _keep_next(self, session: str, reply: NextReply) -> None:
-        self._given = {session: reply}
+        self._last_replies = {session: reply}
         if reply.weights:
             self._observer.transferred("received", len(reply.weights))
 
@@ -388,9 +390,7 @@ class Session:
     # -- registration ------------------------------------------------------------------------------
 
     def _register(self, stalled: str = "") -> Welcome:
-        hello = self._gate.clear_hello(
-            self._hello().model_copy(update={"stalled": stalled or None})
-        )
+        hello = self._gate.clear_hello(self._hello(stalled))
 
         def attempt() -> Welcome:
             fields = hello.to_wire()
@@ -410,33 +410,43 @@ class Session:
             raise WorkerExitError(after_fault(fault)) from fault
         except HttpStatusError as error:
             raise self._refused(error, "") from error
-        if (
-            self._welcome is not None
-            and (breach := find_breach(self._welcome, welcome)) is not None
-        ):
-            self._breach = breach
-            # Keep the new session, so that the worker can leave the job.
-            self._welcome = self._welcome.model_copy(update={"session": welcome.session})
-            raise WorkerExitError(breach)
+        self._check_terms(welcome)
         self._welcome = welcome
         self._ready.refresh()
         self._observer.connected()
         return welcome
 
-    def _hello(self) -> Hello:
-        options = self._options
-        token = ""
-        if options.token_file is not None:
-            try:
-                token = options.token_file.read_text(encoding="utf-8").strip()
-            except OSError as error:
-                message = f"--token-file: cannot read {options.token_file}: {error.strerror}"
-                raise WorkerExitError(ExitStatus(ExitReason.INVALID, message)) from error
+    def _check_terms(self, welcome: Welcome) -> None:
+        """Raise `WorkerExitError` if a new welcome contradicts the previous one."""
+        if self._welcome is None:
+            return
+        breach = find_breach(self._welcome, welcome)
+        if breach is not None:
+            self._breach = breach
+            # Keep the new session, so that the worker can leave the job.
+            self._welcome = self._welcome.model_copy(update={"session": welcome.session})
+            raise WorkerExitError(breach)
+
+    def _read_token(self) -> str:
+        path = self._options.token_file
+        if path is None:
+            return ""
         try:
-            return Hello(
+            return path.read_text(encoding="utf-8").strip()
+        except OSError as error:
+            message = f"--token-file: cannot read {path}: {error.strerror}"
+            raise WorkerExitError.invalid(message) from error
+
+    def _hello(self, stalled: str) -> Hello:
+        options = self._options
+        token = self._read_token()
+        # A worker keeps the index that the coordinator has assigned to it.
+        index = options.index if self._welcome is None else self._welcome.index
+        try:
+            hello = Hello(
                 protocol=PROTOCOL,
                 name=options.display_name,
-                index=options.index if self._welcome is None else self._welcome.index,
+                index=index,
                 attempt=options.attempt,
                 instance=self._instance,
                 samples=self._abilities.samples,
@@ -454,7 +464,8 @@ class Session:
         except ValidationError as error:
             problem = error.errors()[0]
             message = f"cannot register: {problem['loc'][0]}: {problem['msg']}"
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message)) from error
+            raise WorkerExitError.invalid(message) from error
+        return hello.model_copy(update={"stalled": stalled or None})
 
     # -- retries and errors ------------------------------------------------------------------------
 
@@ -466,20 +477,17 @@ class Session:
         wait_seconds: float = 0.0,
         interruptible: bool = False,
     ) -> Reply:
+        """Call a method within the session, with retries, and parse its result as a ``reply``."""
         session = self.id
-        try:
-            answer = self._retry(
-                method_label(method),
-                lambda: _parse(
-                    reply,
-                    self._client.call(
-                        method,
-                        (session, *params),
-                        wait_seconds=wait_seconds,
-                        interruptible=interruptible,
-                    ),
-                ),
+
+        def attempt() -> Reply:
+            result = self._client.call(
+                method, (session, *params), wait_seconds=wait_seconds, interruptible=interruptible
             )
+            return _parse(reply, result)
+
+        try:
+            answer = self._retry(method_label(method), attempt)
         except RpcFaultError as fault:
             if fault.code == FaultCode.UNKNOWN_SESSION:
                 raise self._lost(session) from fault
@@ -499,62 +507,65 @@ class Session:
         RpcFaultError, HttpStatusError
             The coordinator refused the request.
         """
-
-        def observed_attempt() -> T:
-            if self._breach is not None:
-                raise WorkerExitError(self._breach)
-            try:
-                answer = attempt()
-            except TransientError as error:
-                if error.answered:
-                    self._answered_at = time.monotonic()
-                self._observer.request_ended(method, "retry")
-                raise
-            except HttpStatusError as error:
-                # The address worked before, so this is an outage. Only an upload size limit is
-                # permanent.
-                outage = (
-                    error.foreign
-                    and self._welcome is not None
-                    and error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE
-                )
-                self._observer.request_ended(method, "retry" if outage else "failed")
-                if outage:
-                    raise TransientError(str(error)) from error
-                raise
-            except RpcFaultError as fault:
-                self._answered_at = time.monotonic()
-                busy = fault.code == FaultCode.BUSY
-                self._observer.request_ended(method, "retry" if busy else "failed")
-                if busy:
-                    raise TransientError(fault.message, answered=True) from fault
-                raise
-            self._answered_at = time.monotonic()
-            self._observer.request_ended(method, "ok")
-            return answer
-
         try:
-            return self._retrying(observed_attempt)
+            return self._retrying(lambda: self._try_once(method, attempt))
         except TransientError as error:
             if self._stopping.is_set():
-                raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop")) from error
-            message = (
-                f"no answer from {self._options.coordinator} for {self._silent_seconds():.0f} s: "
-                f"{error}"
-            )
+                raise WorkerExitError(ASKED_TO_STOP) from error
+            seconds = self._silent_seconds()
+            message = f"no answer from {self._options.coordinator} for {seconds:.0f} s: {error}"
             raise WorkerExitError(ExitStatus(ExitReason.UNREACHABLE, message)) from error
+
+    def _try_once(self, method: str, attempt: Callable[[], T]) -> T:
+        """Make and count one attempt. Any error that is worth a retry becomes `TransientError`."""
+        if self._breach is not None:
+            raise WorkerExitError(self._breach)
+        try:
+            answer = attempt()
+        except TransientError as error:
+            if error.answered:
+                self._answered_at = time.monotonic()
+            self._observer.request_ended(method, "retry")
+            raise
+        except HttpStatusError as error:
+            if self._is_outage(error):
+                self._observer.request_ended(method, "retry")
+                raise TransientError(str(error)) from error
+            self._observer.request_ended(method, "failed")
+            raise
+        except RpcFaultError as fault:
+            self._answered_at = time.monotonic()
+            if fault.code == FaultCode.BUSY:
+                self._observer.request_ended(method, "retry")
+                raise TransientError(fault.message, answered=True) from fault
+            self._observer.request_ended(method, "failed")
+            raise
+        self._answered_at = time.monotonic()
+        self._observer.request_ended(method, "ok")
+        return answer
+
+    def _is_outage(self, error: HttpStatusError) -> bool:
+        """Return whether an error status only means that a proxy has lost the coordinator."""
+        # A proxy's limit on the size of uploads is permanent.
+        if error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            return False
+        # Before the first registration, the address may simply be wrong.
+        return error.foreign and self._welcome is not None
+
+    def _should_give_up(self, _state: RetryCallState) -> bool:
+        return self._stopping.is_set() or self._silent_seconds() > self._options.unreachable_seconds
 
     def _refused(self, error: HttpStatusError, session: str) -> SessionLostError | WorkerExitError:
         """Return the exception that the worker raises for an HTTP error status."""
-        if error.status == 401 and session:
+        if error.status == HTTPStatus.UNAUTHORIZED and session:
             return self._lost(session)
-        if error.status in {401, 403}:
+        if error.status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
             return WorkerExitError(ExitStatus(ExitReason.UNAUTHORIZED, str(error)))
         message = (
             f"{self._options.coordinator} does not answer like a FedCore coordinator; check the "
             f"address: {error}"
         )
-        return WorkerExitError(ExitStatus(ExitReason.INVALID, message))
+        return WorkerExitError.invalid(message)
 
     def _lost(self, session: str) -> SessionLostError:
         self._observer.disconnected()
@@ -593,15 +604,13 @@ def _parse(reply: type[Reply], answer: Any) -> Reply:
         return reply.model_validate(answer)
     except ValidationError as error:
         problem = error.errors()[0]
-        raise HttpStatusError(
-            200, f"invalid answer: {'.'.join(map(str, problem['loc']))}: {problem['msg']}"
-        ) from error
+        field = ".".join(map(str, problem["loc"]))
+        message = f"invalid answer: {field}: {problem['msg']}"
+        raise HttpStatusError(HTTPStatus.OK.value, message) from error
 
 
 def _pause_seconds(state: RetryCallState) -> float:
-    """Return the delay before the next attempt: the time that the coordinator requested, plus
-    jittered exponential backoff.
-    """
+    """Return the time that the coordinator has asked to wait, plus jittered exponential backoff."""
     error = state.outcome.exception() if state.outcome is not None else None
     requested = error.retry_after_seconds if isinstance(error, TransientError) else 0.0
     # Tenacity's own jitter draws from the global generator, which the task may be using in another

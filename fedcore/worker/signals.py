@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 EXIT_KILLED = 143
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_READ_BYTES = 4096
 
 
 class SignalHandler:
@@ -81,29 +82,55 @@ class SignalHandler:
         for action in self._on_stop:
             action()
 
-    def _watch(self, signals: int, lifeline: int | None) -> None:
-        watched = select.poll()
-        for descriptor in (signals, lifeline):
-            if descriptor is not None:
-                watched.register(descriptor, select.POLLIN)
+    def _watch(self, signal_pipe: int, lifeline: int | None) -> None:
+        pipes = SignalPipes(signal_pipe, lifeline)
         deadline: float | None = None
         while True:
-            timeout = None if deadline is None else max(0.0, deadline - time.monotonic()) * 1000
-            ready = [descriptor for descriptor, _ in watched.poll(timeout)]
-            if lifeline in ready and not os.read(lifeline, 4096):
+            timeout = None if deadline is None else max(0.0, deadline - time.monotonic())
+            stop_signals = pipes.wait(timeout)
+            if pipes.parent_has_ended:
                 os._exit(EXIT_KILLED)
-            numbers = os.read(signals, 64) if signals in ready else b""
-            for number in numbers:
-                # Only the watchdog can count repeated signals, because Ctrl-C and systemd send one
-                # to both processes.
-                if number not in STOP_SIGNALS or deadline is not None:
-                    continue
+            # Only the first signal counts here. Ctrl-C and systemd send one to both processes, so
+            # only the watchdog can tell whether a signal was repeated.
+            if stop_signals and deadline is None:
                 deadline = time.monotonic() + self._drain_seconds
-                self.stop(signal.Signals(number).name)
+                self.stop(stop_signals[0].name)
             if deadline is not None and time.monotonic() >= deadline:
                 log_event("drain_overdue", after_s=self._drain_seconds)
                 self._on_overdue()
                 os._exit(0)
+
+
+class SignalPipes:
+    """Waits for the two things that end a process from outside: a signal, and its parent's end.
+
+    Parameters
+    ----------
+    signal_pipe : int
+        Read end of the pipe to which `signal.set_wakeup_fd` writes one byte for each signal.
+    lifeline : int or None
+        Read end of a pipe that the parent keeps open.
+    """
+
+    def __init__(self, signal_pipe: int, lifeline: int | None) -> None:
+        self._signal_pipe = signal_pipe
+        self._lifeline = lifeline
+        self.parent_has_ended = False
+        self._poll = select.poll()
+        self._poll.register(signal_pipe, select.POLLIN)
+        if lifeline is not None:
+            self._poll.register(lifeline, select.POLLIN)
+
+    def wait(self, seconds: float | None) -> list[signal.Signals]:
+        """Wait for any signal or the parent's end, and return the `STOP_SIGNALS` that have come."""
+        milliseconds = None if seconds is None else seconds * 1000
+        readable = [descriptor for descriptor, _ in self._poll.poll(milliseconds)]
+        if self._lifeline in readable and not os.read(self._lifeline, _READ_BYTES):
+            self.parent_has_ended = True
+        if self._signal_pipe not in readable:
+            return []
+        numbers = os.read(self._signal_pipe, _READ_BYTES)
+        return [signal.Signals(number) for number in numbers if number in STOP_SIGNALS]
 
 
 def _ignore(_number: int, _frame: object) -> None:

@@ -1,5 +1,4 @@
-"""Decide when a task has stalled (``task.stallSeconds``), so that `fedcore.worker.watchdog` can
-kill and restart it.
+"""Decide when a task has stalled (``task.stallSeconds``), so that the watchdog can restart it.
 
 All times are on the watchdog's clock, which stands still while the machine or the processes are
 suspended, and ignores the time of day.
@@ -48,17 +47,22 @@ class StallRecord(NamedTuple):
 
         ``stall_seconds`` is the job's setting.
         """
-        default = FIRST_SECONDS if self.longest is None else max(FACTOR * self.longest, MIN_SECONDS)
-        return (stall_seconds or default) * 2.0**self.kills
+        if stall_seconds:
+            seconds: float = stall_seconds
+        elif self.longest is None:
+            seconds = FIRST_SECONDS
+        else:
+            seconds = max(FACTOR * self.longest, MIN_SECONDS)
+        return seconds * 2.0**self.kills
 
     def killed(self) -> StallRecord:
         """Return the record after a kill."""
         return self._replace(kills=min(self.kills + 1, _MAX_KILLS))
 
     def returned(self, seconds: float, silence: float, stall_seconds: int | None) -> StallRecord:
-        """Return the record after a completed call, which took ``seconds`` and went at most
-        ``silence`` seconds without progress.
+        """Return the record after a completed call.
 
+        The call took ``seconds``, and went at most ``silence`` seconds without progress.
         Doublings that this call did not need are undone. Otherwise the occasional hangs of a long
         study would add up to a limit of years.
         """
@@ -112,22 +116,27 @@ class StallTimer:
         self._shared = _Shared.from_buffer(mmap.mmap(-1, ctypes.sizeof(_Shared)))
         self._path = path
         self._saved = b""
+        """The records as they are in the file."""
         self.instance = uuid.uuid4().hex
         self.stalled = ""
-        # Without them, the next training counts as the first.
+        if path is not None:
+            self._load(path)
+
+    def _load(self, path: Path) -> None:
+        # If the file is missing or damaged, the next training counts as the first.
         with suppress(OSError, ValueError, TypeError, AttributeError, LookupError):
-            stored = {} if path is None else json.loads(path.read_bytes())
-            records = {
-                name: StallRecord(None if one[0] is None else float(one[0]), int(one[1]))
-                for name, one in stored.items()
-            }
-            self._saved = self._shared.records = json.dumps(records).encode()
+            records = {}
+            for action, (longest, kills) in json.loads(path.read_bytes()).items():
+                seconds = None if longest is None else float(longest)
+                records[action] = StallRecord(seconds, int(kills))
+            self._shared.records = json.dumps(records).encode()
+            self._saved = self._shared.records
 
     @property
     def _records(self) -> Mapping[str, StallRecord]:
         return _parse_records(self._shared.records)
 
-    def _keep(self, action: str, record: StallRecord) -> None:
+    def _set_record(self, action: str, record: StallRecord) -> None:
         if self._records.get(action) != record:
             self._shared.records = json.dumps({**self._records, action: record}).encode()
 
@@ -139,21 +148,24 @@ class StallTimer:
 
         Each ``action``, such as ``training``, has its own record.
         """
-        shared, record = self._shared, self._records.get(action, StallRecord())
-        self._save()
-        began = shared.progress_at = shared.clock
-        shared.action, shared.silence = action.encode(), 0.0
+        shared = self._shared
+        record = self._records.get(action, StallRecord())
+        self._save()  # the watchdog may have noted a kill
+        began = shared.clock
+        shared.progress_at = began
+        shared.action = action.encode()
+        shared.silence = 0.0
+        # The limit is set last, because it arms the watchdog.
         shared.limit = record.limit(stall_seconds)
         try:
             yield
         finally:
             shared.limit = 0.0
         self.progress()
-        if not superseded.is_set():  # otherwise it may have been cut short
-            self._keep(
-                action,
-                record.returned(round(shared.clock - began, 1), shared.silence, stall_seconds),
-            )
+        # A superseded call may have been cut short, so its duration means nothing.
+        if not superseded.is_set():
+            seconds = round(shared.clock - began, 1)
+            self._set_record(action, record.returned(seconds, shared.silence, stall_seconds))
             self._save()
 
     def progress(self) -> None:
@@ -161,10 +173,12 @@ class StallTimer:
         shared = self._shared
         now = shared.clock
         if now != shared.progress_at:
-            shared.silence, shared.progress_at = max(shared.silence, now - shared.progress_at), now
+            shared.silence = max(shared.silence, now - shared.progress_at)
+            shared.progress_at = now
 
     def _save(self) -> None:
-        if self._path is not None and (records := self._shared.records) != self._saved:
+        records = self._shared.records
+        if self._path is not None and records != self._saved:
             with suppress(OSError):  # the next call tries again
                 write_atomically(self._path, records, mode=0o600)
                 self._saved = records
@@ -188,5 +202,6 @@ class StallTimer:
     def note_kill(self, stalled: str) -> None:
         """Record a kill, which doubles the limit for the action that stalled."""
         action = self._shared.action.decode()
-        self._keep(action, self._records.get(action, StallRecord()).killed())
-        self._shared.limit, self.stalled = 0.0, stalled
+        self._set_record(action, self._records.get(action, StallRecord()).killed())
+        self._shared.limit = 0.0
+        self.stalled = stalled

@@ -1,5 +1,6 @@
-"""Try a job's task without a coordinator, for ``fedcore validate --try``: create the task of worker
-0 and train one batch.
+"""Try a job's task without a coordinator, for ``fedcore validate --try``.
+
+The trial creates the task of worker 0, and trains one batch.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import sys
 import time
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count
 from fedcore.aggregation.tensors.errors import InvalidResultError, WeightsFormatError
@@ -44,73 +45,66 @@ _ONE_BATCH = 1e-6
 
 
 def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:
-    """Run the trial in a separate process, which prints the result or the error; return whether it
-    succeeded.
-    """
-    options = {
-        "coordinator": "http://localhost",
-        "entrypoint": spec.task.worker_entrypoint,
-        **({} if job_dir is None else {"job_dir": str(job_dir)}),
-        **({} if data_dir is None else {"data_dir": str(data_dir)}),
-    }
-    plan = None if spec.privacy_plan is None else spec.privacy_plan.to_wire()
-    job = {
+    """Run the trial in a process that prints the result or the error; return whether it passed."""
+    options = {"coordinator": "http://localhost", "entrypoint": spec.task.worker_entrypoint}
+    if job_dir is not None:
+        options["job_dir"] = str(job_dir)
+    if data_dir is not None:
+        options["data_dir"] = str(data_dir)
+    terms = {
         "replicas": spec.clients,
         "seed": spec.seed,
         "parameters": spec.task.worker_parameters,
-        "privacy": plan,
+        "privacy": None if spec.privacy_plan is None else spec.privacy_plan.to_wire(),
+        "planned_epochs": spec.planned_epochs,
     }
-    job["planned_epochs"] = spec.planned_epochs
-    order = None if spec.strategy is None else asdict(spec.step_order)
+    trial = {
+        "options": options,
+        "terms": terms,
+        "initial_weights": spec.task.initial_weights,
+        "has_client_privacy": spec.client_privacy is not None,
+        "step_order": None if spec.strategy is None else asdict(spec.step_order),
+        "epochs": spec.workload.epochs,
+    }
     command = [sys.executable, "-P", "-c", "from fedcore.worker.trial import _main; _main()"]
-    given = json.dumps(
-        [
-            options,
-            job,
-            spec.task.initial_weights,
-            spec.client_privacy is not None,
-            order,
-            spec.workload.epochs,
-        ]
-    )
-    return subprocess.run(command, input=given, text=True, check=False).returncode == 0
+    process = subprocess.run(command, input=json.dumps(trial), text=True, check=False)
+    return process.returncode == 0
 
 
 def _main() -> None:
-    options, job, initial_weights, client_level, order, epochs = json.load(sys.stdin)
-    welcome = Welcome(session="", run_id="trial", index=0, heartbeat_seconds=5, **job)
-    own = WorkerOptions.model_validate({**options, "state_dir": temporary_state_dir()})
+    """Run the trial that `try_task` has written to the standard input."""
     try:
-        if order is not None:
-            _try_strategy(
-                own,
-                welcome.model_copy(update={"methods": order["methods"]}),
-                initial_weights,
-                StepOrder(**order),
-                epochs,
-            )
-            return
-        file = _try(own, welcome, initial_weights, epochs)
-        # The tensors of a start file get their roles from the coordinator.
-        if client_level and initial_weights is None:
-            check_tensors(file.layout)
+        _run_trial(json.load(sys.stdin))
     except WorkerExitError as error:
-        status = error.status
-        sys.exit(f"error: {status.message}{f': {status.detail}' if status.detail else ''}")
+        sys.exit(f"error: {error.status.message_with_detail}")
     except (OSError, WeightsFormatError, InvalidResultError, TrialFailedError) as error:
         sys.exit(f"error: {error}")
 
 
-def _try(
+def _run_trial(trial: dict[str, Any]) -> None:
+    welcome = Welcome(session="", run_id="trial", index=0, heartbeat_seconds=5, **trial["terms"])
+    options = WorkerOptions.model_validate({**trial["options"], "state_dir": temporary_state_dir()})
+    initial_weights = trial["initial_weights"]
+    step_order = trial["step_order"]
+    if step_order is not None:
+        welcome = welcome.model_copy(update={"methods": step_order["methods"]})
+        _try_strategy(options, welcome, initial_weights, StepOrder(**step_order), trial["epochs"])
+        return
+    file = _try_training(options, welcome, initial_weights, trial["epochs"])
+    # The tensors of a start file get their roles from the coordinator.
+    if trial["has_client_privacy"] and initial_weights is None:
+        check_tensors(file.layout)
+
+
+def _try_training(
     options: WorkerOptions, welcome: Welcome, initial_weights: str | None, epochs: float
 ) -> WeightsFile:
-    runner = runner_class(welcome)(
-        import_entrypoint(options), welcome, options, temporary_state_dir()
-    )
+    """Let worker 0 train from the initial weights, and return the result."""
+    runner = _create_runner(options, welcome)
     if initial_weights is None:
-        file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
+        file = _create_weights(runner, welcome)
     else:
-        file = WeightsFile(bytearray(Path(initial_weights).read_bytes()))
+        file = _read_weights(initial_weights)
     _check_initial(file)
     train_briefly(runner, welcome, epochs, file)
     return file
@@ -124,31 +118,40 @@ def _try_strategy(
     epochs: float,
 ) -> None:
     """Let worker 0 answer the strategy's first request."""
-    runner = runner_class(welcome)(
-        import_entrypoint(options), welcome, options, temporary_state_dir()
-    )
-    file = (
-        None
-        if initial_weights is None
-        else WeightsFile(bytearray(Path(initial_weights).read_bytes()))
-    )
-    if file is None and TaskKind.INIT in runner.abilities.tasks:
-        file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
+    runner = _create_runner(options, welcome)
+    if initial_weights is not None:
+        file = _read_weights(initial_weights)
+    elif TaskKind.INIT in runner.abilities.tasks:
+        file = _create_weights(runner, welcome)
+    else:
+        file = None  # a strategy needs no model
+
     try:
-        step = take_step(
-            load_strategy(order.entrypoint, options.job_dir), order, file, data_dir=options.data_dir
-        )
+        strategy = load_strategy(order.entrypoint, options.job_dir)
+        step = take_step(strategy, order, file, data_dir=options.data_dir)
     except Exception as error:  # noqa: BLE001 - user code
         sys.exit(f"error: the strategy failed: {explain(error, order)}")
-    if step.notes.done is None:
-        request = RequestFile.read(step.version)
-        train_briefly(
-            runner,
-            welcome,
-            epochs,
-            step.version if request is None else request.blank_reply(),
-            request,
-        )
+    # The strategy has finished without asking the workers anything.
+    if step.notes.done is not None:
+        return
+
+    request = RequestFile.read(step.version)
+    reply = step.version if request is None else request.blank_reply()
+    train_briefly(runner, welcome, epochs, reply, request)
+
+
+def _create_runner(options: WorkerOptions, welcome: Welcome) -> TaskRunner:
+    create_task = import_entrypoint(options)
+    return runner_class(welcome)(create_task, welcome, options, temporary_state_dir())
+
+
+def _create_weights(runner: TaskRunner, welcome: Welcome) -> WeightsFile:
+    file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
+    return file
+
+
+def _read_weights(path: str) -> WeightsFile:
+    return WeightsFile(bytearray(Path(path).read_bytes()))
 
 
 def train_briefly(
@@ -158,15 +161,17 @@ def train_briefly(
     file: WeightsFile,
     request: RequestFile | None = None,
 ) -> None:
-    """Train one batch, or one epoch if the task has only whole ones.
+    """Train one batch, or one epoch if the task has only whole ones, and print the result.
 
-    Such a task refuses the job's ``epochs`` if they have a fraction.
+    ``epochs`` is the job's setting. Raise `TrialFailedError` if the task declines, or fails on
+    a record.
     """
-    amount, unit = (
-        (epochs if epochs % 1 else 1.0, "epoch")
-        if runner.abilities.whole_epochs
-        else (_ONE_BATCH, "batch")
-    )
+    if not runner.abilities.whole_epochs:
+        amount = _ONE_BATCH
+    elif epochs % 1:
+        amount = epochs  # the task refuses a fraction, and the trial has to show that
+    else:
+        amount = 1.0
     order = TaskOrder(
         kind=TaskKind.TRAIN,
         round=1,
@@ -178,19 +183,21 @@ def train_briefly(
     report = runner.train(order, file, Activity(1), request)
     if is_permanently_declined(report):
         raise TrialFailedError(f"worker 0 has {report.declined}")
-    # A job would skip the record.
+    # A job would skip a record that fails, but a trial has to show the error.
     if isinstance(runner, PrivateTaskRunner) and runner.record_error is not None:
-        raise TrialFailedError(
-            f"training failed: {describe_error(runner.record_error)}: {runner.record_error}"
-        )
+        error = runner.record_error
+        raise TrialFailedError(f"training failed: {describe_error(error)}: {error}")
+    seconds = time.monotonic() - began
+
+    if request is not None and request.call.method != "train":
+        work = f"answered {request.call.method}()"
+    elif runner.abilities.whole_epochs:
+        work = "trained one epoch"
+    else:
+        work = "trained one batch"
     loss = "" if report.train_loss is None else f", loss {report.train_loss:.4g}"
-    did = (
-        f"trained one {unit}"
-        if request is None or request.call.method == "train"
-        else f"answered {request.call.method}()"
-    )
     samples = report.samples if runner.abilities.samples_unknown else runner.abilities.samples
-    print(f"worker 0: {count(samples, 'sample')}; {did} in {time.monotonic() - began:.2f} s{loss}")
+    print(f"worker 0: {count(samples, 'sample')}; {work} in {seconds:.2f} s{loss}")
 
 
 def _check_initial(file: WeightsFile) -> None:

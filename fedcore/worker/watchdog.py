@@ -12,7 +12,6 @@ import ctypes
 import faulthandler
 import gc
 import os
-import select
 import shutil
 import signal
 import sys
@@ -23,8 +22,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
-from fedcore.client.exit_status import ExitReason, ExitStatus, write_termination
-from fedcore.worker.signals import EXIT_KILLED, STOP_SIGNALS
+from fedcore.client.exit_status import DRAIN_OVERDUE, write_termination
+from fedcore.worker.signals import EXIT_KILLED, STOP_SIGNALS, SignalPipes
 from fedcore.worker.stalls import MAX_STEP_SECONDS, StallTimer
 
 if TYPE_CHECKING:
@@ -38,6 +37,8 @@ _TRACEBACK_SECONDS = 0.2
 _LEAVE_SECONDS = 7.0
 """Time for a worker whose drain is overdue to tell the coordinator and exit by itself."""
 _PR_SET_PDEATHSIG = 1
+_EXIT_BY_SIGNAL = 128
+"""A shell adds this to the number of the signal that has killed a process."""
 
 
 def run_watched(options: WorkerOptions, work: Callable[[WorkerOptions, StallTimer], int]) -> int:
@@ -45,29 +46,32 @@ def run_watched(options: WorkerOptions, work: Callable[[WorkerOptions, StallTime
 
     Return its exit code, in both processes.
     """
-    if options.state_dir is None:  # the state has to outlive a child
-        with suppress(OSError):  # the child will hit the same error, and report it
-            options = options.model_copy(
-                update={
-                    "state_dir": Path(tempfile.mkdtemp(prefix="fedcore-state-")),
-                    "temporary_state": True,
-                }
-            )
-    timer = StallTimer(
-        None
-        if options.state_dir is None
-        else options.state_dir.absolute() / f".{options.display_name}.stalls"
-    )
+    # The state has to outlive a child.
+    if options.state_dir is None:
+        options = _with_temporary_state(options)
+    stalls_file = None
+    if options.state_dir is not None:
+        stalls_file = options.state_dir.absolute() / f".{options.display_name}.stalls"
+    timer = StallTimer(stalls_file)
     watchdog = _Watchdog(options, timer)
     gc.freeze()  # keep the garbage collector from copying the pages that parent and child share
     code = None
     while code is None:
-        if (lifeline := watchdog.fork()) is not None:
+        lifeline = watchdog.fork()
+        if lifeline is not None:  # this is the child
             return work(options.model_copy(update={"lifeline_fd": lifeline}), timer)
         code = watchdog.watch()
     if options.temporary_state and options.state_dir is not None:
         shutil.rmtree(options.state_dir, ignore_errors=True)
     return code
+
+
+def _with_temporary_state(options: WorkerOptions) -> WorkerOptions:
+    try:
+        folder = Path(tempfile.mkdtemp(prefix="fedcore-state-"))
+    except OSError:
+        return options  # the child will hit the same error, and report it
+    return options.model_copy(update={"state_dir": folder, "temporary_state": True})
 
 
 class _Watchdog:
@@ -93,13 +97,16 @@ class _Watchdog:
 
         The child starts with `STOP_SIGNALS` blocked, until it installs its own handlers.
         """
-        parent, (reading, self._lifeline) = os.getpid(), os.pipe()
+        parent = os.getpid()
+        reading, self._lifeline = os.pipe()
         signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         self._child = os.fork()
         if self._child:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
             os.close(reading)
             return None
+
+        # The child drops the watchdog's handlers and pipes.
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         for descriptor in (self._lifeline, self._signals, self._wakeup):
@@ -108,6 +115,7 @@ class _Watchdog:
         # orphaned child.
         if sys.platform == "linux":
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+        # The parent may have died before that.
         if os.getppid() != parent:
             os._exit(EXIT_KILLED)
         faulthandler.register(_TRACEBACK, file=2)
@@ -118,55 +126,59 @@ class _Watchdog:
 
         Return the exit code, or None if it has stalled and has to be started again.
         """
-        watched, outer = select.poll(), self._options.lifeline_fd
-        for descriptor in (self._signals, outer):
-            if descriptor is not None:
-                watched.register(descriptor, select.POLLIN)
-        looked_at, stalled = time.monotonic(), ""
+        pipes = SignalPipes(self._signals, self._options.lifeline_fd)
+        checked_at = time.monotonic()
+        stall = ""
         while (code := self._reap()) is None:
-            ready = [descriptor for descriptor, _ in watched.poll(MAX_STEP_SECONDS / 2 * 1000)]
-            is_orphan = outer in ready and not os.read(outer, 4096)
-            if is_orphan or (
-                self._signals in ready and not self._pass_on(os.read(self._signals, 64))
-            ):
-                self._kill()
-                return EXIT_KILLED
+            stop_signals = pipes.wait(MAX_STEP_SECONDS / 2)
+            if pipes.parent_has_ended:
+                return self._abort()
+            for number in stop_signals:
+                # A second signal means that the user will not wait.
+                if self._kill_at is not None:
+                    return self._abort()
+                self._ask_to_stop(number)
+
+            # A child that was asked to stop gets until its deadline, unless it has stalled.
             now = time.monotonic()
-            if self._kill_at is not None and (stalled or now >= self._kill_at):
+            if self._kill_at is not None and (stall or now >= self._kill_at):
                 self._kill()
                 return self._give_up()
-            if not stalled and (stalled := self._timer.advance(now - looked_at)):
-                self._kill_stalled(stalled)
-            looked_at = now
+
+            if not stall:
+                stall = self._timer.advance(now - checked_at)
+                if stall:
+                    self._kill_stalled(stall)
+            checked_at = now
+
         os.close(self._lifeline)
-        if not stalled:
+        if not stall:
             return code
-        self._timer.note_kill(stalled)
-        return None if self._kill_at is None else self._give_up()
+        self._timer.note_kill(stall)
+        if self._kill_at is not None:
+            return self._give_up()
+        return None
 
     def _reap(self) -> int | None:
         """Return the child's exit code if it has ended; 128 + n after signal n.
 
         In a container, orphans are reaped here too.
         """
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            if ended[0] == self._child:
-                code = os.waitstatus_to_exitcode(ended[1])
-                return code if code >= 0 else 128 - code
-        return None
+        while True:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if pid == 0:
+                return None
+            if pid == self._child:
+                code = os.waitstatus_to_exitcode(status)  # -n after signal n
+                return code if code >= 0 else _EXIT_BY_SIGNAL - code
 
-    def _pass_on(self, numbers: bytes) -> bool:
-        """Forward the first stop signal to the child.
+    def _ask_to_stop(self, number: signal.Signals) -> None:
+        self._kill_at = time.monotonic() + self._options.drain_seconds + _LEAVE_SECONDS
+        os.kill(self._child, number)
 
-        Return False on the second one, which means that the child should be killed.
-        """
-        for number in numbers:
-            if number in STOP_SIGNALS:
-                if self._kill_at is not None:
-                    return False
-                self._kill_at = time.monotonic() + self._options.drain_seconds + _LEAVE_SECONDS
-                os.kill(self._child, number)
-        return True
+    def _abort(self) -> int:
+        self._kill()
+        return EXIT_KILLED
 
     def _kill_stalled(self, stalled: str) -> None:
         advice = (
@@ -174,6 +186,7 @@ class _Watchdog:
             "task.stallSeconds"
         )
         log_event("task_stalled", at="warning", message=f"{stalled}; {advice}")
+        # Let the child log where it hangs.
         os.kill(self._child, _TRACEBACK)
         time.sleep(_TRACEBACK_SECONDS)
         self._kill()
@@ -194,6 +207,5 @@ class _Watchdog:
                 process.kill()
 
     def _give_up(self) -> int:
-        status = ExitStatus(ExitReason.LEFT, "asked to stop; the task did not return in time")
-        write_termination(self._options.termination_file, status)
-        return status.exit_code
+        write_termination(self._options.termination_file, DRAIN_OVERDUE)
+        return DRAIN_OVERDUE.exit_code

@@ -328,4 +328,4 @@ def test_the_error_of_a_skipped_record_stays_in_the_log_and_fails_a_trial(
     assert "seventy" not in report.model_dump_json()
     monkeypatch.setattr(trial, "import_entrypoint", lambda _options: Skipping)
     with pytest.raises(SystemExit, match=r"training failed: ValueError.*seventy"):
-        trial._try(options(state_dir=tmp_path), welcome(), None, 1.0)
+        trial._try_training(options(state_dir=tmp_path), welcome(), None, 1.0)

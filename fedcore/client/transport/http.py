@@ -81,6 +81,9 @@ _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _GROWTH_BYTES = 16 * 2**20
 _CONNECT_SECONDS = 10.0
 _TLS_RECORD_BYTES = 16 * 1024
+_QUOTED_BYTES = 200
+"""How much of a response an error message quotes."""
+_MAX_RETRY_AFTER_SECONDS = 60.0
 
 _CERTIFICATE_PROBLEMS = {
     9: "is not valid yet",
@@ -105,9 +108,9 @@ class Download:
     def take(self, response: http.client.HTTPResponse) -> int:
         """Read the next bytes; return their number."""
         if self.received == len(self.buffer):
-            self.buffer += bytes(
-                min(self.size - self.received, max(_GROWTH_BYTES, self.received // 8))
-            )
+            # Grow by an eighth, so that a large file is not copied too often.
+            growth = max(_GROWTH_BYTES, self.received // 8)
+            self.buffer += bytes(min(growth, self.size - self.received))
         with memoryview(self.buffer) as view:
             count = response.readinto(view[self.received : self.received + LONG_PIECE_BYTES])
         self.received += count
@@ -146,6 +149,7 @@ class HttpClient:
         self._lock = threading.Lock()
         self._connections: list[http.client.HTTPConnection] = []
         self._closed = ""
+        """The reason that was given to `close`; empty until then."""
         self._interruptible: http.client.HTTPConnection | None = None
         self._interrupted = False
 
@@ -232,9 +236,13 @@ class HttpClient:
 
         response = self._exchange(send, _TRANSFER_SECONDS)
         if response.status == HTTPStatus.OK:
-            into.received = 0
+            into.received = 0  # this is the whole file, even if only the rest was requested
         elif response.status != HTTPStatus.PARTIAL_CONTENT:
             raise _status_error(response, self._read(response))
+        self._receive(response, into)
+
+    def _receive(self, response: http.client.HTTPResponse, into: Download) -> None:
+        """Read the rest of a download from the body of a response."""
         before = into.received
         expected = into.size - before
         if response.length != expected:
@@ -267,8 +275,7 @@ class HttpClient:
         session: str,
         headers: Mapping[str, str] | None = None,
     ) -> UploadReply:
-        """Upload the weights of an update, and return the coordinator's reply, even if it rejects
-        them.
+        """Upload the weights of an update, and return the coordinator's reply, even a rejection.
 
         Raises
         ------
@@ -310,13 +317,10 @@ class HttpClient:
             **position,
             **headers,
         }
-        path, pause_at = (
-            uploads_path(round_number, digest),
-            part.stop if part.stop < body.nbytes else None,
-        )
-        return self._transfer(
-            "PATCH", path, body[part.start : part.stop], session, headers, pause_at
-        )
+        path = uploads_path(round_number, digest)
+        pause_at = part.stop if part.stop < body.nbytes else None
+        content = body[part.start : part.stop]
+        return self._transfer("PATCH", path, content, session, headers, pause_at)
 
     def upload_offset(self, round_number: int, session: str, digest: str) -> int:
         """Return how many bytes of the body with this digest the coordinator has.
@@ -335,7 +339,8 @@ class HttpClient:
             )
 
         response = self._exchange(send, _TRANSFER_SECONDS)
-        answer, offset = self._read(response), _offset_of(response)
+        answer = self._read(response)
+        offset = _offset_of(response)
         if offset is None:
             raise _status_error(response, answer)
         return offset
@@ -355,14 +360,19 @@ class HttpClient:
         """
         resumable = DIGEST_HEADER in headers or OFFSET_HEADER in headers
         body = _OutgoingBody(content)
+        all_headers = {
+            "Authorization": f"Bearer {session}",
+            "Content-Length": str(content.nbytes),
+            **headers,
+        }
+
+        def may_resend() -> bool:
+            # The coordinator may have stored some bytes, so the caller has to ask for the offset.
+            return not (resumable and body.sent)
 
         def send(connection: http.client.HTTPConnection) -> None:
             connection.putrequest(method, self._path(path))
-            for name, value in {
-                "Authorization": f"Bearer {session}",
-                "Content-Length": str(content.nbytes),
-                **headers,
-            }.items():
+            for name, value in all_headers.items():
                 connection.putheader(name, value)
             connection.endheaders()
             body.sent = 0
@@ -373,17 +383,14 @@ class HttpClient:
             )
 
         try:
-            response = self._exchange(
-                send, _TRANSFER_SECONDS, may_resend=lambda: not (resumable and body.sent)
-            )
+            response = self._exchange(send, _TRANSFER_SECONDS, may_resend)
             answer = self._read(response)
             if body.sent < content.nbytes:
                 self.disconnect()  # the server still expects the rest of the body
-            is_stored = pause_at is not None and (response.status, _offset_of(response)) == (
-                HTTPStatus.NO_CONTENT,
-                pause_at,
-            )
-            return None if is_stored else _upload_reply(response, answer)
+            expects_more = pause_at is not None and response.status == HTTPStatus.NO_CONTENT
+            if expects_more and _offset_of(response) == pause_at:
+                return None
+            return _upload_reply(response, answer)
         except (TransientError, HttpStatusError) as error:
             error.sent_bytes = body.sent
             raise
@@ -404,9 +411,7 @@ class HttpClient:
             connection.close()
 
     def close(self, reason: str = "closed") -> None:
-        """Close this thread's connection, cancel the requests of other threads, and refuse further
-        ones with this reason.
-        """
+        """Cancel the requests of all threads, and refuse further ones with this reason."""
         self.disconnect()
         with self._lock:
             self._closed = reason
@@ -420,9 +425,7 @@ class HttpClient:
         timeout: float,
         may_resend: Callable[[], bool] = lambda: True,
     ) -> http.client.HTTPResponse:
-        """Send a request on this thread's connection, and return the response once its headers have
-        arrived.
-        """
+        """Send a request on this thread's connection, and wait for the headers of the response."""
         try:
             connection = self._connection()
         except CaFileError as error:
@@ -444,12 +447,8 @@ class HttpClient:
                 connection.close()
                 # The coordinator may have closed the idle connection. That is not a failure, so
                 # resend on a new one.
-                if (
-                    reused
-                    and isinstance(error, _CLOSED_BY_PEER)
-                    and not self._interrupted
-                    and may_resend()
-                ):
+                was_closed_while_idle = reused and isinstance(error, _CLOSED_BY_PEER)
+                if was_closed_while_idle and not self._interrupted and may_resend():
                     continue
                 through = f" (through the proxy {self._proxy})" if self._proxy else ""
                 raise TransientError(_describe(error) + through) from error
@@ -471,17 +470,16 @@ class HttpClient:
         connection = _open_connection(
             self._url.hostname or "", self._url.port, context, self._proxy
         )
-        self._local.connection, self._local.context = connection, context
+        self._local.connection = connection
+        self._local.context = context
         with self._lock:
-            self._connections = [each for each in self._connections if each is not before] + [
-                connection
-            ]
+            if before is not None:
+                self._connections.remove(before)
+            self._connections.append(connection)
         return connection
 
     def _distrust(self, error: ssl.SSLCertVerificationError) -> str:
-        """Close this thread's connection, make the next one reload the certificates, and return why
-        verification failed.
-        """
+        """Reload the certificates for a new connection, and return why verification has failed."""
         self.disconnect()
         assert self._trust is not None
         self._trust.reload()
@@ -560,15 +558,15 @@ def _status_error(
     """
     foreign = _parse_reply(body) is None and b"<methodResponse>" not in body
     if foreign:
-        text = (
-            f"{response.reason}, from {response.headers.get('Server', 'a proxy')} instead of the "
-            "coordinator"
-        )
+        server = response.headers.get("Server", "a proxy")
+        text = f"{response.reason}, from {server} instead of the coordinator"
     else:
-        text = " ".join(body[:200].decode("utf-8", "replace").split())
+        text = " ".join(body[:_QUOTED_BYTES].decode("utf-8", "replace").split())
     if response.status in _TRANSIENT_STATUSES:
         after = response.headers.get("Retry-After", "")
-        retry_after_seconds = min(float(after), 60.0) if after.isdecimal() else 0.0
+        retry_after_seconds = (
+            min(float(after), _MAX_RETRY_AFTER_SECONDS) if after.isdecimal() else 0.0
+        )
         return TransientError(
             f"HTTP {response.status}: {text}",
             answered=not foreign,
@@ -592,7 +590,7 @@ class _TrustStore:
         self._ca_file = ca_file
         self._lock = threading.Lock()
         self._context: ssl.SSLContext | None = None
-        self._seen: Fingerprint = None
+        self._loaded_file: Fingerprint = None
 
     def context(self) -> ssl.SSLContext:
         """Return the TLS context for new connections, which also checks the host name.
@@ -603,9 +601,10 @@ class _TrustStore:
             The file cannot be read or has no certificate.
         """
         with self._lock:
-            now = None if self._ca_file is None else fingerprint(self._ca_file)
-            if self._context is None or now != self._seen:
-                self._context, self._seen = self._load(), now
+            current = None if self._ca_file is None else fingerprint(self._ca_file)
+            if self._context is None or current != self._loaded_file:
+                self._context = self._load()
+                self._loaded_file = current
             return self._context
 
     def reload(self) -> None:
@@ -616,9 +615,10 @@ class _TrustStore:
     def explain(self, error: ssl.SSLCertVerificationError) -> str:
         """Return why the coordinator's certificate was rejected, and what to check."""
         problem = _CERTIFICATE_PROBLEMS.get(error.verify_code, "is not trusted")
-        trusted = (
-            "the system's certificates" if self._ca_file is None else f"--ca-file {self._ca_file}"
-        )
+        if self._ca_file is None:
+            trusted = "the system's certificates"
+        else:
+            trusted = f"--ca-file {self._ca_file}"
         return (
             f"the coordinator's certificate {problem}: {error.verify_message.rstrip('.')} "
             f"(checked against {trusted})"
@@ -645,7 +645,8 @@ def _open_connection(
     """Return a connection, over TLS if there is a context; it connects when it is first used."""
     connection: http.client.HTTPConnection
     # Otherwise http.client takes the end of an IPv6 address for the port.
-    port = port or (80 if context is None else 443)
+    if not port:
+        port = http.client.HTTP_PORT if context is None else http.client.HTTPS_PORT
     address = (host, port) if proxy is None else (proxy.host, proxy.port)
     if context is None:
         connection = http.client.HTTPConnection(
@@ -679,9 +680,11 @@ def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> N
     """
     sock = connection.sock
     timeout = sock.gettimeout()
-    readable, ready = select.poll(), select.poll()
+    timeout_ms = None if timeout is None else timeout * 1000
+    readable = select.poll()
     readable.register(sock, select.POLLIN)
-    ready.register(sock, select.POLLIN | select.POLLOUT)
+    readable_or_writable = select.poll()
+    readable_or_writable.register(sock, select.POLLIN | select.POLLOUT)
     sock.setblocking(False)
     try:
         while body.sent < body.content.nbytes:
@@ -694,7 +697,7 @@ def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> N
                 body.sent += count
                 note_read(body.content, count)
             except _WOULD_BLOCK:
-                if not ready.poll(None if timeout is None else timeout * 1000):
+                if not readable_or_writable.poll(timeout_ms):
                     raise TimeoutError("the coordinator has stopped reading") from None
             except _CLOSED_BY_PEER:
                 # The response may be in the receive buffer; if not, reading it raises this error
@@ -705,8 +708,7 @@ def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> N
 
 
 def _has_answer(connection: http.client.HTTPConnection) -> bool:
-    """Return whether a readable, non-blocking socket has the start of a response, or has been
-    closed.
+    """Return whether a readable, non-blocking socket has the start of a response, or is closed.
 
     Over TLS the data may be a session ticket instead, which only a read reveals. Any bytes read are
     passed on to the response.
@@ -721,6 +723,7 @@ def _has_answer(connection: http.client.HTTPConnection) -> bool:
     except OSError:
         return True  # reading the response raises it again
 
+    # Make the connection put these bytes in front of its next response, and only of that one.
     def response(*args: Any, **kwargs: Any) -> http.client.HTTPResponse:
         connection.response_class = http.client.HTTPResponse
         return _StartedResponse(start, *args, **kwargs)

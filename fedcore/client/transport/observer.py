@@ -19,9 +19,7 @@ class Observer:
         """Record that the worker has lost its session."""
 
     def request_ended(self, method: str, result: str) -> None:
-        """Record an attempt to call ``method``: ``ok``, ``retry`` (it may be repeated) or
-        ``failed``.
-        """
+        """Record how an attempt to call ``method`` has ended: ``ok``, ``retry`` or ``failed``."""
 
     def transferred(self, direction: str, size_bytes: int) -> None:
         """Record bytes of weights that were ``sent`` or ``received``."""

@@ -1,6 +1,4 @@
-"""The proxy that a worker uses to reach its coordinator: ``HTTPS_PROXY``, ``HTTP_PROXY`` and
-``NO_PROXY``, in upper or lower case.
-"""
+"""Choose a proxy by ``HTTPS_PROXY``, ``HTTP_PROXY`` and ``NO_PROXY``, in upper or lower case."""
 
 from __future__ import annotations
 
@@ -31,8 +29,9 @@ class Proxy:
 
 
 def find_proxy(url: str) -> Proxy | None:
-    """Return the proxy for a coordinator, or None to connect directly, as for this machine and
-    in-cluster Services.
+    """Return the proxy for a coordinator, or None to connect directly.
+
+    This machine and the Services of a cluster are never reached through a proxy.
 
     Raises
     ------
@@ -47,7 +46,10 @@ def find_proxy(url: str) -> Proxy | None:
         return None
     if proxy_bypass_environment(target.netloc, proxies) or _is_within(host, proxies.get("no", "")):
         return None
-    parts = urlsplit(address if "://" in address else f"http://{address}")
+
+    if "://" not in address:
+        address = f"http://{address}"
+    parts = urlsplit(address)
     if parts.scheme != "http" or not parts.hostname:
         raise ValueError(
             f"{target.scheme.upper()}_PROXY: only http://[USER:PASSWORD@]HOST:PORT is supported"

@@ -57,7 +57,8 @@ class BodyLimit:
         """
         if refused_bytes <= MIN_BODY_LIMIT:
             return False
-        self.max_bytes = min(2 ** ((refused_bytes - 1).bit_length() - 1), _MAX_BODY_LIMIT)
+        exponent = (refused_bytes - 1).bit_length() - 1
+        self.max_bytes = min(2**exponent, _MAX_BODY_LIMIT)
         return True
 
 
@@ -87,19 +88,18 @@ class OutgoingUpload:
         limit: BodyLimit | None,
     ) -> None:
         self._client = client
-        self._round, self._base_id, self._body, self._session, self._headers = (
-            round_number,
-            base_id,
-            body,
-            session,
-            headers,
-        )
+        self._round = round_number
+        self._base_id = base_id
+        self._body = body
+        self._session = session
+        self._headers = headers
         self._limit = limit
         self._digest = "" if limit is None else checksum_buffer(body)
         self._offset: int | None = 0
         """Number of bytes that the coordinator has received; None if that is unknown, and it has to
         be asked."""
         self._furthest = 0
+        """The highest offset that the coordinator has confirmed so far."""
         self._sent = 0
         """Bytes that were written to sockets."""
         self._stretch = 0
@@ -125,51 +125,50 @@ class OutgoingUpload:
         UploadBlockedError
             A proxy accepts neither the whole body nor its parts.
         """
-        offset, self._offset = self._offset, None
+        offset = self._offset
+        self._offset = None  # it stays unknown if the request fails
         if self._limit is None:
             return self._send_plain()
         try:
             if offset is None:
-                offset = min(
-                    self._client.upload_offset(self._round, self._session, self._digest),
-                    self._body.nbytes,
-                )
-                if offset > self._furthest:
-                    log_event(
-                        "upload_resumed", round=self._round, offset=offset, bytes=self._body.nbytes
-                    )
-                    self._offset = self._furthest = offset
-                    return None
+                return self._resume(self._limit)
             return self._send_from(offset, self._limit)
         except HttpStatusError as error:
-            if (
-                error.foreign
-                and self._limit.max_bytes is None
-                and error.status in {HTTPStatus.FORBIDDEN, *_UNSUPPORTED}
-            ):
-                return self._send_plain()  # the proxy may allow PUT, but not HEAD or PATCH
-            if error.foreign and error.status in _UNSUPPORTED:
+            if not error.foreign:
+                raise
+            # The proxy may allow PUT, but not HEAD or PATCH. Then only the whole body can pass.
+            may_refuse_method = error.status in {HTTPStatus.FORBIDDEN, *_UNSUPPORTED}
+            if may_refuse_method and self._limit.max_bytes is None:
+                return self._send_plain()
+            if error.status in _UNSUPPORTED:
                 raise self._blocked(error, "allow the methods HEAD and PATCH") from error
             raise
 
+    def _resume(self, limit: BodyLimit) -> UploadReply | None:
+        """Ask the coordinator how many bytes it has, and go on from there."""
+        received = self._client.upload_offset(self._round, self._session, self._digest)
+        offset = min(received, self._body.nbytes)
+        if offset <= self._furthest:
+            return self._send_from(offset, limit)
+        # The failed request has made progress. Returning now resets the caller's backoff.
+        log_event("upload_resumed", round=self._round, offset=offset, bytes=self._body.nbytes)
+        self._offset = offset
+        self._furthest = offset
+        return None
+
     def _send_from(self, offset: int, limit: BodyLimit) -> UploadReply | None:
-        size = min(self._body.nbytes - offset, limit.max_bytes or self._body.nbytes)
-        if self._last_stretch is not None:
-            size = min(
-                size,
-                max(max(self._last_stretch, self._stretch) // _PARTS_PER_STRETCH, _MIN_PART_BYTES),
-            )
-        request = self._round, self._base_id, self._body, self._session
+        """Send one part, and learn from its fate how large the next one may be."""
+        size = self._choose_part_size(offset, limit)
         try:
             if size == self._body.nbytes:
-                return self._client.upload(*request, {**self._headers, DIGEST_HEADER: self._digest})
-            reply = self._client.upload_part(
-                *request, self._headers, self._digest, range(offset, offset + size)
-            )
+                return self._send_whole({DIGEST_HEADER: self._digest})
+            reply = self._send_part(range(offset, offset + size))
         except TransientError as error:
             self._sent += error.sent_bytes
+            # The link has broken in the middle of the request.
             if error.sent_bytes and not error.answered:
-                self._last_stretch, self._stretch = self._stretch + error.sent_bytes, 0
+                self._last_stretch = self._stretch + error.sent_bytes
+                self._stretch = 0
             raise
         except HttpStatusError as error:
             self._sent += error.sent_bytes
@@ -179,53 +178,65 @@ class OutgoingUpload:
                 raise self._blocked(error) from error
             log_event("upload_in_parts", refused_bytes=size, part_bytes=limit.max_bytes)
             return None  # the proxy may have forwarded some bytes, so the offset is unknown
+
         self._offset = offset + size
         self._furthest = max(self._furthest, self._offset)
         self._stretch += size
         self._sent += size
-        if reply is not None and self._sent > self._offset == self._body.nbytes:
+        is_complete = reply is not None and self._offset == self._body.nbytes
+        repeated = self._sent - self._offset
+        if is_complete and repeated > 0:
             log_event(
-                "upload_completed",
-                round=self._round,
-                bytes=self._offset,
-                repeated_bytes=self._sent - self._offset,
+                "upload_completed", round=self._round, bytes=self._offset, repeated_bytes=repeated
             )
         return reply
 
+    def _choose_part_size(self, offset: int, limit: BodyLimit) -> int:
+        size = self._body.nbytes - offset
+        if limit.max_bytes is not None:
+            size = min(size, limit.max_bytes)
+        # The link has broken before, see `_PARTS_PER_STRETCH`.
+        if self._last_stretch is not None:
+            stretch = max(self._last_stretch, self._stretch)
+            size = min(size, max(stretch // _PARTS_PER_STRETCH, _MIN_PART_BYTES))
+        return size
+
+    def _send_whole(self, checksum_header: Mapping[str, str]) -> UploadReply:
+        headers = {**self._headers, **checksum_header}
+        return self._client.upload(self._round, self._base_id, self._body, self._session, headers)
+
+    def _send_part(self, part: range) -> UploadReply | None:
+        return self._client.upload_part(
+            self._round, self._base_id, self._body, self._session, self._headers, self._digest, part
+        )
+
     def _send_plain(self) -> UploadReply:
+        """Send the whole body in a request that cannot be resumed."""
         checksum = sum64(self._body)
         try:
-            reply = self._client.upload(
-                self._round,
-                self._base_id,
-                self._body,
-                self._session,
-                {**self._headers, SUM64_HEADER: checksum},
-            )
+            reply = self._send_whole({SUM64_HEADER: checksum})
         except HttpStatusError as error:
             if not _is_too_large(error):
                 raise
-            if self._limit is not None and self._limit.lower(self._body.nbytes):
+            if self._limit is None:
+                alternative = "update the coordinator, which cannot take uploads in parts"
+                raise self._blocked(error, alternative) from error
+            # The next attempt sends parts.
+            if self._limit.lower(self._body.nbytes):
                 raise TransientError(str(error)) from error
-            raise self._blocked(
-                error,
-                "" if self._limit else "update the coordinator, which cannot take uploads in parts",
-            ) from error
+            raise self._blocked(error) from error
         if reply.upload and reply.sum64 not in {None, checksum}:
             raise TransientError(
-                (
-                    "the upload was corrupted in transit: the coordinator computed a different "
-                    "checksum"
-                ),
+                "the upload was corrupted in transit: the coordinator computed a different "
+                "checksum",
                 answered=True,
             )
         return reply
 
     def _blocked(self, error: HttpStatusError, alternative: str = "") -> UploadBlockedError:
-        remedy = (
-            "raise its limit (nginx: client_max_body_size, by default 1 "
-            f"MB){alternative and f', or {alternative}'}"
-        )
+        remedy = "raise its limit (nginx: client_max_body_size, by default 1 MB)"
+        if alternative:
+            remedy += f", or {alternative}"
         return UploadBlockedError(
             f"a proxy refuses uploads of {self._body.nbytes / 1e6:.1f} MB ({error}); {remedy}"
         )
