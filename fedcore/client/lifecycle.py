@@ -1,5 +1,4 @@
-"""One client's steps in a round: restore its state, train, clip and encode the update, and save the
-new state.
+"""One client's steps in a round: restore its state, train, clip, encode, and save the new state.
 
 A worker runs one `Client`, and a simulation process runs many. Since both share this code, a job
 gives the same result however it is run.
@@ -35,7 +34,8 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
     from fedcore.tasks.task import Task, Weights
 
-_TASK, _UPLOAD = "task/", "upload/"
+_TASK_PREFIX = "task/"
+_CODEC_PREFIX = "upload/"
 """Prefixes of the tensor names in a snapshot: one for ``context.state``, and one for the state of
 the codec."""
 
@@ -80,7 +80,7 @@ class UploadSettings:
         own_clip_norm: float | None = None,
         weight: Callable[[int], int] = int,
     ) -> Self:
-        """Return the pipeline of a job.
+        """Return the settings of a job.
 
         The lower of the job's and the worker's own clip norm applies.
         """
@@ -89,7 +89,7 @@ class UploadSettings:
 
     @property
     def needs_base(self) -> bool:
-        """Whether the pipeline needs the global model.
+        """Whether clipping or encoding needs the global model.
 
         The task overwrites it, so the client then keeps a copy.
         """
@@ -97,27 +97,30 @@ class UploadSettings:
 
 
 class Client:
-    """Carries out a job's orders for one client, and keeps its state consistent with the updates
-    that were aggregated.
+    """Carries out orders for one client, and keeps its state in step with the aggregated updates.
 
     Parameters
     ----------
     runner : TaskRunner
         Runs the user's task. The current content of its ``context.state`` is taken as the initial
         state.
-    pipeline : UploadSettings
-        Clips and encodes its results.
+    upload : UploadSettings
+        How its results are clipped and encoded.
     state_dir : Path
         Directory for the snapshots of the state. It persists across restarts.
     """
 
-    def __init__(self, runner: TaskRunner, pipeline: UploadSettings, state_dir: Path) -> None:
+    def __init__(self, runner: TaskRunner, upload: UploadSettings, state_dir: Path) -> None:
         self._runner = runner
-        self._pipeline = pipeline
+        self._upload = upload
         self._store = StateStore(state_dir)
         self._state = runner.state
-        self._initial = {_TASK + name: np.array(value) for name, value in self._state.items()}
-        self._has_snapshot = self._lost_state = False
+        self._initial = {
+            _TASK_PREFIX + name: np.array(value) for name, value in self._state.items()
+        }
+        self._has_snapshot = False
+        self._lost_state = False
+        """Whether the coordinator has counted an update whose snapshot is gone."""
 
     @property
     def abilities(self) -> Abilities:
@@ -152,40 +155,54 @@ class Client:
         With a strategy's ``request``, the weights come from the request, and ``file`` is the blank
         reply to fill in.
         """
-        carried = self._restore(order)
-        base = ModelBytes(
-            file.layout, scratch_copy(file.body) if self._pipeline.needs_base else memoryview(b"")
-        )
-        report = self._flag_lost_state(self._runner.train(order, file, activity, request))
+        codec_state = self._restore(order)
+        # The task overwrites the global model.
+        base = scratch_copy(file.body) if self._upload.needs_base else memoryview(b"")
+        base_model = ModelBytes(file.layout, base)
+
+        report = self._runner.train(order, file, activity, request)
+        report = self._flag_lost_state(report)
         if report.declined:
             return Contribution(report)
         if activity.superseded.is_set():
             return None
-        codec = self._pipeline.codec
-        update = Update(
-            ModelBytes(file.layout, file.body),
-            base,
-            self._pipeline.weight(report.samples),
-            state=carried,
-        )
-        if (limit := self._pipeline.clip_norm) is not None:
-            norm = clip_update(update.weights, update.base, limit)
-            if limit < norm < math.inf:
-                log_event("update_clipped", norm=float(f"{norm:.4g}"), to=limit)
-        body = codec.encode(update)
-        if isinstance(body, Rejected):
-            return Contribution(
-                report.model_copy(
-                    update={"rejection": body.reason, "detail": body.detail[:MAX_REASON_CHARS]}
-                )
-            )
-        snapshot = _prefixed(_TASK, self._state) | _prefixed(_UPLOAD, update.state)
-        if snapshot or self._has_snapshot or self._initial or self._runner.wants_accepted:
+
+        weight = self._upload.weight(report.samples)
+        update = Update(ModelBytes(file.layout, file.body), base_model, weight, state=codec_state)
+        self._clip(update)
+        codec = self._upload.codec
+        encoded = codec.encode(update)
+        if isinstance(encoded, Rejected):
+            rejection = {"rejection": encoded.reason, "detail": encoded.detail[:MAX_REASON_CHARS]}
+            return Contribution(report.model_copy(update=rejection))
+
+        # The snapshot must be on disk before the update can count.
+        report = self._save_state(order, update.state, report)
+        if isinstance(encoded, SealedUpdate):
+            return Contribution(report, sealed=encoded, weights=file.body)
+        compression = codec.name if codec.compresses else ""
+        return Contribution(report, encoded, compression, weights=file.body)
+
+    def _clip(self, update: Update) -> None:
+        limit = self._upload.clip_norm
+        if limit is None:
+            return
+        norm = clip_update(update.weights, update.base, limit)
+        if limit < norm < math.inf:
+            log_event("update_clipped", norm=float(f"{norm:.4g}"), to=limit)
+
+    def _save_state(
+        self, order: TaskOrder, codec_state: Weights, report: UpdateReport
+    ) -> UpdateReport:
+        """Write the state after training as a pending snapshot, and note that in the report."""
+        snapshot = _add_prefix(_TASK_PREFIX, self._state) | _add_prefix(_CODEC_PREFIX, codec_state)
+        if snapshot:
             self._store.write(order.round, snapshot)
-            report = report.model_copy(update={"has_state": True}) if snapshot else report
-        if isinstance(body, SealedUpdate):
-            return Contribution(report, sealed=body, weights=file.body)
-        return Contribution(report, body, codec.name if codec.compresses else "", weights=file.body)
+            return report.model_copy(update={"has_state": True})
+        # An empty snapshot is needed to replace an earlier state, or to call ``accepted`` later.
+        if self._has_snapshot or self._initial or self._runner.wants_accepted:
+            self._store.write(order.round, snapshot)
+        return report
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file``."""
@@ -201,30 +218,31 @@ class Client:
         return report.model_copy(update={"lost_state": True}) if self._lost_state else report
 
     def _restore(self, order: TaskOrder) -> Weights:
-        """Roll back to the state after the last aggregated update, and return the pipeline's part
-        of that state.
-        """
+        """Roll back to the state after the last aggregated update; return the codec's part."""
         snapshots = self._store.discard_after(last_counted(order), has_state=bool(order.has_state))
-        self._has_snapshot, self._lost_state = (
-            bool(snapshots),
-            bool(order.has_state and not snapshots),
-        )
+        self._has_snapshot = bool(snapshots)
+        self._lost_state = bool(order.has_state) and not snapshots
         if not snapshots:
             return self._load(self._initial)
-        for number, pending in snapshots:
-            if pending:
-                if self._runner.wants_accepted:
-                    self._load(self._store.read(number, pending=True))
-                    self._runner.accepted(number)
-                self._store.commit(number)
-        return self._load(self._store.read(snapshots[-1][0]))
+        # The pending snapshots that are left belong to updates that were aggregated.
+        for snapshot in snapshots:
+            if snapshot.is_pending:
+                self._commit(snapshot.round)
+        return self._load(self._store.read(snapshots[-1].round))
+
+    def _commit(self, round_number: int) -> None:
+        # The task is told first, so that a crash repeats the call instead of losing it.
+        if self._runner.wants_accepted:
+            self._load(self._store.read(round_number, pending=True))
+            self._runner.accepted(round_number)
+        self._store.commit(round_number)
 
     def _load(self, snapshot: Weights) -> Weights:
+        """Give the task a copy of its part of a snapshot, and return the codec's part."""
         self._state.clear()
-        self._state.update(
-            {name: read_array(value) for name, value in _with_prefix(_TASK, snapshot).items()}
-        )
-        return _with_prefix(_UPLOAD, snapshot)
+        for name, value in _select_prefix(_TASK_PREFIX, snapshot).items():
+            self._state[name] = read_array(value)
+        return _select_prefix(_CODEC_PREFIX, snapshot)
 
 
 def last_counted(order: TaskOrder) -> int:
@@ -232,14 +250,20 @@ def last_counted(order: TaskOrder) -> int:
 
     Snapshots of later rounds are obsolete.
     """
-    return order.round - (order.kind is TaskKind.TRAIN) if order.counted is None else order.counted
+    if order.counted is not None:
+        return order.counted
+    # The round that is about to be trained cannot have counted yet.
+    if order.kind is TaskKind.TRAIN:
+        return order.round - 1
+    return order.round
 
 
-def _prefixed(prefix: str, arrays: Weights) -> Weights:
+def _add_prefix(prefix: str, arrays: Weights) -> Weights:
     return {prefix + name: value for name, value in arrays.items()}
 
 
-def _with_prefix(prefix: str, arrays: Weights) -> Weights:
+def _select_prefix(prefix: str, arrays: Weights) -> Weights:
+    """Return the arrays whose names have this prefix, without it."""
     return {
         name.removeprefix(prefix): value
         for name, value in arrays.items()

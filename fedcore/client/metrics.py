@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -30,34 +29,38 @@ def read_evaluation(
     contributes to the pooled value. It is marked as dependent if the samples are, or if it counts
     several observations per sample, such as pixels.
     """
-    given = getattr(evaluated, "statistics", {})
+    all_statistics = getattr(evaluated, "statistics", {})
     statistics = {
         str(name): statistic
-        for name, statistic in given.items()
+        for name, statistic in all_statistics.items()
         if _is_name(str(name)) and statistic.is_valid
     }
-    most = evaluated.samples if independent and getattr(evaluated, "independent", True) else 0
-    for name, one in statistics.items():
-        if (count := KINDS[one.kind].observations) and count(one.entries, one.classes) > most:
-            statistics[name] = replace(one, dependent=True)
+    independent = independent and getattr(evaluated, "independent", True)
+    independent_samples = evaluated.samples if independent else 0
+    for name, statistic in statistics.items():
+        if _has_more_observations(statistic, independent_samples):
+            statistics[name] = replace(statistic, dependent=True)
     keep_evaluation(client, statistics)
-    others = _read_values(
-        int(evaluated.samples),
-        {
-            name: one
-            for name, one in {**evaluated.metrics, **given}.items()
-            if str(name) not in statistics
-        },
-    )
-    values = {
-        name: value
-        for name, statistic in statistics.items()
-        if (value := statistic.value(MIN_SITE_SUPPORT)) is not None
-    }
-    return others._replace(
-        metrics=others.metrics | values,
-        statistics={name: one.to_text() for name, one in statistics.items()},
-    )
+
+    # What is no valid statistic is read as a plain number, and may count as failed.
+    candidates = {**evaluated.metrics, **all_statistics}
+    plain = {name: value for name, value in candidates.items() if str(name) not in statistics}
+    result = _read_values(int(evaluated.samples), plain)
+
+    metrics = dict(result.metrics)
+    for name, statistic in statistics.items():
+        value = statistic.value(MIN_SITE_SUPPORT)
+        if value is not None:
+            metrics[name] = value
+    texts = {name: statistic.to_text() for name, statistic in statistics.items()}
+    return result._replace(metrics=metrics, statistics=texts)
+
+
+def _has_more_observations(statistic: Statistic, samples: int) -> bool:
+    count_observations = KINDS[statistic.kind].observations
+    if count_observations is None:
+        return False
+    return count_observations(statistic.entries, statistic.classes) > samples
 
 
 def read_training(trained: Trained) -> ClientMetrics:
@@ -65,53 +68,58 @@ def read_training(trained: Trained) -> ClientMetrics:
 
     A loss that is not finite counts as unknown.
     """
-    own, loss = (
-        _read_values(int(trained.samples), getattr(trained, "metrics", {})),
-        _to_number(trained.loss),
-    )
-    return (
-        own
-        if loss is None or not math.isfinite(loss)
-        else own._replace(metrics=own.metrics | {LOSS: loss})
-    )
+    result = _read_values(int(trained.samples), getattr(trained, "metrics", {}))
+    loss = _to_number(trained.loss)
+    if loss is None or not math.isfinite(loss):
+        return result
+    return result._replace(metrics=result.metrics | {LOSS: loss})
 
 
-def _read_values(samples: int, given: Mapping[Any, Any]) -> ClientMetrics:
-    """Sort values into finite and failed ones.
+def _read_values(samples: int, metrics: Mapping[Any, Any]) -> ClientMetrics:
+    """Sort a task's metrics into finite and failed ones.
 
     Anything that is no number is left out with a warning.
     """
-    values, failed = {}, []
-    for name, value in given.items():
-        if not _is_name(str(name)):
+    finite = {}
+    failed = []
+    for key, value in metrics.items():
+        name = str(key)
+        if not _is_name(name):
             _warn(name, f"a name must have 1 to {_MAX_NAME_CHARS} printable characters")
-        elif (number := _to_number(value)) is None:
-            _warn(name, "it is None" if value is None else "it is not a number")
+            continue
+        number = _to_number(value)
+        if value is None:
+            _warn(name, "it is None")
+        elif number is None:
+            _warn(name, "it is not a number")
         elif math.isfinite(number):
-            values[str(name)] = number
+            finite[name] = number
         else:
-            log_event("metric_failed", at="warning", name=str(name), value=str(number))
-            failed.append(str(name))
-    return ClientMetrics(samples, values, failed=tuple(sorted(failed)))
+            log_event("metric_failed", at="warning", name=name, value=str(number))
+            failed.append(name)
+    return ClientMetrics(samples, finite, failed=tuple(sorted(failed)))
 
 
 def _to_number(value: Any) -> float | None:
-    """Convert a number, a one-element tensor or a statistic to a float, which is NaN if the
-    statistic has failed.
+    """Convert a number, a one-element tensor or a statistic to a float; anything else to None.
 
-    Otherwise return None.
+    A statistic that has failed becomes NaN.
     """
     if isinstance(value, Statistic):
         return value.value() if value.is_valid else math.nan
-    if not isinstance(value, str | bytes):
-        with suppress(TypeError, ValueError, RuntimeError, OverflowError):
-            return float(value.item() if hasattr(value, "item") else value)
-    return None
+    # `float` would accept "0.5".
+    if isinstance(value, str | bytes):
+        return None
+    try:
+        scalar = value.item() if hasattr(value, "item") else value
+        return float(scalar)
+    except (TypeError, ValueError, RuntimeError, OverflowError):
+        return None
 
 
 def _is_name(name: str) -> bool:
     return 0 < len(name) <= _MAX_NAME_CHARS and name.isprintable()
 
 
-def _warn(name: object, why: str) -> None:
-    log_event("metric_dropped", at="warning", name=str(name)[:_MAX_NAME_CHARS], why=why)
+def _warn(name: str, why: str) -> None:
+    log_event("metric_dropped", at="warning", name=name[:_MAX_NAME_CHARS], why=why)

@@ -184,15 +184,15 @@ class WorkerOptions(ProcessOptions):
 
     @model_validator(mode="after")
     def _site_is_complete(self) -> Self:
-        given = {
+        flags = {
             "--site": self.site,
             "--site-key": self.site_key,
             "--coordinator-key": self.coordinator_key,
         }
-        missing = [flag for flag, value in given.items() if not value]
-        if missing and len(missing) < len(given):
+        missing = [flag for flag, value in flags.items() if not value]
+        if 0 < len(missing) < len(flags):
             raise ValueError(
-                f"{' and '.join(missing)} missing: a site with its own key needs {', '.join(given)}"
+                f"{' and '.join(missing)} missing: a site with its own key needs {', '.join(flags)}"
             )
         if self.site and (self.token_file is not None or self.index is None or self.attempt != 1):
             raise ValueError(
@@ -204,6 +204,10 @@ class WorkerOptions(ProcessOptions):
                 "--finish-only needs --site, because only sites can get the final model after the "
                 "end of a job"
             )
+        return self
+
+    @model_validator(mode="after")
+    def _policy_is_complete(self) -> Self:
         if self.policy is not None and not self.job:
             raise ValueError("--policy needs --job, the name of the job in the policy")
         if self.policy is not None and self.state_dir is None:
@@ -267,7 +271,7 @@ class WorkerOptions(ProcessOptions):
 
         Any other worker would send its update in the clear if the job said so.
         """
-        given = (
+        demands = (
             self.secure_aggregation,
             self.site,
             self.policy,
@@ -275,7 +279,7 @@ class WorkerOptions(ProcessOptions):
             self.members,
             self.privacy_ledger,
         )
-        return any(given) or "colluding" in self.model_fields_set
+        return any(demands) or "colluding" in self.model_fields_set
 
     @property
     def display_name(self) -> str:

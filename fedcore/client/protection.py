@@ -1,13 +1,10 @@
-"""The client's side of the round protocol, which decides in what form an update leaves
-the worker.
-"""
+"""The client's side of the round protocol, which decides in what form an update leaves."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -30,8 +27,7 @@ class Protection:
     """If set, this codec replaces the job's."""
 
     def begin(self, order: TaskOrder, model: memoryview | None) -> TaskOrder:  # noqa: ARG002 - for subclasses
-        """Inspect an order and its global model before the task can modify the model, and return
-        the order to carry out.
+        """Inspect an order before the task can modify its model, and return the order to carry out.
 
         ``model`` is None if the order is to create the initial weights.
         """
@@ -53,17 +49,12 @@ class Protection:
 
     def answer(self, order: TaskOrder) -> Contribution:
         """Carry out an order of one of the protocol's own `kinds`."""
-        raise WorkerExitError(
-            ExitStatus(
-                ExitReason.INVALID,
-                f"the job has no secure aggregation, but the coordinator orders {order.kind}",
-            )
+        raise WorkerExitError.invalid(
+            f"the job has no secure aggregation, but the coordinator orders {order.kind}"
         )
 
     def summed_with(self, counted: Collection[int]) -> list[int]:
-        """Return the members of the current sum, given the workers that the coordinator says it has
-        counted.
-        """
+        """Return the members of the current sum, given those that the coordinator has counted."""
         return sorted(counted)
 
     def forget(self) -> None:

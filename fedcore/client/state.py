@@ -1,5 +1,4 @@
-"""Transactional client state: the changes of a round are kept only if the client's update is
-aggregated.
+"""Transactional client state: a round's changes are kept only if its update is aggregated.
 
 After training, the client writes a pending snapshot, and then sends its update. Only the
 coordinator knows whether that update made it into a global model, and says so in its next order
@@ -10,7 +9,7 @@ from __future__ import annotations
 
 import os
 from itertools import chain
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import numpy as np
 import xxhash
@@ -27,13 +26,23 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import Array
     from fedcore.tasks.task import Weights
 
-_PENDING, _COMMITTED = "pending", "safetensors"
+_PENDING_SUFFIX = "pending"
+_COMMITTED_SUFFIX = "safetensors"
 _CHECKSUM = "checksum"
 """Name of the tensor that holds the file's XXH3 checksum. The checksum is computed with this tensor
 set to zero."""
-_KEPT = 2
+_CHECKSUM_BYTES = 8
+_MAX_COMMITTED = 2
 """Number of committed snapshots to keep. A restarted coordinator may go back one step, to an older
 checkpoint."""
+
+
+class StateSnapshot(NamedTuple):
+    """Identifies the state after the training of one round."""
+
+    round: int
+    is_pending: bool
+    """Whether it is not known yet if that round's update was aggregated."""
 
 
 class StateStore:
@@ -53,23 +62,24 @@ class StateStore:
 
         The arrays may have any shape, and any dtype that can be averaged.
         """
-        checksum = np.zeros(8, np.uint8)
-        given = {name: np.asarray(array) for name, array in arrays.items()} | {_CHECKSUM: checksum}
-        layout, header = encode_header(given)
+        checksum = np.zeros(_CHECKSUM_BYTES, np.uint8)
+        tensors = {name: np.asarray(array) for name, array in arrays.items()}
+        tensors[_CHECKSUM] = checksum
+        layout, header = encode_header(tensors)
 
         def parts() -> Iterator[memoryview]:
             yield memoryview(header)
             for tensor in layout.tensors:
-                yield from in_pieces(_bytes_of(given[tensor.name]))
+                yield from in_pieces(_bytes_of(tensors[tensor.name]))
 
+        # The first pass hashes the file with a checksum of zero, and the second one writes it.
         checksum.data[:] = _hash(parts())
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_atomically(self._path(round_number, _PENDING), parts(), mode=0o600)
+        write_atomically(self._path(round_number, pending=True), parts(), mode=0o600)
         sync_directory(self._folder)
 
-    def discard_after(self, counted: int, *, has_state: bool = False) -> list[tuple[int, bool]]:
-        """Delete the snapshots of rounds after ``counted``, and return (round, is_pending) for the
-        remaining ones, oldest first.
+    def discard_after(self, counted: int, *, has_state: bool = False) -> list[StateSnapshot]:
+        """Delete the snapshots of rounds after ``counted``, and return the others, oldest first.
 
         ``has_state`` asserts that a snapshot was written in round ``counted``.
 
@@ -79,40 +89,60 @@ class StateStore:
             The needed snapshot is missing, but others exist: they are out of date, or the run went
             back too far. Nothing is deleted.
         """
+        snapshots = self._list()
+        self._check_available(snapshots, counted, has_state=has_state)
+        for snapshot in snapshots:
+            if snapshot.round > counted:
+                self._path(snapshot.round, pending=snapshot.is_pending).unlink()
+        return [snapshot for snapshot in snapshots if snapshot.round <= counted]
+
+    def _list(self) -> list[StateSnapshot]:
+        """Return all snapshots by round; within a round, the pending one first."""
         try:
-            names = [name.partition(".") for name in os.listdir(self._folder)]  # noqa: PTH208 - half the time, for each simulated client
+            names = os.listdir(self._folder)  # noqa: PTH208 - half the time, for each simulated client
         except FileNotFoundError:
             return []
-        snapshots = sorted(
-            (int(number), kind)
-            for number, _, kind in names
-            if number.isdigit() and kind in {_PENDING, _COMMITTED}
-        )
-        kept = [number for number, kind in snapshots if number <= counted or kind == _COMMITTED]
-        is_too_new = len(kept) >= _KEPT and 0 < counted < kept[0]
-        if is_too_new or (has_state and kept and counted not in kept):
+        snapshots = []
+        for name in names:
+            number, _, suffix = name.partition(".")
+            if number.isdigit() and suffix in {_PENDING_SUFFIX, _COMMITTED_SUFFIX}:
+                snapshots.append(StateSnapshot(int(number), suffix == _PENDING_SUFFIX))
+        return sorted(snapshots, key=lambda snapshot: (snapshot.round, not snapshot.is_pending))
+
+    def _check_available(
+        self, snapshots: list[StateSnapshot], counted: int, *, has_state: bool
+    ) -> None:
+        """Raise `WeightsFormatError` if round ``counted`` has lost its state, but not all have."""
+        # A pending snapshot of a later round has never counted, so it is no evidence.
+        rounds = [
+            snapshot.round
+            for snapshot in snapshots
+            if snapshot.round <= counted or not snapshot.is_pending
+        ]
+        if not rounds:
+            return
+        # The run has gone back further than the committed snapshots reach.
+        was_deleted = len(rounds) >= _MAX_COMMITTED and 0 < counted < rounds[0]
+        is_missing = has_state and counted not in rounds
+        if was_deleted or is_missing:
             raise WeightsFormatError(
                 f"the client state of round {counted} is needed, but the latest one here is from "
-                f"round {kept[-1]}; restore the files, or delete {self._folder} to continue from "
+                f"round {rounds[-1]}; restore the files, or delete {self._folder} to continue from "
                 "the initial client state"
             )
-        for number, kind in snapshots:
-            if number > counted:
-                self._path(number, kind).unlink()
-        return [(number, kind == _PENDING) for number, kind in snapshots if number <= counted]
 
     def read(self, round_number: int, *, pending: bool = False) -> Weights:
-        """Return the arrays of a snapshot, with the shapes and dtypes that were written (bfloat16
-        as float32).
+        """Return the arrays of a snapshot, with the shapes and dtypes that were written.
 
-        They are read-only, and may be mapped from the file. `read_array` copies one.
+        Only bfloat16 becomes float32. The arrays are read-only, and may be mapped from the file.
+        `read_array` copies one.
 
         Raises
         ------
         WeightsFormatError
             The file is damaged.
         """
-        path = self._path(round_number, _PENDING if pending else _COMMITTED)
+        path = self._path(round_number, pending=pending)
         try:
             file = WeightsFile(cast("bytearray", view_file(path)))
             if _is_intact(file):
@@ -125,14 +155,16 @@ class StateStore:
 
     def commit(self, round_number: int) -> None:
         """Mark a pending snapshot as counted, and delete those that are no longer needed."""
-        self._path(round_number, _PENDING).replace(self._path(round_number, _COMMITTED))
-        for number in sorted(int(path.stem) for path in self._folder.glob(f"[0-9]*.{_COMMITTED}"))[
-            :-_KEPT
-        ]:
-            self._path(number, _COMMITTED).unlink()
+        self._path(round_number, pending=True).replace(self._path(round_number, pending=False))
+        committed = sorted(
+            int(path.stem) for path in self._folder.glob(f"[0-9]*.{_COMMITTED_SUFFIX}")
+        )
+        for number in committed[:-_MAX_COMMITTED]:
+            self._path(number, pending=False).unlink()
 
-    def _path(self, round_number: int, kind: str) -> Path:
-        return self._folder / f"{round_number:06d}.{kind}"
+    def _path(self, round_number: int, *, pending: bool) -> Path:
+        suffix = _PENDING_SUFFIX if pending else _COMMITTED_SUFFIX
+        return self._folder / f"{round_number:06d}.{suffix}"
 
 
 def read_array(array: Array) -> Array:
@@ -157,9 +189,10 @@ def _is_intact(file: WeightsFile) -> bool:
     """Return whether a snapshot matches its checksum."""
     if _CHECKSUM not in file.layout.indices:
         return False
-    tensor, body = file.layout.tensor(_CHECKSUM), file.body
+    tensor = file.layout.tensor(_CHECKSUM)
+    body = file.body
     start = file.layout.header_bytes + tensor.offset
     stop = start + tensor.nbytes
-    return body[start:stop] == _hash(
-        chain(in_pieces(body[:start]), [memoryview(bytes(tensor.nbytes))], in_pieces(body[stop:]))
-    )
+    zeros = memoryview(bytes(tensor.nbytes))
+    hashed_parts = chain(in_pieces(body[:start]), [zeros], in_pieces(body[stop:]))
+    return body[start:stop] == _hash(hashed_parts)

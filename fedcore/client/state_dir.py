@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.files.lock import lock_file
 from fedcore._util.process.log import log_event
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus
+from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus
 from fedcore.protocol.auth.tokens import new_key, read_or_create_key
 from fedcore.tasks.seeds import SeedSecret
 from fedcore.tasks.task import temporary_state_dir
@@ -55,18 +55,17 @@ def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.chmod(0o700)
-        if lock_file(path.with_name(f".{path.name}.lock"), _LOCK_SECONDS, stopping) is None:
-            if stopping.is_set():
-                raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop"))
-            message = (
-                f"--state-dir: another process is using {path}; stop it, or choose another "
-                "directory"
-            )
-            raise WorkerExitError(ExitStatus(ExitReason.CRASHED, message))
+        lock = lock_file(path.with_name(f".{path.name}.lock"), _LOCK_SECONDS, stopping)
     except OSError as error:
-        raise WorkerExitError(
-            ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {path}: {error.strerror}")
-        ) from error
+        message = f"--state-dir: cannot use {path}: {error.strerror}"
+        raise WorkerExitError.invalid(message) from error
+    if lock is None and stopping.is_set():
+        raise WorkerExitError(ASKED_TO_STOP)
+    if lock is None:
+        message = (
+            f"--state-dir: another process is using {path}; stop it, or choose another directory"
+        )
+        raise WorkerExitError(ExitStatus(ExitReason.CRASHED, message))
     return path
 
 
@@ -90,9 +89,7 @@ def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
         try:
             return read_or_create_key(path)
         except ValueError as error:
-            raise WorkerExitError(
-                ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {error}")
-            ) from error
+            raise WorkerExitError.invalid(f"--state-dir: cannot use {error}") from error
 
     always = bool(private or options.site or options.policy or options.privacy_ledger)
     if always:
@@ -102,7 +99,5 @@ def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
 
 @cache
 def _secret_of_process() -> str:
-    """Return one secret for the whole process, so that a task that is created again splits its data
-    in the same way.
-    """
+    """Return the same secret throughout the process, so that a new task splits its data alike."""
     return new_key()

@@ -1,12 +1,11 @@
-"""Run the user's task: pass it the weights, check what it returns, and turn its errors into the
-worker's exit status.
-"""
+"""Run the user's task: pass it the weights, check its results, and turn its errors into an exit."""
 
 from __future__ import annotations
 
 import time
 from contextlib import contextmanager
 from copy import deepcopy
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -52,6 +51,20 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Task, Trained, Weights
 
 
+@dataclass(frozen=True, slots=True)
+class TaskProfile:
+    """What a new task says about itself."""
+
+    samples: int
+    """1 if the task knows the count only after training; 0 if the worker only evaluates."""
+    eval_samples: int
+    samples_unknown: bool
+    eval_samples_unknown: bool
+    fingerprint: str
+    private_batch_size: int
+    """Batch size of the task's steps with differential privacy; 0 if it makes none."""
+
+
 class TaskRunner:
     """Creates the user's task, and calls it with seeded random numbers and error handling.
 
@@ -81,8 +94,7 @@ class TaskRunner:
         The task cannot be created, or does not fit the job.
     """
 
-    _EVALUATE = "evaluate"
-    """The task's method for evaluation."""
+    _EVALUATION_METHOD = "evaluate"
 
     def __init__(
         self,
@@ -98,17 +110,64 @@ class TaskRunner:
         self._model_file = options.model_file
         self._parameters = welcome.parameters
         self._has_strategy = welcome.methods is not None
-        trains = welcome.evaluator is None
-        index = welcome.index if welcome.evaluator is None else welcome.replicas + welcome.evaluator
-        self._seeds, self._secret = (
-            (welcome.seed, index),
-            seed_secret(options, private=welcome.privacy is not None),
-        )
+        self._trains = welcome.evaluator is None
+        self._job_seed = welcome.seed
+        self._worker_index = welcome.index
+        self._task_index = welcome.index
+        # The tasks of the evaluators are numbered after those that train.
+        if welcome.evaluator is not None:
+            self._task_index = welcome.replicas + welcome.evaluator
+        self._secret = seed_secret(options, private=welcome.privacy is not None)
         self.state: Weights = {}
         """The task's ``context.state``."""
-        context = _Context(
+
+        # 1. Create the task, and ask it about itself.
+        context = self._make_context(welcome, options, state_dir, is_baseline=is_baseline)
+        seeding = seeded(
+            "create", self._job_seed, self._task_index, secret=self._secret, is_setup=True
+        )
+        with self._user_code("creating the task"), creating_task(context), seeding:
+            self._task = create_task(context)
+            profile = self._read_profile()
+
+        # 2. Refuse a task that does not fit the job.
+        self._check_samples(profile)
+        samples, eval_samples = self._admit_privacy(welcome, options, profile, rounded)
+        if self._trains and welcome.methods is not None:
+            self._check_methods(welcome.methods)
+
+        # 3. Find out what the worker can offer.
+        evaluates = eval_samples > 0 and hasattr(self._task, self._EVALUATION_METHOD)
+        self._independent = evaluates and options.has_independent_rows(context)
+        self.wants_accepted = getattr(self._task, "accepted", None) is not None
+        self.abilities = Abilities(
+            samples,
+            max(eval_samples, 0),
+            self._list_order_kinds(welcome, evaluates=evaluates),
+            profile.fingerprint,
+            private=welcome.privacy is not None,
+            samples_unknown=profile.samples_unknown,
+            eval_samples_unknown=profile.eval_samples_unknown,
+            whole_epochs=getattr(self._task, "whole_epochs", False) is True,
+        )
+
+    @property
+    def task(self) -> Task:
+        """The user's task."""
+        return self._task
+
+    # -- creating the task -------------------------------------------------------------------------
+
+    def _make_context(
+        self, welcome: Welcome, options: WorkerOptions, state_dir: Path, *, is_baseline: bool
+    ) -> Context:
+        if self._trains:
+            private = welcome.privacy is not None
+        else:
+            private = bool(welcome.trained_privately)
+        return _Context(
             state=self.state,
-            index=index,
+            index=self._task_index,
             replicas=welcome.replicas,
             seed=welcome.seed,
             parameters=welcome.parameters,
@@ -119,105 +178,93 @@ class TaskRunner:
             state_dir=state_dir,
             dataset=options.dataset,
             log=lambda line: log_event("task", message=line),
-            private=welcome.privacy is not None if trains else bool(welcome.trained_privately),
+            private=private,
         )
-        seeding = seeded("create", *self._seeds, secret=self._secret, is_setup=True)
-        with self._user_code("creating the task"), creating_task(context), seeding:
-            self._task = create_task(context)
-            counts = (
-                self._task.samples() if trains else 0,
-                self._task.eval_samples() if hasattr(self._task, "eval_samples") else 0,
-            )
-            samples, eval_samples = (1 if count is None else int(count) for count in counts)
-            fingerprint = (
-                str(self._task.fingerprint()) if hasattr(self._task, "fingerprint") else ""
-            )
-            batch_size = (
-                int(self._task.private_batch_size())
-                if trains and hasattr(self._task, "private_batch_size")
-                else 0
-            )
-        if not trains and not (eval_samples > 0 and hasattr(self._task, "evaluate")):
-            message = (
+
+    def _read_profile(self) -> TaskProfile:
+        task = self._task
+        samples = task.samples() if self._trains else 0
+        eval_samples = task.eval_samples() if hasattr(task, "eval_samples") else 0
+        fingerprint = str(task.fingerprint()) if hasattr(task, "fingerprint") else ""
+        batch_size = 0
+        if self._trains and hasattr(task, "private_batch_size"):
+            batch_size = int(task.private_batch_size())
+        return TaskProfile(
+            samples=_read_count(samples),
+            eval_samples=_read_count(eval_samples),
+            samples_unknown=samples is None,
+            eval_samples_unknown=eval_samples is None,
+            fingerprint=fingerprint,
+            private_batch_size=batch_size,
+        )
+
+    def _check_samples(self, profile: TaskProfile) -> None:
+        """Raise `WorkerExitError` unless the task has the samples that this worker needs."""
+        if not self._trains:
+            if profile.eval_samples > 0 and hasattr(self._task, "evaluate"):
+                return
+            raise WorkerExitError.invalid(
                 "this worker only evaluates (workers.evaluators), but its task has no validation "
-                "samples; see context.evaluate_only"
+                "samples; see context.evaluate_only",
+                PublicCause.NO_DATA,
             )
-            raise WorkerExitError(
-                ExitStatus(ExitReason.INVALID, message, cause=PublicCause.NO_DATA)
-            )
-        if trains and not 1 <= samples <= MAX_SAMPLES:
-            message = (
-                f"the task's samples() returned {samples}; a worker needs 1 to {MAX_SAMPLES} "
-                "training samples"
-            )
-            if samples == 0:
-                raise EmptyClientError(
-                    ExitStatus(ExitReason.INVALID, message, cause=PublicCause.NO_DATA)
-                )
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
-        self._unknown_counts = None in counts
-        samples, eval_samples = self._admit(
-            welcome, options, samples, eval_samples, batch_size, rounded
+        if 1 <= profile.samples <= MAX_SAMPLES:
+            return
+        message = (
+            f"the task's samples() returned {profile.samples}; a worker needs 1 to {MAX_SAMPLES} "
+            "training samples"
         )
-        kinds = {TaskKind.INIT, TaskKind.TRAIN} if trains else set()
-        if trains and welcome.methods is not None:
-            if missing := sorted({*welcome.methods} - {*list_methods(self._task)}):
-                message = (
-                    f"strategy.methods names {', '.join(missing)}, but the task has no such "
-                    "method with @fedcore.tasks.client_method"
-                )
-                raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
-            kinds -= set() if hasattr(self._task, "initial_weights") else {TaskKind.INIT}
-        if eval_samples > 0 and hasattr(self._task, self._EVALUATE):
-            kinds.add(TaskKind.EVALUATE)
-        self._index, self._independent = (
-            welcome.index,
-            TaskKind.EVALUATE in kinds and options.has_independent_rows(context),
-        )
-        self.wants_accepted = getattr(self._task, "accepted", None) is not None
-        # The task learns whether its last update was aggregated only from a later order, so make
-        # sure that there is one.
-        needs_order = welcome.baselines or (self.wants_accepted and TaskKind.EVALUATE not in kinds)
-        if hasattr(self._task, "finish") or self._model_file is not None or needs_order:
-            kinds.add(TaskKind.FINISH)
-        self.abilities = Abilities(
-            samples,
-            max(eval_samples, 0),
-            frozenset(kinds),
-            fingerprint,
-            private=welcome.privacy is not None,
-            samples_unknown=counts[0] is None,
-            eval_samples_unknown=counts[1] is None,
-            whole_epochs=getattr(self._task, "whole_epochs", False) is True,
-        )
+        if profile.samples == 0:
+            raise EmptyClientError.invalid(message, PublicCause.NO_DATA)
+        raise WorkerExitError.invalid(message)
 
-    @property
-    def task(self) -> Task:
-        """The user's task."""
-        return self._task
-
-    def _admit(
+    def _admit_privacy(
         self,
         welcome: Welcome,
         options: WorkerOptions,
-        samples: int,
-        eval_samples: int,
-        batch_size: int,
+        profile: TaskProfile,
         rounded: Callable[[int], int],  # noqa: ARG002 - for the subclass
     ) -> tuple[int, int]:
-        """Check that job, worker and task agree on differential privacy, and return the numbers of
-        samples to register.
+        """Check that job, worker and task agree on differential privacy.
 
-        ``batch_size`` is that of the task's private steps, or 0 if it makes none.
+        Return the numbers of training and validation samples to register.
         """
         assert welcome.privacy is None, "a private job needs PrivateTaskRunner"
-        if batch_size or options.epsilon_ceiling is not None:
-            message = (
-                f"this {'task' if batch_size else 'worker'} trains only with differential "
-                "privacy; set spec.privacy"
+        demand = "trains only with differential privacy; set spec.privacy"
+        if profile.private_batch_size:
+            raise WorkerExitError.invalid(f"this task {demand}")
+        if options.epsilon_ceiling is not None:
+            raise WorkerExitError.invalid(f"this worker {demand}")
+        return profile.samples, profile.eval_samples
+
+    def _check_methods(self, methods: Sequence[str]) -> None:
+        """Raise `WorkerExitError` if the task lacks a method that the strategy may call."""
+        missing = sorted(set(methods) - set(list_methods(self._task)))
+        if missing:
+            raise WorkerExitError.invalid(
+                f"strategy.methods names {', '.join(missing)}, but the task has no such "
+                "method with @fedcore.tasks.client_method"
             )
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
-        return samples, eval_samples
+
+    def _list_order_kinds(self, welcome: Welcome, *, evaluates: bool) -> frozenset[TaskKind]:
+        """Return the kinds of orders that the worker asks for."""
+        kinds = set()
+        if self._trains:
+            kinds.add(TaskKind.TRAIN)
+            # A strategy can do without initial weights from the task.
+            if not self._has_strategy or hasattr(self._task, "initial_weights"):
+                kinds.add(TaskKind.INIT)
+        if evaluates:
+            kinds.add(TaskKind.EVALUATE)
+        wants_final_model = hasattr(self._task, "finish") or self._model_file is not None
+        # The task learns whether its last update was aggregated only from a later order, so make
+        # sure that there is one.
+        needs_later_order = self.wants_accepted and not evaluates
+        if wants_final_model or needs_later_order or welcome.baselines:
+            kinds.add(TaskKind.FINISH)
+        return frozenset(kinds)
+
+    # -- orders ------------------------------------------------------------------------------------
 
     def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
         """Create the initial weights.
@@ -228,28 +275,35 @@ class TaskRunner:
             self._user_code("creating the initial weights"),
             seeded("init", order.seed, is_setup=True),
         ):
-            try:
-                weights = (
-                    self._task.initial_weights(order.seed)
-                    if hasattr(self._task, "initial_weights") or not order.layout_only
-                    else {}
-                )
-            except NotImplementedError:
-                if not order.layout_only:
-                    raise
-                weights = {}  # the task relies on the start file
-            roles = getattr(weights, "roles", None)
-            if roles is not None:
-                roles = {name: role for name, role in roles.items() if name in weights}
-            if hasattr(self._task, "roles"):
-                roles = {**(roles or {}), **self._task.roles()}
+            weights = self._ask_for_weights(order)
+            roles = self._ask_for_roles(weights)
             if order.layout_only:
-                weights = {name: np.empty(0, np.float32) for name in (*weights, *(roles or ()))}
+                names = [*weights, *(roles or ())]
+                weights = {name: np.empty(0, np.float32) for name in names}
             elif not weights:
                 raise TaskSetupError("initial_weights() returned no tensors")
-            return WeightsFile.encode(weights, roles), UpdateReport(
-                base="", samples=self.abilities.samples
-            )
+            file = WeightsFile.encode(weights, roles)
+            return file, UpdateReport(base="", samples=self.abilities.samples)
+
+    def _ask_for_weights(self, order: TaskOrder) -> Weights:
+        if not order.layout_only:
+            return self._task.initial_weights(order.seed)
+        # The job has a start file, so the task need not be able to create weights.
+        if not hasattr(self._task, "initial_weights"):
+            return {}
+        try:
+            return self._task.initial_weights(order.seed)
+        except NotImplementedError:
+            return {}
+
+    def _ask_for_roles(self, weights: Weights) -> dict[str, Any] | None:
+        """Return the roles that come with the weights, overridden by those that the task names."""
+        roles: dict[str, Any] | None = getattr(weights, "roles", None)
+        if roles is not None:
+            roles = {name: role for name, role in roles.items() if name in weights}
+        if hasattr(self._task, "roles"):
+            roles = {**(roles or {}), **self._task.roles()}
+        return roles
 
     def accepted(self, round_number: int) -> None:
         """Tell the task that its update for this round was aggregated."""
@@ -263,19 +317,19 @@ class TaskRunner:
         activity: Activity,
         request: RequestFile | None = None,
     ) -> UpdateReport:
-        """Train from the weights in ``file`` and write the new ones to it; evaluate the global
-        model first if the order requests it.
+        """Train from the weights in ``file``, and write the new ones to it.
 
-        If the activity is superseded meanwhile, the caller must discard the report and the file.
-        With a strategy's ``request``, ``file`` is the blank reply to fill in, and the task may
-        decline.
+        The global model is evaluated first if the order requests it. If the activity is superseded
+        meanwhile, the caller must discard the report and the file. With a strategy's ``request``,
+        ``file`` is the blank reply to fill in, and the task may decline.
         """
         trained, report = self._train(order, file, activity, request)
         if trained is None:
             return report
         with self._user_code("training"):
             training = read_training(trained)
-        return UpdateReport(**(report.model_dump(exclude_unset=True) | training.training_fields()))
+        fields = report.model_dump(exclude_unset=True) | training.training_fields()
+        return UpdateReport(**fields)
 
     def _train(
         self,
@@ -285,92 +339,79 @@ class TaskRunner:
         request: RequestFile | None,
         private: PrivateSteps | None = None,
     ) -> tuple[Trained | None, UpdateReport]:
-        """Return the task's result, or None if it has declined, and a report without the training's
+        """Call the task, and write its weights to ``file``.
+
+        Return its result, or None if it has declined, and a report that still lacks the training's
         samples and metrics.
         """
-        epochs = order.work.epochs if order.work is not None else 1.0
         evaluated = None
-        # Evaluate on copies, because the task may fine-tune the model first.
         if order.evaluate and TaskKind.EVALUATE in self.abilities.tasks:
-            state = {name: value.copy() for name, value in self.state.items()}
-            evaluate = partial(self._evaluate, order=order, version=order.round - 1)
-            evaluated = (
-                file.use_copy(evaluate) if request is None else evaluate(request.arguments()[0])
-            )
-            self.state.clear()
-            self.state.update(state)
-        weights, extra = (file.tensors(), {}) if request is None else request.arguments()
-        method, config = (
-            ("train", {})
-            if request is None
-            else (request.call.method, deepcopy(request.call.config))
-        )
+            evaluated = self._evaluate_before_training(order, file, request)
+
+        # Gather the arguments, from the file or from the strategy's request.
+        if request is None:
+            method = "train"
+            weights = file.tensors()
+            extra: Weights = {}
+            config = {}
+        else:
+            method = request.call.method
+            weights, extra = request.arguments()
+            config = deepcopy(request.call.config)
+        epochs = ordered_epochs(order)
         slowdown = _Slowdown(self._slow, activity.superseded)
-
-        def superseded() -> bool:
-            slowdown.wait()
-            return activity.superseded.is_set()
-
-        def report(done: float) -> None:
-            activity.done = min(max(float(done), 0.0), 1.0)
-            slowdown.wait()
-            report_progress()
-
-        began = time.monotonic()
+        superseded, report = _make_callbacks(activity, slowdown)
         work = Work(
             epochs, order.seed, order.round, superseded, report, private, extra=extra, config=config
         )
-        action = "training" if method == "train" else f"{method}()"
-        with (
-            self._user_code(action),
-            self._seeded(
-                "train", order.seed, inputs=[method, repr(config), epochs, weights, extra]
-            ),
-        ):
+
+        began = time.monotonic()
+        action = describe_training(request)
+        inputs = [method, repr(config), epochs, weights, extra]
+        with self._user_code(action), self._seeded("train", order.seed, inputs=inputs):
             try:
-                samples = None if self.abilities.samples_unknown else self.abilities.samples
-                trained = (
-                    call_method(self._task, method, weights, work, samples)
-                    if self._has_strategy
-                    else self._task.train(weights, work)
-                )
+                trained = self._call_task(method, weights, work)
             except DeclinedError as error:
-                log_event(
-                    "declined", at="warning", round=order.round, method=method, reason=str(error)
-                )
-                return None, _report(
-                    order, None, samples=0, declined=Decline.permanent(str(error)).text
-                )
+                reason = str(error)
+                log_event("declined", at="warning", round=order.round, method=method, reason=reason)
+                declined = Decline.permanent(reason).text
+                return None, _report(order, None, samples=0, declined=declined)
         slowdown.wait()
         seconds = time.monotonic() - began
+
+        # A task that was superseded may return anything.
         if not activity.superseded.is_set():
             with self._user_code(action):
                 file.overwrite(trained.weights, method=method)
         return trained, _report(order, evaluated, seconds=seconds)
 
+    def _evaluate_before_training(
+        self, order: TaskOrder, file: WeightsFile, request: RequestFile | None
+    ) -> ClientMetrics:
+        """Evaluate the global model on copies, because the task may fine-tune it for that."""
+        state = {name: value.copy() for name, value in self.state.items()}
+        evaluate = partial(self._evaluate, order=order, version=order.round - 1)
+        if request is None:
+            evaluated = file.use_copy(evaluate)
+        else:
+            weights, _ = request.arguments()
+            evaluated = evaluate(weights)
+        self.state.clear()
+        self.state.update(state)
+        return evaluated
+
+    def _call_task(self, method: str, weights: Weights, work: Work) -> Trained:
+        if not self._has_strategy:
+            return self._task.train(weights, work)
+        samples = None if self.abilities.samples_unknown else self.abilities.samples
+        return call_method(self._task, method, weights, work, samples)
+
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the weights in ``file`` on the validation data."""
         began = time.monotonic()
         evaluated = self._evaluate(model_tensors(file.tensors()), order, order.round)
-        return _report(
-            order, evaluated, samples=self.abilities.samples, seconds=time.monotonic() - began
-        )
-
-    def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
-        """Write the final weights to the model file, and give them to the task.
-
-        An error is reported, and does not end the worker.
-        """
-        report, file = _report(order, None, samples=self.abilities.samples), model_file(file)
-        try:
-            with self._user_code("finish"), self._seeded("finish", inputs=[file.body]):
-                if self._model_file is not None:
-                    write_atomically(self._model_file, file.body, mode=0o600)
-                if hasattr(self._task, "finish"):
-                    self._task.finish(file.tensors())
-        except WorkerExitError as error:
-            return report.model_copy(update={"declined": error.status.message[:MAX_REASON_CHARS]})
-        return report
+        seconds = time.monotonic() - began
+        return _report(order, evaluated, samples=self.abilities.samples, seconds=seconds)
 
     def _evaluate(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:
         # No validation data, or a private job that withholds its metrics.
@@ -381,69 +422,92 @@ class TaskRunner:
     def _evaluate_task(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:  # noqa: ARG002 - for the subclass
         with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
             evaluated = self._task.evaluate(weights)  # type: ignore[attr-defined]  # ordered only from tasks that have it
-            return read_evaluation(evaluated, self._index, independent=self._independent)
+            return read_evaluation(evaluated, self._worker_index, independent=self._independent)
+
+    def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
+        """Write the final weights to the model file, and give them to the task.
+
+        An error is reported, and does not end the worker.
+        """
+        report = _report(order, None, samples=self.abilities.samples)
+        model = model_file(file)
+        try:
+            with self._user_code("finish"), self._seeded("finish", inputs=[model.body]):
+                if self._model_file is not None:
+                    write_atomically(self._model_file, model.body, mode=0o600)
+                if hasattr(self._task, "finish"):
+                    self._task.finish(model.tensors())
+        except WorkerExitError as error:
+            return report.model_copy(update={"declined": error.status.message[:MAX_REASON_CHARS]})
+        return report
+
+    # -- around each call of the user's code -------------------------------------------------------
 
     def _seeded(self, *call: object, inputs: Sequence[object]) -> AbstractContextManager[None]:
-        return seeded(*call, *self._seeds, secret=self._secret, inputs=[*inputs, self.state])
+        return seeded(
+            *call,
+            self._job_seed,
+            self._task_index,
+            secret=self._secret,
+            inputs=[*inputs, self.state],
+        )
 
     @contextmanager
     def _user_code(self, action: str) -> Iterator[None]:
-        """Turn an exception from user code into a `WorkerExitError`.
-
-        Its message omits the exception's text, which may contain data.
-        """
+        """Turn an exception from user code into a `WorkerExitError`."""
         try:
             yield
             # Report after each call: one order may make many, for simulated clients, for a
             # baseline, or to evaluate and then train.
             report_progress()
-        except InvalidParameterError as error:
-            message = describe_error(error)
-            # The name and value appear in the job, so the coordinator already knows them.
-            if error.name in self._parameters:
-                message = (
-                    f"spec.task.parameters.{error.name}: {self._parameters[error.name]!r} is not "
-                    f"allowed ({message})"
-                )
-            raise WorkerExitError(
-                ExitStatus(
-                    ExitReason.INVALID, message, detail=str(error), cause=PublicCause.PARAMETER
-                )
-            ) from error
-        except NotPrivateError as error:
-            raise WorkerExitError(
-                ExitStatus(ExitReason.INVALID, f"differential privacy: {error}")
-            ) from error
-        except WeightsMismatchError as error:
-            raise WorkerExitError(
-                ExitStatus(ExitReason.CRASHED, str(error), detail=error.detail)
-            ) from error
-        except MetricInputError as error:
-            log_failure("task_failed", error, doing=action)
-            raise WorkerExitError(
-                ExitStatus(
-                    ExitReason.CRASHED,
-                    f"{action} failed: a metric got invalid input",
-                    detail=str(error),
-                )
-            ) from error
-        except TaskSetupError as error:
-            log_failure("task_failed", error, doing=action)
-            reason = (
-                ExitReason.INVALID if isinstance(error, TaskRefusedError) else ExitReason.CRASHED
-            )
-            raise WorkerExitError(
-                ExitStatus(reason, f"{action} failed: {error.message}", detail=error.detail)
-            ) from error
         except BaseException as error:
-            log_failure("task_failed", error, doing=action)
-            raise WorkerExitError(
-                ExitStatus(
-                    ExitReason.CRASHED,
-                    f"{action} failed: {describe_error(error)}",
-                    detail=str(error),
-                )
-            ) from error
+            raise WorkerExitError(self._explain_failure(action, error)) from error
+
+    def _explain_failure(self, action: str, error: BaseException) -> ExitStatus:
+        """Return the exit status for an exception from user code.
+
+        Its message has only text that FedCore wrote. Other text may contain data, and becomes the
+        detail.
+        """
+        # These errors explain themselves, and need no traceback.
+        if isinstance(error, InvalidParameterError):
+            return self._explain_parameter(error)
+        if isinstance(error, NotPrivateError):
+            return ExitStatus(ExitReason.INVALID, f"differential privacy: {error}")
+        if isinstance(error, WeightsMismatchError):
+            return ExitStatus(ExitReason.CRASHED, str(error), detail=error.detail)
+
+        log_failure("task_failed", error, doing=action)
+        if isinstance(error, MetricInputError):
+            message = f"{action} failed: a metric got invalid input"
+            return ExitStatus(ExitReason.CRASHED, message, detail=str(error))
+        if isinstance(error, TaskSetupError):
+            # A task that refuses the job would refuse it again after a restart.
+            is_refusal = isinstance(error, TaskRefusedError)
+            reason = ExitReason.INVALID if is_refusal else ExitReason.CRASHED
+            return ExitStatus(reason, f"{action} failed: {error.message}", detail=error.detail)
+        message = f"{action} failed: {describe_error(error)}"
+        return ExitStatus(ExitReason.CRASHED, message, detail=str(error))
+
+    def _explain_parameter(self, error: InvalidParameterError) -> ExitStatus:
+        message = describe_error(error)
+        # The name and value appear in the job, so the coordinator already knows them.
+        if error.name in self._parameters:
+            value = self._parameters[error.name]
+            message = f"spec.task.parameters.{error.name}: {value!r} is not allowed ({message})"
+        return ExitStatus(
+            ExitReason.INVALID, message, detail=str(error), cause=PublicCause.PARAMETER
+        )
+
+
+def _read_count(samples: int | None) -> int:
+    """Return a task's sample count, or the placeholder 1 if the task does not know it yet."""
+    return 1 if samples is None else int(samples)
+
+
+def base_id(order: TaskOrder) -> str:
+    """Return the ID of an order's global model; empty if it has none."""
+    return "" if order.base is None else order.base.id
 
 
 def ordered_epochs(order: TaskOrder) -> float:
@@ -459,16 +523,14 @@ def describe_training(request: RequestFile | None) -> str:
 
 
 def _report(order: TaskOrder, evaluated: ClientMetrics | None, **fields: Any) -> UpdateReport:
-    return UpdateReport(
-        base="" if order.base is None else order.base.id,
-        **(evaluated.evaluation_fields() if evaluated else {}),
-        **fields,
-    )
+    evaluation = {} if evaluated is None else evaluated.evaluation_fields()
+    return UpdateReport(base=base_id(order), **evaluation, **fields)
 
 
 class _Context(Context):
-    """A context that creates ``state_dir`` on first access: most tasks never use it, and a process
-    may simulate thousands of clients.
+    """A context that creates ``state_dir`` on first access.
+
+    Most tasks never use it, and a process may simulate thousands of clients.
     """
 
     def __getattribute__(self, name: str) -> Any:
@@ -487,9 +549,27 @@ class _Slowdown:
     def __init__(self, factor: float, interrupted: Event) -> None:
         self._factor = factor
         self._interrupted = interrupted
-        self._last = time.monotonic()
+        self._resumed_at = time.monotonic()
 
     def wait(self) -> None:
         if self._factor > 1.0:
-            self._interrupted.wait((time.monotonic() - self._last) * (self._factor - 1.0))
-            self._last = time.monotonic()
+            worked = time.monotonic() - self._resumed_at
+            self._interrupted.wait(worked * (self._factor - 1.0))
+            self._resumed_at = time.monotonic()
+
+
+def _make_callbacks(
+    activity: Activity, slowdown: _Slowdown
+) -> tuple[Callable[[], bool], Callable[[float], None]]:
+    """Return the functions `Work.superseded` and `Work.report`."""
+
+    def superseded() -> bool:
+        slowdown.wait()
+        return activity.superseded.is_set()
+
+    def report(done: float) -> None:
+        activity.done = min(max(float(done), 0.0), 1.0)
+        slowdown.wait()
+        report_progress()
+
+    return superseded, report

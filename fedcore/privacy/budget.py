@@ -1,8 +1,7 @@
-"""The worker's side of differential privacy: it calibrates the noise, charges each round, and
-declines a round that would overspend.
+"""The worker's side of differential privacy: calibrate the noise, and charge each round.
 
-The coordinator is trusted with none of this. Whatever budget it announces, the data owner's ceiling
-applies.
+A round that would overspend is declined. The coordinator is trusted with none of this. Whatever
+budget it announces, the data owner's ceiling applies.
 """
 
 from __future__ import annotations
@@ -34,6 +33,11 @@ _METRICS_SHARE = 0.1
 about 5 % to the noise of the training."""
 _MAX_BATCH_SIZE = 10**6
 """Maximum expected number of terms in a sum; see `fedcore.privacy.noise.add_noise`."""
+_PUBLIC_DIGITS = 2
+_STEPS_TOLERANCE = 1e-6
+"""Keeps a rounding error from adding a step when the number of steps is whole."""
+_MIN_RESERVE = 1e-12
+"""A smaller share of the reserve for metrics is a rounding error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +100,8 @@ def public_count(records: int, patients: NDArray[np.intp] | None) -> int:
     of records would reveal a patient who has many.
     """
     count = records if patients is None else int(patients.max()) + 1
-    return count - count % int(10 ** max(len(str(count)) - 2, 0))
+    hidden_digits = max(len(str(count)) - _PUBLIC_DIGITS, 0)
+    return count - count % int(10**hidden_digits)
 
 
 class PrivacyBudget:
@@ -115,11 +120,14 @@ class PrivacyBudget:
         patients: NDArray[np.intp] | None,
     ) -> None:
         assert welcome.privacy is not None
-        self._plan = plan = welcome.privacy
+        plan = welcome.privacy
+        self._plan = plan
         self._options = options
-        self._job, self._run = options.job, welcome.run_id
+        self._job = options.job
+        self._run = welcome.run_id
         self._index = welcome.index if options.index is None else options.index
-        self._records, self._patients = samples, patients
+        self._records = samples
+        self._patients = patients
         self.samples = public_count(samples, patients)
         """The sample count that the worker reports. The sampling rate and the noise are derived
         from it, not from the exact count."""
@@ -128,16 +136,19 @@ class PrivacyBudget:
         self._batch_size = min(batch_size, reported, _MAX_BATCH_SIZE)
         self._rate = self._batch_size / reported
         self._path = _find_ledger(options)
-        self._metrics_noise = (
-            calibrate_noise(1.0, 1, plan.epsilon, plan.delta) / math.sqrt(_METRICS_SHARE)
-            if plan.metrics
-            else None
-        )
+
+        # Set a share of the budget aside for the metrics.
+        self._metrics_noise: float | None = None
         """The noise multiplier of one evaluation that uses up the whole reserve for metrics."""
+        if plan.metrics:
+            noise_for_whole_budget = calibrate_noise(1.0, 1, plan.epsilon, plan.delta)
+            self._metrics_noise = noise_for_whole_budget / math.sqrt(_METRICS_SHARE)
+
+        # Choose the noise with which the rest lasts for all rounds of all workers on this ledger.
         steps = options.slots * plan.rounds * self._count_steps(plan.epochs)
-        self._noise = calibrate_noise(
-            self._rate, steps, plan.epsilon, plan.delta, self._reserve([])
-        )
+        reserve = self._remaining_reserve([])
+        self._noise = calibrate_noise(self._rate, steps, plan.epsilon, plan.delta, reserve)
+
         with open_ledger(self._path) as ledger:
             self.epsilon = self._charged_to_job(ledger.charges)
             """How much of the job's budget is spent, or reserved for metrics."""
@@ -149,8 +160,9 @@ class PrivacyBudget:
         )
 
     def charge(self, round_number: int, epochs: float) -> PrivateSteps | None:
-        """Charge a round of at most the planned epochs and return its steps, or None if it would
-        exceed the job's budget or the ceiling.
+        """Charge a round of at most the planned epochs, and return its steps.
+
+        Return None if it would exceed the job's budget or the ceiling.
 
         Raises
         ------
@@ -183,8 +195,7 @@ class PrivacyBudget:
         values: Mapping[str, NDArray[Any]],
         patients: NDArray[np.intp] | None,
     ) -> dict[str, float]:
-        """Charge the evaluation of a global model, and return its noisy metrics; none if there is
-        no budget for them.
+        """Charge the evaluation of a global model, and return its noisy metrics, if affordable.
 
         An evaluation spends the reserve of all rounds since the previous one, so rarer evaluations
         are more accurate. Asking again for the same model returns the same metrics. ``values`` has
@@ -199,25 +210,16 @@ class PrivacyBudget:
         assert self._metrics_noise is not None
         plan = self._plan
         with open_ledger(self._path) as ledger:
-            own = [
-                one
-                for one in ledger.charges
-                if one.metrics is not None and (one.run, one.index) == (self._run, self._index)
-            ]
-            rounds = min(version - max((one.round for one in own), default=0), plan.rounds)
+            evaluations = self._list_evaluations(ledger.charges)
+            last_version = max((charge.round for charge in evaluations), default=0)
+            rounds = min(version - last_version, plan.rounds)
+            # No new reserve has accrued. Fresh noise would let the coordinator average it out.
             if rounds < 1:
-                return next(
-                    (
-                        one.metrics or {}
-                        for one in own
-                        if (one.round, one.model) == (version, model)
-                    ),
-                    {},
-                )
+                return _recall_metrics(evaluations, version, model)
+
             noise = self._metrics_noise * math.sqrt(self._options.slots * plan.rounds / rounds)
-            metrics = noisy_metrics(
-                values, patients, {one.name: (one.min, one.max) for one in plan.metrics}, noise
-            )
+            bounds = {metric.name: (metric.min, metric.max) for metric in plan.metrics}
+            metrics = noisy_metrics(values, patients, bounds, noise)
             entry = self._entry(
                 version,
                 sampling_rate=1.0,
@@ -229,16 +231,30 @@ class PrivacyBudget:
             if not self._admit(ledger.charges, entry):
                 return {}
             ledger.charge(entry)
-        for name in (
-            {one.name for one in plan.metrics} - metrics.keys() - (values.keys() & {ROC_AUC})
-        ):
-            why = (
-                "too few validation records have it for this much noise"
-                if name in values
-                else "the task does not compute it"
-            )
-            log_event("metric_dropped", at="warning", name=name, message=why)
+        self._warn_of_missing(values, metrics)
         return metrics
+
+    def _list_evaluations(self, charges: list[Charge]) -> list[Charge]:
+        """Return the charges for the evaluations of this worker in this run."""
+        evaluations = [charge for charge in charges if charge.metrics is not None]
+        return [
+            charge
+            for charge in evaluations
+            if charge.run == self._run and charge.index == self._index
+        ]
+
+    def _warn_of_missing(
+        self, values: Mapping[str, NDArray[Any]], released: Mapping[str, float]
+    ) -> None:
+        """Log each metric that the job asks for, but that was not released."""
+        for name in {metric.name for metric in self._plan.metrics} - released.keys():
+            if name not in values:
+                why = "the task does not compute it"
+            elif name == ROC_AUC:
+                continue  # it is released as a histogram, under other names
+            else:
+                why = "too few validation records have it for this much noise"
+            log_event("metric_dropped", at="warning", name=name, message=why)
 
     def _entry(self, round_number: int, **more: Any) -> Charge:
         return Charge(
@@ -256,48 +272,36 @@ class PrivacyBudget:
 
         If so, count it in `epsilon`.
         """
-        after, ceiling = [*charges, entry], self._options.epsilon_ceiling
-        epsilon = self._charged_to_job(after)
-        limits = {"spec.privacy.epsilon": (epsilon, self._plan.epsilon)}
+        charges = [*charges, entry]
+        job_epsilon = self._charged_to_job(charges)
+        if not _is_within("spec.privacy.epsilon", job_epsilon, self._plan.epsilon, entry):
+            return False
+        ceiling = self._options.epsilon_ceiling
         if ceiling is not None:
-            limits["--epsilon-ceiling"] = (
-                compute_epsilon(after, self._options.ceiling_delta),
-                ceiling,
-            )
-        for name, (needed, allowed) in limits.items():
-            if not needed <= allowed:
-                log_event(
-                    "privacy_budget_spent",
-                    round=entry.round,
-                    limit=name,
-                    needed=round(needed, 4),
-                    allowed=allowed,
-                )
+            total_epsilon = compute_epsilon(charges, self._options.ceiling_delta)
+            if not _is_within("--epsilon-ceiling", total_epsilon, ceiling, entry):
                 return False
-        self.epsilon = epsilon
+        self.epsilon = job_epsilon
         return True
 
     def _count_steps(self, epochs: float) -> int:
-        return max(1, math.ceil(epochs / self._rate - 1e-6))
+        return max(1, math.ceil(epochs / self._rate - _STEPS_TOLERANCE))
 
-    def _reserve(self, charges: list[Charge]) -> tuple[GaussianSteps, ...]:
-        """Return what is left of the reserve for metrics after these charges."""
+    def _remaining_reserve(self, charges: list[Charge]) -> tuple[GaussianSteps, ...]:
+        """Return what is left of the reserve for metrics, as the one step that would spend it."""
         if self._metrics_noise is None:
             return ()
-        left = 1 - math.fsum(
-            (self._metrics_noise / one.noise_multiplier) ** 2
-            for one in charges
-            if one.metrics is not None
+        # Without sampling, Gaussian steps compose by adding 1 / noise multiplier^2.
+        spent_share = math.fsum(
+            (self._metrics_noise / charge.noise_multiplier) ** 2
+            for charge in charges
+            if charge.metrics is not None
         )
-        return (
-            (
-                GaussianSteps(
-                    sampling_rate=1, noise_multiplier=self._metrics_noise / math.sqrt(left), steps=1
-                ),
-            )
-            if left > 1e-12
-            else ()
-        )
+        remaining_share = 1 - spent_share
+        if remaining_share > _MIN_RESERVE:
+            noise = self._metrics_noise / math.sqrt(remaining_share)
+            return (GaussianSteps(sampling_rate=1, noise_multiplier=noise, steps=1),)
+        return ()
 
     def _charged_to_job(self, charges: list[Charge]) -> float:
         """Return the epsilon that counts against the job's budget.
@@ -305,15 +309,39 @@ class PrivacyBudget:
         Without a ceiling, the charges of all runs in the ledger count. Otherwise the coordinator
         could reset the budget by naming a new run.
         """
-        if other := {one.unit for one in charges} - {self._plan.unit}:
-            raise AccountingError(
-                f"this worker's ledger is for each {other.pop()}, so it bounds nothing for a "
-                f"{self._plan.unit}"
-            )
+        for charge in charges:
+            if charge.unit != self._plan.unit:
+                raise AccountingError(
+                    f"this worker's ledger is for each {charge.unit}, so it bounds nothing for a "
+                    f"{self._plan.unit}"
+                )
         if self._options.epsilon_ceiling is not None:
             # Match by job if the worker knows it, because the coordinator chooses the run ID.
-            charges = [one for one in charges if (one.job or one.run) == (self._job or self._run)]
-        return compute_epsilon([*charges, *self._reserve(charges)], self._plan.delta)
+            this_job = self._job or self._run
+            charges = [charge for charge in charges if (charge.job or charge.run) == this_job]
+        return compute_epsilon([*charges, *self._remaining_reserve(charges)], self._plan.delta)
+
+
+def _is_within(limit: str, needed: float, allowed: float, entry: Charge) -> bool:
+    """Return whether an epsilon keeps a limit, and log it if not. NaN keeps no limit."""
+    if needed <= allowed:
+        return True
+    log_event(
+        "privacy_budget_spent",
+        round=entry.round,
+        limit=limit,
+        needed=round(needed, 4),
+        allowed=allowed,
+    )
+    return False
+
+
+def _recall_metrics(evaluations: list[Charge], version: int, model: str) -> dict[str, float]:
+    """Return the metrics that were released for this model before; empty if none were."""
+    for charge in evaluations:
+        if charge.round == version and charge.model == model:
+            return charge.metrics or {}
+    return {}
 
 
 def _find_ledger(options: BudgetOptions) -> Path:

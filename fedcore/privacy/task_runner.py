@@ -1,5 +1,6 @@
-"""Run a task with differential privacy: charge the budget before each training, and withhold
-everything that has no noise.
+"""Run a task with differential privacy.
+
+The budget is charged before each training, and everything that has no noise is withheld.
 """
 
 from __future__ import annotations
@@ -12,8 +13,7 @@ from xxhash import xxh3_128_digest
 
 from fedcore._util.process.log import log_failure
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus
-from fedcore.client.task_runner import TaskRunner
+from fedcore.client.task_runner import TaskRunner, base_id, ordered_epochs
 from fedcore.privacy.budget import BudgetOptions, open_budget, public_count
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.metrics import ROC_AUC, as_evaluation
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.activity import Activity
     from fedcore.client.options import WorkerOptions
+    from fedcore.client.task_runner import TaskProfile
     from fedcore.metrics.pooling import ClientMetrics
     from fedcore.protocol.messages import TaskOrder, Welcome
     from fedcore.tasks.task import Weights
@@ -45,59 +46,63 @@ class PrivateTaskRunner(TaskRunner):
     See `TaskRunner` for the parameters and errors.
     """
 
-    _EVALUATE = "evaluate_records"
+    _EVALUATION_METHOD = "evaluate_records"
     record_error: Exception | None = None
     """The first exception that made the latest training skip a record."""
 
-    def _admit(
+    def _admit_privacy(
         self,
         welcome: Welcome,
         options: WorkerOptions,
-        samples: int,
-        eval_samples: int,
-        batch_size: int,
+        profile: TaskProfile,
         rounded: Callable[[int], int],
     ) -> tuple[int, int]:
-        plan, patients = welcome.privacy, None
+        """Open the privacy budget, and return the sample counts that may be published."""
+        plan = welcome.privacy
         assert plan is not None
-        self._eval_records = eval_samples if plan.metrics else 0
+        # Without a budget for metrics, the validation data is not used at all.
+        self._eval_records = max(profile.eval_samples, 0) if plan.metrics else 0
         self._eval_patients = None
+        patients = None
         with self._user_code("creating the task"):
-            if self._unknown_counts:
+            if profile.samples_unknown or profile.eval_samples_unknown:
                 raise NotPrivateError(
                     "samples() and eval_samples() must return numbers, because the noise is "
                     "calibrated before training"
                 )
-            if self._eval_records > 0 and not hasattr(self._task, self._EVALUATE):
+            if self._eval_records and not hasattr(self._task, self._EVALUATION_METHOD):
                 raise NotPrivateError(
                     "privacy.metrics needs the metrics of each record; use PrivateTorchTask, or "
                     "add evaluate_records()"
                 )
             if plan.unit == "patient":
-                patients = self._number_patients("patients", samples)
-                self._eval_patients = (
-                    self._number_patients("eval_patients", eval_samples)
-                    if self._eval_records > 0
-                    else None
-                )
-        with _accounting():
+                patients = self._number_patients("patients", profile.samples)
+                if self._eval_records:
+                    self._eval_patients = self._number_patients("eval_patients", self._eval_records)
+        with _exit_on_accounting_error():
             self._budget = open_budget(
-                budget_options(options), welcome, samples, batch_size, rounded, patients
+                budget_options(options),
+                welcome,
+                profile.samples,
+                profile.private_batch_size,
+                rounded,
+                patients,
             )
-        return self._budget.samples, public_count(max(self._eval_records, 0), self._eval_patients)
+        return self._budget.samples, public_count(self._eval_records, self._eval_patients)
 
     def _number_patients(self, method: str, records: int) -> NDArray[np.intp]:
         """Return each record's patient as an index from 0.
 
         ``method`` names the task's method that returns the patient IDs.
         """
-        given = getattr(self._task, method)() if hasattr(self._task, method) else None
-        if given is None or np.shape(given) != (records,):
+        ids = getattr(self._task, method)() if hasattr(self._task, method) else None
+        if ids is None or np.shape(ids) != (records,):
             raise NotPrivateError(
                 f"privacy.unit: patient needs one ID for each record; pass {method}= to "
                 f"PrivateTorchTask, or add {method}() to the task"
             )
-        return np.unique(np.asarray(given), return_inverse=True)[1]
+        _, indexes = np.unique(np.asarray(ids), return_inverse=True)
+        return indexes
 
     def train(
         self,
@@ -110,15 +115,12 @@ class PrivateTaskRunner(TaskRunner):
 
         Decline if the budget is spent.
         """
-        with _accounting():
-            steps = self._budget.charge(
-                order.round, 1.0 if order.work is None else order.work.epochs
-            )
+        with _exit_on_accounting_error():
+            steps = self._budget.charge(order.round, ordered_epochs(order))
         if steps is None:
-            return UpdateReport(
-                base="" if order.base is None else order.base.id, samples=0, declined=BUDGET_SPENT
-            )
-        before = xxh3_128_digest(file.body)
+            return UpdateReport(base=base_id(order), samples=0, declined=BUDGET_SPENT)
+
+        digest_before = xxh3_128_digest(file.body)
         try:
             trained, report = self._train(order, file, activity, request, steps)
         finally:
@@ -127,11 +129,11 @@ class PrivateTaskRunner(TaskRunner):
                 log_failure("record_skipped", self.record_error, round=order.round)
         if trained is None:
             return report
+
+        # A task that has not drawn any noise may only return the model as it was.
         with self._user_code("training"):
-            if (
-                not (activity.superseded.is_set() or steps.released)
-                and xxh3_128_digest(file.body) != before
-            ):
+            lacks_noise = not steps.released and not activity.superseded.is_set()
+            if lacks_noise and xxh3_128_digest(file.body) != digest_before:
                 raise NotPrivateError(
                     "the task changed the model without calling work.private.noisy_mean, so its "
                     "update has no noise and was not sent"
@@ -142,24 +144,24 @@ class PrivateTaskRunner(TaskRunner):
 
     def _evaluate_task(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:
         values = self._evaluate_records(weights, version)
-        with _accounting():
+        with _exit_on_accounting_error():
             metrics = self._budget.release_metrics(
-                version, "" if order.base is None else order.base.id, values, self._eval_patients
+                version, base_id(order), values, self._eval_patients
             )
         return as_evaluation(self.abilities.eval_samples, metrics)
 
     def _evaluate_records(self, weights: Weights, version: int) -> dict[str, NDArray[np.float64]]:
         with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
-            given = self._task.evaluate_records(weights)  # type: ignore[attr-defined]  # checked when the task was created
-            values = {str(name): np.asarray(array, np.float64) for name, array in given.items()}
-            if any(
-                array.shape != (self._eval_records, 2)[: 1 + (name == ROC_AUC)]
-                for name, array in values.items()
-            ):
-                raise NotPrivateError(
-                    "evaluate_records() must return arrays of shape (eval_samples,), and "
-                    "(eval_samples, 2) for roc_auc"
-                )
+            results = self._task.evaluate_records(weights)  # type: ignore[attr-defined]  # checked when the task was created
+            values = {str(name): np.asarray(array, np.float64) for name, array in results.items()}
+            for name, array in values.items():
+                # The AUC needs both the score and the label of each record.
+                shape = (self._eval_records, 2) if name == ROC_AUC else (self._eval_records,)
+                if array.shape != shape:
+                    raise NotPrivateError(
+                        "evaluate_records() must return arrays of shape (eval_samples,), and "
+                        "(eval_samples, 2) for roc_auc"
+                    )
             return values
 
 
@@ -169,10 +171,12 @@ def budget_options(options: WorkerOptions) -> BudgetOptions:
     Spending is recorded in the dataset's ledger if there is one, and otherwise in a ledger for the
     site or worker in the state directory.
     """
-    lasting = None if options.temporary_state else options.state_dir
-    own = None if lasting is None else lasting / f"{options.site or options.display_name}.ledger"
+    ledger = options.privacy_ledger
+    # A ledger in a temporary directory would forget what was spent.
+    if ledger is None and options.state_dir is not None and not options.temporary_state:
+        ledger = options.state_dir / f"{options.site or options.display_name}.ledger"
     return BudgetOptions(
-        ledger=options.privacy_ledger or own,
+        ledger=ledger,
         epsilon_ceiling=options.epsilon_ceiling,
         ceiling_delta=options.ceiling_delta,
         ceiling_unit=options.ceiling_unit,
@@ -183,8 +187,8 @@ def budget_options(options: WorkerOptions) -> BudgetOptions:
 
 
 @contextmanager
-def _accounting() -> Iterator[None]:
+def _exit_on_accounting_error() -> Iterator[None]:
     try:
         yield
     except AccountingError as error:
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
+        raise WorkerExitError.invalid(str(error)) from error

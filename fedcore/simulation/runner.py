@@ -1,5 +1,4 @@
-"""Train simulated clients one after another in one process (``spec.simulation``), and upload the
-exact sum of their updates.
+"""Train simulated clients in one process (``spec.simulation``), and upload their exact sum.
 
 Each one is a `Client` with the index, seeds, data, state and privacy ledger that it would have as a
 worker. This process then treats each update as the coordinator would: it decodes, validates, clips
@@ -14,7 +13,8 @@ import math
 from collections import OrderedDict
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import psutil
 
@@ -36,9 +36,9 @@ from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.aggregation.tensors.validation import Rejected, check_file
 from fedcore.client.activity import Abilities, Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus
 from fedcore.client.lifecycle import Client, Contribution, last_counted
 from fedcore.client.state import StateStore
+from fedcore.client.task_runner import base_id
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
 from fedcore.privacy.task_runner import runner_class
@@ -56,7 +56,7 @@ from fedcore.simulation.rejections import RejectionRecorder
 from fedcore.tasks.task import temporary_state_dir
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.aggregation.tensors.weights_file import WeightsFile
@@ -71,14 +71,17 @@ _KEPT_BYTES = 256 * 2**20
 _GARBAGE_BYTES = 64 * 2**20
 """Growth beyond that budget that triggers the garbage collector. Only it can free an evicted task
 that has reference cycles."""
-_GROUP_CLIENTS, _GROUP_BYTES = 16, 4 * 2**20
+_GROUP_CLIENTS = 16
+_GROUP_BYTES = 4 * 2**20
 """Maximum number and total size of the updates that are added together. Adding each one right after
 its training is slower, because the CPU caches are cold.
 """
 
 
-class _Trained(NamedTuple):
-    client: int
+class _ClientResult(NamedTuple):
+    """What one client has trained, before it is checked."""
+
+    index: int
     file: WeightsFile
     contribution: Contribution
     max_samples: int
@@ -89,8 +92,10 @@ class SimulatedClients:
 
     Parameters
     ----------
-    create_task, welcome, options, pipeline
+    create_task, welcome, options
         As for `fedcore.client.task_runner.TaskRunner`.
+    upload : UploadSettings
+        How each client clips and encodes its update.
     sums : ClientSums
         The clients of this worker, and how their updates are checked and added.
     """
@@ -100,23 +105,26 @@ class SimulatedClients:
         create_task: Callable[[Context], Task],
         welcome: Welcome,
         options: WorkerOptions,
-        pipeline: UploadSettings,
+        upload: UploadSettings,
         sums: ClientSums,
     ) -> None:
         self._create_task = create_task
         self._welcome = welcome
         self._options = options
-        self._pipeline = pipeline
+        self._upload = upload
         self._sums = sums
-        self._own = _parse(sums.clients)
-        self._folder = (
-            temporary_state_dir() if options.state_dir is None else options.state_dir.absolute()
-        )
+        self._indexes = _parse_indexes(sums.clients)
+        if options.state_dir is None:
+            self._folder = temporary_state_dir()
+        else:
+            self._folder = options.state_dir.absolute()
         self._workspace = Workspace()
         self._clients: OrderedDict[int, Client] = OrderedDict()
         """The cache of clients, least recently used first."""
         self._empty: set[int] = set()
+        """The clients that have no training samples."""
         self._refused: set[int] = set()
+        """The clients that have more samples than the job allows."""
         self._fingerprint: str | None = None
         self._trained_round: int | None = None
         self._rejections = None
@@ -126,18 +134,24 @@ class SimulatedClients:
         self._process = psutil.Process()
         self._max_bytes = self._process.memory_info().rss + _KEPT_BYTES
         self._collect_at = self._max_bytes + _GARBAGE_BYTES
-        first = next(
-            (client.abilities for _, client in self._each(self._own)), Abilities(samples=1)
-        )
+        self.abilities = self._find_abilities()
+
+    def _find_abilities(self) -> Abilities:
+        """Return what the worker registers with, judging by its first client that has data."""
+        abilities = (client.abilities for _, client in self._usable_clients(self._indexes))
+        first = next(abilities, Abilities(samples=1))
         tasks = first.tasks | {TaskKind.EVALUATE}  # any other client may have validation data
         # Even without any data, the first process trains the pooled model.
-        tasks |= {TaskKind.FINISH} if welcome.baselines else set()
-        self.abilities = replace(first, tasks=tasks, private=welcome.privacy is not None)
+        if self._welcome.baselines:
+            tasks |= {TaskKind.FINISH}
+        return replace(first, tasks=tasks, private=self._welcome.privacy is not None)
+
+    # -- orders ------------------------------------------------------------------------------------
 
     def initialize(self, order: TaskOrder) -> Contribution:
         """Let the first client that has data create the initial weights."""
-        for index, client in self._each(self._own):
-            with _naming(index):
+        for index, client in self._usable_clients(self._indexes):
+            with _naming_client(index):
                 return client.initialize(order)
         return Contribution(
             UpdateReport(base="", declined="none of its clients has training samples")
@@ -154,104 +168,94 @@ class SimulatedClients:
 
         Return None if the activity was superseded meanwhile.
         """
-        metrics = {}
+        # 1. If other clients are to evaluate than to train, they do so first.
+        evaluation = {}
         if order.evaluate and order.evaluators is not None:
-            before = order.model_copy(
-                update={
-                    "kind": TaskKind.EVALUATE,
-                    "round": order.round - 1,
-                    "clients": order.evaluators,
-                }
-            )
-            metrics = ClientMetrics.of_evaluation(self.evaluate(before, file)).evaluation_fields()
+            evaluation = self._evaluate_before_training(order, file)
             order = order.model_copy(update={"evaluate": False})
         self._discard_uncounted(order)
         self._trained_round = order.round
-        sampled, partial = (
-            _parse(order.clients),
-            _PartialSum(file, self._pipeline, self._sums, self._workspace),
-        )
-        reports: list[UpdateReport] = []
-        epsilons: list[float] = []
-        spent = 0
-        problems: dict[int, str] = {}
-        buffers: list[bytearray | None] = []
-        group: list[_Trained] = []
-        group_size = min(max(_GROUP_BYTES // file.body.nbytes, 1), _GROUP_CLIENTS)
 
-        def add_group() -> None:
-            files = [one.file for one in group]
-            while group:
-                index, _, contribution, max_samples = group.pop(0)
-                if (problem := partial.accept(index, contribution, max_samples)) is None:
-                    reports.append(contribution.report)
-                else:
-                    log_event(
-                        "update_rejected",
-                        at="warning",
-                        round=order.round,
-                        client=index,
-                        reason=problem,
-                    )
-                    if self._rejections is not None:
-                        self._rejections.record_rejection(index, problem)
-                    decline = Decline.of(contribution.report)
-                    problems[index] = problem if decline is None else decline.detail
-                    StateStore(self._folder / f"client-{index}").discard_after(order.round - 1)
-                del contribution  # its view would keep the buffer from being reused
-            partial.add_accepted()
-            buffers.extend(own.take_buffer() for own in files)
-
-        clients = self._each(sampled)
+        # 2. Train one client after the other, and add their updates in groups.
+        sampled = _parse_indexes(order.clients)
+        running_sum = _RunningSum(file, self._upload, self._sums, self._workspace)
+        results = _RoundResults(running_sum, file.body.nbytes, partial(self._reject, order))
+        clients = self._usable_clients(sampled)
         if self._batching is not None:
             clients = self._batching.train_ahead(clients, order, file, activity, request)
         done = 0
         for index, client in clients:
-            own = partial.file.copy(buffers.pop() if buffers else None)
-            own_order = order.model_copy(
-                update={"seed": task_seed(self._welcome.seed, index, order.round)}
-            )
-            with _naming(index):
-                contribution = client.train(
-                    own_order, own, Activity(order.round, superseded=activity.superseded), request
-                )
-            if contribution is None:
+            if not self._train_client(index, client, order, request, activity, results):
                 return None
-            if contribution.report.declined == BUDGET_SPENT:
-                spent += 1
-            else:
-                bound = (
-                    (self._sums.max_samples or MAX_SAMPLES)
-                    if client.abilities.samples_unknown
-                    else client.abilities.samples
-                )
-                group.append(_Trained(index, own, contribution, bound))
-            # An update that is rejected has spent its budget too.
-            if contribution.report.epsilon is not None:
-                epsilons.append(contribution.report.epsilon)
-            del client, contribution  # the next client may need their memory
+            del client  # the next client may need its memory
             done += 1  # noqa: SIM113 - enumerate would keep the client alive
             activity.done = done / len(sampled)
-            if len(group) == group_size:
-                add_group()
-        add_group()
-        if problems and request is not None and request.call.needs_all:
-            listed = "; ".join(f"client {index}: {problem}" for index, problem in problems.items())
-            return Contribution(
-                _combine(order, []).model_copy(update={"declined": Decline.permanent(listed).text})
-            )
+            if results.is_group_full:
+                results.add_group()
+        results.add_group()
+
+        # 3. Answer for all of them.
+        if results.problems and request is not None and request.call.needs_all:
+            return Contribution(_decline_for_all(order, results.problems))
+        report = self._report_round(order, sampled, results, evaluation)
+        return Contribution(report, running_sum.encode())
+
+    def _evaluate_before_training(self, order: TaskOrder, file: WeightsFile) -> dict[str, Any]:
+        """Let the order's evaluators evaluate its global model; return the fields for a report."""
+        changes = {"kind": TaskKind.EVALUATE, "round": order.round - 1, "clients": order.evaluators}
+        report = self.evaluate(order.model_copy(update=changes), file)
+        return ClientMetrics.of_evaluation(report).evaluation_fields()
+
+    def _train_client(
+        self,
+        index: int,
+        client: Client,
+        order: TaskOrder,
+        request: RequestFile | None,
+        activity: Activity,
+        results: _RoundResults,
+    ) -> bool:
+        """Train one client, and pass its result on. Return False if the round was superseded."""
+        file = results.copy_model()
+        seed = task_seed(self._welcome.seed, index, order.round)
+        client_order = order.model_copy(update={"seed": seed})
+        # The progress of one client is not that of the worker.
+        client_activity = Activity(order.round, superseded=activity.superseded)
+        with _naming_client(index):
+            contribution = client.train(client_order, file, client_activity, request)
+        if contribution is None:
+            return False
+        if client.abilities.samples_unknown:
+            max_samples = self._sums.max_samples or MAX_SAMPLES
+        else:
+            max_samples = client.abilities.samples
+        results.take(_ClientResult(index, file, contribution, max_samples))
+        return True
+
+    def _reject(self, order: TaskOrder, index: int, problem: str) -> None:
+        """Record that a client's update is not in the sum, and roll its state back."""
+        log_event("update_rejected", at="warning", round=order.round, client=index, reason=problem)
+        if self._rejections is not None:
+            self._rejections.record_rejection(index, problem)
+        StateStore(self._folder / f"client-{index}").discard_after(order.round - 1)
+
+    def _report_round(
+        self,
+        order: TaskOrder,
+        sampled: list[int],
+        results: _RoundResults,
+        evaluation: dict[str, Any],
+    ) -> UpdateReport:
         empty = len(self._empty.intersection(sampled))
-        counts = {
+        fields = {
             "clients_empty": empty,
-            "clients_spent": spent,
-            "clients_rejected": len(sampled) - empty - spent - len(reports),
+            "clients_spent": results.spent,
+            "clients_rejected": len(sampled) - empty - results.spent - len(results.reports),
+            **evaluation,
+            "epsilon": max(results.epsilons, default=None),
         }
-        report = _combine(order, reports).model_copy(
-            update={**counts, **metrics, "epsilon": max(epsilons, default=None)}
-        )
-        return Contribution(
-            report if self._batching is None else self._batching.complete(report), partial.encode()
-        )
+        report = _combine(order, results.reports).model_copy(update=fields)
+        return report if self._batching is None else self._batching.complete(report)
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file`` on the validation data of the clients."""
@@ -259,33 +263,30 @@ class SimulatedClients:
 
     def evaluate_each(self, order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
         """Return the evaluation of each client, by index."""
-        return self._collect(order, file, Client.evaluate)
+        return self._call_clients(order, file, Client.evaluate)
 
     def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Hand the final model in ``file`` to each client."""
-        reports = self._collect(order, file, Client.finish)
-        failed = [
-            f"client {index}: {report.declined}"
-            for index, report in reports.items()
-            if report.declined
-        ]
-        reason = (
-            f"{count(len(failed), 'client')} failed; the first was {failed[0]}"[:MAX_REASON_CHARS]
-            if failed
-            else ""
-        )
-        return _combine(order, reports.values()).model_copy(update={"declined": reason})
+        reports = self._call_clients(order, file, Client.finish)
+        failed = [index for index, report in reports.items() if report.declined]
+        reason = ""
+        if failed:
+            first = f"client {failed[0]}: {reports[failed[0]].declined}"
+            reason = f"{count(len(failed), 'client')} failed; the first was {first}"
+        combined = _combine(order, reports.values())
+        return combined.model_copy(update={"declined": reason[:MAX_REASON_CHARS]})
 
-    def _collect(
+    def _call_clients(
         self,
         order: TaskOrder,
         file: WeightsFile,
         method: Callable[[Client, TaskOrder, WeightsFile], UpdateReport],
     ) -> dict[int, UpdateReport]:
+        """Call a method of each of the order's clients, and return the reports by index."""
         self._discard_uncounted(order)
         reports = {}
-        for index, client in self._each(_parse(order.clients)):
-            with _naming(index):
+        for index, client in self._usable_clients(_parse_indexes(order.clients)):
+            with _naming_client(index):
                 reports[index] = method(client, order, file.copy())
         return reports
 
@@ -296,70 +297,74 @@ class SimulatedClients:
         aggregated by then and would hide the gap.
         """
         counted = last_counted(order)
-        if self._trained_round is None or counted < self._trained_round:
-            own = set(self._own)
-            for folder in self._folder.glob("client-*"):
-                if (number := folder.name.removeprefix("client-")).isdigit() and int(number) in own:
-                    StateStore(folder).discard_after(counted)
+        if self._trained_round is not None and self._trained_round <= counted:
+            return
+        # Other processes keep their clients in the same folder.
+        indexes = set(self._indexes)
+        for folder in self._folder.glob("client-*"):
+            number = folder.name.removeprefix("client-")
+            if number.isdigit() and int(number) in indexes:
+                StateStore(folder).discard_after(counted)
 
-    def _each(self, indexes: Iterable[int]) -> Iterator[tuple[int, Client]]:
-        """Yield (index, client) for each of these clients that has training samples."""
+    # -- the cache of clients ----------------------------------------------------------------------
+
+    def _usable_clients(self, indexes: Iterable[int]) -> Iterator[tuple[int, Client]]:
+        """Yield (index, client) for each of these clients that can take part."""
         for index in indexes:
-            if self._client(index) is not None:
+            if index in self._empty or index in self._refused:
+                continue
+            if index not in self._clients:
+                self._make_room()
+                with _naming_client(index):
+                    self._create_client(index)
+            if index in self._clients:
+                self._clients.move_to_end(index)
                 # Without a reference that would keep it alive while the next one is created.
                 yield index, self._clients[index]
 
-    def _client(self, index: int) -> Client | None:
-        """Return a client from the cache, or create it.
+    def _create_client(self, index: int) -> None:
+        """Put a new client into the cache, or note that it is empty or refused."""
+        name = f"client-{index}"
+        welcome = self._welcome.model_copy(update={"index": index})
+        # The name selects the client's privacy ledger.
+        options = self._options.model_copy(update={"index": index, "name": name})
+        folder = self._folder / name
+        try:
+            runner = runner_class(welcome)(self._create_task, welcome, options, folder)
+        except EmptyClientError:
+            self._empty.add(index)
+            return
+        client = Client(runner, self._upload, folder)
+        if self._batching is not None:
+            self._batching.check(client)
 
-        Return None if it has no training samples, or more than the job allows.
-        """
-        if index in self._empty or index in self._refused:
-            return None
-        if index not in self._clients:
-            self._make_room()
-            welcome = self._welcome.model_copy(update={"index": index})
-            # Names its ledger.
-            options = self._options.model_copy(update={"index": index, "name": f"client-{index}"})
-            folder = self._folder / f"client-{index}"
-            with _naming(index):
-                try:
-                    runner = runner_class(welcome)(self._create_task, welcome, options, folder)
-                except EmptyClientError:
-                    self._empty.add(index)
-                    return None
-                client = Client(runner, self._pipeline, folder)
-                if self._batching is not None:
-                    self._batching.check(client)
-                claimed = max(client.abilities.samples, client.abilities.eval_samples)
-                if self._sums.max_samples is not None and claimed > self._sums.max_samples:
-                    log_event(
-                        "client_refused",
-                        at="warning",
-                        client=index,
-                        samples=claimed,
-                        limit="spec.workers.maxSamples",
-                    )
-                    if self._rejections is not None:
-                        reason = f"its {claimed} samples exceed spec.workers.maxSamples"
-                        self._rejections.record_rejection(index, reason)
-                    self._refused.add(index)
-                    return None
-                if client.abilities.fingerprint and self._fingerprint not in {
-                    None,
-                    client.abilities.fingerprint,
-                }:
-                    message = (
-                        "its fingerprint differs from that of other clients; create frozen "
-                        "weights from a file or from the job's seed"
-                    )
-                    raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
-            self._fingerprint = client.abilities.fingerprint or self._fingerprint
-            self._clients[index] = client
-        self._clients.move_to_end(index)
-        return self._clients[index]
+        samples = max(client.abilities.samples, client.abilities.eval_samples)
+        if self._sums.max_samples is not None and samples > self._sums.max_samples:
+            self._refuse(index, samples)
+            return
+        self._check_fingerprint(client.abilities.fingerprint)
+        self._clients[index] = client
+
+    def _refuse(self, index: int, samples: int) -> None:
+        limit = "spec.workers.maxSamples"
+        log_event("client_refused", at="warning", client=index, samples=samples, limit=limit)
+        if self._rejections is not None:
+            self._rejections.record_rejection(index, f"its {samples} samples exceed {limit}")
+        self._refused.add(index)
+
+    def _check_fingerprint(self, fingerprint: str) -> None:
+        """Raise `WorkerExitError` unless a client has the same frozen weights as earlier ones."""
+        if not fingerprint:
+            return
+        if self._fingerprint not in {None, fingerprint}:
+            raise WorkerExitError.invalid(
+                "its fingerprint differs from that of other clients; create frozen weights from a "
+                "file or from the job's seed"
+            )
+        self._fingerprint = fingerprint
 
     def _make_room(self) -> None:
+        """Evict the least recently used client if the process has outgrown its budget."""
         resident = self._process.memory_info().rss
         if self._clients and resident > self._max_bytes:
             self._clients.popitem(last=False)
@@ -368,72 +373,152 @@ class SimulatedClients:
             # Or the freed tasks would count as memory in use, and each collection would raise the
             # threshold.
             release_freed_memory()
-            self._collect_at = (
-                max(self._max_bytes, self._process.memory_info().rss) + _GARBAGE_BYTES
-            )
+            resident = self._process.memory_info().rss
+            self._collect_at = max(self._max_bytes, resident) + _GARBAGE_BYTES
 
 
-class _PartialSum:
+class _RoundResults:
+    """Collects the clients' results of one round, and adds their updates in groups.
+
+    ``reject`` is called with the index of a client whose update is left out, and the reason.
+    """
+
+    def __init__(
+        self, running_sum: _RunningSum, model_bytes: int, reject: Callable[[int, str], None]
+    ) -> None:
+        self._sum = running_sum
+        self._reject = reject
+        self._group: list[_ClientResult] = []
+        self._group_size = min(max(_GROUP_BYTES // model_bytes, 1), _GROUP_CLIENTS)
+        self._free_buffers: list[bytearray | None] = []
+        self.reports: list[UpdateReport] = []
+        """The reports of the updates that are in the sum."""
+        self.problems: dict[int, str] = {}
+        """Why the other clients' updates are not, by index."""
+        self.spent = 0
+        """Number of clients that have not trained, because their privacy budget is spent."""
+        self.epsilons: list[float] = []
+
+    @property
+    def is_group_full(self) -> bool:
+        """Whether it is time for `add_group`."""
+        return len(self._group) == self._group_size
+
+    def copy_model(self) -> WeightsFile:
+        """Return a copy of the global model, if possible in the memory of an earlier update."""
+        buffer = self._free_buffers.pop() if self._free_buffers else None
+        return self._sum.file.copy(buffer)
+
+    def take(self, result: _ClientResult) -> None:
+        """Put a client's result into the current group."""
+        report = result.contribution.report
+        if report.declined == BUDGET_SPENT:
+            self.spent += 1
+        else:
+            self._group.append(result)
+        # An update that is rejected has spent its budget too.
+        if report.epsilon is not None:
+            self.epsilons.append(report.epsilon)
+
+    def add_group(self) -> None:
+        """Check the group's updates, add the valid ones, and keep their memory for reuse."""
+        files = [result.file for result in self._group]
+        # No result may stay referenced, because its view would keep the buffer from being reused.
+        while self._group:
+            self._check(self._group.pop(0))
+        self._sum.add_accepted()
+        self._free_buffers.extend(file.take_buffer() for file in files)
+
+    def _check(self, result: _ClientResult) -> None:
+        report = result.contribution.report
+        problem = self._sum.accept(result.index, result.contribution, result.max_samples)
+        if problem is None:
+            self.reports.append(report)
+            return
+        decline = Decline.of(report)
+        self.problems[result.index] = problem if decline is None else decline.detail
+        self._reject(result.index, problem)
+
+
+class _RunningSum:
     """The exact sum of the updates that this worker's clients make in one round."""
 
     def __init__(
-        self, base: WeightsFile, pipeline: UploadSettings, sums: ClientSums, workspace: Workspace
+        self, base: WeightsFile, upload: UploadSettings, sums: ClientSums, workspace: Workspace
     ) -> None:
-        self._pipeline = pipeline
+        self._upload = upload
         self._sums = sums
         self._accepted: list[UpdateFile] = []
         # Adding a small model as one tensor is several times faster, but codecs, clipping and
         # clipped sums see the tensors.
-        file, self._blocks = (base, {}) if pipeline.needs_base or sums.clip else base.joined()
+        file = base
+        self._blocks: dict[str, slice] = {}
+        if not upload.needs_base and not sums.clip:
+            file, self._blocks = base.joined()
         self.file = file
         """The global model to train from."""
         checked = check_file(memory_reader(file.body), len(file.body), any_values=True)
         if isinstance(checked, Rejected):
             raise WeightsFormatError(f"cannot use the downloaded weights: {checked.detail}")
         self._base = BaseVersion(checked, memory_reader(file.body), memory=file.body)
-        self._mean = (
-            ExactMean(self._base, workspace)
-            if sums.clip is None
-            else ClippedSum(self._base, sums.clip)
-        )
-        # With this limit, one client's update could cause another's to be rejected. A clipped sum
-        # does not need it.
-        self._budget = MemoryBudget(checked) if sums.clip is None else None
+        self._mean: ExactMean | ClippedSum
+        self._budget: MemoryBudget | None = None
+        if sums.clip is None:
+            self._mean = ExactMean(self._base, workspace)
+            self._budget = MemoryBudget(checked)
+        else:
+            # With a memory budget, one client's update could cause another's to be rejected. A
+            # clipped sum does not need one.
+            self._mean = ClippedSum(self._base, sums.clip)
 
-    def accept(self, index: int, contribution: Contribution, registered: int) -> str | None:
-        """Queue a client's update for `add_accepted` and return None, or return why the coordinator
-        would reject it.
-        """
-        body, samples, codec = contribution.body, contribution.report.samples, self._pipeline.codec
+    def accept(self, index: int, contribution: Contribution, max_samples: int) -> str | None:
+        """Queue a client's update for `add_accepted`, or return why it is rejected."""
+        body = contribution.body
+        report = contribution.report
         if body is None:
-            return contribution.report.detail or contribution.report.declined
-        if (decoder := codec.decoder(self._base)) is not None:
+            return report.detail or report.declined
+
+        # Decode and validate it.
+        codec = self._upload.codec
+        decoder = codec.decoder(self._base)
+        if decoder is not None:
             body = memoryview(bytearray().join(decoder.feed(body)))
         validator = codec.validator(self._base, len(body), self._sums.max_norm)
         validator.feed(body)
         checked = validator.finish()
         if isinstance(checked, Rejected):
             return checked.detail
-        if not 1 <= samples <= registered:
-            return f"{samples} samples; allowed: 1 to {registered}"
+
+        # Apply the limits on its weight, and on the memory that the sum needs for it.
+        if not 1 <= report.samples <= max_samples:
+            return f"{report.samples} samples; allowed: 1 to {max_samples}"
         if self._budget is not None:
-            if (refusal := self._budget.refusal(checked)) is not None:
+            refusal = self._budget.refusal(checked)
+            if refusal is not None:
                 return refusal
             self._budget.add(checked)
-        # Again, because quantization can lengthen a delta.
-        if (limit := self._pipeline.clip_norm) is not None:
-            norm = clip_update(
-                ModelBytes(checked.layout, body),
-                ModelBytes(self.file.layout, self.file.body),
-                limit,
-            )
-            if norm > limit:
-                checked = check_file(memory_reader(body), len(body), any_values=True)
-                assert isinstance(checked, CheckedLayout)
-        self._accepted.append(
-            UpdateFile(checked, memory_reader(body), f"client-{index}", samples, index, memory=body)
-        )
+
+        checked = self._clip_again(checked, body)
+        reader = memory_reader(body)
+        update = UpdateFile(checked, reader, f"client-{index}", report.samples, index, memory=body)
+        self._accepted.append(update)
         return None
+
+    def _clip_again(self, checked: CheckedLayout, body: memoryview) -> CheckedLayout:
+        """Clip a decoded update in place, because quantization can lengthen a delta.
+
+        Return the description of its values afterwards.
+        """
+        limit = self._upload.clip_norm
+        if limit is None:
+            return checked
+        base = ModelBytes(self.file.layout, self.file.body)
+        norm = clip_update(ModelBytes(checked.layout, body), base, limit)
+        if norm > limit:
+            clipped = check_file(memory_reader(body), len(body), any_values=True)
+            assert isinstance(clipped, CheckedLayout)
+            return clipped
+        return checked
 
     def add_accepted(self) -> None:
         """Add the accepted updates, in one pass over the sums."""
@@ -451,38 +536,49 @@ class _PartialSum:
 
 
 @contextmanager
-def _naming(index: int) -> Iterator[None]:
+def _naming_client(index: int) -> Iterator[None]:
     """Add the client to the message of an error that ends the worker."""
     try:
         yield
     except WorkerExitError as error:
-        raise WorkerExitError(
-            replace(error.status, message=f"client {index}: {error.status.message}")
-        ) from error.__cause__
+        status = replace(error.status, message=f"client {index}: {error.status.message}")
+        raise WorkerExitError(status) from error.__cause__
 
 
-def _combine(order: TaskOrder, given: Iterable[UpdateReport]) -> UpdateReport:
+def _decline_for_all(order: TaskOrder, problems: dict[int, str]) -> UpdateReport:
+    """Return the report for a request that needs the answers of all clients, but lacks some."""
+    listed = "; ".join(f"client {index}: {problem}" for index, problem in problems.items())
+    return _combine(order, []).model_copy(update={"declined": Decline.permanent(listed).text})
+
+
+def _combine(order: TaskOrder, reports: Collection[UpdateReport]) -> UpdateReport:
     """Return one report for several clients.
 
     Each mean is weighted by the samples of the clients that reported it.
     """
-    reports = list(given)
     evaluations = (
-        ClientMetrics.of_evaluation(one)._replace(clients=1) for one in reports if one.eval_samples
+        ClientMetrics.of_evaluation(report)._replace(clients=1)
+        for report in reports
+        if report.eval_samples
     )
+    evaluation = combine(metrics for metrics in evaluations if not metrics.is_empty)
+    training = combine(map(ClientMetrics.of_training, reports))
+    epsilons = [report.epsilon for report in reports if report.epsilon is not None]
     return UpdateReport(
-        base=order.base.id if order.base is not None else "",
-        **combine(one for one in evaluations if not one.is_empty).evaluation_fields(),
-        **combine(map(ClientMetrics.of_training, reports)).training_fields(),
-        seconds=math.fsum(one.seconds for one in reports),
-        epsilon=max((one.epsilon for one in reports if one.epsilon is not None), default=None),
+        base=base_id(order),
+        **evaluation.evaluation_fields(),
+        **training.training_fields(),
+        seconds=math.fsum(report.seconds for report in reports),
+        epsilon=max(epsilons, default=None),
         clients=len(reports),
     )
 
 
-def _parse(clients: str) -> list[int]:
+def _parse_indexes(clients: str) -> list[int]:
     """Return the indexes in a text such as ``3,17-19``."""
-    ranges = [part.partition("-") for part in clients.split(",") if part]
-    return [
-        index for first, _, last in ranges for index in range(int(first), int(last or first) + 1)
-    ]
+    indexes: list[int] = []
+    for part in clients.split(","):
+        if part:
+            first, _, last = part.partition("-")
+            indexes.extend(range(int(first), int(last or first) + 1))
+    return indexes

@@ -25,8 +25,7 @@ HOLES = {
             (
                 "and order.kind is not TaskKind.EVALUATE:\n"
                 "            if answer.sealed is not None:\n"
-                "                self._protection._sealed = (order.round, order.base.id), "
-                "answer.report, answer.sealed\n"
+                "                self._protection._hold_back(order, answer)\n"
             ),
         )
     ],

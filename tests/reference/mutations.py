@@ -54,7 +54,7 @@ MUTATIONS = {
         "simulation/runner.py",
         "        self._trained_round = order.round\n",
         "        self._trained_round = order.round\n"
-        "        for index in self._own:\n"
+        "        for index in self._indexes:\n"
         '            StateStore(self._folder / f"client-{index}").discard_after(0)\n',
     ),
 }

@@ -297,7 +297,7 @@ def simulate(tmp_path, monkeypatch):
         folder=None,
         **sums,
     ):
-        outcome, add, alone = Outcome({}, [], [], 0), runner._PartialSum.accept, TorchTask._train
+        outcome, add, alone = Outcome({}, [], [], 0), runner._RunningSum.accept, TorchTask._train
 
         def record(self, index, contribution, registered):
             if pipeline is None:
@@ -323,7 +323,7 @@ def simulate(tmp_path, monkeypatch):
             sums,
         )
         with monkeypatch.context() as patch:
-            patch.setattr(runner._PartialSum, "accept", record)
+            patch.setattr(runner._RunningSum, "accept", record)
             patch.setattr(TorchTask, "_train", count)
             for number in rounds:
                 contribution = train(

@@ -1,6 +1,4 @@
-"""The worker's side of secure aggregation: its key, its persistent state, and its responses to the
-protocol steps.
-"""
+"""The worker's side of secure aggregation: its key, its state, and its answer to each step."""
 
 from __future__ import annotations
 
@@ -8,12 +6,12 @@ import hashlib
 import math
 import os
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.slots import TwoSlotFile
 from fedcore._util.process.log import log_event
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, needs_rollback
+from fedcore.client.exit_status import PublicCause, needs_rollback, rollback_approval
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.protection import Protection
 from fedcore.metrics.pooling import find_problem
@@ -51,6 +49,16 @@ if TYPE_CHECKING:
 
 _FOLDER = ".fedcore"
 """Folder in the task's state directory."""
+_ENTROPY_BYTES = 32
+
+
+class _HeldUpdate(NamedTuple):
+    """The update that the latest keys were made for. These keys never mask another update."""
+
+    round: int
+    base_id: str
+    report: UpdateReport
+    update: EncodedUpdate
 
 
 class SecureAggregationClient(Protection):
@@ -84,83 +92,50 @@ class SecureAggregationClient(Protection):
         assert welcome.encoding is not None
         _check_terms(options, welcome.masking)
         self.codec = SecureCodec(welcome.encoding)
-        self._run, self._terms = welcome.run_id, welcome.signed_terms
-        self._epochs = welcome.masking.min_epochs, welcome.masking.max_epochs
-        self._seeds = welcome.seed, welcome.index
-        self._trained_epochs = 0.0
+        self._run = welcome.run_id
+        self._terms = welcome.signed_terms
+        self._min_epochs = welcome.masking.min_epochs
+        self._max_epochs = welcome.masking.max_epochs
+        self._job_seed = welcome.seed
+        self._index = welcome.index
         self._code = code
         self._approved_rollback = options.approve_rollback if options.has_demands else None
-        self._other_code: set[tuple[int, str]] = set()
+        """The value of ``--approve-rollback``; None if the worker follows any rollback."""
+        self._coarse = options.dataset is not None and options.dataset.disclosure != "detailed"
+        """Whether the site allows only coarse histograms."""
+
+        # What the worker knows about the current order, and about earlier ones.
+        self._model_sha256 = ""
+        self._trained_epochs = 0.0
+        self._held: _HeldUpdate | None = None
         self._metrics: dict[str, tuple[float, int] | Statistic] = {}
         """The metrics that the latest keys will mask, each as (value, samples) or as a
         statistic."""
         self._eval_samples = 0
-        self._coarse = options.dataset is not None and options.dataset.disclosure != "detailed"
-        self._sealed: tuple[tuple[int, str], UpdateReport, EncodedUpdate] | None = None
-        """The update that the latest keys were made for, as ((round, base), report, update). These
-        keys never mask another update."""
-        self._model_sha256 = ""
         self._has_trained = False
         self._counted: set[int] = set()
         """The members whose updates were in the last sum."""
+        self._other_code: set[tuple[int, str]] = set()
+        """Index and checksum of the members whose differing code has been logged."""
+
+        # What outlives the process.
         folder = state_dir / _FOLDER
         folder.mkdir(mode=0o700, exist_ok=True)
         try:
-            key_file = options.site_key or folder / "identity.key"
-            if options.site_key is None:
-                create_site_key(key_file)
-            key, roster = (
-                read_site_key(key_file),
-                None if options.roster is None else _read_roster(options.roster),
-            )
+            key = read_site_key(options.site_key or _create_identity(folder))
+            roster = None if options.roster is None else _read_roster(options.roster)
             self._state = TwoSlotFile(folder / "masked-sums")
             state = MemberState.model_validate_json(self._state.line or "{}")
         except (OSError, ValueError) as error:
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
-        # A worker that distrusts the coordinator ignores the run ID here, so that claiming a new
-        # run does not erase its history of sums.
-        terms = (
-            welcome.model_copy(update={"run_id": ""}).signed_terms
-            if options.has_demands
-            else self._terms
-        )
-        self._history = SumHistory(
-            (options.site_dir or folder) / "sums.log", f"{terms} {welcome.index}"
-        )
-        workers = welcome.replicas if roster is None else len(roster)
-        sites = {
-            index: key for index, key in (roster or {}).items() if key not in {ORGANIZER, NOBODY}
-        }
-        required = decide_members(options.members, sites, workers, welcome.masking.per_round)
-        if required.problem:
-            raise WorkerExitError(
-                ExitStatus(ExitReason.INVALID, required.problem, cause=PublicCause.POLICY)
-            )
-        trust = Trust(
-            workers,
-            max(options.minimum_cohort, welcome.masking.minimum_cohort),
-            max(options.colluding if options.has_demands else 0, welcome.masking.colluding),
-            roster,
-            (welcome.masking.per_round, welcome.seed),
-            required.everyone,
-            coarse=self._coarse,
-        )
+            raise WorkerExitError.invalid(str(error)) from error
+        self._history = _open_history(options, welcome, folder)
+
+        trust = _decide_trust(options, welcome, roster, coarse=self._coarse)
         self._colluding = trust.colluding
         self._member = Member(welcome.index, key, trust, state, self._save, self._history)
-        against = (
-            "a coordinator that is honest but curious and invents no workers, because there is no "
-            "--roster"
-            if roster is None
-            else "the coordinator"
-        )
-        members = "all" if trust.all_members else "quorum"
-        log_event(
-            "updates_masked",
-            protects_against=against,
-            minimum_cohort=trust.minimum_cohort,
-            colluding=trust.colluding,
-            members=members,
-        )
+        _log_trust(trust, has_roster=roster is not None)
+
+    # -- before the task runs ----------------------------------------------------------------------
 
     def begin(self, order: TaskOrder, model: memoryview | None) -> TaskOrder:
         """Check the order, and hash the model, to which the keys are bound.
@@ -171,51 +146,69 @@ class SecureAggregationClient(Protection):
         """
         self.forget()
         with _exit_on_violation():
-            # ``initial_weights`` could now return the trained model
-            if model is None and self._has_trained:
-                raise ProtocolViolationError(
-                    Violation.CLEAR_UPLOAD,
-                    "the coordinator asks for initial weights after this worker has trained",
-                )
-            lowest, highest = self._epochs
-            if order.kind is TaskKind.TRAIN and (
-                order.work is None or not lowest <= order.work.epochs <= highest
-            ):
-                raise ProtocolViolationError(
-                    Violation.OTHER_WORK,
-                    f"the order is not for {lowest:g} to {highest:g} epochs, as the job says",
-                )
+            self._check_order(order, model)
         self._follow_rollback(order)
-        self._has_trained |= order.kind is TaskKind.TRAIN
         self._model_sha256 = "" if model is None else hashlib.sha256(model).hexdigest()
-        if order.kind is not TaskKind.TRAIN or order.work is None:
+        if order.kind is not TaskKind.TRAIN:
             return order
+
+        assert order.work is not None, "it has been checked"
+        self._has_trained = True
         self._trained_epochs = self._history.epochs(self._model_sha256) or order.work.epochs
         work = order.work.model_copy(update={"epochs": self._trained_epochs})
-        return order.model_copy(update={"work": work, "seed": task_seed(*self._seeds, order.round)})
+        seed = task_seed(self._job_seed, self._index, order.round)
+        return order.model_copy(update={"work": work, "seed": seed})
+
+    def _check_order(self, order: TaskOrder, model: memoryview | None) -> None:
+        # Initial weights are not masked, and ``initial_weights`` could now return a trained model.
+        if model is None and self._has_trained:
+            raise ProtocolViolationError(
+                Violation.CLEAR_UPLOAD,
+                "the coordinator asks for initial weights after this worker has trained",
+            )
+        # If the other members hardly trained, the sum would be this worker's update.
+        lowest = self._min_epochs
+        highest = self._max_epochs
+        has_other_epochs = order.work is None or not lowest <= order.work.epochs <= highest
+        if order.kind is TaskKind.TRAIN and has_other_epochs:
+            raise ProtocolViolationError(
+                Violation.OTHER_WORK,
+                f"the order is not for {lowest:g} to {highest:g} epochs, as the job says",
+            )
+
+    def _follow_rollback(self, order: TaskOrder) -> None:
+        """Agree to repeat rounds after a rollback.
+
+        A worker that distrusts the coordinator needs an approval for exactly this one.
+        """
+        if order.kind not in {TaskKind.TRAIN, TaskKind.EVALUATE}:
+            return
+        number = _round_of_sum(order)
+        rollbacks = order.rollbacks or 0
+        if not self._member.needs_rollback(self._run, number, rollbacks):
+            return
+        if self._approved_rollback not in {None, rollback_approval(rollbacks, number)}:
+            raise WorkerExitError(needs_rollback(rollbacks, number))
+        self._member.roll_back(self._run, number, rollbacks)
+        log_event("rolled_back", at="warning", round=number)
+
+    # -- after the task has run --------------------------------------------------------------------
 
     def seal(self, order: TaskOrder, contribution: Contribution) -> Contribution:
-        """Hold the update back, and offer new keys for it instead.
-
-        The final evaluation is numbered as the round after the last.
-        """
-        assert order.base is not None
+        """Hold the update back, if there is one, and offer new keys for it instead."""
         self._follow_rollback(order)
-        number, update = order.round + (order.kind is TaskKind.EVALUATE), contribution.sealed
-        assert update is None or isinstance(update, EncodedUpdate)
         context = SumContext(
-            run=self._run, round=number, base=self._model_sha256, terms=self._terms
+            run=self._run, round=_round_of_sum(order), base=self._model_sha256, terms=self._terms
         )
-        self._metrics, self._sealed = (
-            {},
-            None if update is None else ((order.round, order.base.id), contribution.report, update),
-        )
+        self._metrics = {}
+        update = self._hold_back(order, contribution)
+        entropy = os.urandom(_ENTROPY_BYTES)
         with _exit_on_violation():
             if update is None:
-                offer = self._member.offer(context, os.urandom(32))
+                offer = self._member.offer(context, entropy)
             else:
                 offer = self._member.offer(
-                    context, os.urandom(32), update.exponents, is_empty=update.is_empty
+                    context, entropy, update.exponents, is_empty=update.is_empty
                 )
         members = () if update is None else self._member.required_members(context)
         answer = SumAnswer(
@@ -225,127 +218,90 @@ class SecureAggregationClient(Protection):
         )
         return Contribution(contribution.report.model_copy(update={"sum": answer}))
 
-    def _follow_rollback(self, order: TaskOrder) -> None:
-        """Agree to repeat rounds after a rollback.
-
-        A worker that distrusts the coordinator needs an approval for exactly this one.
-        """
-        number, rollbacks = order.round + (order.kind is TaskKind.EVALUATE), order.rollbacks or 0
-        if order.kind not in {TaskKind.TRAIN, TaskKind.EVALUATE} or not self._member.needs_rollback(
-            self._run, number, rollbacks
-        ):
-            return
-        if self._approved_rollback not in {None, f"{rollbacks}:{number}"}:
-            raise WorkerExitError(needs_rollback(rollbacks, number))
-        self._member.roll_back(self._run, number, rollbacks)
-        log_event("rolled_back", at="warning", round=number)
+    def _hold_back(self, order: TaskOrder, contribution: Contribution) -> EncodedUpdate | None:
+        """Keep an answer's update for the next keys, and return it; None for an evaluation."""
+        assert order.base is not None
+        update = contribution.sealed
+        if update is None:
+            self._held = None
+            return None
+        assert isinstance(update, EncodedUpdate)
+        self._held = _HeldUpdate(order.round, order.base.id, contribution.report, update)
+        return update
 
     def forget(self) -> None:
-        """Drop the sealed update."""
-        self._sealed = None
+        """Drop the update that was held back."""
+        self._held = None
 
     def take_metrics(self, report: UpdateReport) -> UpdateReport:
-        """If the report offers keys, keep its metrics for the masked sum, and add their names and
-        weights to it.
-        """
+        """Keep the metrics of a report that offers keys, and add their names and weights to it."""
         answer = report.sum
         if answer is not None and answer.offer is not None:
-            self._metrics, failed = _name_metrics(report)
+            self._metrics, failures = _name_metrics(report)
             self._eval_samples = report.eval_samples
-            weights = {
-                name: own[1] if isinstance(own, tuple) else report.eval_samples
-                for name, own in self._metrics.items()
-            }
-            answer = answer.model_copy(update={"metric_weights": weights | failed})
+            weights = {}
+            for name, metric in self._metrics.items():
+                if isinstance(metric, tuple):
+                    _, samples = metric
+                else:
+                    samples = report.eval_samples
+                weights[name] = samples
+            answer = answer.model_copy(update={"metric_weights": weights | failures})
         return report.model_copy(update={"sum": answer})
 
-    def summed_with(self, counted: Collection[int]) -> list[int]:
-        """Return those of the workers that are in the member list that this worker has verified."""
-        return self._member.included(counted)
+    # -- the steps of a sum ------------------------------------------------------------------------
 
     def answer(self, order: TaskOrder) -> Contribution:
         """Carry out a step of the protocol."""
-        if (
-            order.sum is None
-            or order.base is None
-            or (order.sum.step is SumStep.SHARE and order.sum.cohort is None)
-        ):
-            raise WorkerExitError(
-                ExitStatus(
-                    ExitReason.INVALID,
-                    "an order of secure aggregation must name its step and its members",
-                )
+        step = order.sum
+        lacks_members = step is not None and step.step is SumStep.SHARE and step.cohort is None
+        if step is None or order.base is None or lacks_members:
+            raise WorkerExitError.invalid(
+                "an order of secure aggregation must name its step and its members"
             )
-        if order.sum.step is not SumStep.UPLOAD:
-            return Contribution(UpdateReport(base=order.base.id, sum=self._answer(order.sum)))
-        # The update was lost with an earlier process.
-        if self._sealed is None or self._sealed[0] != (order.round, order.base.id):
-            return Contribution(UpdateReport(base=order.base.id, sum=SumAnswer(unable=True)))
-        _, report, update = self._sealed
-        try:
-            with _exit_on_violation():
-                exponents, masks = self._member.masks(order.sum.encrypted_shares)
-        except InvalidSharesError as error:
-            log_event("shares_invalid", at="warning", round=order.round, error=str(error))
-            complaints = {
-                index: hash_share(order.sum.encrypted_shares.get(index, ""))
-                for index in error.senders
-            }
-            return Contribution(
-                UpdateReport(base=order.base.id, sum=SumAnswer(complaints=complaints))
-            )
-        if self._epochs[0] < self._epochs[1]:  # otherwise the terms leave no choice
-            self._history.add_epochs(self._model_sha256, self._trained_epochs)
-        answer = SumAnswer(cohort=self._member.cohort.digest, exponents=exponents)
-        return Contribution(
-            report.model_copy(update={"sum": answer}), update.mask(exponents, masks)
-        )
+        if step.step is SumStep.UPLOAD:
+            return self._mask_update(step, order.round, order.base.id)
+        return Contribution(UpdateReport(base=order.base.id, sum=self._answer_step(step)))
 
-    def _answer(self, order: SumOrder) -> SumAnswer:
+    def _answer_step(self, order: SumOrder) -> SumAnswer:
+        """Answer any step but the upload."""
+        # The keys were lost with an earlier process.
         if not self._member.has_keys:
             return SumAnswer(unable=True)
         with _exit_on_violation():
             if order.counted:
                 self._warn_of_difference(order)
-            match order.step:
-                case SumStep.SHARE:
-                    assert order.cohort is not None
-                    encrypted_shares, signature = self._member.share(order.cohort)
-                    self._compare_code(order.cohort)
-                    masked = self._mask_metrics(order)
-                    statistics = {
-                        name: masked.pop(name)
-                        for name in list(masked)
-                        if name.startswith(STATISTIC)
-                    }
-                    return SumAnswer(
-                        encrypted_shares=encrypted_shares,
-                        shares_signature=signature,
-                        metrics=masked,
-                        statistics=statistics,
-                    )
-                case SumStep.AGREE:
-                    signature = self._member.agree(order.counted)
-                    shares = (
-                        self._member.open_complete(order.counted, order.encrypted_shares)
-                        if order.encrypted_shares
-                        else None
-                    )
-                    return SumAnswer(signature=signature, shares=shares)
-                case _:
-                    return SumAnswer(
-                        shares=self._member.open(
-                            order.counted, order.signatures, order.encrypted_shares
-                        )
-                    )
+            if order.step is SumStep.SHARE:
+                return self._share(order)
+            if order.step is SumStep.AGREE:
+                return self._agree(order)
+            shares = self._member.open(order.counted, order.signatures, order.encrypted_shares)
+            return SumAnswer(shares=shares)
+
+    def _share(self, order: SumOrder) -> SumAnswer:
+        """Share this worker's secrets with the other members, and send its masked metrics."""
+        assert order.cohort is not None
+        encrypted_shares, signature = self._member.share(order.cohort)
+        self._compare_code(order.cohort)
+        metrics = {}
+        statistics = {}
+        for name, masked in self._mask_metrics(order).items():
+            if name.startswith(STATISTIC):
+                statistics[name] = masked
+            else:
+                metrics[name] = masked
+        return SumAnswer(
+            encrypted_shares=encrypted_shares,
+            shares_signature=signature,
+            metrics=metrics,
+            statistics=statistics,
+        )
 
     def _mask_metrics(self, order: SumOrder) -> dict[str, str]:
-        masked = self._member.mask_metrics(
-            self._metrics,
-            order.holders,
-            Binning(order.bins, order.eval_samples, self._eval_samples),
-        )
-        if withheld := sorted(self._metrics.keys() - masked.keys()):
+        binning = Binning(order.bins, order.eval_samples, self._eval_samples)
+        masked = self._member.mask_metrics(self._metrics, order.holders, binning)
+        withheld = sorted(self._metrics.keys() - masked.keys())
+        if withheld:
             why = (
                 "too few members have them (see members: all), "
                 "or different members than before for this global model, or their bins are too fine"
@@ -353,35 +309,74 @@ class SecureAggregationClient(Protection):
             log_event("metrics_withheld", names=", ".join(withheld), why=why)
         return masked
 
+    def _mask_update(self, order: SumOrder, round_number: int, base_id: str) -> Contribution:
+        """Return the held update under its masks, or the reason why it cannot be sent."""
+        held = self._held
+        # The update was lost with an earlier process.
+        if held is None or held.round != round_number or held.base_id != base_id:
+            return Contribution(UpdateReport(base=base_id, sum=SumAnswer(unable=True)))
+
+        try:
+            with _exit_on_violation():
+                exponents, masks = self._member.masks(order.encrypted_shares)
+        except InvalidSharesError as error:
+            log_event("shares_invalid", at="warning", round=round_number, error=str(error))
+            complaints = {
+                index: hash_share(order.encrypted_shares.get(index, "")) for index in error.senders
+            }
+            return Contribution(UpdateReport(base=base_id, sum=SumAnswer(complaints=complaints)))
+
+        # From now on this model is trained for these epochs. Fixed epochs need no record.
+        if self._min_epochs < self._max_epochs:
+            self._history.add_epochs(self._model_sha256, self._trained_epochs)
+        answer = SumAnswer(cohort=self._member.cohort.digest, exponents=exponents)
+        report = held.report.model_copy(update={"sum": answer})
+        return Contribution(report, held.update.mask(exponents, masks))
+
+    def _agree(self, order: SumOrder) -> SumAnswer:
+        """Sign the list of the members that are in the sum."""
+        signature = self._member.agree(order.counted)
+        shares = None
+        # If no member is missing, the order brings the shares, and the sum is opened at once.
+        if order.encrypted_shares:
+            shares = self._member.open_complete(order.counted, order.encrypted_shares)
+        return SumAnswer(signature=signature, shares=shares)
+
+    def summed_with(self, counted: Collection[int]) -> list[int]:
+        """Return those of the workers that are in the member list that this worker has verified."""
+        return self._member.included(counted)
+
     def _compare_code(self, cohort: SumCohort) -> None:
         """Log a warning, once per member, if its task's code differs from this worker's."""
+        if not self._code:
+            return
         differing = {
-            (one.index, one.code) for one in cohort.members if one.code not in {"", self._code}
-        } - self._other_code
-        if differing and self._code:
-            self._other_code |= differing
-            log_event(
-                "code_differs",
-                at="warning",
-                workers=",".join(str(index) for index, _ in sorted(differing)),
-                own=self._code,
-            )
+            (member.index, member.code)
+            for member in cohort.members
+            if member.code not in {"", self._code}
+        }
+        unreported = differing - self._other_code
+        if unreported:
+            self._other_code |= unreported
+            workers = ",".join(str(index) for index, _ in sorted(unreported))
+            log_event("code_differs", at="warning", workers=workers, own=self._code)
 
     def _warn_of_difference(self, order: SumOrder) -> None:
-        """Log a warning if this sum and the previous one differ by so few members that their
-        difference leaks their updates.
-        """
-        before, self._counted = self._counted, set(order.counted)
-        if before and 0 < len(differing := before ^ self._counted) < self._colluding + 2:
+        """Log a warning if subtracting the previous sum from this one leaks members' updates."""
+        previous = self._counted
+        self._counted = set(order.counted)
+        differing = previous ^ self._counted
+        # An update is hidden only among two members that do not collude with the coordinator.
+        needed_to_hide = self._colluding + 2
+        if previous and 0 < len(differing) < needed_to_hide:
             hint = (
                 "the difference between sums with nearly the same workers reveals their updates; "
                 "spec.privacy, or a quorum of all workers, prevents that"
             )
-            workers = ",".join(map(str, sorted(differing)))
             log_event(
                 "cohort_changed",
                 round=self._member.cohort.context.round,
-                workers=workers,
+                workers=",".join(map(str, sorted(differing))),
                 hint=hint,
             )
 
@@ -389,52 +384,120 @@ class SecureAggregationClient(Protection):
         self._state.write(state.model_dump_json().encode())
 
 
+def _round_of_sum(order: TaskOrder) -> int:
+    """Return the number of an order's sum. The final evaluation is the round after the last."""
+    return order.round + 1 if order.kind is TaskKind.EVALUATE else order.round
+
+
+def _create_identity(folder: Path) -> Path:
+    """Return the key file of a worker without a site's key, and create it if necessary."""
+    key_file = folder / "identity.key"
+    create_site_key(key_file)
+    return key_file
+
+
+def _open_history(options: WorkerOptions, welcome: Welcome, folder: Path) -> SumHistory:
+    """Return the record of the sums in which this worker has taken part under the same terms."""
+    # A worker that distrusts the coordinator ignores the run ID here, so that claiming a new run
+    # does not erase its history of sums.
+    if options.has_demands:
+        welcome = welcome.model_copy(update={"run_id": ""})
+    path = (options.site_dir or folder) / "sums.log"
+    return SumHistory(path, f"{welcome.signed_terms} {welcome.index}")
+
+
+def _decide_trust(
+    options: WorkerOptions, welcome: Welcome, roster: dict[int, str] | None, *, coarse: bool
+) -> Trust:
+    """Return what this worker demands of a sum: the stricter of its own and the job's terms."""
+    terms = welcome.masking
+    assert terms is not None
+    if roster is None:
+        workers = welcome.replicas
+        sites = {}
+    else:
+        workers = len(roster)
+        sites = {index: key for index, key in roster.items() if key not in {ORGANIZER, NOBODY}}
+    required = decide_members(options.members, sites, workers, terms.per_round)
+    if required.problem:
+        raise WorkerExitError.invalid(required.problem, PublicCause.POLICY)
+    # The default of --colluding does not apply to a worker that trusts the coordinator.
+    colluding = options.colluding if options.has_demands else 0
+    return Trust(
+        workers,
+        max(options.minimum_cohort, terms.minimum_cohort),
+        max(colluding, terms.colluding),
+        roster,
+        (terms.per_round, welcome.seed),
+        required.everyone,
+        coarse=coarse,
+    )
+
+
+def _log_trust(trust: Trust, *, has_roster: bool) -> None:
+    if has_roster:
+        adversary = "the coordinator"
+    else:
+        adversary = (
+            "a coordinator that is honest but curious and invents no workers, because there is no "
+            "--roster"
+        )
+    members = "all" if trust.all_members else "quorum"
+    log_event(
+        "updates_masked",
+        protects_against=adversary,
+        minimum_cohort=trust.minimum_cohort,
+        colluding=trust.colluding,
+        members=members,
+    )
+
+
 def _name_metrics(
     report: UpdateReport,
 ) -> tuple[dict[str, tuple[float, int] | Statistic], dict[str, int]]:
-    """Return a report's contributions to the sums of metrics, and the samples behind its failed
-    metrics, by their names in an offer.
+    """Return a report's metrics to be summed, and the samples behind those that have failed.
 
-    A value that is too large to be masked counts as failed.
+    Both are keyed by their names in an offer. A value that is too large to be masked counts as
+    failed.
     """
-    if problem := find_problem(report):
+    problem = find_problem(report)
+    if problem:
         log_event("metric_dropped", at="warning", name="all", why=problem)
         report = UpdateReport(
             base=report.base, samples=report.samples, train_loss=report.train_loss
         )
-    known = {
-        METRIC + name: (value, report.eval_samples)
-        for name, value in sorted(report.metrics.items())
-        if name not in report.statistics
-    }
-    known |= {
-        TRAIN_METRIC + name: (value, report.samples)
-        for name, value in sorted(report.train_metrics.items())
-    }
+
+    summed: dict[str, tuple[float, int] | Statistic] = {}
+    failures = {}
+    for name, (value, samples) in _list_means(report).items():
+        if samples <= 0:
+            continue
+        if abs(value) < LARGEST_VALUE:
+            summed[name] = (value, samples)
+        else:
+            failures[FAILURE + name] = samples
+    if report.eval_samples:
+        for name, text in sorted(report.statistics.items()):
+            statistic = Statistic.from_text(text)
+            summed[name_statistic(name, statistic)] = statistic
+    return summed, failures
+
+
+def _list_means(report: UpdateReport) -> dict[str, tuple[float, int]]:
+    """Return (value, samples) of each metric that is no statistic; infinite if it has failed."""
+    means = {}
+    for name, value in sorted(report.metrics.items()):
+        if name not in report.statistics:
+            means[METRIC + name] = (value, report.eval_samples)
+    for name, value in sorted(report.train_metrics.items()):
+        means[TRAIN_METRIC + name] = (value, report.samples)
     if report.train_loss is not None:
-        known[TRAIN_LOSS] = report.train_loss, report.samples
-    known |= {METRIC + name: (math.inf, report.eval_samples) for name in report.failed_metrics}
-    known |= {
-        TRAIN_METRIC + name: (math.inf, report.samples) for name in report.train_failed_metrics
-    }
-    statistics = {
-        name: Statistic.from_text(text)
-        for name, text in sorted(report.statistics.items())
-        if report.eval_samples
-    }
-    summed: dict[str, tuple[float, int] | Statistic] = {
-        **{
-            name: (value, weight)
-            for name, (value, weight) in known.items()
-            if weight > 0 and abs(value) < LARGEST_VALUE
-        },
-        **{name_statistic(name, statistic): statistic for name, statistic in statistics.items()},
-    }
-    return summed, {
-        FAILURE + name: weight
-        for name, (_, weight) in known.items()
-        if weight > 0 and name not in summed
-    }
+        means[TRAIN_LOSS] = (report.train_loss, report.samples)
+    for name in report.failed_metrics:
+        means[METRIC + name] = (math.inf, report.eval_samples)
+    for name in report.train_failed_metrics:
+        means[TRAIN_METRIC + name] = (math.inf, report.samples)
+    return means
 
 
 def _check_terms(options: WorkerOptions, terms: SecureAggregationTerms) -> None:
@@ -444,13 +507,13 @@ def _check_terms(options: WorkerOptions, terms: SecureAggregationTerms) -> None:
             f"the coordinator has version {terms.format} of secure aggregation, and this worker "
             f"version {SUM_FORMAT}; upgrade the {older}"
         )
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.VERSION))
+        raise WorkerExitError.invalid(message, PublicCause.VERSION)
     # Members sign the job's entrypoint, not their own.
     if options.policy is not None and options.entrypoint != terms.entrypoint:
         message = (
             f"the job's entrypoint is {terms.entrypoint}, but this worker runs {options.entrypoint}"
         )
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.POLICY))
+        raise WorkerExitError.invalid(message, PublicCause.POLICY)
 
 
 def demand_masks(welcome: Welcome) -> None:
@@ -466,19 +529,12 @@ def _exit_on_violation() -> Iterator[None]:
     try:
         yield
     except ProtocolViolationError as error:
-        raise WorkerExitError(
-            ExitStatus(
-                ExitReason.INVALID,
-                f"secure aggregation refused: {error}",
-                cause=PublicCause.VIOLATION,
-            )
-        ) from error
+        message = f"secure aggregation refused: {error}"
+        raise WorkerExitError.invalid(message, PublicCause.VIOLATION) from error
 
 
 def _read_roster(path: Path) -> dict[int, str]:
-    """Read the public keys of the organizations: a YAML mapping from indexes, such as 0-3,7, to
-    keys.
-    """
+    """Read the organizations' public keys from a YAML file, by indexes such as 0-3,7."""
     # Slow to import, and few workers have a roster.
     from fedcore.privacy.secure_aggregation.roster import read_roster
 

@@ -1,5 +1,4 @@
-"""The worker's side of ``evaluation.baselines``: train without the others, and evaluate beside the
-global model.
+"""The worker's side of ``evaluation.baselines``: train alone, and compare with the global model.
 
 Each baseline has a new task with its own state, so it neither sees nor changes what the federated
 training has left. It starts from the job's initial model, and gets the same calls as the client
@@ -10,7 +9,7 @@ from __future__ import annotations
 
 import shutil
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -18,7 +17,6 @@ from fedcore._util.process.log import log_event
 from fedcore.aggregation.tensors.request import RequestFile, model_file
 from fedcore.client.activity import Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus
 from fedcore.client.task_runner import TaskRunner
 from fedcore.metrics.bootstrap import keeping_samples, paired_difference
 from fedcore.metrics.pooling import ClientMetrics, combine
@@ -54,6 +52,14 @@ _CANNOT_POOL = (
 _CONFIG = TypeAdapter(dict[str, Any])
 
 
+class FederatedScores(NamedTuple):
+    """The evaluation of the final global model."""
+
+    by_client: Mapping[int, ClientMetrics]
+    problem: str = ""
+    """Why the evaluation has failed, if it has."""
+
+
 class BaselineTrainer:
     """Answers `fedcore.protocol.messages.TaskOrder.baseline`.
 
@@ -85,68 +91,69 @@ class BaselineTrainer:
         self._evaluate = evaluate
         self._state_dir = state_dir
         self._write_comparison = write_comparison
-        self._final: dict[int, Mapping[str, Statistic]] = {}
+        self._final_statistics: dict[int, Mapping[str, Statistic]] = {}
         """Each client's statistics of the global model, for the paired bootstrap."""
 
-    def evaluate_final(
-        self, order: TaskOrder, final: WeightsFile
-    ) -> dict[int, ClientMetrics] | str:
-        """Return each client's evaluation of the final global model, or why it has failed.
+    def evaluate_final(self, order: TaskOrder, final: WeightsFile) -> FederatedScores:
+        """Let each client evaluate the final global model.
 
         Call this before the task finishes, because a script ends then, and would have to start
         again.
         """
         try:
-            with keeping_samples() as self._final:
-                return {
-                    index: ClientMetrics.of_evaluation(one)
-                    for index, one in self._evaluate(_as_evaluation(order), final).items()
-                }
+            with keeping_samples() as statistics:
+                self._final_statistics = statistics
+                reports = self._evaluate(_as_evaluation(order), final)
         except WorkerExitError as error:
-            return error.status.message[:MAX_REASON_CHARS]
+            return FederatedScores({}, error.status.message[:MAX_REASON_CHARS])
+        return FederatedScores(
+            {index: ClientMetrics.of_evaluation(report) for index, report in reports.items()}
+        )
 
     def compare(
         self,
         order: TaskOrder,
         report: UpdateReport,
         start: WeightsFile,
-        federated: Mapping[int, ClientMetrics] | str,
+        federated: FederatedScores,
         activity: Activity,
     ) -> UpdateReport | None:
         """Return ``report`` with the scores of all models, or with the reason why some are missing.
 
-        None if the activity was superseded.
-
-        ``federated`` is the result of `evaluate_final`.
+        ``start`` is the job's initial model, and ``federated`` is the result of `evaluate_final`.
+        Return None if the activity was superseded.
         """
-        folder = (
-            temporary_state_dir()
-            if self._state_dir is None
-            else self._state_dir / ".fedcore" / "baseline"
-        )
+        assert order.baseline is not None
+        # The tasks of the baselines keep their state in a folder of their own.
+        if self._state_dir is None:
+            folder = temporary_state_dir()
+        else:
+            folder = self._state_dir / ".fedcore" / "baseline"
         shutil.rmtree(folder, ignore_errors=True)
+
+        # The scores that are known before a failure are still reported.
         scores: list[ModelScore] = []
+        problem = federated.problem
         try:
-            problem = (
-                federated
-                if isinstance(federated, str)
-                else self._collect(order, model_file(start), federated, activity, folder, scores)
-            )
+            if not problem:
+                problem = self._score_models(
+                    order, model_file(start), federated.by_client, activity, folder, scores
+                )
         except WorkerExitError as error:
             problem = error.status.message[:MAX_REASON_CHARS]
         finally:
             shutil.rmtree(folder, ignore_errors=True)
         if activity.superseded.is_set():
             return None
+
         if problem:
             log_event("baseline_missing", at="warning", why=problem)
         if self._state_dir is not None and self._write_comparison is not None:
-            assert order.baseline is not None
             site = self._options.site or self._options.display_name
             self._write_comparison(self._state_dir, site, order.baseline, scores, problem)
         return report.model_copy(update={"scores": tuple(scores), "baseline_problem": problem})
 
-    def _collect(
+    def _score_models(
         self,
         order: TaskOrder,
         start: WeightsFile,
@@ -155,75 +162,75 @@ class BaselineTrainer:
         folder: Path,
         scores: list[ModelScore],
     ) -> str:
-        """Add the scores as they become known, and return why the pooled model is missing, if it
-        is.
+        """Append the scores of all models to ``scores``, as they become known.
+
+        Return why the pooled model is missing, if it is.
         """
-        evaluation = _as_evaluation(order)
-        scores += [
-            _score("federated", None, index, one) for index, one in federated.items() if one.samples
-        ]
+        # 1. The global model has been evaluated already.
+        for index, evaluation in federated.items():
+            if evaluation.samples:
+                scores.append(_score("federated", None, index, evaluation))
+
+        # 2. Each of this worker's clients trains alone.
         runners = dict(self._create_runners(folder))
-        initial = {index: deepcopy(runner.state) for index, runner in runners.items()}
+        initial_states = {index: deepcopy(runner.state) for index, runner in runners.items()}
         for index in federated:
-            _load(runners[index], initial[index])
-            model = self._train(runners[index], index, order, start, activity)
-            scores += self._cross_evaluate(
-                "alone", index, model, deepcopy(runners[index].state), runners, evaluation
-            )
+            runner = runners[index]
+            # Evaluating the previous client's model has replaced the state.
+            _load_state(runner, initial_states[index])
+            model = self._train(runner, index, order, start, activity)
+            state = deepcopy(runner.state)
+            scores += self._cross_evaluate("alone", index, model, state, runners, order)
+
+        # 3. Only a simulation has all data in one place. Its first process trains on all of it.
         if self._welcome.client_sums is None or self._welcome.index > 0:
             return ""
         first, *others = runners
         if not hasattr(runners[first].task, "pool"):
             return _CANNOT_POOL
-
-        def create_pooled(context: Context) -> Task:
-            task = self._create_task(context)
-            task.pool([runners[index].task for index in others])  # type: ignore[attr-defined]  # checked above
-            return task
-
-        pooled = self._create_runner(create_pooled, first, folder / "pooled")
+        other_tasks = [runners[index].task for index in others]
+        pooled = self._create_pooled_runner(first, other_tasks, folder / "pooled")
         expected = sum(runner.abilities.samples for runner in runners.values())
         if pooled.abilities.samples != expected:
             return (
                 f"after pool(), the task has {pooled.abilities.samples} training samples instead "
                 f"of {expected}"
             )
-        scores += self._cross_evaluate(
-            "pooled",
-            None,
-            self._train(pooled, first, order, start, activity),
-            pooled.state,
-            runners,
-            evaluation,
-        )
+        model = self._train(pooled, first, order, start, activity)
+        scores += self._cross_evaluate("pooled", None, model, pooled.state, runners, order)
         return ""
 
     def _create_runners(self, folder: Path) -> Iterator[tuple[int, TaskRunner]]:
-        """Yield a new task for this worker, or for each simulated client of the job that takes
-        part.
-        """
+        """Yield a new task for this worker, or for each simulated client that takes part."""
         sums = self._welcome.client_sums
-        for index in [self._welcome.index] if sums is None else range(self._welcome.replicas):
+        if sums is None:
+            index = self._welcome.index
+            yield index, self._create_runner(self._create_task, index, folder / f"client-{index}")
+            return
+        for index in range(self._welcome.replicas):
             try:
                 runner = self._create_runner(self._create_task, index, folder / f"client-{index}")
             except EmptyClientError:
-                if sums is None:
-                    raise
                 continue
-            claimed = max(runner.abilities.samples, runner.abilities.eval_samples)
-            if sums is None or sums.max_samples is None or claimed <= sums.max_samples:
+            samples = max(runner.abilities.samples, runner.abilities.eval_samples)
+            if sums.max_samples is None or samples <= sums.max_samples:
                 yield index, runner
+
+    def _create_pooled_runner(self, index: int, others: list[Task], folder: Path) -> TaskRunner:
+        """Return a new task of one client, to which the training data of the others is added."""
+
+        def create_pooled(context: Context) -> Task:
+            task = self._create_task(context)
+            task.pool(others)  # type: ignore[attr-defined]  # checked by the caller
+            return task
+
+        return self._create_runner(create_pooled, index, folder)
 
     def _create_runner(
         self, create_task: Callable[[Context], Task], index: int, folder: Path
     ) -> TaskRunner:
-        return TaskRunner(
-            create_task,
-            self._welcome.model_copy(update={"index": index}),
-            self._options,
-            folder,
-            is_baseline=True,
-        )
+        welcome = self._welcome.model_copy(update={"index": index})
+        return TaskRunner(create_task, welcome, self._options, folder, is_baseline=True)
 
     def _train(
         self,
@@ -233,25 +240,29 @@ class BaselineTrainer:
         start: WeightsFile,
         activity: Activity,
     ) -> WeightsFile:
-        assert order.baseline is not None
-        model, work = start.copy(), WorkOrder(epochs=order.baseline.epochs, deadline_seconds=0)
-        configs = {} if self._welcome.methods is None else order.baseline.configs or {}
+        """Train a copy of ``start`` in as many rounds as the job had, with one client's seeds."""
+        baseline = order.baseline
+        assert baseline is not None
+        model = start.copy()
+        work = WorkOrder(epochs=baseline.epochs, deadline_seconds=0)
+        configs = baseline.configs or {}
+        has_strategy = self._welcome.methods is not None
         config: dict[str, Any] = {}
-        for number in range(1, order.baseline.rounds + 1):
+        for number in range(1, baseline.rounds + 1):
             if activity.superseded.is_set():
                 break
-            own = TaskOrder(
-                kind=TaskKind.TRAIN,
-                round=number,
-                work=work,
-                seed=task_seed(self._welcome.seed, index, number),
-            )
-            config = _parse_config(configs[str(number)]) if str(number) in configs else config
+            # The order has a strategy's config only for the rounds in which it has changed.
+            if has_strategy and str(number) in configs:
+                config = _parse_config(configs[str(number)])
             request = RequestFile.for_training(model, config) if config else None
-            runner.train(own, model, Activity(number, superseded=activity.superseded), request)
+            seed = task_seed(self._welcome.seed, index, number)
+            round_order = TaskOrder(kind=TaskKind.TRAIN, round=number, work=work, seed=seed)
+            round_activity = Activity(number, superseded=activity.superseded)
+            runner.train(round_order, model, round_activity, request)
+            # Alone, every update counts.
             if runner.wants_accepted:
                 runner.accepted(number)
-            activity.done = number / order.baseline.rounds
+            activity.done = number / baseline.rounds
         return model
 
     def _cross_evaluate(
@@ -263,28 +274,32 @@ class BaselineTrainer:
         runners: Mapping[int, TaskRunner],
         order: TaskOrder,
     ) -> list[ModelScore]:
-        """Evaluate a model, with the personal state that belongs to it, on each client's data; in a
-        simulation also on all together.
+        """Score a model, with the personal state that belongs to it, on each client's data.
+
+        In a simulation, it is also scored on the data of all clients together.
         """
-        evaluations, scores = {}, []
+        evaluation_order = _as_evaluation(order)
+        evaluations = []
+        scores = []
         for index, runner in runners.items():
-            _load(runner, state)
-            with keeping_samples() as kept:
-                evaluations[index] = ClientMetrics.of_evaluation(
-                    runner.evaluate(order, model.copy())
-                )
-            if evaluations[index].samples:
-                score = _score(kind, trained_on, index, evaluations[index])
-                scores.append(
-                    _with_differences(score, self._final.get(index, {}), kept.get(index, {}))
-                    if index == trained_on
-                    else score
-                )
+            _load_state(runner, state)
+            with keeping_samples() as statistics:
+                report = runner.evaluate(evaluation_order, model.copy())
+            evaluation = ClientMetrics.of_evaluation(report)
+            evaluations.append(evaluation)
+            if not evaluation.samples:
+                continue
+            score = _score(kind, trained_on, index, evaluation)
+            # On its own data, a client's model is compared with the global one, sample by sample.
+            if index == trained_on:
+                federated = self._final_statistics.get(index, {})
+                score = _with_differences(score, federated, statistics.get(index, {}))
+            scores.append(score)
+
         if self._welcome.client_sums is not None and scores:
-            together = combine(one for one in evaluations.values() if not one.is_empty)
-            scores.append(
-                _score(kind, trained_on, None, together._replace(metrics=together.pool().values))
-            )
+            together = combine(metrics for metrics in evaluations if not metrics.is_empty)
+            together = together._replace(metrics=together.pool().values)
+            scores.append(_score(kind, trained_on, None, together))
         return scores
 
 
@@ -296,12 +311,10 @@ def _parse_config(text: str) -> dict[str, Any]:
     try:
         return _CONFIG.validate_json(text)
     except ValidationError:
-        raise WorkerExitError(
-            ExitStatus(ExitReason.INVALID, "a config of the baselines is not a JSON object")
-        ) from None
+        raise WorkerExitError.invalid("a config of the baselines is not a JSON object") from None
 
 
-def _load(runner: TaskRunner, state: Weights) -> None:
+def _load_state(runner: TaskRunner, state: Weights) -> None:
     runner.state.clear()
     runner.state.update(deepcopy(state))
 
@@ -310,25 +323,27 @@ def _score(
     model: Literal["federated", "alone", "pooled"],
     trained_on: int | None,
     evaluated_on: int | None,
-    one: ClientMetrics,
+    evaluation: ClientMetrics,
 ) -> ModelScore:
-    metrics = dict(list(one.metrics.items())[:MAX_METRICS])
-    # No table shows the others' intervals, and there can be a thousand such scores.
-    is_own = trained_on in {None, evaluated_on}
-    intervals = one.find_intervals(metrics if is_own else ())
+    metrics = dict(list(evaluation.metrics.items())[:MAX_METRICS])
+    # No table shows intervals for one client's model on another's data, and there can be a thousand
+    # such scores.
+    needs_intervals = trained_on in {None, evaluated_on}
+    names = metrics if needs_intervals else ()
     return ModelScore(
         model=model,
         trained_on=trained_on,
         evaluated_on=evaluated_on,
-        samples=one.samples,
+        samples=evaluation.samples,
         metrics=metrics,
-        intervals=intervals,
+        intervals=evaluation.find_intervals(names),
     )
 
 
 def _with_differences(
     score: ModelScore, federated: Mapping[str, Statistic], alone: Mapping[str, Statistic]
 ) -> ModelScore:
+    """Add the confidence interval of the difference between the two models, for each metric."""
     differences = {}
     for name in score.metrics:
         if name in federated and name in alone:
