@@ -24,8 +24,9 @@ if TYPE_CHECKING:
 
     from fedcore.engine.checkpoint import EngineState
     from fedcore.engine.feature import Feature
+    from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.privacy.client_level.curator import Curator
-    from fedcore.privacy.secure_aggregation.rounds import HeldSum
+    from fedcore.privacy.secure_aggregation.exchange import HeldSum
     from fedcore.protocol.events import VersionEvaluated
     from fedcore.spec import Spec
 
@@ -74,30 +75,49 @@ def build_engine(
     """
     assert (curator is None) == (spec.client_privacy is None)
     state = SharedState(spec, run_id, now)
-    plain = PlainRounds(state) if curator is None else ClientPrivateRounds(state, curator)
-    protocol = plain if spec.masking is None else SecureRounds(state, held, rollbacks)
-    features: list[Feature] = [] if spec.only_evaluates else [ModelSelection(state)]
-    if spec.strategy is not None:
-        features.append(StrategyRounds(state))
-    if spec.evaluation.baselines:
-        features.append(BaselineComparison(state))
-    # A simulation applies the limits below to its clients, not to workers.
-    if spec.simulation is not None:
-        features.append(
-            SimulatedRounds(state) if curator is None else SecretlySampledRounds(state, curator)
-        )
+    protocol: RoundProtocol
+    if spec.masking is not None:
+        protocol = SecureRounds(state, held, rollbacks)
+    elif curator is not None:
+        protocol = ClientPrivateRounds(state, curator)
     else:
-        features += [SampleLimits(state), ClientStates(state)]
-        if weights_by_samples(spec):
-            features.append(SampleRatio(state))
-    if spec.privacy_plan is not None:
-        features.append(PrivateRounds(state, protocol))
-    kind = EvaluationJob if spec.only_evaluates else Engine
-    engine = kind(state, protocol, features, now, active_seconds=active_seconds)
+        protocol = PlainRounds(state)
+    features = _select_features(state, protocol, curator)
+
+    engine_class = EvaluationJob if spec.only_evaluates else Engine
+    engine = engine_class(state, protocol, features, now, active_seconds=active_seconds)
     if saved is not None:
         state.is_request_outdated = is_request_outdated
         engine.restore(saved, now, lost_seconds, evaluations)
     return engine
+
+
+def _select_features(
+    state: SharedState, protocol: RoundProtocol, curator: Curator | None
+) -> list[Feature]:
+    """Return the features of a job, in the order in which the engine calls their hooks."""
+    spec = state.spec
+    features: list[Feature] = []
+    if not spec.only_evaluates:
+        features.append(ModelSelection(state))
+    if spec.strategy is not None:
+        features.append(StrategyRounds(state))
+    if spec.evaluation.baselines:
+        features.append(BaselineComparison(state))
+
+    # A simulation checks the samples and states of its clients in the workers.
+    if spec.simulation is None:
+        features += [SampleLimits(state), ClientStates(state)]
+        if weights_by_samples(spec):
+            features.append(SampleRatio(state))
+    elif curator is None:
+        features.append(SimulatedRounds(state))
+    else:
+        features.append(SecretlySampledRounds(state, curator))
+
+    if spec.privacy_plan is not None:
+        features.append(PrivateRounds(state, protocol))
+    return features
 
 
 def model_selection(engine: Engine) -> SelectionState:

@@ -1,6 +1,4 @@
-"""The engine's state, which is saved with each global model and read after a restart of the
-coordinator.
-"""
+"""The engine's state, which is saved with each global model and read after a restart."""
 
 from __future__ import annotations
 
@@ -36,10 +34,11 @@ class EngineState(BaseModel):
     """For each worker index, the last round that included the worker's update. See
     `TaskOrder.counted`."""
     retained: list[int] = []
-    """Earlier versions that stay on disk, see `Feature.retained`."""
+    """Earlier versions that stay on disk, see `Feature.save`."""
 
     def to_json(self) -> dict[str, Any]:
-        """Return the state as JSON, without the checksums and the size, which are known only after
-        the model file is written.
+        """Return the state as JSON.
+
+        It lacks the checksums and the size, which are known only after the model file is written.
         """
         return self.model_dump(mode="json", exclude={"base", "size_bytes", "sha256"})

@@ -2,36 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
+from typing import TYPE_CHECKING, Any, assert_never
 
-from fedcore._util.text import count
 from fedcore.engine import messages as msg
-from fedcore.engine.answers import (
-    CompletedAnswer,
-    DeclinedAnswer,
-    DeferredAnswer,
-    InvalidAnswer,
-    StepAnswer,
-    UploadedAnswer,
-    classify,
-)
 from fedcore.engine.evaluators import Evaluators
-from fedcore.engine.failures import Failure
-from fedcore.engine.feature import allowed_samples, features_for, sample_bound
+from fedcore.engine.feature import features_for
 from fedcore.engine.final_tasks import FinalTasks
+from fedcore.engine.hopeless_jobs import check_given_up, note_departure
 from fedcore.engine.initialization import Initialization
-from fedcore.engine.long_polls import Parked, PollKind
-from fedcore.engine.membership import MISSED_HEARTBEATS, heartbeat_seconds
-from fedcore.engine.sessions import RETIRED, SUPERSEDED, Sessions
+from fedcore.engine.long_polls import HeldCall, PollKind
+from fedcore.engine.membership import silence_seconds
+from fedcore.engine.sessions import RETIRE, SUPERSEDED, WAIT, Sessions
 from fedcore.engine.startup import Startup
 from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage, rounded
+from fedcore.engine.submissions import Submissions
 from fedcore.engine.training import TrainingRounds
-from fedcore.metrics.pooling import find_problem
-from fedcore.protocol.causes import Departure, DepartureCause
 from fedcore.protocol.events import CheckpointWritten, RunFinished, TaskSuperseded
-from fedcore.protocol.messages import HeartbeatReply, SubmitReply, TaskKind, TaskOrder
-from fedcore.protocol.reasons import EXIT_CODE, SUCCESSES, EndReason, Phase, Rejection, Result
+from fedcore.protocol.messages import HeartbeatReply, TaskKind, TaskOrder
+from fedcore.protocol.reasons import EXIT_CODE, SUCCESSES, Phase
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -40,18 +28,14 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import UpdateReport
-
-_TrainingAnswer: TypeAlias = UploadedAnswer | DeferredAnswer | InvalidAnswer | DeclinedAnswer
 
 
 class Dispatcher:
     """Runs one stage with the workers, then returns to BETWEEN.
 
-    The `Engine` decides which stage comes next.
-
-    The engine starts a stage with `Initialization.begin`, `TrainingRounds.open` or
-    `FinalTasks.begin`, passes inputs to `handle`, and collects the effects with `run`.
+    The `Engine` decides which stage comes next. It starts a stage with `Initialization.begin`,
+    `TrainingRounds.open` or `FinalTasks.begin`, passes inputs to `handle`, and collects the effects
+    with `run`.
 
     Parameters
     ----------
@@ -75,21 +59,30 @@ class Dispatcher:
     ) -> None:
         self._state = state
         self._now = now
-        self._stopped: set[str] = set()
+        self._stopped_sessions: set[str] = set()
         """Sessions that have been told to stop."""
         self._shutdown_deadline: float | None = None
         self.protocol = protocol
         self.features = (*features, protocol)
-        self.sessions = Sessions(state, protocol, self.features)
+        self.sessions = Sessions(state, self.features)
         self.startup = Startup(state, now)
         self.initialization = Initialization(state, checkpoint)
         self.evaluators = Evaluators(state, self.sessions, now)
         self.training = TrainingRounds(state, protocol, self.features, self.evaluators, checkpoint)
         self.final = FinalTasks(state, self.sessions, protocol, self.features)
+        self._submissions = Submissions(
+            state,
+            protocol,
+            self.features,
+            initialization=self.initialization,
+            training=self.training,
+            evaluators=self.evaluators,
+            final=self.final,
+        )
 
     # -- inputs in, effects out --------------------------------------------------------------------
 
-    def handle(self, event: msg.DispatcherInput, now: float) -> None:
+    def handle(self, event: msg.DispatcherInput, now: float) -> None:  # noqa: C901, PLR0912, RUF100 - a table of inputs
         """Handle an input. Call `run` afterwards."""
         state = self._state
         match event:
@@ -100,7 +93,7 @@ class Dispatcher:
             case msg.Heartbeat():
                 self._heartbeat(event, now)
             case msg.SignOfLife():
-                self.sessions.caller(event.session, now)
+                self.sessions.hear_from(event.session, now)
             case msg.OfferUpload():
                 self._offer_upload(event, now)
             case msg.RejectUpload():
@@ -112,9 +105,10 @@ class Dispatcher:
             case msg.ReportSite():
                 self.sessions.note_site(event)
             case msg.ModelCommitted():
-                self._written(event)
+                self._take_model(event)
             case msg.SumIsDurable():
-                self.protocol.on_stored()
+                if state.exchange is not None:
+                    state.exchange.on_durable()
             case msg.CommitFailed():
                 self._end(EndRequest(event.reason, event.message), now)
             case msg.GiveUpWorker():
@@ -127,34 +121,28 @@ class Dispatcher:
                 assert_never(event)
 
     def run(self, advance: Callable[[float], None], now: float) -> list[msg.Effect]:
-        """Apply all consequences of the last input and of the time that has passed, and return the
-        effects.
+        """Apply all consequences of the last input and of the passed time, and return the effects.
 
         ``advance`` is the engine's transition function. It makes at most one transition per call,
         and is called until the state settles.
         """
-        state, self._now = self._state, now
-        self._propagate(now)
+        state = self._state
+        self._now = now
+
+        # The input comes before any deadline that has passed while it was waiting.
+        self._propagate_change(now)
         self.sessions.lose_silent(now)
-        for _, kind, parked in self.sessions.polls.expired(now):
-            state.answer(
-                parked.ticket,
-                TaskOrder(kind=TaskKind.WAIT)
-                if kind is PollKind.TASK
-                else self._continue_reply(now),
-            )
+        self._answer_expired_polls(now)
+
         while state.stage is not Stage.ENDED:
             advance(now)
-            if not self._propagate(now):
+            if not state.changed:
                 break
-        deadline = self._shutdown_deadline
-        if deadline is not None and (
-            now >= deadline
-            or all(worker.session in self._stopped for worker in state.members.live())
-        ):
-            self._shutdown_deadline = None
-            state.emit(msg.Shutdown())
-        effects, state.effects = state.effects, []
+            self._propagate_change(now)
+        self._shut_down_if_due(now)
+
+        effects = state.effects
+        state.effects = []
         return effects
 
     def advance(self, now: float) -> None:
@@ -169,182 +157,204 @@ class Dispatcher:
         elif self._state.round_open:
             self.training.advance(now)
 
-    def next_deadline(self, *limits: float | None) -> float | None:
+    def next_deadline(self, job_limits: Sequence[float | None]) -> float | None:
         """Return when the next `Tick` is needed, or None.
 
-        ``limits`` are the times at which the engine would end the job.
+        ``job_limits`` are the times at which the engine would end the job.
         """
-        times = [
-            *self._stage_deadlines(limits),
-            self.sessions.polls.next_expiry(),
-            self.sessions.next_timeout(),
-        ]
-        return min((at for at in times if at is not None), default=None)
-
-    def _stage_deadlines(self, limits: Sequence[float | None]) -> list[float | None]:
-        state = self._state
-        times: list[float | None] = []
-        if state.stage is Stage.ENDED:
+        times = [self.sessions.polls.next_expiry(), self.sessions.next_timeout()]
+        if self._state.stage is Stage.ENDED:
             times.append(self._shutdown_deadline)
-        elif state.pending_end is None:
-            # A pending end waits only for the global model that is being written.
-            times += limits
-            times += (
-                [self.startup.deadline, self.startup.begins_at]
-                if state.stage is Stage.STARTING
-                else [state.deadline]
-            )
-            waits = [
-                state.rejoin_until,
-                *self.final.return_deadlines(),
-                self.evaluators.awaited_until,
-            ]
-            if state.round_open and state.round is not None and state.round.grace_at is not None:
-                waits.append(state.round.grace_at)
-            times += [at for at in waits if at > self._now]
-        return times
+        # A pending end waits only for the global model that is being written.
+        elif self._state.pending_end is None:
+            times += job_limits
+            times += self._stage_deadlines()
+        return min((time for time in times if time is not None), default=None)
 
-    def _propagate(self, now: float) -> bool:
-        """React to a change of state: apply a pending end, and answer the affected long polls.
+    def _stage_deadlines(self) -> list[float | None]:
+        """Return the times at which the current stage may move on without any input."""
+        state = self._state
+        if state.stage is Stage.STARTING:
+            deadlines = [self.startup.deadline, self.startup.begins_at]
+        else:
+            deadlines = [state.deadline]
 
-        Return whether there was a change.
-        """
-        state, polls = self._state, self.sessions.polls
+        waits = [state.rejoin_until, self.evaluators.awaited_until]
+        waits += self.final.return_deadlines()
+        if state.open_round is not None and state.open_round.grace_at is not None:
+            waits.append(state.open_round.grace_at)
+        # These times stay set after they have passed, and must not cause a tick again.
+        return deadlines + [until for until in waits if until > self._now]
+
+    def _propagate_change(self, now: float) -> None:
+        """If the state has changed, apply a pending end, and answer the affected long polls."""
+        state = self._state
+        polls = self.sessions.polls
         if not state.changed:
-            return False
+            return
         if state.pending_end is not None and state.stage is not Stage.CLOSING:
             self._end(state.pending_end, now)
         state.changed = False
-        for session, parked in polls.waiting(PollKind.HEARTBEAT):
+
+        # Stop the workers whose tasks are no longer needed.
+        for session, call in polls.waiting(PollKind.HEARTBEAT):
             worker = state.members.find(session)
-            if isinstance(worker, msg.Fault) or not self._keeps_task(worker, parked.round):
+            if isinstance(worker, msg.Fault) or not self._keeps_task(worker, call.round):
                 polls.take(session, PollKind.HEARTBEAT)
-                state.answer(parked.ticket, SUPERSEDED)
+                state.answer(call.ticket, SUPERSEDED)
+
         for worker in state.members.live():
             self._serve(worker, now)
-        return True
 
-    def _written(self, event: msg.ModelCommitted) -> None:
+    def _answer_expired_polls(self, now: float) -> None:
+        for kind, call in self.sessions.polls.take_expired(now):
+            if kind is PollKind.TASK:
+                self._state.answer(call.ticket, WAIT)
+            else:
+                self._state.answer(call.ticket, self._continue_reply(now))
+
+    def _take_model(self, committed: msg.ModelCommitted) -> None:
+        """Make a model that is on disk the current global model."""
         state = self._state
         if state.stage is Stage.ENDED:
             return
         # Offer a delta only for a model that this process aggregated: a crash may have damaged
         # earlier deltas.
         delta = None if state.closed is None else state.spec.download_compression
-        state.model = GlobalModel(event.version, event.base, event.size_bytes, event.sha256, delta)
+        state.model = GlobalModel(
+            committed.version, committed.base, committed.size_bytes, committed.sha256, delta
+        )
         self.training.record_closed()
         state.record(
             CheckpointWritten(
-                version=event.version,
-                duration_s=rounded(event.checkpoint_s),
-                aggregation_s=rounded(event.aggregation_s),
-                fsync_s=rounded(event.fsync_s),
-                bytes=event.size_bytes,
-                base=event.base,
+                version=committed.version,
+                duration_s=rounded(committed.checkpoint_s),
+                aggregation_s=rounded(committed.aggregation_s),
+                fsync_s=rounded(committed.fsync_s),
+                bytes=committed.size_bytes,
+                base=committed.base,
             )
         )
         state.enter(Stage.BETWEEN)
         for feature in self.features:
-            feature.on_written(event.saved)
+            feature.on_committed(committed.saved)
 
     # -- orders and heartbeats ---------------------------------------------------------------------
 
-    def _request_task(self, event: msg.RequestTask, now: float) -> None:
+    def _request_task(self, request: msg.RequestTask, now: float) -> None:
         state = self._state
-        if state.members.retired(event.session) is not None:
-            state.answer(event.ticket, TaskOrder(kind=TaskKind.STOP, reason=RETIRED))
+        if state.members.retired(request.session) is not None:
+            state.answer(request.ticket, RETIRE)
             return
-        worker = self.sessions.caller(event.session, now, event.ticket)
+        worker = self.sessions.hear_from(request.session, now, request.ticket)
         if worker is None:
             return
-        number = state.trips.take_superseded(worker.session)
-        if number is not None and (trip := state.trips.complete(worker, number, now)) is not None:
-            state.record(
-                TaskSuperseded(
-                    round=number,
-                    worker=worker.name,
-                    attempt=worker.attempt,
-                    round_trip_s=rounded(trip),
-                )
-            )
-        parked = Parked(
-            event.ticket, _poll_end(worker, event.wait_seconds, now), with_answer=event.with_answer
-        )
-        previous = self.sessions.polls.park(event.session, PollKind.TASK, parked)
-        if previous is not None:
-            state.answer(previous.ticket, TaskOrder(kind=TaskKind.WAIT))
+        self._record_abandoned_task(worker, now)
+
+        until = _poll_end(worker, request.wait_seconds, now)
+        call = HeldCall(request.ticket, until, with_answer=request.with_answer)
+        replaced = self.sessions.polls.hold(request.session, PollKind.TASK, call)
+        if replaced is not None:
+            state.answer(replaced.ticket, WAIT)
         self._serve(worker, now)
 
+    def _record_abandoned_task(self, worker: Worker, now: float) -> None:
+        """Record the round trip of a task that the worker was told to abandon, if there is one."""
+        trips = self._state.trips
+        round_number = trips.take_superseded(worker.session)
+        if round_number is None:
+            return
+        trip_seconds = trips.complete(worker, round_number, now)
+        if trip_seconds is None:
+            return
+        self._state.record(
+            TaskSuperseded(
+                round=round_number,
+                worker=worker.name,
+                attempt=worker.attempt,
+                round_trip_s=rounded(trip_seconds),
+            )
+        )
+
     def _serve(self, worker: Worker, now: float) -> None:
-        """Answer a worker's long poll if there is an order for it."""
-        parked = self.sessions.polls.get(worker.session, PollKind.TASK)
-        if parked is None:
+        """Answer a worker's request for a task, if it has made one and there is an order for it."""
+        state = self._state
+        call = self.sessions.polls.get(worker.session, PollKind.TASK)
+        if call is None:
             return
-        if (
-            parked.with_answer
-            and self._state.stage is Stage.FINISHING
-            and worker.index in self.final.away
-        ):
-            self.sessions.polls.take(worker.session, PollKind.TASK)
-            # If this response were lost, the worker would resend its evaluation, which would pass
-            # for the answer to `finish`.
-            self._state.answer(parked.ticket, TaskOrder(kind=TaskKind.WAIT))
-            return
-        if (order := self._send_order(worker, now)) is None:
-            return
-        if (
-            order.work is not None
-            and (stall_seconds := self._state.spec.task.stall_seconds) is not None
-        ):
-            order = order.model_copy(update={"stall_seconds": stall_seconds})
-        for feature in features_for(self.features, self._state, worker.index):
-            order = feature.on_order(worker, order)
+        # Do not attach `finish` to the response to an evaluation. If that response were lost, the
+        # worker would resend its evaluation, which would pass for the answer to `finish`.
+        if call.with_answer and state.stage is Stage.FINISHING and worker.index in self.final.owing:
+            order = WAIT
+        else:
+            next_order = self._send_order(worker, now)
+            if next_order is None:
+                return
+            order = self._extend_order(worker, next_order)
         self.sessions.polls.take(worker.session, PollKind.TASK)
-        self._state.answer(parked.ticket, order)
+        state.answer(call.ticket, order)
 
     def _send_order(self, worker: Worker, now: float) -> TaskOrder | None:
+        """Return the current stage's order for a worker, which then counts as sent, or None."""
         state = self._state
         if state.end is not None:
-            self._stopped.add(worker.session)
+            self._stopped_sessions.add(worker.session)
             return TaskOrder(kind=TaskKind.STOP, reason=str(state.end.reason))
-        match None if worker.preparing else state.stage:
+        if worker.preparing:
+            return None
+        match state.stage:
             case Stage.INIT:
                 return self.initialization.order_for(worker, now)
+            case Stage.OPEN if worker.trains:
+                return self.training.send_order(worker, now)
             case Stage.OPEN:
-                return (self.training if worker.trains else self.evaluators).send_order(worker, now)
-            case Stage.SUMMING:
-                return self.protocol.order_for(worker.index)
+                return self.evaluators.order_for(worker, now)
+            case Stage.SUMMING if state.exchange is not None:
+                return state.exchange.order_for(worker.index)
             case Stage.EVALUATING | Stage.FINISHING:
                 return self.final.send_order(worker, now)
             case _:
                 return None
 
-    def _heartbeat(self, event: msg.Heartbeat, now: float) -> None:
+    def _extend_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+        """Add the job's limit for stalls, and whatever the features have to say."""
+        stall_seconds = self._state.spec.task.stall_seconds
+        if order.work is not None and stall_seconds is not None:
+            order = order.model_copy(update={"stall_seconds": stall_seconds})
+        for feature in features_for(self.features, self._state, worker.index):
+            order = feature.on_order(worker, order)
+        return order
+
+    def _heartbeat(self, heartbeat: msg.Heartbeat, now: float) -> None:
         state = self._state
-        if state.members.retired(event.session) is not None:
-            state.answer(event.ticket, SUPERSEDED)
+        if state.members.retired(heartbeat.session) is not None:
+            state.answer(heartbeat.ticket, SUPERSEDED)
             return
-        worker = self.sessions.caller(event.session, now, event.ticket)
+        worker = self.sessions.hear_from(heartbeat.session, now, heartbeat.ticket)
         if worker is None:
             return
-        if not self._keeps_task(worker, event.round):
-            state.answer(event.ticket, SUPERSEDED)
+        if not self._keeps_task(worker, heartbeat.round):
+            state.answer(heartbeat.ticket, SUPERSEDED)
             return
-        self.training.note_progress(worker, event.done, now)
-        parked = Parked(event.ticket, _poll_end(worker, event.wait_seconds, now), event.round)
-        previous = self.sessions.polls.park(event.session, PollKind.HEARTBEAT, parked)
-        if previous is not None:
-            state.answer(previous.ticket, self._continue_reply(now))
+        self.training.note_progress(worker, heartbeat.done, now)
+
+        # Hold the reply, so that the worker learns at once if its task is no longer needed.
+        until = _poll_end(worker, heartbeat.wait_seconds, now)
+        call = HeldCall(heartbeat.ticket, until, heartbeat.round)
+        replaced = self.sessions.polls.hold(heartbeat.session, PollKind.HEARTBEAT, call)
+        if replaced is not None:
+            state.answer(replaced.ticket, self._continue_reply(now))
 
     def _keeps_task(self, worker: Worker, round_number: int) -> bool:
         """Return whether the result of a worker's task can still be used.
 
-        If not, the caller tells the worker to abandon it.
+        If not, the task counts as superseded, and the caller tells the worker to abandon it.
         """
-        if any(
-            part.expects(worker, round_number)
-            for part in (self.initialization, self.training if worker.trains else self.evaluators)
-        ):
+        if self.initialization.expects(worker, round_number):
+            return True
+        if worker.trains and self.training.expects(worker, round_number):
+            return True
+        if not worker.trains and self.evaluators.expects(worker, round_number):
             return True
         if self._state.stage in {Stage.CLOSING, Stage.BETWEEN, Stage.OPEN}:
             self._state.trips.supersede(worker, round_number)
@@ -353,282 +363,80 @@ class Dispatcher:
     def _continue_reply(self, now: float) -> HeartbeatReply:
         return HeartbeatReply(superseded=False, deadline_seconds=self._state.remaining_seconds(now))
 
-    # -- uploads and answers -----------------------------------------------------------------------
+    # -- uploads and reports -----------------------------------------------------------------------
 
-    def _offer_upload(self, event: msg.OfferUpload, now: float) -> None:
-        worker = self.sessions.caller(event.session, now, event.ticket)
+    def _offer_upload(self, offer: msg.OfferUpload, now: float) -> None:
+        worker = self.sessions.hear_from(offer.session, now, offer.ticket)
+        if worker is not None:
+            reply = self._submissions.offer_upload(worker, offer, now)
+            self._state.answer(offer.ticket, reply)
+
+    def _reject_upload(self, rejected: msg.RejectUpload, now: float) -> None:
+        worker = self.sessions.hear_from(rejected.session, now)
+        if worker is not None:
+            self._submissions.reject_upload(worker, rejected, now)
+
+    def _submit(self, submission: msg.SubmitUpdate, now: float) -> None:
+        worker = self.sessions.hear_from(submission.session, now, submission.ticket)
         if worker is None:
+            self._submissions.discard_upload(submission)
             return
-        verdict, reason = self._judge(worker, event.round, event.base, None, upload=True), ""
-        if verdict is not Result.ACCEPTED:
-            self._state.record_update(worker, event.round, verdict, now)
-            reason = self.training.explain(worker, verdict)
-        self._state.answer(event.ticket, msg.UploadAnswer(str(verdict), reason))
-
-    def _judge(
-        self,
-        worker: Worker,
-        round_number: int,
-        base: str,
-        report: UpdateReport | None,
-        *,
-        upload: bool,
-    ) -> Result:
-        # The initial weights bypass the round protocol.
-        if self.initialization.expects(worker, round_number):
-            return Result.ACCEPTED if report is None or report.sum is None else Result.STALE
-        return (
-            self.training.judge(worker, round_number, base, report, upload=upload)
-            if worker.trains
-            else Result.STALE
-        )
-
-    def _reject_upload(self, event: msg.RejectUpload, now: float) -> None:
-        worker = self.sessions.caller(event.session, now)
-        if worker is None:
-            return
-        self._reject(
-            worker, event.round, InvalidAnswer(event.reason, event.detail), now, event.size_bytes
-        )
-        if self.initialization.expects(worker, event.round):
-            self.initialization.reject(worker, event.reason, event.detail)
-
-    def _submit(self, event: msg.SubmitUpdate, now: float) -> None:
-        worker, report = self.sessions.caller(event.session, now, event.ticket), event.report
-        if worker is None:
-            self._discard(report)
-            return
-        if not worker.trains:
-            self._state.answer(event.ticket, self._submit_test(worker, event))
-            return
-        report = self.protocol.redact_report(report)
-        event = replace(event, report=report)
-        if report.rejection is None and (violation := self.protocol.verify(worker, report)):
-            event = replace(event, rejection=Rejection.HEADER, detail=violation)
-        for feature in self.features:
-            feature.on_report(worker, event.round, report)
-        match answer := classify(event):
-            case StepAnswer():
-                reply = self._submit_step(worker, answer, event)
-            case CompletedAnswer():
-                reply = self.final.accept(worker, answer, report)
-            case DeferredAnswer() if self.final.is_for(event.round, report.base):
-                reply = self.final.accept(worker, answer, report)
-            case DeclinedAnswer() if self.final.is_for(event.round):
-                # Match by round, not by base: an aborted round has the same base.
-                self._discard(report)
-                reply = self.final.accept(worker, answer, report)
-            case _:
-                reply = self._submit_update(worker, answer, event, now)
-        self._state.answer(event.ticket, reply)
-
-    def _submit_test(self, worker: Worker, event: msg.SubmitUpdate) -> SubmitReply:
-        """Handle the answer of a worker that only evaluates."""
-        report = event.report
-        self._discard(report)
-        if not self.final.is_for(event.round):
-            return self.evaluators.accept(worker, event.round, report)
-        return self.final.accept(
-            worker,
-            DeclinedAnswer(report.declined) if report.declined else CompletedAnswer(),
-            report,
-        )
-
-    def _submit_step(
-        self, worker: Worker, answer: StepAnswer, event: msg.SubmitUpdate
-    ) -> SubmitReply:
-        if event.rejection is not None:
-            return SubmitReply(result=str(Result.REJECTED), reason=event.detail)
-        if (
-            self._state.stage not in {Stage.SUMMING, Stage.EVALUATING}
-            or event.round != self._state.current_round
-        ):
-            return SubmitReply(result=str(Result.STALE))
-        self.protocol.accept_step(worker.index, answer.content)
-        return SubmitReply(result=str(Result.ACCEPTED))
-
-    def _submit_update(
-        self, worker: Worker, answer: _TrainingAnswer, event: msg.SubmitUpdate, now: float
-    ) -> SubmitReply:
-        """Handle the answer to an init or train order."""
-        report, initial, declined = (
-            event.report,
-            self._state.stage is Stage.INIT,
-            isinstance(answer, DeclinedAnswer),
-        )
-        verdict = self._judge(
-            worker, event.round, report.base, report, upload=bool(report.upload) and not declined
-        )
-        if verdict is not Result.ACCEPTED:
-            self._discard(report)
-            if not declined:
-                self._state.record_update(
-                    worker, event.round, verdict, now, size_bytes=event.size_bytes, report=report
-                )
-            return SubmitReply(result=str(verdict), reason=self.training.explain(worker, verdict))
-        if isinstance(answer, DeclinedAnswer):
-            self._discard(report)
-            if initial:
-                self.initialization.decline(worker)
-            else:
-                self.training.decline(worker, answer.reason)
-            return SubmitReply(result=str(Result.ACCEPTED), reason="declined")
-        invalid = (
-            answer if isinstance(answer, InvalidAnswer) else self._check_content(worker, event)
-        )
-        if invalid is not None:
-            self._discard(report)
-            self._reject(worker, event.round, invalid, now, event.size_bytes, report)
-            return SubmitReply(
-                result=str(Result.REJECTED),
-                reason=f"{invalid.reason}: {invalid.detail}".rstrip(": "),
-            )
-        if initial:
-            self.initialization.adopt(report.upload)
-        else:
-            self.training.accept(worker, event, now)
-        return SubmitReply(result=str(Result.ACCEPTED))
-
-    def _check_content(self, worker: Worker, event: msg.SubmitUpdate) -> InvalidAnswer | None:
-        bound = sample_bound(self._state.spec, worker)
-        if event.round and event.report.samples not in allowed_samples(
-            self.features, event.report, bound
-        ):
-            return InvalidAnswer(Rejection.SAMPLES, "")
-        return (
-            InvalidAnswer(Rejection.METRICS, problem)
-            if (problem := find_problem(event.report))
-            else None
-        )
-
-    def _reject(
-        self,
-        worker: Worker,
-        round_number: int,
-        invalid: InvalidAnswer,
-        now: float,
-        size_bytes: int,
-        report: UpdateReport | None = None,
-    ) -> None:
-        self._state.record_update(
-            worker,
-            round_number,
-            Result.REJECTED,
-            now,
-            size_bytes=size_bytes,
-            report=report,
-            reason=invalid.reason,
-            detail=invalid.detail,
-        )
-        if self.training.reject(worker, round_number):
-            self._note_failure(worker, Failure.of_update(invalid.reason, invalid.detail))
-
-    def _discard(self, report: UpdateReport) -> None:
-        if report.upload:
-            self._state.emit(msg.DiscardUpload(report.upload))
+        reply = self._submissions.submit(worker, submission, now)
+        self._state.answer(submission.ticket, reply)
 
     # -- failures, and the end ---------------------------------------------------------------------
 
-    def _leave(self, event: msg.LeaveJob, now: float) -> None:
-        worker = self.sessions.caller(event.session, now, event.ticket)
+    def _leave(self, leave: msg.LeaveJob, now: float) -> None:
+        worker = self.sessions.hear_from(leave.session, now, leave.ticket)
         if worker is None:
             return
-        self.sessions.remove(worker, event.departure.to_wire(), now)
-        self._state.answer(event.ticket, msg.Empty())
-        # Never give up on a site: its operator may repair it at any time.
-        if worker.index in self._state.spec.workers.site_slots:
-            return
-        match event.departure:
-            case Departure(DepartureCause.INVALID, [_, *_]):  # a retry would fail too
-                message = f"{worker.name} cannot take part: {event.departure.detail}"
-                self._state.given_up[worker.index] = msg.GiveUpWorker(
-                    worker.index, message, EndReason.NON_RETRYABLE_EXIT
-                )
-            case Departure(DepartureCause.CRASHED, [_, *_]) if worker.trains:
-                self._note_failure(worker, Failure.of_task(event.departure.detail))
-
-    def _note_failure(self, worker: Worker, failure: Failure) -> None:
-        """End the job if so many workers have failed in the same way that it cannot succeed."""
-        state, replicas = self._state, self._state.spec.workers.trainers
-        state.failures.add(worker.index, failure)
-        alike = state.failures.alike(failure)
-        # A task that succeeded in an earlier round may succeed again after a restart. A rejected
-        # update gets no such benefit of the doubt, because a retry starts from the same weights and
-        # seed.
-        has_worked = self.protocol.has_updates() or (
-            failure.reason is EndReason.TASK_FAILED and bool(state.version)
-        )
-        # A site can repair its data.
-        tolerated = replicas - (
-            1 if worker.index in state.spec.workers.site_slots else state.required
-        )
-        if (
-            state.end is None
-            and not has_worked
-            and alike > tolerated
-            and state.failures.is_repeated(failure)
-        ):
-            state.stop(failure.reason, failure.describe(alike, replicas))
+        self.sessions.remove(worker, leave.departure, now)
+        self._state.answer(leave.ticket, msg.Empty())
+        note_departure(self._state, worker, leave.departure)
 
     def check_limits(self, now: float) -> EndRequest | None:
-        """Return an end request if the job did not start in time, or has permanently lost workers
-        that it needs.
-
-        Otherwise return None.
-        """
-        state, replicas, gone = self._state, self._state.spec.workers.trainers, self._state.gone
+        """Return an end request if the job did not start in time, or has lost workers for good."""
+        state = self._state
         if state.pending_end is not None or state.stage in FINAL_STAGES:
             return None
-        if (
-            state.stage is Stage.STARTING
-            and (ending := self.startup.check_deadline(now)) is not None
-        ):
-            return ending
-        if (ending := self.evaluators.check_limits()) is not None:
-            return ending
-        if (
-            not gone
-            or self.protocol.count_usable(set(range(replicas)) - {worker.index for worker in gone})
-            >= state.required
-        ):
-            return None
-        needed = count(state.required, "is required", "are required")
-        if replicas - len(gone) >= state.required:
-            needed = self.protocol.requirement
-        return EndRequest(
-            gone[-1].reason,
-            (
-                f"{len(gone)} of {count(replicas, 'worker has', 'workers have')} failed "
-                f"permanently, but {needed}: {gone[-1].message}"
-            ),
-        )
+        if state.stage is Stage.STARTING:
+            too_late = self.startup.check_deadline(now)
+            if too_late is not None:
+                return too_late
+        return self.evaluators.check_limits() or check_given_up(state, self.protocol)
 
     def _end(self, ending: EndRequest, now: float) -> None:
+        """End the job. The server stays up until the workers have been told."""
         state = self._state
         state.pending_end = None
         if state.stage is Stage.ENDED:
             return
         if state.round_open:
             self.training.record_aborted(now)
-        end = msg.JobEnd(
-            Phase.SUCCEEDED if ending.reason in SUCCESSES else Phase.FAILED,
-            *ending,
-            EXIT_CODE[ending.reason],
-        )
+
+        phase = Phase.SUCCEEDED if ending.reason in SUCCESSES else Phase.FAILED
+        end = msg.JobEnd(phase, ending.reason, ending.message, EXIT_CODE[ending.reason])
         finished = RunFinished(
             phase=end.phase, reason=str(end.reason), message=end.message, exit_code=end.exit_code
         )
-        state.record(
-            finished.model_copy(update={"undelivered": state.undelivered})
-            if state.undelivered
-            else finished
-        )
+        if state.undelivered:
+            finished = finished.model_copy(update={"undelivered": state.undelivered})
+        state.record(finished)
+
         state.enter(Stage.ENDED)
         state.end = end
         state.emit(end)
-        self._shutdown_deadline = now + MISSED_HEARTBEATS * heartbeat_seconds(
-            state.spec.workers.replicas
-        )
+        self._shutdown_deadline = now + silence_seconds(state.spec.workers.replicas)
+
+    def _shut_down_if_due(self, now: float) -> None:
+        """After the end, close the server once all live workers know it, or have had time to."""
+        if self._shutdown_deadline is None:
+            return
+        live = self._state.members.live()
+        have_all_stopped = all(worker.session in self._stopped_sessions for worker in live)
+        if have_all_stopped or now >= self._shutdown_deadline:
+            self._shutdown_deadline = None
+            self._state.emit(msg.Shutdown())
 
 
 def _poll_end(worker: Worker, wait_seconds: float, now: float) -> float:

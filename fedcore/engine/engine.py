@@ -18,6 +18,7 @@ from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.dispatcher import Dispatcher
 from fedcore.engine.evaluation import note_evaluation, summarize_evaluation
+from fedcore.engine.feature import RETAINED
 from fedcore.engine.membership import Members
 from fedcore.engine.missing import find_missing
 from fedcore.engine.quorum import QuorumMet
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from fedcore.engine.round import Round
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
+    from fedcore.metrics.pooling import ClientMetrics
     from fedcore.protocol.events import VersionEvaluated
     from fedcore.protocol.progress import Missing
     from fedcore.spec import Spec
@@ -85,9 +87,10 @@ class Engine:
 
     def feature(self, kind: type[_FeatureT]) -> _FeatureT | None:
         """Return the feature or protocol of this class; None if it is not in use."""
-        return next(
-            (feature for feature in self.dispatcher.features if isinstance(feature, kind)), None
-        )
+        for feature in self.dispatcher.features:
+            if isinstance(feature, kind):
+                return feature
+        return None
 
     @property
     def phase(self) -> Phase:
@@ -165,9 +168,7 @@ class Engine:
 
     @property
     def size(self) -> dict[str, Any]:
-        """The numbers of rounds, workers and required updates, and the sites, under the names that
-        events use.
-        """
+        """The size of the job, under the names that events use."""
         return {
             "rounds": self.spec.rounds,
             "workers": self.spec.workers.replicas,
@@ -188,14 +189,14 @@ class Engine:
         """
         if self.end is not None:  # see `restore_end`
             return [self.end, msg.Shutdown()]
-        dispatcher = self.dispatcher
         if self._is_trained:
             self._begin_final(TaskKind.EVALUATE, now)
-        elif self.state.is_request_outdated:
-            pass  # `_begin_next` replaces it
-        elif self.version is not None and not dispatcher.protocol.resume(now):
-            self._open_round(now)
-        return dispatcher.run(self._advance, now)
+        # An outdated request has to be replaced first, which `_begin_next` does.
+        elif self.version is not None and not self.state.is_request_outdated:
+            has_resumed = self.dispatcher.protocol.resume(now)
+            if not has_resumed:
+                self._open_round(now)
+        return self.dispatcher.run(self._advance, now)
 
     def handle(self, event: msg.Input, now: float) -> list[msg.Effect]:
         """Handle an input and return its effects."""
@@ -204,7 +205,7 @@ class Engine:
         elif isinstance(event, msg.EndJob):
             self._told_to_end = True
             if not self._has_succeeded:
-                self.state.stop(event.reason, event.message)
+                self.state.stop(EndRequest(event.reason, event.message))
         else:
             self.dispatcher.handle(event, now)
         if self.stage is Stage.BETWEEN and self._is_trained:
@@ -216,80 +217,85 @@ class Engine:
 
     def next_deadline(self) -> float | None:
         """Return when the next `Tick` is needed; None if only inputs can change anything."""
-        return self.dispatcher.next_deadline(self.active_deadline, self._loss_deadline)
+        return self.dispatcher.next_deadline([self.active_deadline, self._loss_deadline])
 
     # -- the sequence of stages --------------------------------------------------------------------
 
     @property
     def _is_trained(self) -> bool:
         """Whether the current global model is the final one."""
-        return self.state.early_success is not None or (
-            self.version is not None and self.version >= self.spec.rounds
-        )
+        if self.state.early_success is not None:
+            return True
+        return self.version is not None and self.version >= self.spec.rounds
 
     @property
     def _has_succeeded(self) -> bool:
-        """Whether the job has its result, so that a request to end it only cuts the remaining
-        stages short.
-        """
+        """Whether the job has its result, so that a request to end it only makes it hurry."""
         return self.stage in FINAL_STAGES
 
     def _advance(self, now: float) -> None:
         """Make at most one transition."""
         if self.stage is Stage.BETWEEN and self._is_trained:
             self._begin_final(TaskKind.EVALUATE, now)
-        elif self.stage in FINAL_STAGES:
-            # Training has succeeded, so the job's limits can shorten these stages but not fail it.
-            if self.dispatcher.final.advance(
-                now, hurry=self._told_to_end or self._is_out_of_time(now)
-            ):
+            return
+
+        # Training has succeeded, so the job's limits can shorten these stages but not fail it.
+        if self.stage in FINAL_STAGES:
+            hurry = self._told_to_end or self._is_out_of_time(now)
+            is_over = self.dispatcher.final.advance(now, hurry=hurry)
+            if is_over:
                 self._end_final(now)
+            return
+
+        self.state.update_quorum(now)
+        ending = self._check_limits(now)
+        if ending is not None:
+            self.state.stop(self._name_missing(ending))
+        elif self.stage is Stage.BETWEEN:
+            self._begin_next(now)
         else:
-            self.state.update_quorum(now)
-            if (ending := self._check_limits(now)) is not None:
-                self.state.stop(*self._name_missing(ending))
-            elif self.stage is Stage.BETWEEN:
-                self._begin_next(now)
-            else:
-                self.dispatcher.advance(now)
+            self.dispatcher.advance(now)
 
     def _begin_next(self, now: float) -> None:
+        """Begin whatever produces the next global model, or wait for the workers to do so."""
         state = self.state
         if self.version is None:
             from_file = bool(self.spec.task.initial_weights)
-            self.dispatcher.initialization.begin(
-                now, layout_only=from_file, optional=from_file or not state.needs_initial_weights
-            )
+            is_optional = from_file or not state.needs_initial_weights
+            self.dispatcher.initialization.begin(now, layout_only=from_file, optional=is_optional)
         elif state.is_request_outdated:
             state.is_request_outdated = False
             state.enter(Stage.CLOSING)
             state.emit(msg.RenewRequest(self._checkpoint(self.version)))
         elif self.members.live_count >= self.required:
             self._open_round(now)
-        elif state.armed_at is None:  # the round cannot open yet, but its deadline starts to run
+        elif state.armed_at is None:
+            # The round cannot open yet, but its deadline starts to run.
             state.armed_at = now
         elif state.is_overdue(now):
-            state.miss_deadline(self.version + 1, 0, now)
+            state.miss_deadline(self.version + 1, accepted=0, now=now)
 
     def _open_round(self, now: float) -> None:
-        version, every = self.version or 0, self.spec.evaluation.every_rounds
-        self.dispatcher.training.open(
-            now, evaluate=self.state.is_model and every > 0 and version % every == 0
-        )
+        interval = self.spec.evaluation.every_rounds
+        is_evaluation_due = interval > 0 and (self.version or 0) % interval == 0
+        self.dispatcher.training.open(now, evaluate=self.state.is_model and is_evaluation_due)
 
     def _begin_final(self, kind: TaskKind, now: float) -> None:
-        """Begin a final stage with every worker that has ever registered, since absent ones may
-        still return after a restart.
-        """
+        """Begin the stage in which the workers evaluate the final model, or finish with it."""
+        # Ask every worker that has ever registered, since absent ones may still return.
         indexes = [index for index in self.members.attempts if index < self.spec.workers.replicas]
-        is_closed = (
-            self.state.metrics_version == self.version and self.dispatcher.protocol.evaluates_once
-        )
-        self.dispatcher.final.begin(
-            kind,
-            () if kind is TaskKind.EVALUATE and (is_closed or not self.state.is_model) else indexes,
-            now,
-        )
+        if kind is TaskKind.EVALUATE and not self._can_evaluate:
+            indexes = []
+        self.dispatcher.final.begin(kind, indexes, now)
+
+    @property
+    def _can_evaluate(self) -> bool:
+        """Whether workers can be asked to evaluate the current version."""
+        # Workers refuse a second masked sum of a model's metrics, because two sums that differ by
+        # one worker would reveal its values.
+        if self.spec.masking is not None and self.state.metrics_version == self.version:
+            return False
+        return self.state.is_model
 
     @property
     def _is_evaluated(self) -> bool:
@@ -298,51 +304,69 @@ class Engine:
         return latest is not None and bool(latest.final) and latest.version == self.version
 
     def _end_final(self, now: float) -> None:
-        state = self.state
+        """Go on from EVALUATING to FINISHING, or from there to the end of the job."""
         if self.stage is Stage.FINISHING:
-            away = self.dispatcher.final.away
-            state.undelivered = tuple(
-                site.name for site in self.spec.workers.sites if not away.isdisjoint(site.slots)
-            )
-            failure = next(
-                filter(None, (feature.check_end() for feature in self.dispatcher.features)), None
-            )
-            state.stop(*(failure or state.early_success or EndRequest(EndReason.COMPLETED, "")))
+            self._end_job()
             return
         # Keep an evaluation from before a restart: fewer workers may have answered this time.
         if not self._is_evaluated:
             self._record_final_evaluation()
         self._begin_final(TaskKind.FINISH, now)
 
+    def _end_job(self) -> None:
+        """End a job that has done all of its work. It succeeds unless a feature objects."""
+        state = self.state
+        owing = self.dispatcher.final.owing
+        state.undelivered = tuple(
+            site.name for site in self.spec.workers.sites if owing.intersection(site.slots)
+        )
+        for feature in self.dispatcher.features:
+            failure = feature.check_end()
+            if failure is not None:
+                state.stop(failure)
+                return
+        state.stop(state.early_success or EndRequest(EndReason.COMPLETED, ""))
+
     def _record_final_evaluation(self) -> None:
-        state, final, version = self.state, self.dispatcher.final, self.current_round
-        for index, one in sorted(final.evaluations.items()):
-            if not one.clients:
-                site = self.spec.workers.display_name(index, self.members.names.get(index))
-                event = SiteEvaluated(
-                    version=version,
-                    model="federated",
-                    site=site,
-                    samples=one.samples,
-                    metrics=one.metrics,
-                )
-                label = (
-                    {"evaluator": True}
-                    if state.is_evaluator(index)
-                    else {"noisy": state.has_noisy_metrics or None}
-                )
-                intervals = one.find_intervals(one.metrics, noisy=bool(label.get("noisy")))
-                state.record(event.model_copy(update={**label, "intervals": intervals or None}))
-        tests = {
-            index: one for index, one in final.evaluations.items() if state.is_evaluator(index)
-        }
-        own = {
-            index: one
-            for index, one in (final.evaluations | final.combined).items()
-            if index not in tests
-        }
-        if own or tests or (state.server_metrics and state.metrics_version != version):
-            state.record(summarize_evaluation(state, self.dispatcher.features, version, own, tests))
+        """Record the metrics of the final model: those of each worker, then the pooled ones."""
+        state = self.state
+        final = self.dispatcher.final
+        version = self.current_round
+        for index, evaluation in sorted(final.evaluations.items()):
+            # A process that simulates clients is not a site.
+            if not evaluation.clients:
+                self._record_site_evaluation(index, evaluation)
+
+        tests = {}
+        validations = {}
+        for index, evaluation in final.evaluations.items():
+            if state.is_evaluator(index):
+                tests[index] = evaluation
+            else:
+                validations[index] = evaluation
+        validations |= final.combined
+
+        has_new_server_metrics = bool(state.server_metrics) and state.metrics_version != version
+        if validations or tests or has_new_server_metrics:
+            features = self.dispatcher.features
+            state.record(summarize_evaluation(state, features, version, validations, tests))
+
+    def _record_site_evaluation(self, index: int, evaluation: ClientMetrics) -> None:
+        state = self.state
+        is_evaluator = state.is_evaluator(index)
+        is_noisy = state.has_noisy_metrics and not is_evaluator
+        state.record(
+            SiteEvaluated(
+                version=self.current_round,
+                model="federated",
+                site=state.display_name(index),
+                samples=evaluation.samples,
+                metrics=evaluation.metrics,
+                evaluator=is_evaluator or None,
+                noisy=is_noisy or None,
+                intervals=evaluation.find_intervals(evaluation.metrics, noisy=is_noisy) or None,
+            )
+        )
 
     # -- limits of the job -------------------------------------------------------------------------
 
@@ -359,114 +383,102 @@ class Engine:
 
     @property
     def round_deadline(self) -> float | None:
-        """Deadline of the open round, or of another stage that waits for workers; None if there is
-        none.
-        """
+        """Deadline of the open round, or of another stage that waits for workers, if any."""
         return self.state.deadline
 
     @property
     def _loss_deadline(self) -> float | None:
-        """When the job fails for lack of a quorum; None if it has one, waits forever, or has
-        finished training.
-
-        After a restart, workers always get time to register again first.
-        """
-        at = (
-            None
-            if self.stage in FINAL_STAGES
-            else self.quorum.lost_at(self.spec.quorum.loss_grace_period_seconds)
-        )
-        return None if at is None else max(at, self.state.rejoin_until)
+        """When the job fails for lack of a quorum; None if it is in no danger of that."""
+        if self.stage in FINAL_STAGES:
+            return None
+        lost_at = self.quorum.lost_at(self.spec.quorum.loss_grace_period_seconds)
+        if lost_at is None:
+            return None
+        # After a restart, workers always get time to register again first.
+        return max(lost_at, self.state.rejoin_until)
 
     def _is_out_of_time(self, now: float) -> bool:
         return self.active_deadline is not None and now >= self.active_deadline
 
     def _name_missing(self, ending: EndRequest) -> EndRequest:
-        """Add the missing workers to the message of a timeout, if the job has sites: the organizer
-        cannot read their logs.
+        """Add the missing workers to the message of a timeout.
+
+        Only a job with sites needs this, because the organizer cannot read their logs.
         """
-        missing = (
-            self.missing if self.spec.workers.sites and ending.reason in _WAITED_TOO_LONG else []
-        )
-        return ending._replace(
-            message=". ".join([ending.message, *(one.sentence for one in missing)])
-        )
+        if not self.spec.workers.sites or ending.reason not in _WAITED_TOO_LONG:
+            return ending
+        sentences = [ending.message] + [group.sentence for group in self.missing]
+        return EndRequest(ending.reason, ". ".join(sentences))
 
     def _check_limits(self, now: float) -> EndRequest | None:
+        """Return an end request if the job has run out of time or of workers, else None."""
         if self.state.pending_end is not None:
             return None
         if self._is_out_of_time(now):
-            return EndRequest(
-                EndReason.DEADLINE_EXCEEDED,
-                (
-                    f"the job has run for {self.spec.active_deadline_seconds} s "
-                    "(activeDeadlineSeconds)"
-                ),
-            )
+            limit = self.spec.active_deadline_seconds
+            message = f"the job has run for {limit} s (activeDeadlineSeconds)"
+            return EndRequest(EndReason.DEADLINE_EXCEEDED, message)
         ending = self.dispatcher.check_limits(now)
-        if ending is not None or self._loss_deadline is None or now < self._loss_deadline:
+        if ending is not None:
             return ending
-        shortage = "; ".join(
-            filter(None, (feature.describe_shortage() for feature in self.dispatcher.features))
+        if self._loss_deadline is not None and now >= self._loss_deadline:
+            return EndRequest(EndReason.QUORUM_LOST, self._describe_quorum_loss(now))
+        return None
+
+    def _describe_quorum_loss(self, now: float) -> str:
+        open_round = self.state.open_round
+        accepted = 0 if open_round is None else open_round.accepted
+        message = (
+            f"quorum lost for {self.quorum.lost_seconds(now):.0f} s: "
+            f"{count(self.members.live_count, 'worker')} live, {self.required} required, "
+            f"{count(accepted, 'update')} in"
         )
-        return EndRequest(
-            EndReason.QUORUM_LOST,
-            (
-                f"quorum lost for {self.quorum.lost_seconds(now):.0f} s: "
-                f"{count(self.members.live_count, 'worker')} live, {self.required} required, "
-                f"{count(self.round.accepted if self.round and self.round_open else 0, 'update')} "
-                f"in{shortage and f'; {shortage}'}"
-            ),
-        )
+        for feature in self.dispatcher.features:
+            shortage = feature.describe_shortage()
+            if shortage:
+                message += f"; {shortage}"
+        return message
 
     # -- changes while the job runs, and restarts of the coordinator -------------------------------
 
-    def _change_spec(self, spec: Spec, now: float) -> None:
-        """Apply an edit of the spec.
-
-        Fields that must not change while the job runs keep their old values.
-        """
-        old, before = self.spec, self.size
-        kept = {name: getattr(old, name) for name in (*DEFINING_PARTS, "coordinator", "security")}
-        kept["task"] = old.task.model_copy(update={"stall_seconds": spec.task.stall_seconds})
-        spec = spec.model_copy(update={**kept, "rounds": max(spec.rounds, old.rounds)})
-        # Evaluators have the highest indexes, so resizing would change the workers' roles.
-        if old.workers.evaluators or spec.workers.evaluators:
-            sizes = {"replicas": old.workers.replicas, "evaluators": old.workers.evaluators}
-            spec = spec.model_copy(update={"workers": spec.workers.model_copy(update=sizes)})
-        # The baselines are among the terms that the workers have accepted.
-        evaluation = spec.evaluation.model_copy(update={"baselines": old.evaluation.baselines})
-        spec = spec.model_copy(update={"evaluation": evaluation})
+    def _change_spec(self, edited: Spec, now: float) -> None:
+        """Apply an edit of the spec, except to the fields that must not change while a job runs."""
+        old_spec = self.spec
+        old_size = self.size
+        spec = _pin_fixed_fields(old_spec, edited)
         for feature in self.dispatcher.features:
             spec = feature.pin(spec)
         self.state.spec = spec
-        if self.size != before:
+
+        if self.size != old_size:
             self.state.record(SpecChanged(**self.size))
-        self.dispatcher.sessions.apply_spec(old, now)
-        if self.stage in FINAL_STAGES and not self._is_trained:  # rounds were added
-            self.dispatcher.protocol.reset()
+        self.dispatcher.sessions.apply_spec(old_spec, now)
+        # If rounds were added after the last one, go back to training.
+        if self.stage in FINAL_STAGES and not self._is_trained:
+            self.state.exchange = None
             self.state.enter(Stage.BETWEEN)
 
     def _checkpoint(self, version: int) -> dict[str, Any]:
-        state, members = self.state, self.members
+        """Return the state of the engine and its features to store with a version, as JSON."""
+        feature_entries: dict[str, Any] = {}
+        retained: set[int] = set()
+        for feature in self.dispatcher.features:
+            entries = feature.save()
+            retained.update(entries.pop(RETAINED, ()))
+            feature_entries |= entries
+
         saved = EngineState(
             version=version,
-            attempts=members.attempts,
-            names=members.names,
-            displaced=members.displaced,
+            attempts=self.members.attempts,
+            names=self.members.names,
+            displaced=self.members.displaced,
             paces=self.dispatcher.training.paces,
-            metrics=state.metrics,
-            metrics_version=state.metrics_version,
-            counted=state.counted,
-            retained=sorted(
-                {version for feature in self.dispatcher.features for version in feature.retained()}
-            ),
-        ).to_json()
-        return saved | {
-            name: value
-            for feature in self.dispatcher.features
-            for name, value in feature.save().items()
-        }
+            metrics=self.state.metrics,
+            metrics_version=self.state.metrics_version,
+            counted=self.state.counted,
+            retained=sorted(retained),
+        )
+        return saved.to_json() | feature_entries
 
     def restore_end(self, end: msg.JobEnd) -> None:
         """Take over the end that an earlier coordinator has recorded, before `start`.
@@ -489,25 +501,27 @@ class Engine:
         ``evaluations`` are the evaluations of the checkpoint's model. They come from the event log,
         because they took place after the checkpoint was written.
         """
-        state, saved = self.state, saved.model_copy(deep=True)
+        state = self.state
+        saved = saved.model_copy(deep=True)  # the engine goes on to change its dicts
         state.model = GlobalModel(saved.version, saved.base, saved.size_bytes, saved.sha256)
-        state.members = Members(
-            self.spec.workers.replicas,
-            saved.attempts,
-            saved.names,
-            saved.displaced,
-            self.spec.workers.evaluators,
-        )
-        state.metrics, state.metrics_version, state.counted = (
-            saved.metrics,
-            saved.metrics_version,
-            saved.counted,
-        )
+        state.metrics = saved.metrics
+        state.metrics_version = saved.metrics_version
+        state.counted = saved.counted
         self.dispatcher.training.paces = saved.paces
+
+        # No session survives a restart, so all workers count as just lost.
+        state.members = Members(
+            replicas=self.spec.workers.replicas,
+            evaluators=self.spec.workers.evaluators,
+            attempts=saved.attempts,
+            names=saved.names,
+            displaced=saved.displaced,
+        )
         self.dispatcher.sessions.lost_at = dict.fromkeys(saved.attempts, now)
         state.expect_rejoin(now)
         if lost_seconds > 0:
             state.quorum = QuorumMet(short=True, since=now, carried=lost_seconds)
+
         for feature in self.dispatcher.features:
             feature.restore(saved.model_extra or {})
         for event in evaluations:
@@ -516,3 +530,22 @@ class Engine:
             if (event.final or state.is_request_outdated) and not self._is_trained:
                 continue
             note_evaluation(state, self.dispatcher.features, event)
+
+
+def _pin_fixed_fields(old: Spec, edited: Spec) -> Spec:
+    """Return an edited spec with the old values of the fields that no running job may change."""
+    pinned = {name: getattr(old, name) for name in (*DEFINING_PARTS, "coordinator", "security")}
+    # Of the task, only the limit for stalls may change.
+    pinned["task"] = old.task.model_copy(update={"stall_seconds": edited.task.stall_seconds})
+    # Rounds can be added, but not taken away.
+    pinned["rounds"] = max(edited.rounds, old.rounds)
+    spec = edited.model_copy(update=pinned)
+
+    # Evaluators have the highest indexes, so resizing would change the workers' roles.
+    workers = spec.workers
+    if old.workers.evaluators or workers.evaluators:
+        sizes = {"replicas": old.workers.replicas, "evaluators": old.workers.evaluators}
+        workers = workers.model_copy(update=sizes)
+    # The baselines are among the terms that the workers have accepted.
+    evaluation = spec.evaluation.model_copy(update={"baselines": old.evaluation.baselines})
+    return spec.model_copy(update={"workers": workers, "evaluation": evaluation})

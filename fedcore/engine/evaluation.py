@@ -2,98 +2,129 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from fedcore.engine.feature import allowed_samples, sample_bound
+from fedcore.engine.sample_counts import max_eval_samples
+from fedcore.engine.slots import sites_by_slot
 from fedcore.engine.state import Stage
 from fedcore.metrics.pooling import ClientMetrics, combine, find_partial
 from fedcore.protocol.events import VersionEvaluated
 from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping
 
     from fedcore.engine.feature import Feature
     from fedcore.engine.membership import Worker
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import UpdateReport
+    from fedcore.protocol.messages import ReportContent
     from fedcore.spec import Spec
 
 
-def evaluation_of(
-    features: Iterable[Feature], report: UpdateReport, worker: Worker, spec: Spec
-) -> ClientMetrics | None:
-    """Return the validation metrics of a report, or None if it has none.
-
-    Their weight is capped by `allowed_samples`.
-    """
-    samples = min(
-        report.eval_samples,
-        allowed_samples(features, report, sample_bound(spec, worker, evaluation=True)).stop - 1,
-    )
-    evaluation = ClientMetrics.of_evaluation(report)._replace(samples=samples)
+def evaluation_of(spec: Spec, worker: Worker, content: ReportContent) -> ClientMetrics | None:
+    """Return the validation metrics of a report, with a capped weight; None if it has none."""
+    samples = min(content.eval_samples, max_eval_samples(spec, worker))
+    evaluation = ClientMetrics.of_evaluation(content)._replace(samples=samples)
     return None if evaluation.is_empty else evaluation
+
+
+@dataclass(frozen=True, slots=True)
+class _MetricNames:
+    """Puts validation, test and server metrics into one namespace."""
+
+    has_evaluators: bool
+
+    def is_reserved(self, name: str) -> bool:
+        """Return whether a metric with this name would be mistaken for a result on the test set."""
+        return self.has_evaluators and name.startswith(TEST_PREFIX)
+
+    def merge(self, validation: Mapping[str, Any], test: Mapping[str, Any]) -> dict[str, Any]:
+        """Join two mappings by metric. Validation metrics with a reserved name are dropped."""
+        merged = {name: value for name, value in validation.items() if not self.is_reserved(name)}
+        for name, value in test.items():
+            merged[TEST_PREFIX + name] = value
+        return merged
+
+    def merge_names(self, validation: Iterable[str], test: Iterable[str]) -> list[str]:
+        """Join two lists of metrics in the same way."""
+        return list(self.merge(dict.fromkeys(validation), dict.fromkeys(test)))
+
+    def rename_server_metrics(
+        self, metrics: Mapping[str, float], taken: set[str]
+    ) -> dict[str, float]:
+        """Return a strategy's metrics, with a prefix where a name is taken or reserved."""
+        renamed = {}
+        for name, value in metrics.items():
+            if name in taken or self.is_reserved(name):
+                renamed[f"server_{name}"] = value
+            else:
+                renamed[name] = value
+        return renamed
 
 
 def summarize_evaluation(
     state: SharedState,
     features: Iterable[Feature],
     version: int,
-    own: Mapping[int, ClientMetrics],
+    validations: Mapping[int, ClientMetrics],
     tests: Mapping[int, ClientMetrics],
 ) -> VersionEvaluated:
     """Pool the evaluations of a global model, and return the event for the caller to record.
 
-    ``own`` has the validation metrics of the workers that train, and ``tests`` the test metrics of
-    those that only evaluate, by index.
+    ``validations`` has the metrics of the workers that train, and ``tests`` those of the workers
+    that only evaluate, by index.
     """
-    validation, test = (combine(one for _, one in sorted(given.items())) for given in (own, tests))
-    values, pooled, details, resolution = validation.pool()
+    names = _MetricNames(has_evaluators=bool(state.spec.workers.evaluators))
+
+    # 1. Pool each side, in the order of the indexes, so that the result is reproducible.
+    validation = combine(validations[index] for index in sorted(validations))
+    test = combine(tests[index] for index in sorted(tests))
+    validated = validation.pool()
     tested = test.pool()
-    own_names = {*values, *validation.failed}
-    server = {
-        f"server_{name}"
-        if name in own_names or (state.spec.workers.evaluators and name.startswith(TEST_PREFIX))
-        else name: value
-        for name, value in state.server_metrics.items()
-    }
-    # Drop validation metrics named `test_*`: they would be mistaken for test-set results.
-    hidden = [
-        name
-        for name in (*own_names, *details)
-        if state.spec.workers.evaluators and name.startswith(TEST_PREFIX)
-    ]
-    # A masked sum always has several organizations.
-    unmasked = own if state.spec.masking is None else {}
-    intervals = validation.find_intervals(values, noisy=state.has_noisy_metrics)
+    server_metrics = names.rename_server_metrics(
+        state.server_metrics, taken={*validated.values, *validation.failed}
+    )
+
+    # 2. Find out how far each value can be trusted.
+    intervals = names.merge(
+        validation.find_intervals(validated.values, noisy=state.has_noisy_metrics),
+        test.find_intervals(tested.values),
+    )
+    metric_samples = names.merge(
+        find_partial(validations.values(), validated.values, validated.pooled),
+        find_partial(tests.values(), tested.values, tested.pooled),
+    )
+    noisy = []
+    if state.has_noisy_metrics:
+        noisy = names.merge_names(validated.values, test=())
+
+    # 3. Mark the metrics that reveal one site. A masked sum always has several organizations.
+    unmasked = validations if state.spec.masking is None else {}
+    single_site = names.merge_names(
+        _find_single_site_metrics(state.spec, unmasked),
+        _find_single_site_metrics(state.spec, tests),
+    )
+
+    # Fields without content are None, which leaves them out of the event log.
     event = VersionEvaluated(
         version=version,
         samples=validation.samples,
-        workers=len(own),
+        workers=len(validations),
         final=state.stage is Stage.EVALUATING or None,
         clients=validation.clients or None,
         test_samples=test.samples or None,
-        metrics=_merge(values, hidden, tested.values) | server,
-        intervals=_merge(intervals, hidden, test.find_intervals(tested.values)) or None,
-        server=[*server] or None,
-        metric_samples=_merge(
-            find_partial(own.values(), values, pooled),
-            hidden,
-            find_partial(tests.values(), *tested[:2]),
-        )
-        or None,
-        single_site=[
-            *_merge(
-                _find_sole_sites(state.spec, unmasked), hidden, _find_sole_sites(state.spec, tests)
-            )
-        ]
-        or None,
-        failed=[*_merge(dict.fromkeys(validation.failed), hidden, dict.fromkeys(test.failed))]
-        or None,
-        noisy=[name for name in values if name not in hidden and state.has_noisy_metrics] or None,
-        pooled=[*_merge(dict.fromkeys(pooled), hidden, dict.fromkeys(tested.pooled))] or None,
-        details=_merge(details, hidden, tested.details) or None,
-        resolution=_merge(resolution, hidden, tested.resolution) or None,
+        metrics=names.merge(validated.values, tested.values) | server_metrics,
+        intervals=intervals or None,
+        server=list(server_metrics) or None,
+        metric_samples=metric_samples or None,
+        single_site=single_site or None,
+        failed=names.merge_names(validation.failed, test.failed) or None,
+        noisy=noisy or None,
+        pooled=names.merge_names(validated.pooled, tested.pooled) or None,
+        details=names.merge(validated.details, tested.details) or None,
+        resolution=names.merge(validated.resolution, tested.resolution) or None,
     )
     return note_evaluation(state, features, event)
 
@@ -101,34 +132,26 @@ def summarize_evaluation(
 def note_evaluation(
     state: SharedState, features: Iterable[Feature], event: VersionEvaluated
 ) -> VersionEvaluated:
-    """Pass an evaluation through the features, store it as the job's latest one, and return the
-    resulting event.
-    """
+    """Pass an evaluation through the features, store it as the latest, and return its event."""
     for feature in features:
         event = feature.on_evaluated(event)
-    state.metrics, state.metrics_version, state.evaluation = (
-        dict(event.metrics),
-        event.version,
-        event,
-    )
+    state.metrics = dict(event.metrics)
+    state.metrics_version = event.version
+    state.evaluation = event
     return event
 
 
-def _find_sole_sites(spec: Spec, given: Mapping[int, ClientMetrics]) -> dict[str, str]:
-    """Return the site of each metric that nobody else has reported, in a job with several sites."""
+def _find_single_site_metrics(spec: Spec, evaluations: Mapping[int, ClientMetrics]) -> list[str]:
+    """Return the metrics that only one site has reported, in a job with several sites."""
     if len(spec.workers.sites) <= 1:
-        return {}
-    sites = {index: site.name for site in spec.workers.sites for index in site.slots}
-    holders: dict[str, set[str]] = {}
-    for index, one in given.items():
-        for name in (*one.metrics, *(one.statistics or ())):
-            holders.setdefault(name, set()).add(sites.get(index, ""))
-    return {name: site for name, (site, *others) in sorted(holders.items()) if site and not others}
-
-
-def _merge(
-    own: Mapping[str, Any], hidden: Sequence[str], tests: Mapping[str, Any]
-) -> dict[str, Any]:
-    return {name: value for name, value in own.items() if name not in hidden} | {
-        TEST_PREFIX + name: value for name, value in tests.items()
-    }
+        return []
+    site_at = sites_by_slot(spec)
+    # The organizer's own workers count as the reporter None.
+    reporters: dict[str, set[str | None]] = defaultdict(set)
+    for index, evaluation in evaluations.items():
+        site = site_at[index].name if index in site_at else None
+        for name in (*evaluation.metrics, *(evaluation.statistics or ())):
+            reporters[name].add(site)
+    return sorted(
+        name for name, sites in reporters.items() if len(sites) == 1 and None not in sites
+    )

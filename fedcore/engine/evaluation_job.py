@@ -1,6 +1,4 @@
-"""A job in which all workers only evaluate the model of ``task.initialWeights``, as in an external
-validation.
-"""
+"""A job that only evaluates the model of ``task.initialWeights``, as in an external validation."""
 
 from __future__ import annotations
 
@@ -11,6 +9,7 @@ from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import EndReason
 
 _NO_LIMIT_SECONDS = 10 * 365 * 86_400
+_MAX_NAMES = 5
 
 
 class EvaluationJob(Engine):
@@ -21,77 +20,70 @@ class EvaluationJob(Engine):
     """
 
     def _begin_final(self, kind: TaskKind, now: float) -> None:
-        quorum = self.spec.quorum
-        patience = quorum.round_timeout_seconds + (
-            quorum.loss_grace_period_seconds or _NO_LIMIT_SECONDS
-        )
-        self.state.time_limit = patience if kind is TaskKind.EVALUATE else None
-        if kind is TaskKind.EVALUATE:
-            self.dispatcher.final.begin(
-                kind, () if self._is_evaluated else range(self.spec.workers.replicas), now
-            )
-        else:
+        if kind is TaskKind.FINISH:
+            self.state.time_limit = None
             super()._begin_final(kind, now)
+            return
+        # Wait as long as a round would before its job fails, and for all declared workers, even
+        # those that have never registered.
+        quorum = self.spec.quorum
+        loss_grace_seconds = quorum.loss_grace_period_seconds or _NO_LIMIT_SECONDS
+        self.state.time_limit = quorum.round_timeout_seconds + loss_grace_seconds
+        indexes = () if self._is_evaluated else range(self.spec.workers.replicas)
+        self.dispatcher.final.begin(kind, indexes, now)
 
     @property
     def _has_succeeded(self) -> bool:
         return self._is_evaluated
 
     def _check_limits(self, now: float) -> EndRequest | None:
-        return super()._check_limits(now) or (
-            None if self.state.pending_end else self._find_given_up(set(self.state.given_up))
-        )
+        ending = super()._check_limits(now)
+        if ending is not None or self.state.pending_end is not None:
+            return ending
+        return self._find_given_up(set(self.state.given_up))
 
     def _end_final(self, now: float) -> None:
-        if (
-            self.stage is Stage.EVALUATING
-            and not self._is_evaluated
-            and (failure := self._find_failure(now)) is not None
-        ):
-            self.state.stop(*failure)
-        else:
-            super()._end_final(now)
+        if self.stage is Stage.EVALUATING and not self._is_evaluated:
+            failure = self._find_failure(now)
+            if failure is not None:
+                self.state.stop(failure)
+                return
+        super()._end_final(now)
 
     def _record_final_evaluation(self) -> None:
         super()._record_final_evaluation()
-        if (
-            silent := set(range(self.spec.workers.replicas))
-            - self.dispatcher.final.evaluations.keys()
-        ):
-            self.state.early_success = EndRequest(
-                EndReason.COMPLETED,
-                f"the result leaves out {self._name(silent)}, which sent no metrics",
-            )
+        declared = set(range(self.spec.workers.replicas))
+        silent = declared - self.dispatcher.final.evaluations.keys()
+        if silent:
+            message = f"the result leaves out {self._list_names(silent)}, which sent no metrics"
+            self.state.early_success = EndRequest(EndReason.COMPLETED, message)
 
-    def _name(self, indexes: set[int]) -> str:
-        return first_names(
-            [self.spec.workers.display_name(index, None) for index in sorted(indexes)], 5
-        )
+    def _list_names(self, indexes: set[int]) -> str:
+        names = [self.spec.workers.display_name(index, None) for index in sorted(indexes)]
+        return first_names(names, _MAX_NAMES)
 
     def _find_given_up(self, indexes: set[int]) -> EndRequest | None:
-        return next(
-            (
-                EndRequest(one.reason, one.message)
-                for index, one in self.state.given_up.items()
-                if index in indexes
-            ),
-            None,
-        )
+        """Return the end request for the first of these workers that was given up, if any was."""
+        for index, given_up in self.state.given_up.items():
+            if index in indexes:
+                return EndRequest(given_up.reason, given_up.message)
+        return None
 
     def _find_failure(self, now: float) -> EndRequest | None:
+        """Return why the evaluation that has just ended is no result, or None if it is one."""
         final = self.dispatcher.final
-        if away := final.away:
-            names = self._name(away)
-            reason = (
-                EndReason.DEADLINE_EXCEEDED if self._is_out_of_time(now) else EndReason.QUORUM_LOST
-            )
-            return self._find_given_up(away) or self._name_missing(
-                EndRequest(reason, f"{names} did not evaluate the model in time")
-            )
-        if not any(one.pool().values for one in final.evaluations.values()):
+        owing = final.owing
+        if owing:
+            return self._find_given_up(owing) or self._describe_timeout(owing, now)
+        if not any(evaluation.pool().values for evaluation in final.evaluations.values()):
             advice = (
                 "check that the task reports finite values, and that the sites share them "
                 "(study.metrics) and have enough records"
             )
             return EndRequest(EndReason.TASK_FAILED, f"no worker has reported a metric; {advice}")
         return None
+
+    def _describe_timeout(self, owing: set[int], now: float) -> EndRequest:
+        reason = EndReason.DEADLINE_EXCEEDED if self._is_out_of_time(now) else EndReason.QUORUM_LOST
+        message = f"{self._list_names(owing)} did not evaluate the model in time"
+        return self._name_missing(EndRequest(reason, message))

@@ -1,14 +1,16 @@
-"""Detect when many workers fail in the same way, so that a hopeless job ends early and reports the
-cause.
-"""
+"""Count the workers that fail in the same way, so that a hopeless job can report the cause."""
 
 from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
 from fedcore.protocol.reasons import EndReason, Rejection
+
+if TYPE_CHECKING:
+    from fedcore.protocol.causes import Departure
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,30 +25,30 @@ class Failure:
     detail: str = field(default="", compare=False)
 
     @classmethod
-    def of_task(cls, text: str) -> Failure:
-        """Create a failure from a task's error text.
+    def of_crash(cls, departure: Departure) -> Failure:
+        """Create a failure for a worker whose task has raised an error.
 
-        Only its first line (what failed, and where) is compared between workers.
+        Only the first line (what has failed, and where) is compared between workers.
         """
-        first, _, rest = text.partition("\n")
-        return cls(EndReason.TASK_FAILED, first, rest)
+        location, *other_lines = departure.lines
+        return cls(EndReason.TASK_FAILED, location, "\n".join(other_lines))
 
     @classmethod
     def of_update(cls, rejection: Rejection, detail: str) -> Failure:
         """Create a failure for a worker whose updates were rejected."""
         return cls(EndReason.UPDATES_REJECTED, str(rejection), detail)
 
-    def describe(self, workers: int, replicas: int) -> str:
-        """Return the job's end message, given that ``workers`` of ``replicas`` workers have failed
-        in this way.
-        """
-        text = f"{self.cause}: {self.detail}" if self.detail else self.cause
+    @property
+    def text(self) -> str:
+        """The cause and its details."""
+        return f"{self.cause}: {self.detail}" if self.detail else self.cause
+
+    def describe(self, affected: int, total: int) -> str:
+        """Return the job's end message if ``affected`` of ``total`` workers have failed so."""
+        workers = f"{affected} of {count(total, 'worker')}"
         if self.reason is EndReason.TASK_FAILED:
-            return (
-                f"the task failed in the same way on {workers} of {count(replicas, 'worker')}: "
-                f"{text}"
-            )
-        return f"the updates of {workers} of {count(replicas, 'worker')} were rejected: {text}"
+            return f"the task failed in the same way on {workers}: {self.text}"
+        return f"the updates of {workers} were rejected: {self.text}"
 
 
 @dataclass(slots=True)
@@ -68,15 +70,12 @@ class Failures:
 
     def describe_last(self, index: int) -> str:
         """Return a description of a worker's last failure, or "" if it has none."""
-        return (
-            ""
-            if (last := self._last.get(index)) is None
-            else f"{last.cause}: {last.detail}".removesuffix(": ")
-        )
+        last = self._last.get(index)
+        return "" if last is None else last.text
 
-    def alike(self, failure: Failure) -> int:
+    def count_workers(self, failure: Failure) -> int:
         """Return the number of workers whose last failure equals this one."""
-        return sum(last == failure for last in self._last.values())
+        return list(self._last.values()).count(failure)
 
     def repeated_by(self, indexes: set[int]) -> Failure | None:
         """Return a recurring failure among the last failures of these workers, or None.
@@ -84,14 +83,10 @@ class Failures:
         A failure is recurring if it has occurred more often than there are workers whose last
         failure it is.
         """
-        return next(
-            (
-                last
-                for index, last in self._last.items()
-                if index in indexes and self._occurrences[last] > self.alike(last)
-            ),
-            None,
-        )
+        for index, last in self._last.items():
+            if index in indexes and self._occurrences[last] > self.count_workers(last):
+                return last
+        return None
 
     def is_repeated(self, failure: Failure) -> bool:
         """Return whether a failure has occurred more than once.

@@ -7,27 +7,29 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine.messages import Fault
-from fedcore.protocol.messages import MAX_SAMPLES, FaultCode
+from fedcore.protocol.messages import FaultCode
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
     from fedcore.engine.state import EndRequest, SharedState
     from fedcore.protocol.events import VersionEvaluated
-    from fedcore.protocol.messages import Hello, TaskKind, TaskOrder, UpdateReport, Welcome
+    from fedcore.protocol.messages import Hello, ReportContent, TaskKind, TaskOrder, Welcome
     from fedcore.spec import Spec
+
+RETAINED = "retained"
+"""The entry in the result of `Feature.save` that lists versions to keep on disk."""
 
 
 class Feature:
     """An optional part of a job, such as privacy or model selection.
 
-    Subclasses override the hooks that they need.
-
-    `fedcore.coordinator.assembly.build_engine` selects the features of a job. The engine calls each
-    hook on all of them in order, and on the `RoundProtocol` last. A hook that returns a changed
-    copy of its argument receives the result of the previous feature.
+    Subclasses override the hooks that they need. `fedcore.coordinator.assembly.build_engine`
+    selects the features of a job. The engine calls each hook on all of them in order, and on the
+    `RoundProtocol` last. A hook that returns a changed copy of its argument receives the result of
+    the previous feature.
 
     Like the engine, a feature has no I/O and no clock. It reads and changes the job through
     ``state``.
@@ -38,49 +40,38 @@ class Feature:
 
     # -- workers -----------------------------------------------------------------------------------
 
-    def check_worker(self, hello: Hello) -> Fault | None:
-        """Return a fault to turn away a worker that registers, or None to admit it.
+    def admit(self, hello: Hello) -> Hello | Fault:
+        """Return a worker's registration as the job may record it, or a fault to turn it away.
 
         The fault from `refuse` is final. With ``FaultCode.BUSY`` the worker tries again later,
         unless another feature refuses it.
         """
-        return None
-
-    def evictions(self) -> Iterable[tuple[Worker, str]]:
-        """Return the workers to remove after a registration, each with the reason.
-
-        They have to register again.
-        """
-        return ()
+        return hello
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
-        """Handle an accepted registration, and return the reply, which a feature may extend."""
+        """Handle an accepted registration, and return the reply, which a feature may extend.
+
+        To remove a worker in consequence, add it to ``state.evictions``.
+        """
         return welcome
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
         """Return the order to send to a worker. A feature may extend or replace it."""
         return order
 
-    def on_report(self, worker: Worker, round_number: int, report: UpdateReport) -> None:
+    def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:
         """Observe a worker's report, before the engine decides whether to accept it."""
 
-    def sample_range(self, report: UpdateReport, allowed: range) -> range:
-        """Return the range of sample counts that a report may claim.
-
-        ``allowed`` is the range so far.
-        """
-        return allowed
+    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:
+        """Observe a report that counts: a valid one for ``train``, or any for ``finish``."""
 
     # -- rounds ------------------------------------------------------------------------------------
 
-    def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:
+    def on_open(self, current: Round) -> None:
         """Prepare a round that has just opened."""
 
     def on_progress(self, current: Round, now: float) -> None:
         """Observe the open round after a participant has reported its progress in a heartbeat."""
-
-    def on_accept(self, report: UpdateReport) -> None:
-        """Observe an update that the open round has accepted."""
 
     def check_open(self, current: Round) -> EndRequest | None:
         """Return an end request if the open round should be abandoned, else None.
@@ -91,29 +82,24 @@ class Feature:
         return None
 
     def check_close(self, current: Round) -> EndRequest | None:
-        """Return an end request if the job should fail rather than aggregate this complete round,
-        else None.
-        """
+        """Return an end request if the job should fail rather than aggregate a complete round."""
         return None
 
     def describe_shortage(self) -> str:
-        """Return an explanation to append to the message of a job that has lost its quorum, or ""
-        if there is none.
-        """
+        """Return what to add to the message of a job that has lost its quorum, or ""."""
         return ""
 
     def summary(self) -> dict[str, Any]:
         """Return additional fields for the ``round_closed`` event."""
         return {}
 
-    def on_written(self, saved: Mapping[str, Any]) -> None:
+    def on_committed(self, saved: Mapping[str, Any]) -> None:
         """Observe the checkpoint entries of a new global model, once it is on disk."""
 
     # -- evaluations and the end -------------------------------------------------------------------
 
     def on_evaluated(self, event: VersionEvaluated) -> VersionEvaluated:
-        """Handle the evaluation of a global model, and return its event, which a feature may
-        extend.
+        """Handle the evaluation of a global model, and return the event, extended if need be.
 
         Set ``state.early_success`` to stop training and make that model the final one.
         """
@@ -122,34 +108,21 @@ class Feature:
     def on_final(self, kind: TaskKind) -> None:
         """Prepare a stage after the last round. ``kind`` is its task: evaluate or finish."""
 
-    def on_finished(self, worker: Worker, report: UpdateReport) -> None:
-        """Observe a worker's report for its ``finish`` task."""
-
     def check_end(self) -> EndRequest | None:
-        """Return an end request if the job should fail although it has done all of its work, else
-        None.
-        """
+        """Return an end request if the job should fail although it has done all of its work."""
         return None
-
-    def retained(self) -> Sequence[int]:
-        """Return the versions that must not be pruned from disk.
-
-        A version can be added only while it is the newest.
-        """
-        return ()
 
     # -- changes and restarts ----------------------------------------------------------------------
 
     def pin(self, changed: Spec) -> Spec:
-        """Return an edited spec, with the old values of the fields that this feature does not allow
-        to change.
-        """
+        """Return an edited spec, with the old values of the fields that must not change."""
         return changed
 
     def save(self) -> dict[str, Any]:
         """Return this feature's entries for the checkpoint.
 
-        The values must be serializable as JSON.
+        The values must be serializable as JSON. The versions under `RETAINED` are not pruned from
+        disk; one can be added only while it is the newest.
         """
         return {}
 
@@ -170,22 +143,3 @@ def features_for(
     None apply to a worker that only evaluates.
     """
     return () if state.is_evaluator(index) else features
-
-
-def allowed_samples(features: Iterable[Feature], report: UpdateReport, registered: int) -> range:
-    """Return the sample counts that a report may claim: by default from 1 to the number that the
-    worker registered with.
-    """
-    allowed = range(1, min(registered, MAX_SAMPLES) + 1)
-    for feature in features:
-        allowed = feature.sample_range(report, allowed)
-    return allowed
-
-
-def sample_bound(spec: Spec, worker: Worker, *, evaluation: bool = False) -> int:
-    """Return the most samples that a worker may report: the number it registered with, or the job's
-    limit if it gave none.
-    """
-    if worker.eval_samples_unknown if evaluation else worker.samples_unknown:
-        return spec.workers.sample_limit(worker.index) or MAX_SAMPLES
-    return worker.eval_samples if evaluation else worker.samples

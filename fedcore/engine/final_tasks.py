@@ -1,19 +1,18 @@
-"""The stages EVALUATING and FINISHING: all workers evaluate the final model, and then save or use
-it.
-"""
+"""The stages EVALUATING and FINISHING: workers evaluate the final model, then save or use it."""
 
 from __future__ import annotations
 
 import math
 from typing import TYPE_CHECKING
 
-from fedcore.engine.answers import DeclinedAnswer, DeferredAnswer
 from fedcore.engine.evaluation import evaluation_of
 from fedcore.engine.feature import features_for
 from fedcore.engine.quorum import QuorumMet
-from fedcore.engine.sessions import STALLED
+from fedcore.engine.report_kinds import DeclinedTask, DeferredResult
+from fedcore.engine.slots import suspended_slots
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.metrics.pooling import find_problem
+from fedcore.protocol.causes import DepartureCause
 from fedcore.protocol.events import FinishFailed
 from fedcore.protocol.messages import SubmitReply, TaskKind, TaskOrder, WorkOrder
 from fedcore.protocol.reasons import Rejection, Result
@@ -21,18 +20,21 @@ from fedcore.protocol.reasons import Rejection, Result
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from fedcore.engine.answers import CompletedAnswer
     from fedcore.engine.feature import Feature
     from fedcore.engine.membership import Worker
+    from fedcore.engine.messages import SubmitUpdate
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.sessions import Sessions
     from fedcore.engine.state import SharedState
     from fedcore.metrics.pooling import ClientMetrics
-    from fedcore.protocol.messages import SumAnswer, UpdateReport
+    from fedcore.protocol.messages import SumAnswer
 
 RETURN_SECONDS = 60.0
 """How long the FINISHING stage and a round's evaluation wait for a lost worker: enough to restart
 its process or pod."""
+
+NO_LONGER_NEEDED = SubmitReply(result=str(Result.STALE), reason="this answer is no longer needed")
+INVALID_METRICS = SubmitReply(result=str(Result.REJECTED), reason=str(Rejection.METRICS))
 
 
 class FinalTasks:
@@ -52,67 +54,68 @@ class FinalTasks:
         self._kind = TaskKind.EVALUATE
         self._unanswered: set[int] = set()
         self._ordered: set[int] = set()
-        self._deferred: dict[int, SumAnswer] = {}
+        self._offers: dict[int, SumAnswer] = {}
+        """What the workers that defer their metrics have sent instead, by index."""
         self.evaluations: dict[int, ClientMetrics] = {}
         """Metrics that workers have reported in the clear, by index."""
         self.combined: dict[int, ClientMetrics] = {}
         """Metrics from the round protocol's exchange, by index. They are aggregates, and say
         nothing about a single worker."""
-        self.unfinished: dict[int, str] = {}
+        self._unfinished: dict[int, str] = {}
         """Why a worker's ``finish`` task failed, by index."""
 
     def begin(self, kind: TaskKind, indexes: Iterable[int], now: float) -> None:
         """Order these workers to evaluate the current global model, or to finish with it."""
         state = self._state
         state.round = None
-        self._protocol.reset()
-        state.enter(Stage.EVALUATING if kind is TaskKind.EVALUATE else Stage.FINISHING, now)
+        state.exchange = None
+        stage = Stage.EVALUATING if kind is TaskKind.EVALUATE else Stage.FINISHING
+        state.enter(stage, now)
         state.set_quorum(QuorumMet(), now)
-        self._kind, self._unanswered, self._ordered = kind, set(indexes), set()
-        self._deferred, self.evaluations, self.combined, self.unfinished = {}, {}, {}, {}
+
+        self._kind = kind
+        self._unanswered = set(indexes)
+        self._ordered = set()
+        self._offers = {}
+        self.evaluations = {}
+        self.combined = {}
+        self._unfinished = {}
         for feature in self._features:
             feature.on_final(kind)
 
     @property
     def _pending(self) -> Collection[int]:
-        members = self._protocol.members
-        return self._unanswered if members is None else members
+        """The workers that have yet to answer the task or, once it has begun, the exchange."""
+        exchange = self._state.exchange
+        return self._unanswered if exchange is None else exchange.members
 
     @property
-    def _awaited(self) -> Iterable[int]:
-        """The workers that have not answered, except those removed by scaling down or by suspending
-        their site.
-        """
-        workers = self._state.spec.workers
-        suspended = {index for site in workers.sites if site.suspended for index in site.slots}
-        is_out = {
-            index
-            for index in suspended
-            if (worker := self._state.members.at(index)) is None or not worker.live
+    def _awaited(self) -> list[int]:
+        """The pending workers, except those removed by scaling down or by suspending their site."""
+        state = self._state
+        removed = {
+            index for index in suspended_slots(state.spec) if state.members.live_at(index) is None
         }
-        return (
-            index for index in self._pending if index < workers.replicas and index not in is_out
-        )
+        replicas = state.spec.workers.replicas
+        return [index for index in self._pending if index < replicas and index not in removed]
 
     @property
-    def away(self) -> set[int]:
-        """The workers that still owe an answer, except those known not to support this kind of
-        task.
-        """
-        registered = {index: self._state.members.at(index) for index in self._awaited}
-        return {
-            index
-            for index, worker in registered.items()
-            if worker is None or worker.preparing or self._kind in worker.kinds
-        }
+    def owing(self) -> set[int]:
+        """The workers that still owe an answer, except those known not to support the task."""
+        owing = set()
+        for index in self._awaited:
+            worker = self._state.members.at(index)
+            if worker is None or worker.preparing or self._kind in worker.kinds:
+                owing.add(index)
+        return owing
 
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
         """Return the order for a worker that asks for a task, or None if it has nothing to do."""
         state = self._state
         if worker.index not in self._pending:
             return None
-        if self._protocol.members is not None:
-            return self._protocol.order_for(worker.index)
+        if state.exchange is not None:
+            return state.exchange.order_for(worker.index)
         if self._kind not in worker.kinds or state.model is None:
             return None
         self._ordered.add(worker.index)
@@ -125,135 +128,140 @@ class FinalTasks:
             counted=state.counted.get(worker.index, state.model.version),
         )
 
-    def is_for(self, round_number: int, base: str | None = None) -> bool:
-        """Return whether a final stage is running for this version of the global model and, if
-        ``base`` is given, for this checksum.
-        """
+    def is_for(self, version: int, base: str | None = None) -> bool:
+        """Return whether a final stage is running for this version and, if given, this checksum."""
         model = self._state.model
-        return (
-            self._state.stage in FINAL_STAGES
-            and model is not None
-            and round_number == model.version
-            and base in {None, model.base}
-        )
+        if self._state.stage not in FINAL_STAGES or model is None:
+            return False
+        return version == model.version and base in {None, model.base}
 
     def expects(self, worker: Worker) -> bool:
-        """Return whether an answer from this worker belongs to the current stage.
-
-        During FINISHING, a worker that has not received that order yet may still be answering the
-        evaluation.
-        """
-        return worker.index in self._pending and (
-            self._kind is TaskKind.EVALUATE or worker.index in self._ordered
-        )
+        """Return whether an answer from this worker belongs to the current stage."""
+        # A worker that has not been ordered to finish yet may still be answering the evaluation.
+        if self._kind is TaskKind.FINISH and worker.index not in self._ordered:
+            return False
+        return worker.index in self._pending
 
     def is_waiting_for(self, worker: Worker) -> bool:
         """Return whether a live worker has yet to carry out the task of this stage."""
-        return (
-            self._protocol.members is None
-            and worker.index in self._unanswered
-            and self._kind in worker.kinds
-        )
+        if self._state.exchange is not None:
+            return False
+        return worker.index in self._unanswered and self._kind in worker.kinds
 
-    def accept(
-        self,
-        worker: Worker,
-        answer: CompletedAnswer | DeferredAnswer | DeclinedAnswer,
-        report: UpdateReport,
-    ) -> SubmitReply:
+    def accept(self, worker: Worker, submission: SubmitUpdate) -> SubmitReply:
         """Accept a worker's answer to a final task, and return the reply."""
-        is_open = (
-            self.is_for(self._state.current_round, report.base) and self._protocol.members is None
-        )
-        if not (is_open and self.expects(worker)):
-            return SubmitReply(result=str(Result.STALE), reason="this answer is no longer needed")
+        state = self._state
+        content = submission.content
+        # Once the exchange has begun, nobody else can join it.
+        is_open = self.is_for(state.current_round, content.base) and state.exchange is None
+        if not is_open or not self.expects(worker):
+            return NO_LONGER_NEEDED
+
+        # There is no second attempt, not even after an invalid report.
         self._unanswered.discard(worker.index)
-        features = features_for(self._features, self._state, worker.index)
-        for feature in features if self._kind is TaskKind.FINISH else ():
-            feature.on_finished(worker, report)
-        if isinstance(answer, DeclinedAnswer):
+        if self._kind is TaskKind.FINISH:
+            for feature in features_for(self._features, state, worker.index):
+                feature.on_accept(worker, TaskKind.FINISH, content)
+
+        if isinstance(submission.kind, DeclinedTask):
             if self._kind is TaskKind.FINISH:
-                self.unfinished[worker.index] = answer.reason
+                self._unfinished[worker.index] = submission.kind.decline.text
             return SubmitReply(result=str(Result.ACCEPTED), reason="declined")
-        if find_problem(report):
-            return SubmitReply(result=str(Result.REJECTED), reason=str(Rejection.METRICS))
+        if find_problem(content):
+            return INVALID_METRICS
         if self._kind is TaskKind.EVALUATE:
-            if isinstance(answer, DeferredAnswer) and worker.trains:
-                self._deferred[worker.index] = answer.content
-            elif (
-                evaluation := evaluation_of(features, report, worker, self._state.spec)
-            ) is not None:
-                self.evaluations[worker.index] = evaluation
+            self._take_evaluation(worker, submission)
         return SubmitReply(result=str(Result.ACCEPTED))
 
+    def _take_evaluation(self, worker: Worker, submission: SubmitUpdate) -> None:
+        # An evaluator is never a member of an exchange.
+        if isinstance(submission.kind, DeferredResult) and worker.trains:
+            self._offers[worker.index] = submission.kind.offer
+            return
+        evaluation = evaluation_of(self._state.spec, worker, submission.content)
+        if evaluation is not None:
+            self.evaluations[worker.index] = evaluation
+
     def _awaited_until(self, index: int) -> float:
-        state, worker = self._state, self._state.members.at(index)
-        if worker is not None and worker.live:
-            return math.inf if self._kind in worker.kinds else -math.inf
+        """Return until when to wait for a worker: ``inf`` for the deadline, ``-inf`` not at all."""
+        state = self._state
+        live_worker = state.members.live_at(index)
+        if live_worker is not None:
+            return math.inf if self._kind in live_worker.kinds else -math.inf
         if self._kind is TaskKind.EVALUATE and index in state.validation_slots:
             return math.inf
         if index in state.given_up:
             return -math.inf
+        # After a restart of the coordinator, every worker gets time to register again.
+        return max(state.rejoin_until, self._returns_by(index))
+
+    def _returns_by(self, index: int) -> float:
+        """Return until when it is worth waiting for an absent worker; ``-inf`` if it is not."""
         if self._kind is TaskKind.FINISH and not self._sessions.can_finish:
-            # After a restart, it takes a registration to learn whether the task has `finish`.
-            return state.rejoin_until
-        loading = worker.silent_at if worker is not None and worker.preparing else -math.inf
-        has_stalled = self._sessions.left.get(index, "").startswith(STALLED)
-        # A restart must not remove a worker's validation data from the final metrics.
-        if self._kind is TaskKind.EVALUATE and not has_stalled:
-            return max(
-                state.rejoin_until,
-                loading
-                if worker is not None and (worker.attempt > 1 or not worker.trains)
-                else -math.inf,
-            )
-        return max(
-            state.rejoin_until,
-            loading,
-            self._sessions.lost_at.get(index, -math.inf) + RETURN_SECONDS,
-        )
+            return -math.inf
+
+        worker = self._state.members.at(index)
+        loaded_by = -math.inf
+        if worker is not None and worker.preparing:
+            loaded_by = worker.silent_at
+
+        # Every worker should get the final model, and a stalled one is known to be restarting.
+        departure = self._sessions.departures.get(index)
+        has_stalled = departure is not None and departure.cause == DepartureCause.STALLED
+        if self._kind is TaskKind.FINISH or has_stalled:
+            restarted_by = self._sessions.lost_at.get(index, -math.inf) + RETURN_SECONDS
+            return max(loaded_by, restarted_by)
+
+        # The evaluation waits only for an evaluator or a restarted worker that is loading its data:
+        # a restart must not remove a worker's validation data from the final metrics.
+        if worker is not None and (worker.attempt > 1 or not worker.trains):
+            return loaded_by
+        return -math.inf
 
     def return_deadlines(self) -> list[float]:
         """Return the times at which the stage stops waiting for each absent worker."""
-        return (
-            [at for at in map(self._awaited_until, self._awaited) if math.isfinite(at)]
-            if self._state.stage in FINAL_STAGES
-            else []
-        )
+        if self._state.stage not in FINAL_STAGES:
+            return []
+        deadlines = map(self._awaited_until, self._awaited)
+        return [deadline for deadline in deadlines if math.isfinite(deadline)]
 
-    def advance(self, now: float, *, hurry: bool = False) -> bool:
-        """Return whether the stage is over and its results are complete.
+    def advance(self, now: float, *, hurry: bool) -> bool:
+        """Continue the stage, and return whether it is over and its results are complete.
 
         With ``hurry``, do not wait for any worker.
         """
         state = self._state
-        if not (
-            hurry
-            or state.is_overdue(now)
-            or all(now >= self._awaited_until(index) for index in self._awaited)
-        ):
+        has_time = not hurry and not state.is_overdue(now)
+        if has_time and any(now < self._awaited_until(index) for index in self._awaited):
             return False
         if self._kind is TaskKind.FINISH:
             self._record_unfinished(now)
             return True
-        if self._deferred:
-            deferred, self._deferred = self._deferred, {}
-            self._protocol.combine_evaluations(deferred)
-            if self._protocol.members is not None:
+
+        # Deferred metrics are collected in an exchange, for which the stage begins again.
+        if self._offers:
+            state.exchange = self._protocol.combine_evaluations(self._offers)
+            self._offers = {}
+            if state.exchange is not None:
                 state.enter(Stage.EVALUATING, now)
                 return False
-        self.combined = self._protocol.evaluations()
+        if state.exchange is not None:
+            self.combined = state.exchange.evaluations()
         return True
 
     def _record_unfinished(self, now: float) -> None:
-        state, members = self._state, self._state.members
-        for index in members.names.keys() & self._awaited if self._sessions.can_finish else ():
-            worker = members.at(index)
-            if worker is None or not worker.live:
-                self.unfinished[index] = "the worker was lost"
-            elif TaskKind.FINISH in worker.kinds:
-                self.unfinished[index] = f"no answer within {now - (state.armed_at or now):.0f} s"
-        for index, reason in sorted(self.unfinished.items()):
+        """Record each worker whose ``finish`` task has failed or got no answer."""
+        state = self._state
+        members = state.members
+        if self._sessions.can_finish:
+            waited = now - (state.armed_at or now)
+            for index in members.names.keys() & self._awaited:
+                worker = members.live_at(index)
+                if worker is None:
+                    self._unfinished[index] = "the worker was lost"
+                elif TaskKind.FINISH in worker.kinds:
+                    self._unfinished[index] = f"no answer within {waited:.0f} s"
+        for index, reason in sorted(self._unfinished.items()):
             state.record(
                 FinishFailed(
                     worker=members.names[index], attempt=members.attempts[index], reason=reason

@@ -1,13 +1,11 @@
-"""The stage INIT: one worker creates the initial weights, or describes the tensors of a
-start file.
-"""
+"""The stage INIT: one worker creates the initial weights, or describes a start file's tensors."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine import messages as msg
-from fedcore.engine.state import Stage
+from fedcore.engine.state import EndRequest, Stage
 from fedcore.protocol.messages import TaskKind, TaskOrder, WorkOrder
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.seeds import init_seed
@@ -19,10 +17,14 @@ if TYPE_CHECKING:
     from fedcore.engine.state import SharedState
     from fedcore.protocol.reasons import Rejection
 
+_MAX_INVALID = 2
+"""One worker may be broken or hostile; if a second one fails too, the task is at fault."""
+
 
 class Initialization:
-    """Asks the live worker with the lowest index for the initial weights, and moves on if it is
-    lost, declines or times out.
+    """Asks the live worker with the lowest index for the initial weights.
+
+    It moves on to the next worker if that one is lost, declines or times out.
 
     Parameters
     ----------
@@ -49,31 +51,47 @@ class Initialization:
         order and roles of the tensors. With ``optional``, the job starts without an upload if no
         worker can provide one.
         """
-        self._layout_only, self._optional, self._chosen = layout_only, optional, None
+        self._layout_only = layout_only
+        self._optional = optional
+        self._chosen = None
         self._state.enter(Stage.INIT, now)
 
     def advance(self, now: float) -> None:
         """Choose the worker to ask, or give up on an optional upload."""
         state = self._state
         capable = [worker.index for worker in state.members.live() if TaskKind.INIT in worker.kinds]
-        # A worker may decline merely because it has no data, so ask all of them before starting
-        # without tensor order and roles.
-        none_left = set(capable) <= self._declined and state.members.live_count >= state.required
-        if self._optional and none_left and (self._declined - self._invalid or not capable):
+        if self._should_start_without_upload(capable):
             self.adopt("")
             return
-        overdue = None
+
+        # After the deadline, it is the next worker's turn, and those that have declined get
+        # another chance.
+        timed_out = None
         if state.is_overdue(now):
-            state.miss_deadline(0, 0, now)
+            state.miss_deadline(round_number=0, accepted=0, now=now)
             self._declined.clear()
-            overdue, self._chosen = self._chosen, None
-        able = [index for index in capable if index not in self._declined]
-        if self._chosen not in able:
-            self._chosen = next(
-                (index for index in able if overdue is None or index > overdue),
-                able[0] if able else None,
-            )
-            state.changed |= self._chosen is not None
+            timed_out = self._chosen
+            self._chosen = None
+
+        candidates = [index for index in capable if index not in self._declined]
+        if self._chosen not in candidates:
+            self._chosen = _next_in_turn(candidates, after=timed_out)
+            if self._chosen is not None:
+                state.changed = True
+
+    def _should_start_without_upload(self, capable: list[int]) -> bool:
+        """Return whether to go on without a worker's tensors. ``capable`` could provide them."""
+        state = self._state
+        if not self._optional or state.members.live_count < state.required:
+            return False
+        if not capable:
+            return True
+        # A worker may decline merely because it has no data, so ask all of them before starting
+        # without tensor order and roles.
+        if not self._declined.issuperset(capable):
+            return False
+        # If every answer was invalid, the task is at fault, and starting anyway would hide that.
+        return not self._invalid.issuperset(self._declined)
 
     def expects(self, worker: Worker, round_number: int) -> bool:
         """Return whether this worker's answer would be the initial weights."""
@@ -99,13 +117,18 @@ class Initialization:
         self._declined.add(worker.index)
 
     def reject(self, worker: Worker, reason: Rejection, detail: str) -> None:
-        """Handle invalid weights.
-
-        One worker may be broken or hostile; if a second one fails too, the task is at fault.
-        """
+        """Pass the task on after invalid weights, or end the job if that has happened before."""
         self._declined.add(worker.index)
         self._invalid.add(worker.index)
-        if len(self._invalid) >= min(2, self._state.spec.workers.trainers):
-            self._state.stop(
-                EndReason.NON_RETRYABLE_EXIT, f"invalid initial weights: {reason}: {detail}"
-            )
+        if len(self._invalid) >= min(_MAX_INVALID, self._state.spec.workers.trainers):
+            message = f"invalid initial weights: {reason}: {detail}"
+            self._state.stop(EndRequest(EndReason.NON_RETRYABLE_EXIT, message))
+
+
+def _next_in_turn(candidates: list[int], after: int | None) -> int | None:
+    """Return the first of the sorted indexes that is above ``after``, wrapping around."""
+    if after is not None:
+        for index in candidates:
+            if index > after:
+                return index
+    return candidates[0] if candidates else None

@@ -1,12 +1,11 @@
-"""Long polls: calls that the engine holds open until it has news for the worker, or until they time
-out.
-"""
+"""Long polls: calls that the engine holds until it has news for the worker, or they time out."""
 
 from __future__ import annotations
 
 import heapq
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import NamedTuple
 
 
 class PollKind(IntEnum):
@@ -17,8 +16,8 @@ class PollKind(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Parked:
-    """A held call that times out at ``until``.
+class HeldCall:
+    """A call that times out at ``until``.
 
     ``round`` is the round of a heartbeat. For ``with_answer``, see `RequestTask`.
     """
@@ -29,52 +28,59 @@ class Parked:
     with_answer: bool = False
 
 
+class _Expiry(NamedTuple):
+    until: float
+    ticket: int
+    session: str
+    kind: PollKind
+
+
 @dataclass(slots=True)
 class Polls:
     """The held calls, by session and kind."""
 
-    _parked: dict[tuple[str, PollKind], Parked] = field(default_factory=dict)
-    _heap: list[tuple[float, int, str, PollKind]] = field(default_factory=list)
+    _calls: dict[tuple[str, PollKind], HeldCall] = field(default_factory=dict)
+    _expiries: list[_Expiry] = field(default_factory=list)
+    """A heap. The entry of an answered call stays in it until it reaches the top."""
 
-    def park(self, session: str, call: PollKind, parked: Parked) -> Parked | None:
-        """Hold a call.
+    def hold(self, session: str, kind: PollKind, call: HeldCall) -> HeldCall | None:
+        """Hold a call, and return the one that it replaces, which the caller must answer now."""
+        replaced = self.get(session, kind)
+        self._calls[session, kind] = call
+        heapq.heappush(self._expiries, _Expiry(call.until, call.ticket, session, kind))
+        return replaced
 
-        If it replaces an earlier one, return that call, which the caller must answer now.
-        """
-        previous = self._parked.get((session, call))
-        self._parked[session, call] = parked
-        heapq.heappush(self._heap, (parked.until, parked.ticket, session, call))
-        return previous
-
-    def take(self, session: str, call: PollKind) -> Parked | None:
+    def take(self, session: str, kind: PollKind) -> HeldCall | None:
         """Remove a call and return it."""
-        return self._parked.pop((session, call), None)
+        return self._calls.pop((session, kind), None)
 
-    def get(self, session: str, call: PollKind) -> Parked | None:
+    def get(self, session: str, kind: PollKind) -> HeldCall | None:
         """Return a call without removing it."""
-        return self._parked.get((session, call))
+        return self._calls.get((session, kind))
 
-    def waiting(self, call: PollKind) -> list[tuple[str, Parked]]:
+    def waiting(self, kind: PollKind) -> list[tuple[str, HeldCall]]:
         """Return all calls of this kind with their sessions."""
         return [
-            (session, parked) for (session, kind), parked in self._parked.items() if kind is call
+            (session, call)
+            for (session, call_kind), call in self._calls.items()
+            if call_kind is kind
         ]
 
     def next_expiry(self) -> float | None:
         """Return when the next call times out; None if no call is held."""
-        while self._heap and not self._current(self._heap[0]):
-            heapq.heappop(self._heap)  # this call has been answered
-        return self._heap[0][0] if self._heap else None
+        while self._expiries:
+            expiry = self._expiries[0]
+            call = self.get(expiry.session, expiry.kind)
+            if call is not None and call.ticket == expiry.ticket:
+                return expiry.until
+            heapq.heappop(self._expiries)  # this call has been answered
+        return None
 
-    def expired(self, now: float) -> list[tuple[str, PollKind, Parked]]:
+    def take_expired(self, now: float) -> list[tuple[PollKind, HeldCall]]:
         """Remove and return the calls that have timed out."""
-        due = []
-        while (at := self.next_expiry()) is not None and at <= now:
-            _, _, session, call = heapq.heappop(self._heap)
-            due.append((session, call, self._parked.pop((session, call))))
-        return due
-
-    def _current(self, entry: tuple[float, int, str, PollKind]) -> bool:
-        _, ticket, session, call = entry
-        parked = self._parked.get((session, call))
-        return parked is not None and parked.ticket == ticket
+        expired = []
+        while (until := self.next_expiry()) is not None and until <= now:
+            expiry = heapq.heappop(self._expiries)
+            call = self._calls.pop((expiry.session, expiry.kind))
+            expired.append((expiry.kind, call))
+        return expired

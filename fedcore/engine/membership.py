@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
@@ -22,8 +21,8 @@ if TYPE_CHECKING:
 
 
 MISSED_HEARTBEATS = 3
-_MAX_AT_5_SECONDS = 200
-_CALLS_PER_SECOND = 40.0
+_MIN_HEARTBEAT_SECONDS = 5.0
+_MAX_HEARTBEATS_PER_SECOND = 40.0
 
 
 def heartbeat_seconds(replicas: int) -> float:
@@ -32,7 +31,12 @@ def heartbeat_seconds(replicas: int) -> float:
     It is 5 s up to 200 workers, so that a loss is noticed within 15 s. Above that it grows, so that
     there are 40 heartbeats per second.
     """
-    return 5.0 if replicas <= _MAX_AT_5_SECONDS else replicas / _CALLS_PER_SECOND
+    return max(_MIN_HEARTBEAT_SECONDS, replicas / _MAX_HEARTBEATS_PER_SECOND)
+
+
+def silence_seconds(replicas: int) -> float:
+    """Return how long a worker may be silent before it counts as lost."""
+    return MISSED_HEARTBEATS * heartbeat_seconds(replicas)
 
 
 @dataclass(slots=True)
@@ -47,9 +51,13 @@ class Worker:
     samples: int
     eval_samples: int
     kinds: frozenset[TaskKind]
+    """The kinds of tasks that it can carry out."""
     interval: float
+    """Seconds between its heartbeats."""
     last_heard: float
-    kind: str
+    registration_kind: str
+    """``new``, ``restart`` (a higher attempt) or ``reconnect`` (the same attempt with a new
+    session)."""
     live: bool = True
     fingerprint: str = ""
     trains: bool = True
@@ -60,7 +68,8 @@ class Worker:
     @property
     def preparing(self) -> bool:
         """Whether it is still loading its data. It has an index, but takes no part in rounds."""
-        return (self.samples if self.trains else self.eval_samples) == 0
+        samples = self.samples if self.trains else self.eval_samples
+        return samples == 0
 
     @property
     def silent_at(self) -> float:
@@ -73,10 +82,7 @@ class Registration:
     """An accepted registration."""
 
     worker: Worker
-    kind: str
-    """``new``, ``restart`` (a higher attempt) or ``reconnect`` (the same attempt with a new
-    session)."""
-    displaced: str = ""
+    previous_session: str = ""
     """Earlier session of this index, if there was one."""
 
 
@@ -104,6 +110,7 @@ class Members:
     _by_index: dict[int, Worker] = field(default_factory=dict)
     _by_session: dict[str, Worker] = field(default_factory=dict)
     _replaced: set[str] = field(default_factory=set)
+    """Sessions whose index another process has taken over."""
     _retired: dict[str, Worker] = field(default_factory=dict)
 
     def live(self) -> Iterator[Worker]:
@@ -117,6 +124,17 @@ class Members:
     def at(self, index: int) -> Worker | None:
         """Return the worker at this index, live or lost."""
         return self._by_index.get(index)
+
+    def live_at(self, index: int) -> Worker | None:
+        """Return the worker at this index if it is live."""
+        worker = self._by_index.get(index)
+        if worker is None or not worker.live:
+            return None
+        return worker
+
+    def live_indexes(self) -> set[int]:
+        """Return the indexes of the live workers."""
+        return {index for index, worker in self._by_index.items() if worker.live}
 
     def retired(self, session: str) -> Worker | None:
         """Return the worker of a session that was removed by scaling down."""
@@ -139,15 +157,19 @@ class Members:
         worker.last_heard = now
         if worker.live or worker.preparing:
             return False
-        worker.live = True
-        self.live_count += worker.trains
+        self._mark_live(worker)
         return True
+
+    def _mark_live(self, worker: Worker) -> None:
+        worker.live = True
+        if worker.trains:
+            self.live_count += 1
 
     def lose(self, worker: Worker) -> None:
         """Mark a worker as lost. Its session stays valid."""
-        if worker.live:
-            worker.live = False
-            self.live_count -= worker.trains
+        if worker.live and worker.trains:
+            self.live_count -= 1
+        worker.live = False
 
     def remove(self, worker: Worker) -> None:
         """Remove a worker and its session."""
@@ -176,147 +198,169 @@ class Members:
         index = self.find_index(hello)
         if isinstance(index, Fault):
             return index
-        refused = self._refusal(hello, index)
-        if refused is not None:
-            return refused
-        known = self._by_index.get(index)
-        seen = self.attempts.get(index)
-        before = self.names.get(index, hello.name)
-        kind = (
-            "new"
-            if seen is None or before != hello.name
-            else "restart"
-            if hello.attempt > seen
-            else "reconnect"
+        refusal = (
+            self._check_name(hello, index)
+            or self._check_fingerprint(hello, index)
+            or self._check_attempt(hello, index)
         )
-        if known is not None and known.preparing and known.instance == hello.instance:
-            kind = known.kind
-        if known is not None:
-            self.remove(known)
-            if known.instance != hello.instance:
-                self._replaced.add(known.session)
+        if refusal is not None:
+            return refusal
+
+        worker = self._make_worker(hello, index, session, now)
+        predecessor = self._by_index.get(index)
+        previous_session = ""
+        if predecessor is not None:
+            previous_session = predecessor.session
+            self.remove(predecessor)
+            if predecessor.instance != hello.instance:
+                self._replaced.add(previous_session)
+        self._add(worker)
+        return Registration(worker, previous_session)
+
+    def _make_worker(self, hello: Hello, index: int, session: str, now: float) -> Worker:
         trains = index < self.replicas - self.evaluators
-        worker = Worker(
+        samples = hello.samples
+        kinds = hello.tasks
+        if not trains:
+            # An evaluator never trains, whatever it offers.
+            samples = 0
+            kinds = (hello.tasks & {TaskKind.FINISH}) | {TaskKind.EVALUATE}
+        return Worker(
             index=index,
             name=hello.name,
             attempt=hello.attempt,
             instance=hello.instance,
             session=session,
-            samples=hello.samples if trains else 0,
+            samples=samples,
             eval_samples=hello.eval_samples,
-            kinds=hello.tasks if trains else hello.tasks & {TaskKind.FINISH} | {TaskKind.EVALUATE},
+            kinds=kinds,
             interval=heartbeat_seconds(self.replicas),
             last_heard=now,
-            kind=kind,
-            live=(hello.samples if trains else hello.eval_samples) > 0,
+            registration_kind=self._registration_kind(hello, index),
+            live=False,
             fingerprint=hello.fingerprint,
             trains=trains,
             samples_unknown=hello.samples_unknown,
             eval_samples_unknown=hello.eval_samples_unknown,
             whole_epochs=hello.whole_epochs,
         )
-        self._by_index[index] = self._by_session[session] = worker
-        if seen is not None and before != hello.name:
-            self.displaced.setdefault(index, {})[before] = seen
-        self.displaced.get(index, {}).pop(hello.name, None)
-        self.attempts[index] = hello.attempt
-        self.names[index] = hello.name
-        self.live_count += worker.live and trains
-        return Registration(worker, kind, known.session if known is not None else "")
+
+    def _registration_kind(self, hello: Hello, index: int) -> str:
+        # A process that registers again after loading its data completes its first registration.
+        current = self._by_index.get(index)
+        if current is not None and current.preparing and current.instance == hello.instance:
+            return current.registration_kind
+        last_attempt = self.attempts.get(index)
+        last_name = self.names.get(index, hello.name)
+        if last_attempt is None or last_name != hello.name:
+            return "new"
+        if hello.attempt > last_attempt:
+            return "restart"
+        return "reconnect"
+
+    def _add(self, worker: Worker) -> None:
+        """Give a worker its index, and remember which name and attempt it displaces."""
+        index = worker.index
+        last_attempt = self.attempts.get(index)
+        last_name = self.names.get(index, worker.name)
+        if last_attempt is not None and last_name != worker.name:
+            self.displaced.setdefault(index, {})[last_name] = last_attempt
+        if index in self.displaced:
+            self.displaced[index].pop(worker.name, None)
+
+        self.attempts[index] = worker.attempt
+        self.names[index] = worker.name
+        self._by_index[index] = worker
+        self._by_session[worker.session] = worker
+        if not worker.preparing:
+            self._mark_live(worker)
 
     def find_index(self, hello: Hello) -> int | Fault:
         """Return the index that a worker would get, or a fault if none is available."""
-        if hello.index is not None:
-            if hello.index < self.replicas:
-                return hello.index
-            return Fault(
-                FaultCode.BUSY,
-                (
-                    f"index {hello.index} is too high for "
-                    f"{count(self.replicas, 'declared worker')}; scale up, or wait"
-                ),
-            )
-        # Beside trainers, an evaluator must request its index.
-        slots = range(self.replicas - self.evaluators or self.replicas)
-        for index, name in self.names.items():
-            if name == hello.name and index in slots:
-                return index
-        never_used = (index for index in slots if index not in self.names)
-        vacant = (
-            index
-            for index in slots
-            if (worker := self._by_index.get(index)) is None or not worker.live
-        )
-        free = next(chain(never_used, vacant), None)
-        return (
-            Fault(FaultCode.BUSY, "all declared workers are registered") if free is None else free
+        if hello.index is None:
+            return self._choose_index(hello.name)
+        if hello.index < self.replicas:
+            return hello.index
+        declared = count(self.replicas, "declared worker")
+        return Fault(
+            FaultCode.BUSY, f"index {hello.index} is too high for {declared}; scale up, or wait"
         )
 
-    def _outvoted(self, index: int, fingerprint: str) -> Fault | None:
-        """Refuse a worker unless its fingerprint is the most common one.
+    def _choose_index(self, name: str) -> int | Fault:
+        """Choose the index of a worker that has not asked for one."""
+        # In a job with trainers, an evaluator must ask for its index.
+        trainers = self.replicas - self.evaluators
+        slots = range(trainers or self.replicas)
+
+        # A worker that returns gets its old index.
+        for index, last_name in self.names.items():
+            if last_name == name and index in slots:
+                return index
+        # Prefer an unused index, because an absent worker may still return to its own.
+        for index in slots:
+            if index not in self.names:
+                return index
+        for index in slots:
+            if self.live_at(index) is None:
+                return index
+        return Fault(FaultCode.BUSY, "all declared workers are registered")
+
+    def _check_name(self, hello: Hello, index: int) -> Fault | None:
+        """Refuse a worker whose name a live worker at another index has."""
+        for other in self._by_index.values():
+            if other.name == hello.name and other.index != index and other.live:
+                message = f'worker {other.index} already has the name "{hello.name}"'
+                return Fault(FaultCode.NAME_IN_USE, message)
+        return None
+
+    def _check_fingerprint(self, hello: Hello, index: int) -> Fault | None:
+        """Count a worker's fingerprint as a vote, and refuse the worker unless that is winning.
 
         Voting keeps one wrong worker from locking out the rest.
         """
-        self._fingerprints[index] = fingerprint
-        votes = Counter(self._fingerprints.values())
-        own = votes.pop(fingerprint)
-        maximum = max(votes.values(), default=0)
-        if own > maximum:
+        if not hello.fingerprint:
             return None
-        text = (
+        self._fingerprints[index] = hello.fingerprint
+        votes = Counter(self._fingerprints.values())
+        supporters = votes.pop(hello.fingerprint)
+        strongest_rival = max(votes.values(), default=0)
+        if supporters > strongest_rival:
+            return None
+
+        problem = (
             "the unshared part of this worker's model, such as a frozen backbone, differs from "
             "that of others"
         )
-        if own == maximum and len(self._fingerprints) < self.replicas:
-            return Fault(
-                FaultCode.BUSY, f"{text}; waiting for more workers, to see which one is right"
-            )
-        return Fault(
-            FaultCode.BAD_REQUEST, f"{text}; create it from the same file, or from the job's seed"
-        )
+        have_all_voted = len(self._fingerprints) >= self.replicas
+        if supporters == strongest_rival and not have_all_voted:
+            advice = "waiting for more workers, to see which one is right"
+            return Fault(FaultCode.BUSY, f"{problem}; {advice}")
+        advice = "create it from the same file, or from the job's seed"
+        return Fault(FaultCode.BAD_REQUEST, f"{problem}; {advice}")
 
-    def _refusal(self, hello: Hello, index: int) -> Fault | None:
-        namesake = next(
-            (
-                w
-                for w in self._by_index.values()
-                if w.name == hello.name and w.index != index and w.live
-            ),
-            None,
-        )
-        if namesake is not None:
-            return Fault(
-                FaultCode.NAME_IN_USE,
-                f'worker {namesake.index} already has the name "{hello.name}"',
-            )
-        if hello.fingerprint and (outvoted := self._outvoted(index, hello.fingerprint)) is not None:
-            return outvoted
-        known = self._by_index.get(index)
-        if (
-            known is not None
-            and known.name != hello.name
-            and not known.live
-            and hello.index is None
-        ):
-            return None  # a worker without an index may replace a lost one
-        if hello.attempt <= self.displaced.get(index, {}).get(hello.name, 0):
-            return Fault(
-                FaultCode.REPLACED,
-                f'"{self.names[index]}" has replaced "{hello.name}" at index {index}',
-            )
+    def _check_attempt(self, hello: Hello, index: int) -> Fault | None:
+        """Refuse a worker that has been replaced, or whose attempt is already running."""
+        holder = self._by_index.get(index)
+
+        # A worker without an index may take over that of a lost one, whatever their attempts.
+        is_holder_lost = holder is not None and not holder.live and holder.name != hello.name
+        if hello.index is None and is_holder_lost:
+            return None
+
+        # A worker that has lost its index to another name must restart to get it back.
+        displaced_attempt = self.displaced.get(index, {}).get(hello.name, 0)
+        if hello.attempt <= displaced_attempt:
+            message = f'"{self.names[index]}" has replaced "{hello.name}" at index {index}'
+            return Fault(FaultCode.REPLACED, message)
+
         if hello.attempt < self.attempts.get(index, 0):
-            return Fault(
-                FaultCode.REPLACED,
-                f"attempt {self.attempts[index]} of worker {index} has registered",
-            )
-        if (
-            known is not None
-            and known.live
-            and known.instance != hello.instance
-            and hello.attempt == known.attempt
-        ):
-            return Fault(
-                FaultCode.NAME_IN_USE,
-                f'another live process is "{known.name}" (index {index}, attempt {known.attempt})',
-            )
+            message = f"attempt {self.attempts[index]} of worker {index} has registered"
+            return Fault(FaultCode.REPLACED, message)
+
+        # Two live processes with the same attempt would keep replacing each other.
+        if holder is None or not holder.live:
+            return None
+        if holder.attempt == hello.attempt and holder.instance != hello.instance:
+            identity = f'"{holder.name}" (index {index}, attempt {holder.attempt})'
+            return Fault(FaultCode.NAME_IN_USE, f"another live process is {identity}")
         return None

@@ -10,26 +10,29 @@ worker; a call with an unknown session gets a `Fault`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from fedcore.protocol.reasons import EndReason
+from fedcore.engine.report_kinds import parse_kind
+from fedcore.protocol.reasons import EndReason, Rejection
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from fedcore.engine.report_kinds import ReportKind
     from fedcore.protocol.causes import Departure
     from fedcore.protocol.events import Event
     from fedcore.protocol.messages import (
         FaultCode,
         HeartbeatReply,
         Hello,
+        ReportContent,
         SubmitReply,
         TaskOrder,
         UpdateReport,
         Welcome,
     )
-    from fedcore.protocol.reasons import Phase, Rejection
+    from fedcore.protocol.reasons import Phase
     from fedcore.spec import Spec
 
 
@@ -101,26 +104,62 @@ class RejectUpload:
 
 
 @dataclass(frozen=True, slots=True)
-class SubmitUpdate:
-    """A worker submits an update that it has uploaded, or an evaluation.
+class FailedCheck:
+    """Why an update is rejected."""
 
-    ``rejection`` is the check that the update has failed, if any. ``received_at`` is when its last
-    byte arrived, in engine time.
-    """
+    reason: Rejection
+    detail: str
+    at_worker: bool = False
+    """Whether the worker has run the check itself, and reports the result."""
+
+
+@dataclass(frozen=True, slots=True)
+class SubmitUpdate:
+    """A worker submits the report of a task. Create it with `from_report`."""
 
     session: str
     ticket: int
     round: int
-    report: UpdateReport
-    size_bytes: int = 0
-    rejection: Rejection | None = None
-    detail: str = ""
-    received_at: float | None = None
+    kind: ReportKind
+    content: ReportContent
+    size_bytes: int
+    """Size of the upload; 0 without one."""
+    failed_check: FailedCheck | None
+    received_at: float | None
+    """When the last byte of the upload arrived, in engine time."""
 
     @classmethod
-    def from_report(cls, *arguments: Any) -> SubmitUpdate:
-        """Return the input for a report from the wire."""
-        return cls(*arguments)
+    def from_report(
+        cls,
+        session: str,
+        ticket: int,
+        round_number: int,
+        report: UpdateReport,
+        size_bytes: int = 0,
+        rejection: Rejection | None = None,
+        detail: str = "",
+        received_at: float | None = None,
+    ) -> SubmitUpdate:
+        """Parse a report from the wire.
+
+        ``rejection`` and ``detail`` describe a check that the update has failed at the coordinator.
+        """
+        failed_check = None
+        if report.rejection is not None:
+            failed_check = FailedCheck(report.rejection, report.detail, at_worker=True)
+        elif rejection is not None:
+            failed_check = FailedCheck(rejection, detail)
+        kind = parse_kind(report)
+        return cls(
+            session, ticket, round_number, kind, report, size_bytes, failed_check, received_at
+        )
+
+    def with_violation(self, violation: str) -> SubmitUpdate:
+        """Return this submission as rejected, because it violates the round protocol."""
+        # A worker that has found its own update invalid knows the better reason.
+        if self.failed_check is not None and self.failed_check.at_worker:
+            return self
+        return replace(self, failed_check=FailedCheck(Rejection.HEADER, violation))
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,9 +228,7 @@ class GiveUpWorker:
 
 @dataclass(frozen=True, slots=True)
 class ReviveWorker:
-    """The supervisor restarts a worker that it had given up, because the restart budget
-    was raised.
-    """
+    """The supervisor restarts a worker that it had given up, because the budget was raised."""
 
     index: int
 

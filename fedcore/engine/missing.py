@@ -5,19 +5,52 @@ This feeds the progress, the ``why`` command and timeout messages.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections import defaultdict
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import first_names, one_line
 from fedcore.engine.round import Answered
+from fedcore.engine.slots import sites_by_slot
 from fedcore.engine.state import FINAL_STAGES, Stage
+from fedcore.protocol.causes import DepartureCause
 from fedcore.protocol.progress import MAX_MISSING, Missing
 
 if TYPE_CHECKING:
     from fedcore.engine.dispatcher import Dispatcher
     from fedcore.engine.membership import Worker
+    from fedcore.engine.round import Round
+    from fedcore.engine.sessions import Sessions
     from fedcore.engine.state import SharedState
+    from fedcore.protocol.causes import Departure
+    from fedcore.spec import Site
 
-_NAMED = 20
+_MAX_NAMES = 20
+
+
+class _Reason(NamedTuple):
+    """Why workers are missing, worded for one worker and for several."""
+
+    singular: str
+    plural: str
+
+
+def _that_it(predicate: str) -> _Reason:
+    return _Reason(f"it {predicate}", f"each {predicate}")
+
+
+def _verbatim(text: str) -> _Reason:
+    return _Reason(text, text)
+
+
+def _quoted(text: str) -> _Reason:
+    """Return a reason in the words of a worker or a site.
+
+    These arrive as free text, so only their first word shows whether they have a plural.
+    """
+    subject, _, predicate = one_line(text).partition(" ")
+    if subject == "it" and predicate:
+        return _that_it(predicate)
+    return _verbatim(text)
 
 
 def find_missing(state: SharedState, dispatcher: Dispatcher) -> list[Missing]:
@@ -27,71 +60,91 @@ def find_missing(state: SharedState, dispatcher: Dispatcher) -> list[Missing]:
     """
     if state.stage is Stage.ENDED:
         return []
-    workers, sessions = state.spec.workers, dispatcher.sessions
-    sites = {index: site for site in workers.sites for index in site.slots}
-    steps = dispatcher.protocol.describe_waiting()
-    absent: dict[str, list[str]] = {}
-    busy: dict[str, list[str]] = {}
+    workers = state.spec.workers
+    site_at = sites_by_slot(state.spec)
+    awaited_steps = {} if state.exchange is None else state.exchange.describe_waiting()
+
+    absent: dict[_Reason, list[str]] = defaultdict(list)
+    busy: dict[_Reason, list[str]] = defaultdict(list)
     for index in range(workers.replicas):
-        worker, site = state.members.at(index), sites.get(index)
-        name = (
-            state.members.names.get(index, f"worker-{index}")
-            if site is None
-            else workers.display_name(index, None)
-        )
-        if worker is not None and worker.live:
-            if reason := steps.get(index) or _describe_work(state, dispatcher, worker):
-                busy.setdefault(reason, []).append(name)
-        elif site is not None and site.suspended:
-            absent.setdefault("its site is suspended", []).append(name)
+        site = site_at.get(index)
+        if site is None:
+            name = state.members.names.get(index, f"worker-{index}")
         else:
-            reported = (
-                sessions.site_reports[site.name].reason
-                if site is not None and site.name in sessions.site_reports
-                else ""
-            )
-            absent.setdefault(
-                reported or _describe_absence(state, sessions.left.get(index, ""), index), []
-            ).append(name)
-    groups = [*absent.items(), *busy.items()][:MAX_MISSING]
-    return [
-        Missing(workers=first_names(names, _NAMED), reason=one_line(reason))
-        for reason, names in groups
-    ]
+            name = workers.display_name(index, None)
+
+        worker = state.members.live_at(index)
+        if worker is None:
+            absent[_describe_absence(state, dispatcher.sessions, index, site)].append(name)
+        elif index in awaited_steps:
+            busy[_verbatim(awaited_steps[index])].append(name)
+        elif (work := _describe_work(state, dispatcher, worker)) is not None:
+            busy[work].append(name)
+
+    groups = [*absent.items(), *busy.items()]
+    return [_as_missing(names, reason) for reason, names in groups[:MAX_MISSING]]
 
 
-def _describe_absence(state: SharedState, left: str, index: int) -> str:
-    if left:
-        kind, _, text = left.partition(": ")
-        return text or ("it was stopped" if kind == "left" else kind)
-    if (worker := state.members.at(index)) is not None:
-        return (
-            "it is loading its task and data" if worker.preparing else "it has stopped responding"
-        )
-    return (
-        "it has not reconnected" if index in state.members.attempts else "it has not connected yet"
-    )
+def _as_missing(names: list[str], reason: _Reason) -> Missing:
+    text = reason.singular if len(names) == 1 else reason.plural
+    return Missing(workers=first_names(names, _MAX_NAMES), reason=one_line(text))
 
 
-def _describe_work(state: SharedState, dispatcher: Dispatcher, worker: Worker) -> str:
-    current = state.round
+def _describe_absence(
+    state: SharedState, sessions: Sessions, index: int, site: Site | None
+) -> _Reason:
+    """Return why no live worker has this index. The most specific source of knowledge wins."""
+    if site is not None:
+        if site.suspended:
+            return _verbatim("its site is suspended")
+        site_report = sessions.site_reports.get(site.name)
+        if site_report is not None and site_report.reason:
+            return _quoted(site_report.reason)
+
+    departure = sessions.departures.get(index)
+    if departure is not None and (departure.cause or departure.detail):
+        return _describe_departure(departure)
+
+    worker = state.members.at(index)
+    if worker is not None and worker.preparing:
+        return _that_it("is loading its task and data")
+    if worker is not None:
+        return _that_it("has stopped responding")
+    if index in state.members.attempts:
+        return _Reason("it has not reconnected", "none has reconnected")
+    return _Reason("it has not connected yet", "none has connected yet")
+
+
+def _describe_departure(departure: Departure) -> _Reason:
+    if departure.detail:
+        return _quoted(departure.detail)
+    if departure.cause == DepartureCause.LEFT:
+        return _that_it("was stopped")
+    return _quoted(departure.cause)
+
+
+def _describe_work(state: SharedState, dispatcher: Dispatcher, worker: Worker) -> _Reason | None:
+    """Return what a live worker owes, or None if the job is not waiting for it."""
     if dispatcher.initialization.expects(worker, 0):
-        return "it is creating the initial weights"
+        return _that_it("is creating the initial weights")
     if state.stage in FINAL_STAGES and dispatcher.final.is_waiting_for(worker):
-        return (
-            "it is evaluating the final model"
-            if state.stage is Stage.EVALUATING
-            else "it is finishing with the final model"
-        )
-    if state.stage is not Stage.OPEN or current is None:
-        return ""
-    if worker.index in current.pending_tests:
-        return "it is still evaluating"
-    participant = current.participants.get(worker.index)
+        if state.stage is Stage.EVALUATING:
+            return _that_it("is evaluating the final model")
+        return _that_it("is finishing with the final model")
+    if state.stage is Stage.OPEN and state.round is not None:
+        return _describe_round_work(state.round, worker.index)
+    return None
+
+
+def _describe_round_work(current: Round, index: int) -> _Reason | None:
+    if index in current.pending_tests:
+        return _that_it("is still evaluating")
+    participant = current.participants.get(index)
     if participant is None or participant.answered is Answered.ACCEPTED:
-        return ""
+        return None
     if participant.answered is Answered.DECLINED:
-        return f"it has declined this round: {participant.reason}"
+        assert participant.decline is not None
+        return _that_it(f"has declined this round: {participant.decline.text}")
     if participant.answered is Answered.EXHAUSTED:
-        return "its update has failed twice; it is asked again at the round's deadline"
-    return "it is still training"
+        return _verbatim("its update has failed twice; it is asked again at the round's deadline")
+    return _that_it("is still training")

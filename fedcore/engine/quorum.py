@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING
 from fedcore.protocol.reasons import Outcome
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
-    from fedcore.engine.state import SharedState
     from fedcore.spec import Quorum
 
 
@@ -29,18 +31,17 @@ def grace_seconds(quorum: Quorum, quorum_took_seconds: float) -> float:
     return max(GRACE_FLOOR_SECONDS, GRACE_SHARE * quorum_took_seconds)
 
 
-def closing_outcome(current: Round, state: SharedState, now: float) -> Outcome | None:
-    """Return the outcome if a round can close now, or None if it stays open.
+def closing_outcome(
+    current: Round, live: Iterable[Worker], now: float, *, allows_long_grace: bool
+) -> Outcome | None:
+    """Return the outcome if a round that has its quorum can close now, or None if it stays open.
 
-    It needs the required updates. It then waits for the other live participants until the grace
-    period is over. Unless the job sets ``graceSeconds``, it waits until its deadline for those that
-    cannot be given less work, because they would miss every round.
+    It waits for the other live participants until the grace period is over. With
+    ``allows_long_grace``, it keeps waiting for those that cannot be given less work, because they
+    would miss every round.
     """
-    if current.accepted < state.required:
-        return None
     is_grace_over = current.grace_at is not None and now >= current.grace_at
-    allows_long_grace = state.spec.quorum.grace_seconds is None and not state.is_overdue(now)
-    for worker in state.members.live():
+    for worker in live:
         participant = current.participants.get(worker.index)
         if participant is None or participant.answered is not None or not participant.waited_for:
             continue
@@ -48,7 +49,9 @@ def closing_outcome(current: Round, state: SharedState, now: float) -> Outcome |
             return None
         if participant.has_long_grace and allows_long_grace:
             return None
-    return Outcome.FULL if current.accepted == len(current.participants) else Outcome.QUORUM
+    if current.accepted == len(current.participants):
+        return Outcome.FULL
+    return Outcome.QUORUM
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,34 +78,37 @@ class QuorumMet:
         """Whether there is a quorum."""
         return not (self.short or self.missed)
 
-    def with_strength(self, *, short: bool, now: float) -> QuorumMet:
+    def with_shortage(self, *, short: bool, now: float) -> QuorumMet:
         """Return the new state, given whether too few workers are live now."""
         if short == self.short:
             return self
-        return _clocked(replace(self, short=short, missed=self.missed and short), now)
+        if short:
+            return _with_clock(replace(self, short=True), now)
+        return QuorumMet()
 
     def with_deadline_missed(self, now: float) -> QuorumMet:
         """Return the state after a round deadline has passed without a quorum."""
-        return _clocked(replace(self, missed=True), now)
+        return _with_clock(replace(self, missed=True), now)
 
     def with_round_closed(self, now: float) -> QuorumMet:
         """Return the state after a round has closed."""
-        return _clocked(replace(self, missed=False), now)
+        return _with_clock(replace(self, missed=False), now)
 
     def lost_seconds(self, now: float) -> float:
         """Return how long the quorum has been lost; 0 while it is met."""
         return 0.0 if self.since is None else self.carried + now - self.since
 
     def lost_at(self, loss_grace_seconds: float) -> float | None:
-        """Return when the job ends for lack of a quorum; None while it is met, or if the job waits
-        forever.
-        """
+        """Return when the job ends for lack of a quorum; None if it has one or waits forever."""
         if self.since is None or not loss_grace_seconds:
             return None
         return self.since + loss_grace_seconds - self.carried
 
 
-def _clocked(quorum: QuorumMet, now: float) -> QuorumMet:
+def _with_clock(quorum: QuorumMet, now: float) -> QuorumMet:
+    """Start the clock of a quorum that has just been lost, and reset that of one that is met."""
     if quorum.met:
-        return replace(quorum, since=None, carried=0.0)
-    return quorum if quorum.since is not None else replace(quorum, since=now)
+        return QuorumMet()
+    if quorum.since is None:
+        return replace(quorum, since=now)
+    return quorum

@@ -1,5 +1,4 @@
-"""Restart policy for the operator's pods and the processes of `fedcore run`: whether and when to
-restart a process that has ended.
+"""Whether and when to restart a pod of the operator, or a process of `fedcore run`.
 
 The caller translates exit codes and pod states to a `Cause`. Times are seconds on any clock, as
 long as it is always the same.
@@ -20,6 +19,8 @@ FREE_DISRUPTIONS = 3
 """Number of consecutive disruptions after which a process restarts without backoff. The limit
 exists because a pod can cause its own eviction, for example by filling the disk.
 """
+_MAX_DOUBLINGS = 16
+"""This is far beyond the longest backoff, and prevents overflow."""
 
 
 class Cause(StrEnum):
@@ -77,8 +78,7 @@ class RestartPolicy:
 
     def backoff(self, streak: int) -> float:
         """Return the delay in seconds after this many consecutive exits."""
-        # The cap is far beyond the longest backoff, and prevents overflow.
-        doublings = min(streak - 1, 16)
+        doublings = min(streak - 1, _MAX_DOUBLINGS)
         return min(self.backoff_seconds * 2.0**doublings, self.max_backoff_seconds)
 
 
@@ -101,13 +101,20 @@ def after_end(
     """
     if cause is Cause.FINISHED:
         return record
-    if cause is Cause.FATAL or (cause is Cause.FAILED and record.restarts >= policy.max_restarts):
+    if cause is Cause.FATAL:
         return GaveUp(record, cause)
-    lasted = started_at is not None and ended_at - started_at >= policy.stable_seconds
-    streak = 1 if lasted else record.streak + 1
-    free = cause is Cause.DISRUPTED and streak <= FREE_DISRUPTIONS
-    not_before = ended_at if free else ended_at + policy.backoff(streak)
-    following = replace(record, attempt=record.attempt + 1, streak=streak, not_before=not_before)
+    if cause is Cause.FAILED and record.restarts >= policy.max_restarts:
+        return GaveUp(record, cause)
+
+    was_stable = started_at is not None and ended_at - started_at >= policy.stable_seconds
+    streak = 1 if was_stable else record.streak + 1
+    if cause is Cause.DISRUPTED and streak <= FREE_DISRUPTIONS:
+        not_before = ended_at
+    else:
+        not_before = ended_at + policy.backoff(streak)
+
+    next_attempt = replace(record, attempt=record.attempt + 1, streak=streak, not_before=not_before)
+    # A disruption is not the process's fault, so it does not use the budget.
     if cause is Cause.DISRUPTED:
-        return replace(following, disruptions=record.disruptions + 1)
-    return replace(following, restarts=record.restarts + 1)
+        return replace(next_attempt, disruptions=record.disruptions + 1)
+    return replace(next_attempt, restarts=record.restarts + 1)

@@ -1,4 +1,4 @@
-"""A round: its participants, their updates, and whether it can close."""
+"""A round: its participants and their updates."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from fedcore.metrics.pooling import ClientMetrics, combine
+from fedcore.protocol.causes import Decline, DeclineCause  # noqa: TC001 - pydantic reads the annotations
 
 MAX_REJECTIONS = 2
 """After this many rejected updates, the round no longer waits for the worker."""
@@ -17,6 +18,7 @@ class Answered(StrEnum):
     ACCEPTED = "accepted"
     DECLINED = "declined"
     EXHAUSTED = "exhausted"
+    """Its updates were rejected `MAX_REJECTIONS` times."""
 
 
 @dataclass(slots=True)
@@ -38,17 +40,17 @@ class Participant:
     sent_at: float | None = None
     """When the task was last sent; None before that, and after a restart of the coordinator."""
     done: float = 0.0
+    """Fraction of the task that is done, as last reported."""
     answered: Answered | None = None
-    reason: str = ""
-    """Why it declined."""
+    decline: Decline | None = None
+    """Why it last declined. This stays set if it is asked again."""
     rejections: int = 0
 
     def ask_again(self) -> None:
-        """Let a worker that declined or was rejected answer again, because the round needs more
-        updates.
-        """
+        """Let a worker that has declined, or whose updates were rejected, answer again."""
         if self.answered is not Answered.ACCEPTED:
-            self.answered, self.rejections = None, 0
+            self.answered = None
+            self.rejections = 0
 
     def reject(self) -> None:
         """Count a rejected update."""
@@ -74,8 +76,10 @@ class Round:
     results: dict[int, ClientMetrics] = field(default_factory=dict)
     """Samples and training metrics of each accepted update, by index of the worker."""
     lost: int = 0
+    """Number of workers that were lost during the round."""
     deadlines_missed: int = 0
     evaluate_base: bool = False
+    """Whether the participants evaluate the base before they train."""
     evaluations: dict[int, ClientMetrics] = field(default_factory=dict)
     """Validation metrics of the round's base, by index of the worker."""
     tests: dict[int, ClientMetrics] = field(default_factory=dict)
@@ -101,13 +105,34 @@ class Round:
     @property
     def done(self) -> float:
         """Fraction of all tasks that is done, 0 to 1, as last reported."""
-        shares = [one.done if one.answered is None else 1.0 for one in self.participants.values()]
-        return sum(shares) / len(shares) if shares else 0.0
+        if not self.participants:
+            return 0.0
+        shares = [
+            participant.done if participant.answered is None else 1.0
+            for participant in self.participants.values()
+        ]
+        return sum(shares) / len(shares)
+
+    def is_for(self, number: int, base: str) -> bool:
+        """Return whether this is the round that a worker means."""
+        return number == self.number and base == self.base
+
+    def declined_for(self, cause: DeclineCause) -> dict[int, Decline]:
+        """Return the declines with this cause that still stand, by index of the worker."""
+        declines = {}
+        for index, participant in self.participants.items():
+            if participant.answered is not Answered.DECLINED:
+                continue
+            assert participant.decline is not None
+            if participant.decline.cause is cause:
+                declines[index] = participant.decline
+        return declines
 
     def accept(self, index: int, training: ClientMetrics, now: float) -> None:
         """Accept an update."""
-        self.participants[index].answered = Answered.ACCEPTED
-        self.participants[index].is_late = self.grace_at is not None and now > self.grace_at
+        participant = self.participants[index]
+        participant.answered = Answered.ACCEPTED
+        participant.is_late = self.grace_at is not None and now > self.grace_at
         self.counted.append(index)
         self.results[index] = training
         if self.first_accepted_at is None:
@@ -118,4 +143,10 @@ class Round:
         for index in self.counted:
             self.participants[index].answered = None
         self.counted.clear()
-        self.first_accepted_at = self.quorum_at = self.grace_at = None
+        self.forget_times()
+
+    def forget_times(self) -> None:
+        """Forget when the first update and the quorum arrived, and the grace period after it."""
+        self.first_accepted_at = None
+        self.quorum_at = None
+        self.grace_at = None

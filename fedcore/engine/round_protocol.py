@@ -1,177 +1,99 @@
-"""How the updates of a round become an aggregate: the interface, and the plain protocol, in which
-each worker uploads its update.
-"""
+"""How the updates of a round become an aggregate: the interface, and the plain protocol."""
 
 # ruff: noqa: ARG002 - the arguments are for subclasses
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
 from fedcore.engine import messages as msg
+from fedcore.engine.exchange import Conclusion
 from fedcore.engine.feature import Feature
+from fedcore.engine.report_kinds import UploadedUpdate, sum_answer_of
 from fedcore.engine.sampling import sample_workers
 from fedcore.protocol.reasons import Result
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
+    from fedcore.engine.exchange import WorkerExchange
     from fedcore.engine.membership import Worker
+    from fedcore.engine.report_kinds import ReportKind
     from fedcore.engine.round import Round
-    from fedcore.metrics.pooling import ClientMetrics
-    from fedcore.protocol.messages import Hello, SumAnswer, TaskOrder, UpdateReport
+    from fedcore.protocol.messages import SumAnswer
     from fedcore.protocol.reasons import Outcome
 
 
-class Aggregate(NamedTuple):
-    """Returned by a protocol when the round can close."""
-
-    outcome: Outcome
-    opening: Any = None
-    """What the aggregator needs to decode the sum, see `AggregateRound`."""
-
-
 class RoundProtocol(Feature, ABC):
-    """Decides how accepted answers become an aggregate. A job has exactly one.
+    """Decides how the reports of a round become an aggregate. A job has exactly one.
 
-    A protocol may need an *exchange*: further orders and answers after the workers have trained or
-    evaluated, such as the key sharing and unmasking of secure aggregation. The workers in an
-    exchange are its *members*. A protocol without an exchange implements only the abstract methods.
+    A report passes through `screen`, `judge` and `accept`. When the round has enough of them,
+    `conclude` closes it, or begins a `WorkerExchange`.
     """
 
-    requirement = "the round protocol needs them"
-    """The explanation in a job's end message if enough workers remain, but too few of them pass
-    `count_usable`."""
-    evaluates_once = False
-    """If True, skip the final evaluation of a model that has already been evaluated."""
-
     @abstractmethod
-    def verify(self, worker: Worker, report: UpdateReport) -> str:
-        """Return why a report violates the protocol, or an empty string."""
+    def screen(self, worker: Worker, submission: msg.SubmitUpdate) -> msg.SubmitUpdate:
+        """Return a submission as the engine and the features may see it.
 
-    @abstractmethod
-    def accept(self, worker: Worker, event: msg.SubmitUpdate, arrived: float) -> None:
-        """Accept a valid answer for the open round, with its time of arrival."""
-
-    @abstractmethod
-    def conclude(self, current: Round, outcome: Outcome, now: float) -> Aggregate | None:
-        """Return the aggregate of a round that has enough answers, or enter ``Stage.SUMMING`` to
-        start an exchange and return None.
+        Remove what the job must not publish, and mark a violation of the protocol with
+        `SubmitUpdate.with_violation`. Nothing has been recorded before this call.
         """
 
-    def redact_hello(self, hello: Hello) -> Hello:
-        """Return an admitted registration without the fields that the job must not publish."""
-        return hello
+    def judge(self, worker: Worker, kind: ReportKind | None) -> Result | None:
+        """Return whether a report is accepted, stale or a duplicate; None lets the engine decide.
 
-    def redact_report(self, report: UpdateReport) -> UpdateReport:
-        """Return a report without the fields that the job must not publish.
-
-        The engine and the features see only the result.
+        ``kind`` is None if the worker is only starting its upload.
         """
-        return report
+        return None
+
+    @abstractmethod
+    def accept(self, worker: Worker, submission: msg.SubmitUpdate, arrived: float) -> None:
+        """Accept a valid report for the open round, with its time of arrival."""
+
+    @abstractmethod
+    def conclude(self, current: Round, outcome: Outcome) -> Conclusion | WorkerExchange:
+        """Conclude a round that has enough reports, or return the exchange that has to follow."""
 
     def sample(self, current: Round, now: float) -> list[Worker]:
         """Return the live workers to add to the round's participants."""
         return sample_workers(self.state, current, now)
 
     def count_usable(self, indexes: Collection[int]) -> int:
-        """Return how many updates would count towards the quorum if exactly these
-        workers answered.
-        """
+        """Return how many updates would count towards the quorum if these workers answered."""
         return len(indexes)
 
-    def judge(self, worker: Worker, report: UpdateReport | None, *, upload: bool) -> Result | None:
-        """Return whether an answer is accepted, stale or a duplicate, or None to let the engine
-        decide.
-
-        ``report`` is None if the worker is only starting its upload.
-        """
-        return None
-
-    # -- the exchange ------------------------------------------------------------------------------
-
-    @property
-    def members(self) -> Collection[int] | None:
-        """Indexes of the workers that take part in the exchange; None if there is no exchange."""
-        return None
-
-    def order_for(self, index: int) -> TaskOrder | None:
-        """Return the next order of a member, if it has one."""
-        return None
-
-    def describe_waiting(self) -> dict[int, str]:
-        """Return what the exchange is waiting for, by the index of each member that has yet to
-        answer.
-        """
-        return {}
-
-    def accept_step(self, index: int, answer: SumAnswer) -> None:
-        """Accept a member's answer to an order from `order_for`."""
-
-    def reject_upload(self, index: int) -> bool:
-        """Handle a member's invalid upload: stop waiting for it, and return whether the exchange
-        was waiting for it.
-        """
-        return False
-
-    def has_updates(self) -> bool:
-        """Return whether an update has arrived in the open round."""
-        return (
-            self.state.round is not None
-            and self.state.round_open
-            and bool(self.state.round.counted)
-        )
-
-    def advance(self, current: Round, now: float) -> Aggregate | None:
-        """Continue the exchange, and return the aggregate once it is complete."""
-        return None
-
-    def on_stored(self) -> None:
-        """Continue the exchange now that its sum is on disk (`SumIsDurable`)."""
+    def describe_requirement(self) -> str:
+        """Say why a job ends in which enough workers remain, but too few pass `count_usable`."""
+        return "the round protocol needs them"
 
     def resume(self, now: float) -> bool:
         """Continue an exchange that a restart has interrupted, and return whether there was one."""
         return False
 
-    def reset(self) -> None:
-        """Discard the current exchange, if any."""
-
-    def combine_evaluations(self, deferred: Mapping[int, SumAnswer]) -> None:
-        """Start an exchange for the deferred evaluations of the final model, if that
-        is possible.
-        """
-
-    def evaluations(self) -> dict[int, ClientMetrics]:
-        """Return the metrics from the exchange that `combine_evaluations` started, by index."""
-        return {}
+    def combine_evaluations(self, offers: Mapping[int, SumAnswer]) -> WorkerExchange | None:
+        """Return the exchange that collects the deferred evaluations of the final model."""
+        return None
 
 
 class PlainRounds(RoundProtocol):
-    """Each update is added to the aggregate as it arrives."""
+    """Each worker uploads its update, which is added to the aggregate as it arrives."""
 
-    def verify(self, worker: Worker, report: UpdateReport) -> str:
+    def screen(self, worker: Worker, submission: msg.SubmitUpdate) -> msg.SubmitUpdate:
         """Refuse the messages of other protocols."""
-        return (
-            ""
-            if report.sum is None
-            else "it is for secure aggregation, which this job does not use"
+        if sum_answer_of(submission.kind) is None:
+            return submission
+        return submission.with_violation(
+            "it is for secure aggregation, which this job does not use"
         )
 
-    def accept(self, worker: Worker, event: msg.SubmitUpdate, arrived: float) -> None:
+    def accept(self, worker: Worker, submission: msg.SubmitUpdate, arrived: float) -> None:
         """Add the update."""
-        self.state.emit(
-            msg.Merge(event.report.upload, worker.name, event.report.samples, worker.index)
-        )
-        self.state.record_update(
-            worker,
-            event.round,
-            Result.ACCEPTED,
-            arrived,
-            size_bytes=event.size_bytes,
-            report=event.report,
-        )
+        assert isinstance(submission.kind, UploadedUpdate)
+        upload = submission.kind.upload
+        self.state.emit(msg.Merge(upload, worker.name, submission.content.samples, worker.index))
+        self.state.record_submission(worker, submission, Result.ACCEPTED, arrived)
 
-    def conclude(self, current: Round, outcome: Outcome, now: float) -> Aggregate:
+    def conclude(self, current: Round, outcome: Outcome) -> Conclusion:
         """Close the round at once."""
-        return Aggregate(outcome)
+        return Conclusion(outcome)

@@ -1,5 +1,7 @@
-"""Measure round trips: the time from sending a training task until the worker delivers its update
-or abandons the task.
+"""Measure round trips.
+
+A round trip lasts from sending a training task until the worker delivers its update or abandons the
+task.
 """
 
 from __future__ import annotations
@@ -11,9 +13,7 @@ if TYPE_CHECKING:
 
 
 class RoundTripTimer:
-    """Tracks when each worker was sent its last two training tasks, and whether it has answered
-    them.
-    """
+    """Tracks when each worker was sent its last two training tasks, and if it has answered."""
 
     def __init__(self) -> None:
         self._sent_at: dict[int, dict[int, float]] = {}
@@ -25,16 +25,15 @@ class RoundTripTimer:
 
     def start(self, worker: Worker, round_number: int, now: float) -> None:
         """Record that a task was sent."""
-        recent = {
-            number: at
-            for number, at in self._sent_at.get(worker.index, {}).items()
-            if number >= round_number - 1
-        }
-        self._sent_at[worker.index] = recent | {round_number: now}
+        earlier = self._sent_at.get(worker.index, {})
+        recent = {number: time for number, time in earlier.items() if number >= round_number - 1}
+        recent[round_number] = now
+        self._sent_at[worker.index] = recent
 
     def complete(self, worker: Worker, round_number: int, now: float) -> float | None:
-        """Record that a task was answered, and return its round trip in seconds; None if this
-        process did not send it.
+        """Record that a task was answered, and return its round trip in seconds.
+
+        Return None if this process did not send the task.
         """
         self._last_answered[worker.index] = round_number
         self._superseded.pop(worker.session, None)
@@ -46,9 +45,10 @@ class RoundTripTimer:
 
         Only an unanswered training task counts.
         """
-        newest = max(self._sent_at.get(worker.index, {}), default=0)
-        if self._last_answered.get(worker.index, 0) < round_number == newest:
-            self._superseded[worker.session] = newest
+        last_sent = max(self._sent_at.get(worker.index, {}), default=0)
+        last_answered = self._last_answered.get(worker.index, 0)
+        if round_number == last_sent and last_answered < last_sent:
+            self._superseded[worker.session] = round_number
 
     def take_superseded(self, session: str) -> int | None:
         """Return and forget the round of the task that a session was told to abandon, if any."""

@@ -21,43 +21,42 @@ def sampling_order(state: SharedState, round_number: int) -> Iterable[int]:
     """Return the indexes of all declared workers in the order in which a round selects them."""
     if state.needed is not None:
         return state.needed
-    replicas = state.spec.workers.trainers
-    return (
-        shuffled_indexes(state.spec.seed, round_number, replicas)
-        if state.samples_workers
-        else range(replicas)
-    )
+    trainers = state.spec.workers.trainers
+    if state.samples_workers:
+        return shuffled_indexes(state.spec.seed, round_number, trainers)
+    return range(trainers)
 
 
 def sample_workers(state: SharedState, current: Round, now: float) -> list[Worker]:
     """Return the live workers to add to the round so that it reaches its sample size."""
-    missing = state.sample_size - sum(
-        is_contributing(state, current, index) for index in current.participants
-    )
-    if missing <= 0:
+    contributing = [
+        index for index in current.participants if is_contributing(state, current, index)
+    ]
+    vacancies = state.sample_size - len(contributing)
+    if vacancies <= 0:
         return []
     order = sampling_order(state, current.number)
     # After a restart, wait for the original sample instead of replacing it.
     if now < state.rejoin_until:
         order = islice(order, state.sample_size)
-    return list(islice(available(state, current, order), missing))
+    return list(islice(available(state, current, order), vacancies))
 
 
 def available(state: SharedState, current: Round, indexes: Iterable[int]) -> Iterator[Worker]:
     """Yield the workers at these indexes that are live, can train, and are not participants yet."""
-    known = (state.members.at(index) for index in indexes if index not in current.participants)
-    return (
-        worker
-        for worker in known
-        if worker is not None and worker.live and TaskKind.TRAIN in worker.kinds
-    )
+    for index in indexes:
+        if index in current.participants:
+            continue
+        worker = state.members.live_at(index)
+        if worker is not None and TaskKind.TRAIN in worker.kinds:
+            yield worker
 
 
 def is_contributing(state: SharedState, current: Round, index: int) -> bool:
     """Return whether a worker is a participant that has delivered its update, or still may."""
-    participant, worker = current.participants.get(index), state.members.at(index)
+    participant = current.participants.get(index)
     if participant is None:
         return False
-    return participant.answered is Answered.ACCEPTED or (
-        participant.answered is None and worker is not None and worker.live
-    )
+    if participant.answered is None:
+        return state.members.live_at(index) is not None
+    return participant.answered is Answered.ACCEPTED

@@ -15,6 +15,7 @@ from fedcore.engine.membership import Worker
 from fedcore.engine.round import Answered
 from fedcore.engine.state import rounded
 from fedcore.engine.welcome import make_welcome
+from fedcore.protocol.causes import Departure, DepartureCause
 from fedcore.protocol.events import SiteReported, WorkerLeft, WorkerLost, WorkerRegistered
 from fedcore.protocol.messages import FaultCode, HeartbeatReply, TaskKind, TaskOrder
 
@@ -22,36 +23,35 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.engine.feature import Feature
-    from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import Welcome
+    from fedcore.protocol.messages import Hello, Welcome
     from fedcore.spec import Spec
 
 RETIRED = "Retired"
 """Reason in the stop order of a worker that was removed by scaling down."""
 SITE_REMOVED = "its site is suspended, or was removed from the job"
 """Reason in `WorkerLeft` if the worker's site has lost its slot."""
-STALLED = "stalled"
-"""Prefix of the reason in `WorkerLeft` if the worker was restarted because its task made no
-progress."""
+_OUTVOTED = "its fingerprint differs from that of most workers"
+
+WAIT = TaskOrder(kind=TaskKind.WAIT)
+RETIRE = TaskOrder(kind=TaskKind.STOP, reason=RETIRED)
 SUPERSEDED = HeartbeatReply(superseded=True, deadline_seconds=0.0)
 
 
 class Sessions:
     """The sessions of the workers, and their long polls."""
 
-    def __init__(
-        self, state: SharedState, protocol: RoundProtocol, features: Sequence[Feature]
-    ) -> None:
+    def __init__(self, state: SharedState, features: Sequence[Feature]) -> None:
         self._state = state
-        self._protocol = protocol
         self._features = features
         self._timeouts: list[tuple[float, str]] = []
+        """A heap of the times at which sessions would be lost. A sign of life does not update it;
+        `next_timeout` does."""
         self.polls = Polls()
         self.lost_at: dict[int, float] = {}
         """When each worker last left or was lost, by index. A restart of the coordinator counts as
         losing all workers."""
-        self.left: dict[int, str] = {}
+        self.departures: dict[int, Departure] = {}
         """Why each worker left, by index. An entry is removed when the worker returns."""
         self.site_reports: dict[str, msg.ReportSite] = {}
         """What each site has last said, by name."""
@@ -59,112 +59,116 @@ class Sessions:
         """Whether the task implements ``finish``. False until a worker with that method has
         registered."""
 
-    def register(self, event: msg.RegisterWorker, now: float) -> Welcome | msg.Fault:
+    def register(self, request: msg.RegisterWorker, now: float) -> Welcome | msg.Fault:
         """Admit or refuse a worker, and return the reply."""
         state = self._state
         if state.end is not None:
             return msg.Fault(FaultCode.FINISHED, str(state.end.reason))
-        features = features_for(self._features, state, event.hello.index)
-        if faults := [
-            fault
-            for feature in features
-            if (fault := feature.check_worker(event.hello)) is not None
-        ]:
-            # Waiting cannot undo a refusal.
-            return next((fault for fault in faults if fault.code is not FaultCode.BUSY), faults[0])
-        hello = (
-            event.hello
-            if state.is_evaluator(event.hello.index)
-            else self._protocol.redact_hello(event.hello)
-        )
-        decided = state.members.register(hello, event.session, now)
-        if isinstance(decided, msg.Fault):
-            return decided
-        worker = decided.worker
-        if decided.displaced:
-            self._release(decided.displaced)
-        # Remove earlier workers whose fingerprint is now outvoted. They will register again, and be
-        # refused.
-        for other in [
-            w
-            for w in state.members.registered()
-            if worker.fingerprint and w.fingerprint not in {"", worker.fingerprint}
-        ]:
-            self.remove(other, "its fingerprint differs from that of most workers", now)
+
+        # 1. The features and the rules of membership may turn the worker away.
+        features = features_for(self._features, state, request.hello.index)
+        hello = _admit(features, request.hello)
+        if isinstance(hello, msg.Fault):
+            return hello
+        registration = state.members.register(hello, request.session, now)
+        if isinstance(registration, msg.Fault):
+            return registration
+        worker = registration.worker
+
+        # 2. Clean up after the processes that it replaces or outvotes.
+        if registration.previous_session:
+            self._release(registration.previous_session)
+        if worker.fingerprint:
+            self._remove_outvoted(worker.fingerprint, now)
         if hello.stalled:
-            self._note_left(worker, f"{STALLED}: {hello.stalled}, and is being restarted", now)
+            detail = f"{hello.stalled}, and is being restarted"
+            self._note_left(worker, Departure.with_detail(DepartureCause.STALLED, detail), now)
+
+        # 3. It takes part once it has loaded its data.
         if not worker.preparing:
-            self._admit(worker, decided.kind, has_stalled=bool(hello.stalled))
+            self._activate(worker)
+            self._rejoin_round(worker, has_stalled=bool(hello.stalled))
+
+        # 4. The features extend the reply, and may find that another worker has to go.
         welcome = make_welcome(state.spec, state.run_id, worker)
         for feature in features:
             welcome = feature.on_register(hello, welcome)
-            for other, reason in feature.evictions():
-                self.remove(other, reason, now)
+        for evicted, reason in state.evictions:
+            self.remove(evicted, Departure(reason), now)
+        state.evictions.clear()
         return welcome
 
-    def _admit(self, worker: Worker, kind: str, *, has_stalled: bool) -> None:
+    def _remove_outvoted(self, fingerprint: str, now: float) -> None:
+        """Remove the workers with another fingerprint. They will register again, and be refused."""
+        for worker in list(self._state.members.registered()):
+            if worker.fingerprint and worker.fingerprint != fingerprint:
+                self.remove(worker, Departure(_OUTVOTED), now)
+
+    def _activate(self, worker: Worker) -> None:
+        """Let a worker take part, and forget the failures of its predecessors."""
+        self._state.given_up.pop(worker.index, None)
+        self.departures.pop(worker.index, None)
+        if TaskKind.FINISH in worker.kinds:
+            self.can_finish = True
+        self._note_live(worker, worker.registration_kind)
+
+    def _rejoin_round(self, worker: Worker, *, has_stalled: bool) -> None:
+        """Update the latest round for a participant that has registered again."""
         state = self._state
-        heapq.heappush(self._timeouts, (worker.silent_at, worker.session))
-        state.given_up.pop(worker.index, None)
-        self.left.pop(worker.index, None)
-        self.can_finish |= TaskKind.FINISH in worker.kinds
-        participant = (
-            state.round.participants.get(worker.index)
-            if state.round is not None and state.round_open
-            else None
-        )
-        is_needed = (
-            worker.index in state.spec.workers.site_slots
-            and state.members.live_count <= state.required
-        )
-        if participant is not None and participant.answered is Answered.EXHAUSTED and is_needed:
-            # The site may have been repaired, and the deadline may be days away.
+        if state.round is None or worker.index not in state.round.participants:
+            return
+        participant = state.round.participants[worker.index]
+
+        # A site may have been repaired, and the deadline may be days away.
+        is_site = worker.index in state.spec.workers.site_slots
+        is_needed = state.round_open and state.members.live_count <= state.required
+        if participant.answered is Answered.EXHAUSTED and is_site and is_needed:
             participant.ask_again()
-        starts_over = has_stalled or kind != "reconnect"
-        if starts_over and state.round is not None and worker.index in state.round.participants:
-            state.round.participants[worker.index].waited_for = False
-        state.record(
+
+        # A new process begins the task from the start, so it would hold up the others.
+        if has_stalled or worker.registration_kind != "reconnect":
+            participant.waited_for = False
+
+    def _note_live(self, worker: Worker, kind: str) -> None:
+        """Watch a worker for silence, and record that it is there."""
+        heapq.heappush(self._timeouts, (worker.silent_at, worker.session))
+        self._state.record(
             WorkerRegistered(
                 worker=worker.name, attempt=worker.attempt, kind=kind, samples=worker.samples
             )
         )
 
-    def caller(self, session: str, now: float, ticket: int | None = None) -> Worker | None:
+    def hear_from(self, session: str, now: float, ticket: int | None = None) -> Worker | None:
         """Return the worker of a session and mark it as live.
 
-        If there is none, answer the call with a fault.
+        If there is none, answer the call that has this ticket with a fault.
         """
         state = self._state
-        found = state.members.find(session)
-        if isinstance(found, msg.Fault):
+        worker = state.members.find(session)
+        if isinstance(worker, msg.Fault):
             if ticket is not None:
-                state.answer(ticket, found)
+                state.answer(ticket, worker)
             return None
-        if state.members.hear(found, now):
-            heapq.heappush(self._timeouts, (found.silent_at, session))
-            state.record(
-                WorkerRegistered(
-                    worker=found.name,
-                    attempt=found.attempt,
-                    kind="reconnect",
-                    samples=found.samples,
-                )
-            )
-        return found
+        was_lost = state.members.hear(worker, now)
+        if was_lost:
+            self._note_live(worker, "reconnect")
+        return worker
 
-    def remove(self, worker: Worker, reason: str, now: float) -> None:
+    def remove(self, worker: Worker, departure: Departure, now: float) -> None:
         """End the session of a worker."""
         self._release(worker.session)
         self._state.members.remove(worker)
-        self._note_left(worker, reason, now)
+        self._note_left(worker, departure, now)
 
-    def _note_left(self, worker: Worker, reason: str, now: float) -> None:
-        self.lost_at[worker.index], self.left[worker.index] = now, reason
-        self._state.record(WorkerLeft(worker=worker.name, reason=reason))
+    def _note_left(self, worker: Worker, departure: Departure, now: float) -> None:
+        self.lost_at[worker.index] = now
+        self.departures[worker.index] = departure
+        self._state.record(WorkerLeft(worker=worker.name, reason=departure.to_wire()))
 
     def note_site(self, report: msg.ReportSite) -> None:
         """Record what a site says, if that has changed."""
-        if report != self.site_reports.get(report.site, msg.ReportSite(report.site, "")):
+        previous = self.site_reports.get(report.site, msg.ReportSite(report.site, reason=""))
+        if report != previous:
             self._state.record(
                 SiteReported(site=report.site, reason=report.reason, note=report.note)
             )
@@ -172,47 +176,54 @@ class Sessions:
 
     def apply_spec(self, old: Spec, now: float) -> None:
         """Remove the workers for which the changed spec no longer has a slot."""
-        state, workers = self._state, self._state.spec.workers
+        members = self._state.members
+        workers = self._state.spec.workers
         if workers.replicas != old.workers.replicas:
-            for worker in state.members.resize(workers.replicas):
-                parked = self.polls.take(worker.session, PollKind.TASK)
-                if parked is not None:
-                    state.answer(parked.ticket, TaskOrder(kind=TaskKind.STOP, reason=RETIRED))
-                self._release(worker.session)
-                state.record(WorkerLeft(worker=worker.name, reason=RETIRED))
-        keys = workers.site_keys
-        for index, key in old.workers.site_keys.items():
-            guest = state.members.at(index)
-            if guest is not None and keys.get(index) != key:
-                self.remove(guest, SITE_REMOVED, now)
+            for surplus in members.resize(workers.replicas):
+                self._retire(surplus)
+
+        # A site loses its slot if it is suspended or removed, or if its key is replaced.
+        new_keys = workers.site_keys
+        for index, old_key in old.workers.site_keys.items():
+            worker = members.at(index)
+            if worker is not None and new_keys.get(index) != old_key:
+                self.remove(worker, Departure(SITE_REMOVED), now)
+
+    def _retire(self, worker: Worker) -> None:
+        """Tell a worker that was removed by scaling down to stop."""
+        request = self.polls.take(worker.session, PollKind.TASK)
+        if request is not None:
+            self._state.answer(request.ticket, RETIRE)
+        self._release(worker.session)
+        self._state.record(WorkerLeft(worker=worker.name, reason=RETIRED))
 
     def next_timeout(self) -> float | None:
-        """Return the earliest time at which a silent worker counts as lost; None if no worker is
-        live.
-        """
+        """Return when the next silent worker counts as lost; None if no worker is live."""
         while self._timeouts:
-            at, session = self._timeouts[0]
+            timeout, session = self._timeouts[0]
             worker = self._state.members.find(session)
             if isinstance(worker, msg.Fault) or not worker.live:
+                # The worker has left, or is lost already.
                 heapq.heappop(self._timeouts)
-            elif worker.silent_at > at:
+            elif worker.silent_at > timeout:
+                # It has been heard from since this entry was made.
                 heapq.heapreplace(self._timeouts, (worker.silent_at, session))
             else:
-                return at
+                return timeout
         return None
 
     def lose_silent(self, now: float) -> None:
         """Mark the workers that have been silent for too long as lost."""
         state = self._state
-        while (at := self.next_timeout()) is not None and at <= now:
+        while (timeout := self.next_timeout()) is not None and timeout <= now:
             _, session = heapq.heappop(self._timeouts)
             worker = state.members.find(session)
             assert isinstance(worker, Worker)
             state.members.lose(worker)
             self._release(session)
             self.lost_at[worker.index] = now
-            if state.round is not None and state.round_open:
-                state.round.lost += 1
+            if state.open_round is not None:
+                state.open_round.lost += 1
             state.record(
                 WorkerLost(
                     worker=worker.name,
@@ -224,11 +235,25 @@ class Sessions:
     def _release(self, session: str) -> None:
         """Answer the long polls of a session that ends."""
         self._state.trips.take_superseded(session)
-        task, heartbeat = (
-            self.polls.take(session, PollKind.TASK),
-            self.polls.take(session, PollKind.HEARTBEAT),
-        )
-        if task is not None:
-            self._state.answer(task.ticket, TaskOrder(kind=TaskKind.WAIT))
+        request = self.polls.take(session, PollKind.TASK)
+        if request is not None:
+            self._state.answer(request.ticket, WAIT)
+        heartbeat = self.polls.take(session, PollKind.HEARTBEAT)
         if heartbeat is not None:
             self._state.answer(heartbeat.ticket, SUPERSEDED)
+
+
+def _admit(features: Sequence[Feature], hello: Hello) -> Hello | msg.Fault:
+    """Pass a registration through all features, and return it, or the fault that turns it away."""
+    faults = []
+    for feature in features:
+        verdict = feature.admit(hello)
+        if isinstance(verdict, msg.Fault):
+            faults.append(verdict)
+        else:
+            hello = verdict
+    # A refusal comes before a request to wait, because waiting cannot undo it.
+    for fault in faults:
+        if fault.code is not FaultCode.BUSY:
+            return fault
+    return faults[0] if faults else hello

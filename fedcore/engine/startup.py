@@ -1,10 +1,11 @@
-"""The stage STARTING: wait for a quorum of workers and the validation sites, and a little longer
-for the others.
+"""The stage STARTING.
+
+The job waits for a quorum of workers and for the validation sites, and a little longer for the
+others.
 """
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
@@ -42,48 +43,51 @@ class Startup:
         """
         if self._quorum_since is None:
             return None
-        took = (
-            MAX_START_WAIT_SECONDS
-            if self._state.samples_workers
-            else self._quorum_since - self._started_at
-        )
-        wait = min(max(took, MIN_START_WAIT_SECONDS), MAX_START_WAIT_SECONDS)
-        return min(self._quorum_since + wait, math.inf if self.deadline is None else self.deadline)
+        if self._state.samples_workers:
+            wait_seconds = MAX_START_WAIT_SECONDS
+        else:
+            quorum_took = self._quorum_since - self._started_at
+            wait_seconds = min(max(quorum_took, MIN_START_WAIT_SECONDS), MAX_START_WAIT_SECONDS)
+        begins_at = self._quorum_since + wait_seconds
+        return begins_at if self.deadline is None else min(begins_at, self.deadline)
 
     @property
     def _is_ready(self) -> bool:
-        state = self._state
-        validators = map(state.members.at, state.validation_slots)
-        return state.members.live_count >= state.required and all(
-            one is not None and one.live for one in validators
-        )
+        """Whether a quorum and all validation sites are live."""
+        members = self._state.members
+        if members.live_count < self._state.required:
+            return False
+        return all(members.live_at(index) is not None for index in self._state.validation_slots)
 
     def check_deadline(self, now: float) -> EndRequest | None:
         """Return an end request if the job could not start in time, else None."""
-        state, live = self._state, self._state.members.live_count
+        state = self._state
         could_begin = self._quorum_since is not None and self._is_ready
         if could_begin or self.deadline is None or now < self.deadline:
             return None
-        lacking = f"{live} of {count(state.required, 'required worker')}"
-        lacking += (
-            " but not all validation sites" if live >= state.required and not self._is_ready else ""
-        )
-        lacking = lacking if state.required else "not all workers were ready"
-        message = (
-            f"{lacking} after {state.spec.startup_deadline_seconds} s (startupDeadlineSeconds)"
-        )
+
+        live = state.members.live_count
+        if state.required == 0:  # the job only evaluates
+            shortage = "not all workers were ready"
+        else:
+            shortage = f"{live} of {count(state.required, 'required worker')}"
+            if live >= state.required and not self._is_ready:
+                shortage += " but not all validation sites"
+        limit = state.spec.startup_deadline_seconds
+        message = f"{shortage} after {limit} s (startupDeadlineSeconds)"
         return EndRequest(EndReason.STARTUP_DEADLINE_EXCEEDED, message)
 
     def advance(self, now: float) -> None:
         """Enter BETWEEN when the wait is over."""
-        state, live = self._state, self._state.members.live_count
+        state = self._state
         if not self._is_ready:
             self._quorum_since = None
             return
         if self._quorum_since is None:
             self._quorum_since = now
-        begins_at = self.begins_at
-        if live + len(state.gone) >= state.spec.workers.trainers or (
-            begins_at is not None and now >= begins_at
-        ):
+
+        accounted_for = state.members.live_count + len(state.given_up_trainers)
+        expects_no_more = accounted_for >= state.spec.workers.trainers
+        has_waited_enough = self.begins_at is not None and now >= self.begins_at
+        if expects_no_more or has_waited_enough:
             state.enter(Stage.BETWEEN)

@@ -7,7 +7,7 @@ STARTING   waits until enough workers are live    BETWEEN
 BETWEEN    no task is open                        INIT, OPEN when enough workers are live, or
                                                   EVALUATING; CLOSING to replace an outdated request
 INIT       one worker creates the initial weights CLOSING
-OPEN       a round collects updates               CLOSING or SUMMING when `Round.outcome` says so
+OPEN       a round collects updates               CLOSING or SUMMING when it has enough of them
 SUMMING    further messages are exchanged         CLOSING, or OPEN to collect the updates again
 CLOSING    the new global model is being written  BETWEEN
 EVALUATING workers evaluate the final model       FINISHING when all have answered or time is up
@@ -24,9 +24,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.engine import messages as msg
 from fedcore.engine.failures import Failures
-from fedcore.engine.membership import MISSED_HEARTBEATS, Members, heartbeat_seconds
+from fedcore.engine.membership import Members, silence_seconds
 from fedcore.engine.quorum import QuorumMet
 from fedcore.engine.round_trips import RoundTripTimer
+from fedcore.engine.slots import sites_by_slot
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RoundDeadlineMissed, UpdateReceived
 from fedcore.protocol.messages import Base, weights_path
 from fedcore.protocol.reasons import Result
@@ -35,11 +36,12 @@ from fedcore.spec.quorum import required, sample_size
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from fedcore.engine.exchange import WorkerExchange
     from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
     from fedcore.protocol.events import Event, VersionEvaluated
-    from fedcore.protocol.messages import Compression, UpdateReport
-    from fedcore.protocol.reasons import EndReason, Rejection
+    from fedcore.protocol.messages import Compression, ReportContent
+    from fedcore.protocol.reasons import EndReason
     from fedcore.spec import Spec
 
 
@@ -92,8 +94,7 @@ class GlobalModel:
 
 
 class SharedState:
-    """The mutable state that all parts of the engine and its features share, and the effects that
-    they have produced.
+    """The mutable state of the engine and its features, and the effects that they have produced.
 
     All times are monotonic seconds.
     """
@@ -104,6 +105,8 @@ class SharedState:
         self.stage = Stage.STARTING
         self.model: GlobalModel | None = None
         self.round: Round | None = None
+        self.exchange: WorkerExchange | None = None
+        """The exchange of the open round or of the final evaluation, once it has begun."""
         self.closed: Round | None = None
         """The last round that this process closed."""
         self.counted: dict[int, int] = {}
@@ -131,10 +134,12 @@ class SharedState:
         self.evaluation: VersionEvaluated | None = None
         """The latest evaluation, unless it is older than the checkpoint from which this process has
         resumed."""
-        self.recent: list[dict[str, Any]] = []
-        """Fields of the latest ``round_closed`` events."""
+        self.recent: list[dict[str, Any]] = []  # fields of the latest round_closed events
         self.members = Members(spec.workers.replicas, evaluators=spec.workers.evaluators)
         self.given_up: dict[int, msg.GiveUpWorker] = {}
+        self.evictions: list[tuple[Worker, str]] = []
+        """Workers to remove after the current registration, with the reasons. They have to register
+        again."""
         self.failures = Failures()
         self.trips = RoundTripTimer()
         self.quorum = QuorumMet()
@@ -168,27 +173,30 @@ class SharedState:
         return self.stage in {Stage.OPEN, Stage.SUMMING}
 
     @property
+    def open_round(self) -> Round | None:
+        """The open round, if there is one."""
+        return self.round if self.round_open else None
+
+    @property
     def current_round(self) -> int:
         """Number of the open round, or of the last one; 0 before the first."""
-        return self.round.number if self.round is not None else self.version or 0
+        if self.round is not None:
+            return self.round.number
+        return self.version or 0
 
     @property
     def required(self) -> int:
         """Number of updates that a round needs."""
-        return (
-            required(self.spec.quorum, self.spec.workers.trainers)
-            if self.needed is None
-            else len(self.needed)
-        )
+        if self.needed is not None:
+            return len(self.needed)
+        return required(self.spec.quorum, self.spec.workers.trainers)
 
     @property
     def sample_size(self) -> int:
         """Number of workers that a round samples."""
-        return (
-            sample_size(self.spec.quorum, self.spec.workers.trainers)
-            if self.needed is None
-            else len(self.needed)
-        )
+        if self.needed is not None:
+            return len(self.needed)
+        return sample_size(self.spec.quorum, self.spec.workers.trainers)
 
     @property
     def samples_workers(self) -> bool:
@@ -196,53 +204,50 @@ class SharedState:
         return self.sample_size < self.spec.workers.trainers
 
     @property
-    def gone(self) -> list[msg.GiveUpWorker]:
-        """The training workers that have failed permanently, in the order in which they were given
-        up.
-        """
-        return [
-            worker for index, worker in self.given_up.items() if index < self.spec.workers.trainers
-        ]
+    def given_up_trainers(self) -> list[msg.GiveUpWorker]:
+        """The training workers that have failed permanently, oldest first."""
+        trainers = self.spec.workers.trainers
+        return [worker for worker in self.given_up.values() if worker.index < trainers]
 
     @property
     def validation_slots(self) -> set[int]:
-        """The evaluators for which the job waits even while they are absent: those of sites that
-        are not suspended.
-
-        A job that only evaluates also waits for its own.
-        """
-        sites = self.spec.workers.sites if self.spec.workers.evaluators else ()
-        slots = {
-            index
-            for site in sites
-            if not site.suspended
-            for index in site.slots
-            if self.is_evaluator(index)
-        }
-        return (
-            slots.union(self.spec.workers.own_slots if self.spec.only_evaluates else ())
-            - self.given_up.keys()
-        )
+        """The evaluators for which the job waits even while they are absent."""
+        slots = set()
+        # A site may be offline for days, and its data is why it was invited.
+        if self.spec.workers.evaluators:
+            for index, site in sites_by_slot(self.spec).items():
+                if self.is_evaluator(index) and not site.suspended:
+                    slots.add(index)
+        # If the evaluation is the job's only result, its own workers matter as much.
+        if self.spec.only_evaluates:
+            slots.update(self.spec.workers.own_slots)
+        return slots - self.given_up.keys()
 
     def is_evaluator(self, index: int | None) -> bool:
         """Return whether the worker with this index only evaluates."""
-        return (
-            index is not None and self.spec.workers.trainers <= index < self.spec.workers.replicas
-        )
+        workers = self.spec.workers
+        return index is not None and workers.trainers <= index < workers.replicas
+
+    def display_name(self, index: int) -> str:
+        """Return the name of a worker, or of its site, for a message to the user."""
+        return self.spec.workers.display_name(index, self.members.names.get(index))
 
     # -- stages and their deadlines ----------------------------------------------------------------
 
     def enter(self, stage: Stage, armed_at: float | None = None) -> None:
         """Change the stage. Its time limit starts at ``armed_at``; by default it has none."""
-        self.stage, self.armed_at, self.changed = stage, armed_at, True
+        self.stage = stage
+        self.armed_at = armed_at
+        self.changed = True
 
-    def stop(self, reason: EndReason, message: str) -> None:
+    def stop(self, ending: EndRequest) -> None:
         """Request the end of the job.
 
         If a global model is being written, the job ends after that, so that the round is not lost.
         """
         if self.stage is not Stage.ENDED:
-            self.pending_end, self.changed = EndRequest(reason, message), True
+            self.pending_end = ending
+            self.changed = True
 
     @property
     def timeout_seconds(self) -> int:
@@ -274,32 +279,28 @@ class SharedState:
 
     def expect_rejoin(self, now: float) -> None:
         """Give workers time to register again after a restart."""
-        self.rejoin_until = now + MISSED_HEARTBEATS * heartbeat_seconds(self.spec.workers.replicas)
+        self.rejoin_until = now + silence_seconds(self.spec.workers.replicas)
 
     def update_quorum(self, now: float) -> None:
-        """Update the quorum from the number of live workers.
-
-        After a restart, workers first get time to register again.
-        """
+        """Update the quorum from the number of live workers."""
         if self.stage is Stage.STARTING or self.stage in FINAL_STAGES:
             return
-        short = self.members.live_count < self.required
-        if not (short and self.quorum.met and now < self.rejoin_until):
-            self.set_quorum(self.quorum.with_strength(short=short, now=now), now)
+        is_short = self.members.live_count < self.required
+        # After a restart, workers first get time to register again.
+        if is_short and self.quorum.met and now < self.rejoin_until:
+            return
+        self.set_quorum(self.quorum.with_shortage(short=is_short, now=now), now)
 
     def set_quorum(self, quorum: QuorumMet, now: float) -> None:
         """Change the state of the quorum, and record if it was lost or regained."""
-        before, self.quorum = self.quorum, quorum
+        before = self.quorum
+        self.quorum = quorum
         if before.met and not quorum.met:
-            self.record(
-                QuorumLost(
-                    round=self.current_round, live=self.members.live_count, required=self.required
-                )
-            )
+            live = self.members.live_count
+            self.record(QuorumLost(round=self.current_round, live=live, required=self.required))
         elif quorum.met and not before.met:
-            self.record(
-                QuorumRegained(round=self.current_round, lost_s=rounded(before.lost_seconds(now)))
-            )
+            lost_seconds = rounded(before.lost_seconds(now))
+            self.record(QuorumRegained(round=self.current_round, lost_s=lost_seconds))
 
     # -- effects -----------------------------------------------------------------------------------
 
@@ -316,6 +317,19 @@ class SharedState:
         if self.end is None:
             self.emit(event)
 
+    def record_submission(
+        self, worker: Worker, submission: msg.SubmitUpdate, result: Result, arrived: float
+    ) -> UpdateReceived | None:
+        """Call `record_update` for a report that is accepted, stale or a duplicate."""
+        return self.record_update(
+            worker,
+            submission.round,
+            result,
+            arrived,
+            size_bytes=submission.size_bytes,
+            content=submission.content,
+        )
+
     def record_update(
         self,
         worker: Worker,
@@ -324,9 +338,8 @@ class SharedState:
         arrived: float,
         *,
         size_bytes: int = 0,
-        report: UpdateReport | None = None,
-        reason: Rejection | None = None,
-        detail: str = "",
+        content: ReportContent | None = None,
+        failed_check: msg.FailedCheck | None = None,
     ) -> UpdateReceived | None:
         """Record an ``update_received`` event and return it.
 
@@ -334,42 +347,66 @@ class SharedState:
         """
         if round_number == 0:
             return None
-        trip = (
-            self.trips.complete(worker, round_number, arrived)
-            if result in {Result.ACCEPTED, Result.STALE}
-            else None
-        )
-        participant = (
-            None
-            if self.round is None or self.round.number != round_number
-            else self.round.participants.get(worker.index)
-        )
+
+        # After a rejection the worker may send a correction, so its round trip goes on.
+        trip_seconds = None
+        if result in {Result.ACCEPTED, Result.STALE}:
+            trip_seconds = self.trips.complete(worker, round_number, arrived)
+        staleness = 0
+        if result is Result.STALE:
+            staleness = max(self.current_round - round_number, 0)
+        reason = ""
+        detail = None
+        if failed_check is not None:
+            reason = str(failed_check.reason)
+            detail = failed_check.detail or None
+
         event = UpdateReceived(
             round=round_number,
             worker=worker.name,
             attempt=worker.attempt,
             result=result,
-            reason="" if reason is None else str(reason),
-            round_trip_s=None if trip is None else rounded(trip),
-            train_s=rounded(report.seconds) if report is not None and report.seconds else None,
-            epochs=None if participant is None else participant.epochs,
-            samples=None if report is None else report.samples,
+            reason=reason,
+            detail=detail,
+            round_trip_s=rounded_or_none(trip_seconds),
+            epochs=self._assigned_epochs(worker, round_number),
             bytes=size_bytes,
-            staleness_rounds=max(self.current_round - round_number, 0)
-            if result is Result.STALE
-            else 0,
+            staleness_rounds=staleness,
             base_version=round_number - 1,
-            train_loss=None if report is None else report.train_loss,
-            train_metrics=None if report is None else dict(report.train_metrics) or None,
-            epsilon=None if report is None else report.epsilon,
-            eval_samples=None if report is None else report.eval_samples,
-            metrics={} if report is None else dict(report.metrics),
-            detail=detail or None,
+            **_reported_fields(content),
         )
         self.record(event)
         return event
+
+    def _assigned_epochs(self, worker: Worker, round_number: int) -> float | None:
+        """Return the epochs of a worker's task. They are known only for the latest round."""
+        if self.round is None or self.round.number != round_number:
+            return None
+        participant = self.round.participants.get(worker.index)
+        return None if participant is None else participant.epochs
+
+
+def _reported_fields(content: ReportContent | None) -> dict[str, Any]:
+    """Return the fields of an ``update_received`` event that come from the worker's report."""
+    if content is None:  # the upload was refused before its report had arrived
+        fields = ("train_s", "samples", "train_loss", "train_metrics", "epsilon", "eval_samples")
+        return {**dict.fromkeys(fields), "metrics": {}}
+    return {
+        "train_s": rounded_or_none(content.seconds or None),
+        "samples": content.samples,
+        "train_loss": content.train_loss,
+        "train_metrics": dict(content.train_metrics) or None,
+        "epsilon": content.epsilon,
+        "eval_samples": content.eval_samples,
+        "metrics": dict(content.metrics),
+    }
 
 
 def rounded(seconds: float) -> float:
     """Round to milliseconds, as in events and tables."""
     return round(seconds, 3)
+
+
+def rounded_or_none(seconds: float | None) -> float | None:
+    """Round a duration that may be unknown."""
+    return None if seconds is None else rounded(seconds)

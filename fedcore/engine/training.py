@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any
 from fedcore.engine import messages as msg
 from fedcore.engine import workload as wl
 from fedcore.engine.evaluation import evaluation_of, summarize_evaluation
+from fedcore.engine.exchange import WorkerExchange
 from fedcore.engine.quorum import closing_outcome, grace_seconds
 from fedcore.engine.round import Answered, Participant, Round
-from fedcore.engine.state import Stage, rounded
+from fedcore.engine.state import Stage, rounded, rounded_or_none
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.events import (
     QuorumReached,
@@ -26,15 +27,20 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from fedcore.engine.evaluators import Evaluators
+    from fedcore.engine.exchange import Conclusion
     from fedcore.engine.feature import Feature
     from fedcore.engine.membership import Worker
-    from fedcore.engine.round_protocol import Aggregate, RoundProtocol
-    from fedcore.engine.state import SharedState
+    from fedcore.engine.report_kinds import ReportKind
+    from fedcore.engine.round_protocol import RoundProtocol
+    from fedcore.engine.state import EndRequest, SharedState
+    from fedcore.protocol.causes import Decline
     from fedcore.protocol.events import Event
-    from fedcore.protocol.messages import UpdateReport
+    from fedcore.protocol.messages import ReportContent
 
 _RECENT_ROUNDS = 5
 """Number of closed rounds that the progress lists."""
+_SHOWN_DIGITS = 12
+"""How much of a model's checksum a message shows."""
 
 
 class TrainingRounds:
@@ -64,6 +70,7 @@ class TrainingRounds:
         self._evaluators = evaluators
         self._checkpoint = checkpoint
         self._closing_events: list[Event] = []
+        """The events of the closed round. They are recorded once its global model is on disk."""
         self._unresponsive: set[int] = set()
         """Indexes of the workers that have missed a round's deadline and not asked for a task
         since. They may be hung."""
@@ -81,19 +88,22 @@ class TrainingRounds:
 
         With ``evaluate``, participants evaluate its base before they train.
         """
-        state, model = self._state, self._state.model
+        state = self._state
+        model = state.model
         assert model is not None
         state.failures.clear()
         state.enter(Stage.OPEN, now)
-        current = state.round = Round(model.version + 1, model.base, now, evaluate_base=evaluate)
+        current = Round(model.version + 1, model.base, now, evaluate_base=evaluate)
+        state.round = current
         if evaluate:
             self._evaluators.begin()
+
         sampled = self._protocol.sample(current, now)
         cohort = self._cohort(worker.index for worker in sampled)
         for worker in sampled:
             self._join(worker, cohort, waited_for=True)
         for feature in self._features:
-            feature.on_open(current, sampled)
+            feature.on_open(current)
         state.record(
             RoundOpened(
                 round=current.number,
@@ -104,22 +114,23 @@ class TrainingRounds:
             )
         )
 
+    def _pace(self, index: int) -> wl.Pace:
+        return self.paces.get(index, wl.Pace())
+
     def _cohort(self, indexes: Iterable[int]) -> wl.Cohort:
-        if self._state.spec.workload.policy != "deadline":
+        """Return the statistics of these workers' paces, if the workload policy uses them."""
+        workload = self._state.spec.workload
+        if workload.policy != "deadline":
             return wl.Cohort(None)
-        return wl.cohort(
-            self._state.spec.workload,
-            [self.paces[index] for index in indexes if index in self.paces],
-        )
+        paces = [self.paces[index] for index in indexes if index in self.paces]
+        return wl.cohort(workload, paces)
 
     def _join(self, worker: Worker, cohort: wl.Cohort, *, waited_for: bool) -> Participant:
-        epochs = wl.assign(
-            self._state.spec.workload,
-            self.paces.get(worker.index, wl.Pace()),
-            cohort,
-            whole=worker.whole_epochs,
-        )
-        participant = self._round.participants[worker.index] = Participant(epochs, waited_for)
+        """Add a worker to the round, and assign its epochs."""
+        workload = self._state.spec.workload
+        epochs = wl.assign(workload, self._pace(worker.index), cohort, whole=worker.whole_epochs)
+        participant = Participant(epochs, waited_for)
+        self._round.participants[worker.index] = participant
         self._set_grace(worker, participant)
         return participant
 
@@ -136,26 +147,31 @@ class TrainingRounds:
         workers do.
         """
         participants = self._round.participants
-        return participants.get(worker.index) or self._join(
-            worker, self._cohort(participants), waited_for=now < self._state.rejoin_until
-        )
+        if worker.index in participants:
+            return participants[worker.index]
+        is_rejoining = now < self._state.rejoin_until
+        return self._join(worker, self._cohort(participants), waited_for=is_rejoining)
 
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
         """Return the training order for a worker that asks for a task, and record it as sent.
 
         Return None if it has nothing to do.
         """
-        state, current = self._state, self._round
-        if TaskKind.TRAIN not in worker.kinds or (
-            state.samples_workers and worker.index not in current.participants
-        ):
+        state = self._state
+        current = self._round
+        if TaskKind.TRAIN not in worker.kinds:
+            return None
+        # Unless the round samples its workers, any of them may still join.
+        if state.samples_workers and worker.index not in current.participants:
             return None
         participant = self._participant(worker, now)
         if participant.answered is not None:
             return None
+
         assert state.model is not None
         evaluate = current.evaluate_base and TaskKind.EVALUATE in worker.kinds
-        participant.sent_at, participant.done = now, 0.0
+        participant.sent_at = now
+        participant.done = 0.0
         self._unresponsive.discard(worker.index)
         self._set_grace(worker, participant)
         state.trips.start(worker, current.number, now)
@@ -175,7 +191,7 @@ class TrainingRounds:
             work=WorkOrder(
                 epochs=participant.epochs, deadline_seconds=state.remaining_seconds(now)
             ),
-            seed=task_seed(self._state.spec.seed, worker.index, current.number),
+            seed=task_seed(state.spec.seed, worker.index, current.number),
             evaluate=evaluate,
             counted=state.counted.get(worker.index, state.model.version),
         )
@@ -183,9 +199,9 @@ class TrainingRounds:
     def expects(self, worker: Worker, round_number: int) -> bool:
         """Return whether a worker's result for this round can still be used."""
         state = self._state
-        if state.round_open and round_number == state.current_round:
-            return state.stage is Stage.OPEN or worker.index in (self._protocol.members or ())
-        return False
+        if not state.round_open or round_number != state.current_round:
+            return False
+        return state.exchange is None or worker.index in state.exchange.members
 
     def note_progress(self, worker: Worker, done: float, now: float) -> None:
         """Store the fraction of its task that a worker has done."""
@@ -197,176 +213,180 @@ class TrainingRounds:
     # -- updates -----------------------------------------------------------------------------------
 
     def judge(
-        self,
-        worker: Worker,
-        round_number: int,
-        base: str,
-        report: UpdateReport | None,
-        *,
-        upload: bool,
+        self, worker: Worker, round_number: int, base: str, kind: ReportKind | None
     ) -> Result:
-        """Return whether an answer for this round and base is accepted, stale or a duplicate.
+        """Return whether a report for this round and base is accepted, stale or a duplicate.
 
-        Its content is checked separately.
-
-        ``report`` is None if the worker is only starting its upload.
+        Its content is checked separately. ``kind`` is None if the worker is only starting its
+        upload.
         """
-        state, closed, current = self._state, self._state.closed, self._state.round
-        if (
-            closed is not None
-            and (round_number, base) == (closed.number, closed.base)
-            and worker.index in closed.counted
-        ):
-            return Result.DUPLICATE
-        if (
-            not state.round_open
-            or current is None
-            or (round_number, base) != (current.number, current.base)
-        ):
+        state = self._state
+
+        # A worker resends its update if the reply was lost, which may be after the round closed.
+        closed = state.closed
+        if closed is not None and closed.is_for(round_number, base):
+            was_counted = worker.index in closed.counted
+            if was_counted:
+                return Result.DUPLICATE
+
+        current = state.open_round
+        if current is None or not current.is_for(round_number, base):
             return Result.STALE
-        if (verdict := self._protocol.judge(worker, report, upload=upload)) is not None:
+
+        verdict = self._protocol.judge(worker, kind)
+        if verdict is not None:
             return verdict
-        participant = current.participants.get(worker.index)
-        if state.stage is Stage.SUMMING or (participant is None and state.samples_workers):
+
+        # Once an exchange has begun, nobody else can join it.
+        if state.stage is Stage.SUMMING:
             return Result.STALE
-        return (
-            Result.DUPLICATE
-            if participant is not None and participant.answered is Answered.ACCEPTED
-            else Result.ACCEPTED
-        )
+        participant = current.participants.get(worker.index)
+        if participant is None:
+            return Result.STALE if state.samples_workers else Result.ACCEPTED
+        if participant.answered is Answered.ACCEPTED:
+            return Result.DUPLICATE
+        return Result.ACCEPTED
 
     def explain(self, worker: Worker, verdict: Result) -> str:
         """Return why an update is stale or a duplicate."""
         state = self._state
         if verdict is Result.DUPLICATE:
             return "this update was already accepted"
-        if (
-            state.samples_workers
-            and state.round is not None
-            and worker.index not in state.round.participants
-        ):
+        is_left_out = state.round is not None and worker.index not in state.round.participants
+        if state.samples_workers and is_left_out:
             return f"round {state.current_round} has not asked this worker"
+        status = "open" if state.round_open else "closed"
         base = "" if state.model is None else state.model.base
-        return (
-            f"round {state.current_round} is {'open' if state.round_open else 'closed'}, from "
-            f"base {base[:12]}"
-        )
+        return f"round {state.current_round} is {status}, from base {base[:_SHOWN_DIGITS]}"
 
-    def accept(self, worker: Worker, event: msg.SubmitUpdate, now: float) -> None:
+    def accept(self, worker: Worker, submission: msg.SubmitUpdate, now: float) -> None:
         """Add a valid update to its round. `judge` must have accepted it."""
-        report = event.report
-        arrived = now if event.received_at is None else event.received_at
+        state = self._state
+        content = submission.content
+        arrived = now if submission.received_at is None else submission.received_at
         # In an exchange, the round has already counted the worker.
-        if self._state.stage is Stage.OPEN:
-            current, participant = self._round, self._participant(worker, now)
-            current.accept(worker.index, ClientMetrics.of_training(report), now)
-            if (
-                current.evaluate_base
-                and (evaluation := evaluation_of(self._features, report, worker, self._state.spec))
-                is not None
-            ):
-                current.evaluations[worker.index] = evaluation
-            if participant.sent_at is not None and report.seconds > 0:
-                pace, trip = (
-                    self.paces.get(worker.index, wl.Pace()),
-                    max(arrived - participant.sent_at, 0.0),
-                )
-                self.paces[worker.index] = wl.measured(
-                    pace, trip_seconds=trip, train_seconds=report.seconds, epochs=participant.epochs
-                )
-            for feature in self._features:
-                feature.on_accept(report)
-        self._protocol.accept(worker, event, arrived)
+        if state.exchange is not None:
+            state.exchange.accept(worker, submission, arrived)
+            return
 
-    def decline(self, worker: Worker, reason: str) -> None:
-        """Let a worker skip the open round."""
-        participant = self._round.participants.get(worker.index) or self._join(
-            worker, wl.Cohort(None), waited_for=False
+        current = self._round
+        participant = self._participant(worker, now)
+        current.accept(worker.index, ClientMetrics.of_training(content), now)
+        if current.evaluate_base:
+            evaluation = evaluation_of(state.spec, worker, content)
+            if evaluation is not None:
+                current.evaluations[worker.index] = evaluation
+        self._measure_pace(worker, participant, content, arrived)
+        for feature in self._features:
+            feature.on_accept(worker, TaskKind.TRAIN, content)
+        self._protocol.accept(worker, submission, arrived)
+
+    def _measure_pace(
+        self, worker: Worker, participant: Participant, content: ReportContent, arrived: float
+    ) -> None:
+        # The task may have been sent before a restart, and a worker need not report its time.
+        if participant.sent_at is None or content.seconds <= 0:
+            return
+        self.paces[worker.index] = wl.measured(
+            self._pace(worker.index),
+            trip_seconds=max(arrived - participant.sent_at, 0.0),
+            train_seconds=content.seconds,
+            epochs=participant.epochs,
         )
-        participant.answered, participant.reason = Answered.DECLINED, reason
+
+    def decline(self, worker: Worker, decline: Decline) -> None:
+        """Let a worker skip the open round."""
+        current = self._round
+        participant = current.participants.get(worker.index)
+        if participant is None:
+            participant = self._join(worker, wl.Cohort(None), waited_for=False)
+        participant.answered = Answered.DECLINED
+        participant.decline = decline
         self._state.record(
             UpdateDeclined(
-                round=self._round.number, worker=worker.name, attempt=worker.attempt, reason=reason
+                round=current.number,
+                worker=worker.name,
+                attempt=worker.attempt,
+                reason=decline.text,
             )
         )
 
     def reject(self, worker: Worker, round_number: int) -> bool:
-        """Count a rejected update, and return whether the round no longer waits for this worker
-        because of it.
-        """
+        """Count a rejected update, and return whether the round has stopped waiting for another."""
         state = self._state
         if not state.round_open or round_number != state.current_round:
             return False
-        if state.stage is Stage.SUMMING:
-            return self._protocol.reject_upload(worker.index)
+        if state.exchange is not None:
+            return state.exchange.reject_upload(worker.index)
         participant = self._round.participants.get(worker.index)
-        if participant is not None and participant.answered is None:
+        if participant is None:
+            return False
+        if participant.answered is None:
             participant.reject()
-        return participant is not None and participant.answered is Answered.EXHAUSTED
+        return participant.answered is Answered.EXHAUSTED
 
     # -- closing -----------------------------------------------------------------------------------
 
     def advance(self, now: float) -> None:
-        """Replace dropouts, apply the deadline, and close the round when it is complete."""
-        state, current = self._state, self._round
-        if state.stage is Stage.SUMMING:
-            aggregate = self._protocol.advance(current, now)
-        elif (
-            ending := next(
-                filter(None, (feature.check_open(current) for feature in self._features)), None
-            )
-        ) is None:
-            outcome = self._collect(current, now)
-            aggregate = None if outcome is None else self._protocol.conclude(current, outcome, now)
-        elif ending.reason in SUCCESSES:
-            state.early_success = ending
-            self._abort(now)
-            return
+        """Continue the open round, and close it when it is complete."""
+        exchange = self._state.exchange
+        if exchange is None:
+            conclusion = self._advance_collection(now)
         else:
-            state.stop(*ending)
-            return
-        if aggregate is not None:
-            self._close(current, aggregate, now)
+            conclusion = exchange.advance(self._round, now)
+        if conclusion is not None:
+            self._close(conclusion, now)
+
+    def _advance_collection(self, now: float) -> Conclusion | None:
+        """Continue the stage OPEN, and return the conclusion if the round can close at once."""
+        state = self._state
+        for feature in self._features:
+            ending = feature.check_open(self._round)
+            if ending is not None:
+                self._abandon(ending, now)
+                return None
+
+        outcome = self._collect(now)
+        if outcome is None:
+            return None
+        next_step = self._protocol.conclude(self._round, outcome)
+        if isinstance(next_step, WorkerExchange):
+            state.exchange = next_step
+            state.enter(Stage.SUMMING, now)
+            return None
+        return next_step
+
+    def _abandon(self, ending: EndRequest, now: float) -> None:
+        """Give up the open round, and either finish with its base or fail the job."""
+        if ending.reason in SUCCESSES:
+            self._state.early_success = ending
+            self._abort(now)
+        else:
+            self._state.stop(ending)
 
     def _abort(self, now: float) -> None:
-        """Discard the open round, because the global model that it started from is the
-        final one.
-        """
-        self._state.record(self._summarize(Outcome.ABORTED, 0, now))
+        """Discard the open round, because its base is the final model."""
+        self._state.record(self._summarize(Outcome.ABORTED, stragglers=0, now=now))
         self._state.enter(Stage.BETWEEN)
 
-    def _collect(self, current: Round, now: float) -> Outcome | None:
+    def _collect(self, now: float) -> Outcome | None:
         """Return the round's outcome, or None while it needs more updates."""
         state = self._state
+        current = self._round
         if state.samples_workers and current.quorum_at is None:
-            for worker in self._protocol.sample(current, now):
-                self._join(worker, self._cohort(current.participants), waited_for=True)
-                state.changed = True
-        usable = self._protocol.count_usable(current.counted)
-        # Nothing to average, but others may still deliver.
-        if current.accepted < state.spec.workers.trainers and not current.samples:
-            usable = 0
-        if usable < state.required:
-            current.quorum_at = current.grace_at = None  # the required number may have been raised
-        elif current.quorum_at is None:
-            current.quorum_at = now
-            state.record(
-                QuorumReached(
-                    round=current.number, wait_s=rounded(now - (current.first_accepted_at or now))
-                )
-            )
-        if current.quorum_at is not None:
-            grace = grace_seconds(state.spec.quorum, current.quorum_at - current.opened_at)
-            current.grace_at = min(current.quorum_at + grace, state.deadline or now)
-            outcome = closing_outcome(current, state, now)
-            if outcome is not None and now >= self._evaluators.awaited_until:
-                if state.is_overdue(now):
-                    self._unresponsive.update(
-                        index
-                        for index, participant in self._live_participants()
-                        if participant.answered is None
-                    )
+            self._replace_dropouts(now)
+
+        usable = self._count_usable()
+        if usable >= state.required:
+            outcome = self._wait_for_stragglers(now)
+            if outcome is not None:
                 return outcome
+        else:
+            # The round may have had a quorum before the required number was raised.
+            current.quorum_at = None
+            current.grace_at = None
+
+        # A missed deadline does not end the round. Those that have failed in it may try again.
         if state.is_overdue(now):
             current.deadlines_missed += 1
             state.miss_deadline(current.number, usable, now)
@@ -375,93 +395,151 @@ class TrainingRounds:
             state.changed = True
         return None
 
-    def _close(self, current: Round, aggregate: Aggregate, now: float) -> None:
-        state, evaluated = self._state, []
-        if current.evaluations or current.tests or state.server_metrics:
-            evaluated.append(
-                summarize_evaluation(
-                    state, self._features, current.number - 1, current.evaluations, current.tests
-                )
-            )
+    def _replace_dropouts(self, now: float) -> None:
+        for worker in self._protocol.sample(self._round, now):
+            self._join(worker, self._cohort(self._round.participants), waited_for=True)
+            self._state.changed = True
+
+    def _count_usable(self) -> int:
+        """Return how many of the accepted updates count towards the quorum."""
+        current = self._round
+        # Empty sums of simulated clients give nothing to average, but others may still deliver.
+        if current.accepted < self._state.spec.workers.trainers and not current.samples:
+            return 0
+        return self._protocol.count_usable(current.counted)
+
+    def _wait_for_stragglers(self, now: float) -> Outcome | None:
+        """Run the grace period of a round that has its quorum, and return the outcome after it."""
+        state = self._state
+        current = self._round
+        if current.quorum_at is None:
+            current.quorum_at = now
+            waited = now - (current.first_accepted_at or now)
+            state.record(QuorumReached(round=current.number, wait_s=rounded(waited)))
+        grace = grace_seconds(state.spec.quorum, current.quorum_at - current.opened_at)
+        current.grace_at = min(current.quorum_at + grace, state.deadline or now)
+
+        # A long grace lasts until the deadline, and a job that sets graceSeconds has none.
+        is_overdue = state.is_overdue(now)
+        allows_long_grace = state.spec.quorum.grace_seconds is None and not is_overdue
+        outcome = closing_outcome(
+            current, state.members.live(), now, allows_long_grace=allows_long_grace
+        )
+        if outcome is None or now < self._evaluators.awaited_until:
+            return None
+
+        # A hung worker must not make every round last until its deadline.
+        if is_overdue:
+            for index, participant in self._live_participants().items():
+                if participant.answered is None:
+                    self._unresponsive.add(index)
+        return outcome
+
+    def _close(self, conclusion: Conclusion, now: float) -> None:
+        """Close a complete round and have its updates aggregated, unless the job ends instead."""
+        state = self._state
+        current = self._round
+
+        # 1. The evaluation of the base may show that training should have stopped there.
+        evaluations = self._evaluate_base()
         if state.early_success is not None:
-            state.effects += evaluated
+            state.effects += evaluations
             self._abort(now)
             return
-        if (
-            ending := next(
-                filter(None, (feature.check_close(current) for feature in self._features)), None
-            )
-        ) is not None:
-            state.stop(*ending)
-            return
-        # Without an entry, a worker that took no part would assume that its update had counted.
-        for index in range(state.spec.workers.replicas):
-            state.counted.setdefault(index, current.number - 1)
-        state.counted |= dict.fromkeys(current.counted, current.number)
+
+        # 2. A feature may find that the aggregate must not become a global model.
+        for feature in self._features:
+            ending = feature.check_close(current)
+            if ending is not None:
+                state.stop(ending)
+                return
+
+        # 3. Update the state that is saved with the new model.
+        self._note_counted()
         state.enter(Stage.CLOSING)
         state.set_quorum(state.quorum.with_round_closed(now), now)
         self._adjust_workload(now)
-        self._closing_events = [*evaluated]
-        stragglers = sum(
-            participant.answered is not Answered.ACCEPTED
-            for _, participant in self._live_participants()
-        )
-        self._closing_events.append(self._summarize(aggregate.outcome, stragglers, now))
+        stragglers = [
+            participant
+            for participant in self._live_participants().values()
+            if participant.answered is not Answered.ACCEPTED
+        ]
+        round_closed = self._summarize(conclusion.outcome, len(stragglers), now)
+        self._closing_events = [*evaluations, round_closed]
         state.closed = current
-        closing = [[event.event, event.fields()] for event in self._closing_events]
-        state.emit(
-            msg.AggregateRound(
-                current.number,
-                {**self._checkpoint(current.number), "closed": closing},
-                aggregate.opening,
-            )
+
+        # 4. Save the events with the model, so that a crash cannot keep one without the other.
+        checkpoint = self._checkpoint(current.number)
+        checkpoint["closed"] = [[event.event, event.fields()] for event in self._closing_events]
+        state.emit(msg.AggregateRound(current.number, checkpoint, conclusion.opening))
+        state.exchange = None
+
+    def _evaluate_base(self) -> list[Event]:
+        """Pool the evaluations of the round's base, and return their event, if there are any."""
+        current = self._round
+        if not (current.evaluations or current.tests or self._state.server_metrics):
+            return []
+        event = summarize_evaluation(
+            self._state, self._features, current.number - 1, current.evaluations, current.tests
         )
-        self._protocol.reset()
+        return [event]
+
+    def _note_counted(self) -> None:
+        state = self._state
+        current = self._round
+        # Without an entry, a worker that took no part would assume that its update had counted.
+        for index in range(state.spec.workers.replicas):
+            state.counted.setdefault(index, current.number - 1)
+        for index in current.counted:
+            state.counted[index] = current.number
 
     def record_closed(self) -> None:
         """Record the events of the closed round, now that its global model is on disk."""
-        state, events, self._closing_events = self._state, self._closing_events, []
-        state.effects += events
-        state.recent = [
-            *state.recent,
-            *(event.fields() for event in events if isinstance(event, RoundClosed)),
-        ][-_RECENT_ROUNDS:]
+        state = self._state
+        for event in self._closing_events:
+            state.emit(event)
+            if isinstance(event, RoundClosed):
+                state.recent = [*state.recent, event.fields()][-_RECENT_ROUNDS:]
+        self._closing_events = []
 
     def record_aborted(self, now: float) -> None:
         """Record that the job ends while a round is open."""
-        missing = sum(index not in self._round.counted for index, _ in self._live_participants())
-        self._state.record(self._summarize(Outcome.ABORTED, missing, now))
+        stragglers = self._live_participants().keys() - self._round.counted
+        self._state.record(self._summarize(Outcome.ABORTED, len(stragglers), now))
 
-    def _live_participants(self) -> list[tuple[int, Participant]]:
+    def _live_participants(self) -> dict[int, Participant]:
         participants = self._round.participants
-        return [
-            (worker.index, participants[worker.index])
+        return {
+            worker.index: participants[worker.index]
             for worker in self._state.members.live()
             if worker.index in participants
-        ]
+        }
 
     def _adjust_workload(self, now: float) -> None:
+        """Update each participant's pace from whether it was in time for the closing round."""
         workload = self._state.spec.workload
-        for index, participant in self._live_participants():
-            pace = self.paces.get(index, wl.Pace())
-            # With more work, a late one would miss a round.
+        for index, participant in self._live_participants().items():
+            pace = self._pace(index)
+            # An update after the usual grace period earns no more work: it would miss a round.
             if participant.answered is Answered.ACCEPTED and not participant.is_late:
                 self.paces[index] = wl.after_timely_round(workload, pace, participant.epochs)
+            # A worker that was not waited for had less time, so it need not be slow.
             elif participant.answered is None and participant.waited_for:
-                # A worker that joined later had less time.
                 elapsed = None if participant.sent_at is None else now - participant.sent_at
                 self.paces[index] = wl.after_late_round(
                     workload, pace, participant.epochs, elapsed=elapsed, done=participant.done
                 )
 
     def _summarize(self, outcome: Outcome, stragglers: int, now: float) -> RoundClosed:
+        """Return the ``round_closed`` event of the current round."""
         current = self._round
         training = current.training.training_fields()
-        waited = (
-            None
-            if current.quorum_at is None
-            else current.quorum_at - (current.first_accepted_at or current.quorum_at)
-        )
+        quorum_wait = None
+        if current.quorum_at is not None:
+            quorum_wait = current.quorum_at - (current.first_accepted_at or current.quorum_at)
+        feature_fields: dict[str, Any] = {}
+        for feature in self._features:
+            feature_fields |= feature.summary()
         return RoundClosed(
             round=current.number,
             outcome=outcome,
@@ -472,13 +550,9 @@ class TrainingRounds:
             stragglers=stragglers,
             lost=current.lost,
             deadlines_missed=current.deadlines_missed,
-            quorum_wait_s=None if waited is None else rounded(waited),
+            quorum_wait_s=rounded_or_none(quorum_wait),
             samples=current.samples,
             train_loss=training["train_loss"],
             train_metrics=training["train_metrics"] or None,
-            **{
-                name: value
-                for feature in self._features
-                for name, value in feature.summary().items()
-            },
+            **feature_fields,
         )

@@ -16,30 +16,41 @@ def make_welcome(
 ) -> Welcome:
     """Return the reply to a registration.
 
-    Without ``worker``, return only the terms of the job, which all workers share.
+    Without ``worker``, return only the terms of the job, which all workers share. These differ
+    for an ``evaluator``, which is a position among the workers that only evaluate.
 
-    These differ for an ``evaluator``, which is a position among the workers that only evaluate.
     `Feature.on_register` may extend the reply.
     """
+    session = ""
+    index = 0
+    heartbeat_seconds = 1.0
+    if worker is not None:
+        session = worker.session
+        index = worker.index
+        heartbeat_seconds = worker.interval
+        if not worker.trains:
+            evaluator = worker.index - spec.workers.trainers
+    methods = None if spec.strategy is None else list(spec.strategy.methods)
+
+    # A flag that is not set is None instead of False, so that it is neither sent nor signed.
     welcome = Welcome(
-        session="" if worker is None else worker.session,
+        session=session,
         run_id=run_id,
-        index=0 if worker is None else worker.index,
+        index=index,
         replicas=spec.clients,
         seed=spec.seed,
-        heartbeat_seconds=1.0 if worker is None else worker.interval,
+        heartbeat_seconds=heartbeat_seconds,
         parameters=spec.task.worker_parameters,
         dataset=spec.task.dataset,
         disclosure=spec.task.disclosure,
         planned_epochs=spec.planned_epochs,
-        steps=True if spec.download_compression else None,
-        methods=None if spec.strategy is None else list(spec.strategy.methods),
+        steps=bool(spec.download_compression) or None,
+        methods=methods,
     )
-    if worker is not None and not worker.trains:
-        evaluator = worker.index - spec.workers.trainers
     if evaluator is not None:
-        private = spec.privacy_plan is not None or None
-        return welcome.model_copy(update={"evaluator": evaluator, "trained_privately": private})
+        is_private = spec.privacy_plan is not None
+        evaluation = {"evaluator": evaluator, "trained_privately": is_private or None}
+        return welcome.model_copy(update=evaluation)
     training = {
         "clip_norm": spec.aggregation.clip_norm,
         "compression": spec.compression,

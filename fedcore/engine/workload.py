@@ -34,6 +34,7 @@ inaccurate."""
 _INCREMENT_EPOCHS = 0.25
 """Epochs that ``aimd`` adds after a timely update."""
 _ROUNDING = 1e-9
+"""Keeps a whole number of epochs from being rounded down because of a floating-point error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,13 +63,19 @@ class Cohort:
 
 def cohort(workload: Workload, paces: Sequence[Pace]) -> Cohort:
     """Return the statistics of a round's participants, given their paces."""
-    known = [
-        (p.epoch_seconds, p.transfer_seconds or 0.0) for p in paces if p.epoch_seconds is not None
-    ]
-    if not known:
+    epoch_seconds = []
+    transfer_seconds = []
+    trip_seconds = []
+    for pace in paces:
+        if pace.epoch_seconds is None:
+            continue
+        transfer = pace.transfer_seconds or 0.0
+        epoch_seconds.append(pace.epoch_seconds)
+        transfer_seconds.append(transfer)
+        trip_seconds.append(transfer + pace.epoch_seconds * workload.epochs)
+    if not trip_seconds:
         return Cohort(None)
-    arrivals = (transfer + seconds * workload.epochs for seconds, transfer in known)
-    return Cohort(median(arrivals), median(s for s, _ in known), median(t for _, t in known))
+    return Cohort(median(trip_seconds), median(epoch_seconds), median(transfer_seconds))
 
 
 def assign(workload: Workload, pace: Pace, others: Cohort, *, whole: bool = False) -> float:
@@ -77,10 +84,9 @@ def assign(workload: Workload, pace: Pace, others: Cohort, *, whole: bool = Fals
     With ``whole``, they are a whole number. But a fraction that the job itself asks for is passed
     on, so that the worker refuses it.
     """
-    epochs = min(
-        max(_POLICIES[workload.policy](workload, pace, others), workload.min_epochs),
-        workload.ceiling,
-    )
+    policy = _POLICIES[workload.policy]
+    proposed = policy(workload, pace, others)
+    epochs = min(max(proposed, workload.min_epochs), workload.ceiling)
     if whole and workload.epochs % 1 == 0:
         return float(max(math.floor(epochs + _ROUNDING), math.ceil(workload.min_epochs)))
     return epochs
@@ -109,10 +115,16 @@ def _aimd(workload: Workload, pace: Pace, _others: Cohort) -> float:
 def _deadline(workload: Workload, pace: Pace, others: Cohort) -> float:
     if others.target_seconds is None:
         return workload.epochs
-    new = pace.epoch_seconds is None
-    seconds = others.epoch_seconds if pace.epoch_seconds is None else pace.epoch_seconds
-    transfer = others.transfer_seconds if new else pace.transfer_seconds or 0.0
-    return (others.target_seconds - transfer) / seconds if seconds > 0 else workload.ceiling
+    if pace.epoch_seconds is None:
+        # Assume that a worker that has not been measured is like the others.
+        epoch_seconds = others.epoch_seconds
+        transfer_seconds = others.transfer_seconds
+    else:
+        epoch_seconds = pace.epoch_seconds
+        transfer_seconds = pace.transfer_seconds or 0.0
+    if epoch_seconds > 0:
+        return (others.target_seconds - transfer_seconds) / epoch_seconds
+    return workload.ceiling
 
 
 _POLICIES: dict[str, Callable[[Workload, Pace, Cohort], float]] = {
@@ -122,20 +134,20 @@ _POLICIES: dict[str, Callable[[Workload, Pace, Cohort], float]] = {
 }
 
 
-def after_timely_round(workload: Workload, pace: Pace, given: float) -> Pace:
-    """Return the pace after an accepted update for a task with ``given`` epochs."""
-    unrounded = max(given, pace.epochs or 0.0)  # lets the increments add up to a whole epoch
+def after_timely_round(workload: Workload, pace: Pace, epochs: float) -> Pace:
+    """Return the pace after an accepted update for a task with ``epochs``."""
+    unrounded = max(epochs, pace.epochs or 0.0)  # lets the increments add up to a whole epoch
     return replace(pace, epochs=min(unrounded + _INCREMENT_EPOCHS, workload.ceiling))
 
 
 def after_late_round(
-    workload: Workload, pace: Pace, given: float, *, elapsed: float | None, done: float
+    workload: Workload, pace: Pace, epochs: float, *, elapsed: float | None, done: float
 ) -> Pace:
     """Return the pace after a task that was late.
 
     Parameters
     ----------
-    given : float
+    epochs : float
         Epochs of the task.
     elapsed : float or None
         Seconds since the task was sent; None if it was not.
@@ -143,13 +155,15 @@ def after_late_round(
         Fraction of the task that is done, 0 to 1, as last reported. With it, the pace is known even
         for a worker that is always late.
     """
-    slower = replace(pace, epochs=max(given * DECREASE, workload.min_epochs))
+    slower = replace(pace, epochs=max(epochs * DECREASE, workload.min_epochs))
     if elapsed is None:
         return slower
-    at_least = max(elapsed - (pace.transfer_seconds or 0.0), 0.0) / (
-        given * done if done >= MIN_DONE else given
-    )
-    return _with_averages(slower, epoch_seconds=max(at_least, pace.epoch_seconds or 0.0))
+    training_seconds = max(elapsed - (pace.transfer_seconds or 0.0), 0.0)
+    # Without a usable report of its progress, assume that the worker had almost finished.
+    epochs_done = epochs * done if done >= MIN_DONE else epochs
+    # The estimate is a lower bound, so it can only make the worker slower.
+    epoch_seconds = max(training_seconds / epochs_done, pace.epoch_seconds or 0.0)
+    return _with_averages(slower, epoch_seconds=epoch_seconds)
 
 
 def measured(pace: Pace, *, trip_seconds: float, train_seconds: float, epochs: float) -> Pace:
@@ -166,11 +180,9 @@ def _with_averages(pace: Pace, **seconds: float) -> Pace:
 
     If one is not finite, keep the old pace, because JSON cannot store such a number.
     """
-    return (
-        replace(pace, **seconds)
-        if all(math.isfinite(value) for value in seconds.values())
-        else pace
-    )
+    if all(math.isfinite(value) for value in seconds.values()):
+        return replace(pace, **seconds)
+    return pace
 
 
 def _smooth(average: float | None, value: float) -> float:

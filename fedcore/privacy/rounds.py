@@ -1,5 +1,6 @@
-"""The coordinator's side of differential privacy: track the reported epsilon, and stop training
-when the budget is spent.
+"""The coordinator's side of differential privacy.
+
+It tracks the reported epsilon, and stops training when the budget is spent.
 """
 
 from __future__ import annotations
@@ -8,20 +9,21 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count, first_names
 from fedcore.engine.feature import Feature, refuse
-from fedcore.engine.round import Answered
 from fedcore.engine.state import EndRequest
-from fedcore.protocol.messages import BUDGET_SPENT
+from fedcore.protocol.causes import DeclineCause
 from fedcore.protocol.reasons import EndReason
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
     from fedcore.engine.membership import Worker
     from fedcore.engine.messages import Fault
     from fedcore.engine.round import Round
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import Hello, UpdateReport
+    from fedcore.protocol.messages import Hello, ReportContent
+
+_MAX_NAMES = 5
 
 
 def out_of_budget(state: SharedState, message: str) -> EndRequest:
@@ -47,60 +49,58 @@ class PrivateRounds(Feature):
         self.epsilon: float | None = None
         """The largest epsilon that a worker has reported as spent."""
 
-    def check_worker(self, hello: Hello) -> Fault | None:
+    def admit(self, hello: Hello) -> Hello | Fault:
         """Refuse a worker that adds no noise."""
-        is_ready = hello.samples or hello.eval_samples
-        return (
-            refuse("the job needs differential privacy, which this worker cannot do")
-            if is_ready and not hello.private
-            else None
-        )
+        # A worker knows what its task can do only once it has loaded it.
+        is_loaded = hello.samples > 0 or hello.eval_samples > 0
+        if is_loaded and not hello.private:
+            return refuse("the job needs differential privacy, which this worker cannot do")
+        return hello
 
-    def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:  # noqa: ARG002 - the signature of the hook
+    def on_open(self, current: Round) -> None:
         """Skip the evaluation of the initial model, for which no budget is reserved."""
-        current.evaluate_base &= current.number > 1
+        if current.number == 1:
+            current.evaluate_base = False
 
-    def on_report(self, worker: Worker, round_number: int, report: UpdateReport) -> None:  # noqa: ARG002 - the signature of the hook
+    def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:  # noqa: ARG002 - the signature of the hook
         """Track the spent budget, which a rejected or stale update uses up too."""
-        if report.epsilon is not None:
-            self.epsilon = max(self.epsilon or 0.0, report.epsilon)
+        if content.epsilon is not None:
+            self.epsilon = max(self.epsilon or 0.0, content.epsilon)
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Stop training if so many workers have spent their budget that the round cannot reach its
-        quorum.
-        """
-        state, replicas = self.state, self.state.spec.workers.trainers
-        declined = {
-            index: one.reason
-            for index, one in current.participants.items()
-            if one.answered is Answered.DECLINED
-        }
-        spent = {
-            index
-            for index, reason in declined.items()
-            if reason == BUDGET_SPENT and index < replicas
-        }
-        absent = {worker.index for worker in state.gone}
-        if current.deadlines_missed:  # a restarted coordinator does not know who has left for good
-            absent = set(range(replicas)) - {worker.index for worker in state.members.live()}
-        unable = spent | absent.difference(current.counted)
-        if (
-            not spent
-            or self._protocol.count_usable(set(range(replicas)) - unable) >= state.required
-        ):
+        """Stop training if too few workers have budget left for the round's quorum."""
+        state = self.state
+        trainers = state.spec.workers.trainers
+        declines = current.declined_for(DeclineCause.BUDGET_SPENT)
+        spent = {index for index in declines if index < trainers}
+        if not spent:
             return None
-        names = first_names([state.members.names[index] for index in sorted(spent)], 5)
+        able = set(range(trainers)) - spent - self._find_lost_for_good(current)
+        if self._protocol.count_usable(able) >= state.required:
+            return None
+
+        names = first_names([state.members.names[index] for index in sorted(spent)], _MAX_NAMES)
         message = (
             f"round {current.number} would exceed the privacy budget of {names}, and needs "
-            f"{state.required} of {count(replicas, 'worker')}"
+            f"{state.required} of {count(trainers, 'worker')}"
         )
-        # The budget went into repeating this round.
-        if (failure := state.failures.repeated_by(spent)) is not None:
-            return EndRequest(
-                failure.reason,
-                f"{failure.describe(state.failures.alike(failure), replicas)}; {message}",
-            )
+        # If the budget went into repeating this round, the real cause is what made it fail.
+        failure = state.failures.repeated_by(spent)
+        if failure is not None:
+            cause = failure.describe(state.failures.count_workers(failure), trainers)
+            return EndRequest(failure.reason, f"{cause}; {message}")
         return out_of_budget(state, message)
+
+    def _find_lost_for_good(self, current: Round) -> set[int]:
+        """Return the workers that have no update in this round, and are not expected to return."""
+        state = self.state
+        # A restarted coordinator does not know who has been given up, so after a missed deadline,
+        # count all that are absent.
+        if current.deadlines_missed:
+            absent = set(range(state.spec.workers.trainers)) - state.members.live_indexes()
+        else:
+            absent = {worker.index for worker in state.given_up_trainers}
+        return absent.difference(current.counted)
 
     def summary(self) -> dict[str, Any]:
         """Return the spent budget."""

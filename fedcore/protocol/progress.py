@@ -24,17 +24,12 @@ class Missing(BaseModel):
     workers: str
     """Their names, or those of their sites, separated by commas."""
     reason: str
+    """Why they are missing, worded for their number: "it is training", "each is training"."""
 
     @property
     def sentence(self) -> str:
         """The workers and the reason as a sentence, without a final period."""
-        is_plural = ", " in self.workers and self.reason.startswith("it ")
-        if is_plural and self.reason.startswith("it has not "):
-            return f"Missing {self.workers}: none has {self.reason.removeprefix('it has not ')}"
-        return (
-            f"Missing {self.workers}: "
-            f"{self.reason.replace('it', 'each', 1) if is_plural else self.reason}"
-        )
+        return f"Missing {self.workers}: {self.reason}"
 
 
 class SiteStatement(BaseModel):

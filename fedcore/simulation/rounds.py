@@ -1,5 +1,6 @@
-"""The coordinator's side of a simulation: each worker is a process that trains many clients and
-reports their sum.
+"""The coordinator's side of a simulation.
+
+Each worker is a process that trains many clients and reports their sum.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from fedcore.engine.feature import Feature
 from fedcore.engine.state import EndRequest, rounded
 from fedcore.privacy.rounds import out_of_budget
 from fedcore.protocol.events import ClientsUnbatched, RoundProgressed
-from fedcore.protocol.messages import MAX_SAMPLES, MAX_UNBATCHED, ClientSums, TaskKind
+from fedcore.protocol.messages import MAX_UNBATCHED, ClientSums, TaskKind
 from fedcore.protocol.reasons import EndReason
 from fedcore.simulation.assignment import among, assigned_clients, sample_clients
 from fedcore.spec.indexes import format_indexes
@@ -24,16 +25,17 @@ if TYPE_CHECKING:
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
     from fedcore.privacy.client_level.curator import Curator
-    from fedcore.protocol.messages import Hello, TaskOrder, UpdateReport, Welcome
+    from fedcore.protocol.messages import Hello, ReportContent, TaskOrder, Welcome
     from fedcore.spec import Spec
 
 _PROGRESS_SECONDS = 5.0
 """Minimum time between two ``round_progressed`` events."""
+_CLIENT_COUNTS = {"clients", "clients_empty", "clients_rejected", "clients_spent"}
+"""The fields of a report that are added up for the ``round_closed`` event."""
 
 
 class SimulatedRounds(Feature):
-    """Samples the clients of each round, tells each process which are its own, and counts those
-    that contributed.
+    """Samples the clients of each round, deals them to the processes, and counts them.
 
     ``workers.maxSamples`` applies to clients, so the processes enforce it.
     """
@@ -43,49 +45,40 @@ class SimulatedRounds(Feature):
         self._sampled: Sequence[int] = ()
         self._counts: Counter[str] = Counter()
         self._progress_at = 0.0
-        self._round = 0
         self._unbatched: list[str] = []
         """The reasons for not batching that have already been recorded as events."""
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:  # noqa: ARG002 - the signature of the hook
         """Tell a process which clients are its own."""
         spec = self.state.spec
-        own = assigned_clients(spec, welcome.index)
+        clip = None if spec.client_privacy is None else spec.client_privacy.clip
+        is_batched = spec.simulation is not None and spec.simulation.batched
         sums = ClientSums(
             max_norm=spec.aggregation.max_norm,
-            clients=format_indexes(own),
+            clients=format_indexes(assigned_clients(spec, welcome.index)),
             max_samples=spec.workers.max_samples,
-            clip=None if spec.client_privacy is None else spec.client_privacy.clip,
-            batched=(spec.simulation is not None and spec.simulation.batched) or None,
+            clip=clip,
+            batched=is_batched or None,
         )
         return welcome.model_copy(update={"client_sums": sums})
 
-    def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:  # noqa: ARG002 - the signature of the hook
-        """Sample the round's clients."""
+    def on_open(self, current: Round) -> None:
+        """Sample the round's clients, unless a strategy's request needs all of them."""
         spec = self.state.spec
-        self._sampled = (
-            sample_clients(spec, current.number)
-            if self.state.needed is None
-            else range(spec.clients)
-        )
-        self._counts, self._progress_at, self._round = Counter(), current.opened_at, current.number
+        if self.state.needed is None:
+            self._sampled = sample_clients(spec, current.number)
+        else:
+            self._sampled = range(spec.clients)
+        self._counts = Counter()
+        self._progress_at = current.opened_at
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
-        """Name the sampled clients of the process for training, and all of its clients for the
-        final tasks.
-        """
-        own = assigned_clients(self.state.spec, worker.index)
-        if order.kind is TaskKind.TRAIN:
-            return order.model_copy(update={"clients": format_indexes(among(self._sampled, own))})
-        return (
-            order.model_copy(update={"clients": format_indexes(own)})
-            if order.kind in {TaskKind.EVALUATE, TaskKind.FINISH}
-            else order
-        )
-
-    def sample_range(self, report: UpdateReport, allowed: range) -> range:  # noqa: ARG002 - the signature of the hook
-        """Allow the total sample count of any number of clients, including none."""
-        return range(min(report.clients, 1), MAX_SAMPLES * self.state.spec.clients + 1)
+        """Name the process's sampled clients for training, and all of them for the final tasks."""
+        if order.kind not in {TaskKind.TRAIN, TaskKind.EVALUATE, TaskKind.FINISH}:
+            return order
+        assigned = assigned_clients(self.state.spec, worker.index)
+        clients = among(self._sampled, assigned) if order.kind is TaskKind.TRAIN else assigned
+        return order.model_copy(update={"clients": format_indexes(clients)})
 
     def on_progress(self, current: Round, now: float) -> None:
         """Record the progress of a long round from time to time."""
@@ -93,26 +86,21 @@ class SimulatedRounds(Feature):
             self._progress_at = now
             self.state.record(RoundProgressed(round=current.number, done=rounded(current.done)))
 
-    def on_accept(self, report: UpdateReport) -> None:
-        """Count the clients behind an update, and record each new reason why some could not be
-        batched.
-        """
-        for reason in report.unbatched:
+    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:  # noqa: ARG002 - the signature of the hook
+        """Count the clients behind an update, and record each new reason for not batching."""
+        if task is not TaskKind.TRAIN:
+            return
+        for reason in content.unbatched:
             if reason not in self._unbatched and len(self._unbatched) < MAX_UNBATCHED:
                 self._unbatched.append(reason)
-                self.state.record(ClientsUnbatched(round=self._round, reason=reason))
-        self._counts.update(
-            report.model_dump(
-                include={"clients", "clients_empty", "clients_rejected", "clients_spent"}
-            )
-        )
+                self.state.record(ClientsUnbatched(round=self.state.current_round, reason=reason))
+        self._counts.update(content.model_dump(include=_CLIENT_COUNTS))
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Stop training if no client has contributed to the round, and at least one declined
-        because its privacy budget is spent.
-        """
+        """Stop training if no client contributes to the round, and some have spent their budget."""
         spent = self._counts["clients_spent"]
-        if not spent or current.samples or current.accepted < self.state.spec.workers.trainers:
+        have_all_answered = current.accepted >= self.state.spec.workers.trainers
+        if not spent or current.samples or not have_all_answered:
             return None
         message = (
             f"round {current.number} would exceed the privacy budget of "
@@ -135,16 +123,14 @@ class SimulatedRounds(Feature):
 
     def summary(self) -> dict[str, Any]:
         """Return the client counts that are not zero."""
-        return dict(+self._counts)
+        return {name: number for name, number in self._counts.items() if number > 0}
 
     def pin(self, changed: Spec) -> Spec:
         """Keep ``spec.workers`` unchanged, because each client's state stays with one process."""
         return changed.model_copy(update={"workers": self.state.spec.workers})
 
     def save(self) -> dict[str, Any]:
-        """Save the number of processes, and the reasons for not batching that have
-        been recorded.
-        """
+        """Save the number of processes, and the recorded reasons for not batching."""
         return {"replicas": self.state.spec.workers.trainers, "unbatched": list(self._unbatched)}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
@@ -169,9 +155,9 @@ class SecretlySampledRounds(SimulatedRounds):
         self._curator = curator
         self._secret_sample: Sequence[int] = ()
 
-    def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:
+    def on_open(self, current: Round) -> None:
         """Draw both samples."""
-        super().on_open(current, sampled)
+        super().on_open(current)
         self._secret_sample = self._curator.sample(current.number)
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
@@ -179,10 +165,9 @@ class SecretlySampledRounds(SimulatedRounds):
         order = super().on_order(worker, order)
         if order.kind is not TaskKind.TRAIN:
             return order
-        own = among(self._secret_sample, assigned_clients(self.state.spec, worker.index))
-        return order.model_copy(
-            update={"clients": format_indexes(own), "evaluators": order.clients}
-        )
+        assigned = assigned_clients(self.state.spec, worker.index)
+        training = format_indexes(among(self._secret_sample, assigned))
+        return order.model_copy(update={"clients": training, "evaluators": order.clients})
 
     def on_progress(self, current: Round, now: float) -> None:
         """Record nothing, because the fraction of clients that are done reveals their number."""

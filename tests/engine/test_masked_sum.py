@@ -13,7 +13,8 @@ from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.state import Stage
 from fedcore.privacy.secure_aggregation.errors import InvalidSharesError
-from fedcore.privacy.secure_aggregation.rounds import HeldSum, SecureRounds
+from fedcore.privacy.secure_aggregation.exchange import HeldSum
+from fedcore.privacy.secure_aggregation.rounds import SecureRounds
 from fedcore.protocol.auth.keys import sign
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.cohort import hash_share

@@ -16,7 +16,7 @@ import xxhash
 
 from fedcore._util.files.checksums import checksum_file, dump_checked, load_checked
 from fedcore._util.files.sync import sync_directory, sync_file, write_atomically
-from fedcore.privacy.secure_aggregation.rounds import HeldSum
+from fedcore.privacy.secure_aggregation.exchange import HeldSum
 from fedcore.protocol.cohort import SUM_FORMAT
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.storage.checkpoints import Damage, StoredVersion
     from fedcore.coordinator.storage.held_sums import HeldSums
-    from fedcore.privacy.secure_aggregation.rounds import HeldSum
+    from fedcore.privacy.secure_aggregation.exchange import HeldSum
     from fedcore.protocol.events import Event
     from fedcore.runs.event_log import EventLog
     from fedcore.runs.state import RunState

@@ -1,6 +1,4 @@
-"""Tell a worker when it should have a saved client state, so that it notices if the state is lost
-or out of date.
-"""
+"""Tell a worker when it should have a client state, so that it notices a lost or outdated one."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ if TYPE_CHECKING:
 
     from fedcore.engine.membership import Worker
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import TaskOrder, UpdateReport
+    from fedcore.protocol.messages import ReportContent, TaskOrder
 
 
 class ClientStates(Feature):
@@ -22,42 +20,42 @@ class ClientStates(Feature):
 
     def __init__(self, state: SharedState) -> None:
         super().__init__(state)
-        self._since: dict[int, int] = {}
-        self._reported: set[tuple[int, int]] = set()
+        self._first_rounds: dict[int, int] = {}
+        self._recorded_losses: set[tuple[int, int]] = set()
+        """The worker's index and the round of each lost state that has an event."""
 
-    def on_report(self, worker: Worker, round_number: int, report: UpdateReport) -> None:
-        """Note a worker's first update with a client state.
-
-        If it reports a lost state, record that once.
-        """
-        if report.has_state and round_number > 0:
-            self._since.setdefault(worker.index, round_number)
-        lost = worker.index, self.state.counted.get(worker.index, 0)
-        if report.lost_state and lost not in self._reported:
-            self._reported.add(lost)
-            self.state.record(ClientStateLost(worker=worker.name, round=lost[1]))
+    def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:
+        """Note a worker's first update with a client state, and record a lost state once."""
+        if content.has_state and round_number > 0:
+            self._first_rounds.setdefault(worker.index, round_number)
+        last_counted = self.state.counted.get(worker.index, 0)
+        loss = (worker.index, last_counted)
+        if content.lost_state and loss not in self._recorded_losses:
+            self._recorded_losses.add(loss)
+            self.state.record(ClientStateLost(worker=worker.name, round=last_counted))
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
         """Set ``has_state`` if the worker saved a client state with its last aggregated update."""
-        since, counted = self._since.get(worker.index), self.state.counted.get(worker.index, 0)
-        return (
-            order
-            if since is None or counted < since or order.counted != counted
-            else order.model_copy(update={"has_state": True})
-        )
+        first_round = self._first_rounds.get(worker.index)
+        last_counted = self.state.counted.get(worker.index, 0)
+        has_state = first_round is not None and first_round <= last_counted
+        if has_state and order.counted == last_counted:
+            return order.model_copy(update={"has_state": True})
+        return order
 
     def summary(self) -> dict[str, Any]:
         """Return the number of workers that have saved a client state, if any have."""
-        return {"workers_with_state": len(self._since)} if self._since else {}
+        if not self._first_rounds:
+            return {}
+        return {"workers_with_state": len(self._first_rounds)}
 
     def save(self) -> dict[str, Any]:
         """Save the first round with a client state for each worker."""
-        return (
-            {"state_since": {str(index): number for index, number in self._since.items()}}
-            if self._since
-            else {}
-        )
+        if not self._first_rounds:
+            return {}
+        return {"state_since": {str(index): number for index, number in self._first_rounds.items()}}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore the first round with a client state for each worker."""
-        self._since = {int(index): number for index, number in saved.get("state_since", {}).items()}
+        first_rounds = saved.get("state_since", {})
+        self._first_rounds = {int(index): number for index, number in first_rounds.items()}

@@ -1,6 +1,4 @@
-"""Model selection: keep the global model with the best value of the main metric, and stop early
-(``spec.evaluation``).
-"""
+"""``spec.evaluation``: keep the global model with the best main metric, and stop early."""
 
 from __future__ import annotations
 
@@ -9,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from pydantic import BaseModel
 
 from fedcore._util.text import count, first_names
-from fedcore.engine.feature import Feature
+from fedcore.engine.feature import RETAINED, Feature
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import EndReason
@@ -27,15 +25,16 @@ if TYPE_CHECKING:
 _COMPARABLE = 0.7
 """Two evaluations are comparable if each has at least this fraction of the other's coverage. The
 default quorum is just above it."""
+_MAX_NAMES = 8
 
 
 class Coverage(NamedTuple):
-    """The samples behind a value of the main metric, and those of all workers that have taken part
-    in its evaluation.
-    """
+    """How much data an evaluation has covered."""
 
     samples: int = 0
+    """The samples behind the value of the main metric."""
     evaluated: int = 0
+    """The samples of all workers that have taken part in the evaluation."""
 
 
 class SelectionState(BaseModel):
@@ -58,8 +57,7 @@ class SelectionState(BaseModel):
 
 
 class ModelSelection(Feature):
-    """Tracks the main metric, retains the best model, and stops training at the target or when
-    patience runs out.
+    """Retains the best model, and stops training at the target or when patience runs out.
 
     A global model is evaluated during the next round. If training stops early, that round is
     aborted, so the final model is the one that caused the stop. A restarted coordinator decides
@@ -73,160 +71,177 @@ class ModelSelection(Feature):
     def __init__(self, state: SharedState) -> None:
         super().__init__(state)
         settings = state.spec.evaluation
-        self.selection = SelectionState(
-            metric=settings.metric, mode=settings.mode or MODES.get(settings.metric or "")
-        )
+        mode = settings.mode or MODES.get(settings.metric or "")
+        self.selection = SelectionState(metric=settings.metric, mode=mode)
 
     def on_evaluated(self, event: VersionEvaluated) -> VersionEvaluated:
         """Compare the main metric with its best value, and add the result to the event."""
-        own, target = self.selection, self.state.spec.evaluation.target
-        if (
-            own.metric is None
-            and (name := default_metric([*event.metrics, *(event.failed or ())])) is not None
-        ):
-            own.metric, own.mode = name, MODES[name]
-        value, coverage = event.metrics.get(own.metric or ""), self._coverage(event)
-        is_ignored = value is not None and self._is_narrower(coverage, own.widest_coverage)
-        value = None if is_ignored else value
-        reached = value is not None and target is not None and self._gain(value, target) >= 0
-        # It may be evaluated twice.
-        if (
-            value is not None or own.metric in (event.failed or ())
-        ) and event.version > own.last_version:
-            own.last_version, own.stalled = event.version, own.stalled + 1
+        selection = self.selection
+        failed_metrics = event.failed or ()
+        if selection.metric is None:
+            self._choose_metric([*event.metrics, *failed_metrics])
+
+        value = event.metrics.get(selection.metric or "")
+        coverage = self._coverage(event)
+        is_ignored = value is not None and self._is_narrower(coverage, selection.widest_coverage)
+        if is_ignored:
+            value = None
+
+        # A failed metric counts as an evaluation without improvement, but a missing one does not
+        # count at all. Nor does the second evaluation of a version.
+        has_result = value is not None or selection.metric in failed_metrics
+        if has_result and event.version > selection.last_version:
+            selection.last_version = event.version
+            selection.stalled += 1
             if value is not None:
                 self._compare(event.version, value, coverage)
             if not event.final:
-                self.state.early_success = self._find_stop(
-                    event.version, value if reached else None
-                )
-        fields = {"main_metric": own.metric, "mode": own.mode, "best_version": own.best_version}
+                self.state.early_success = self._find_stop(event.version, value)
+
         return event.model_copy(
-            update=fields | {"reached_target": reached or None, "not_compared": is_ignored or None}
+            update={
+                "main_metric": selection.metric,
+                "mode": selection.mode,
+                "best_version": selection.best_version,
+                "reached_target": self._reaches_target(value) or None,
+                "not_compared": is_ignored or None,
+            }
         )
+
+    def _choose_metric(self, reported: list[str]) -> None:
+        """Choose the main metric of a job that names none, if a well-known one is reported."""
+        name = default_metric(reported)
+        if name is not None:
+            self.selection.metric = name
+            self.selection.mode = MODES[name]
+
+    def _reaches_target(self, value: float | None) -> bool:
+        target = self.state.spec.evaluation.target
+        return value is not None and target is not None and self._gain(value, target) >= 0
 
     @property
     def _is_test_metric(self) -> bool:
-        return bool(self.state.spec.workers.evaluators) and (
-            self.selection.metric or ""
-        ).startswith(TEST_PREFIX)
+        metric = self.selection.metric or ""
+        return self.state.spec.workers.evaluators > 0 and metric.startswith(TEST_PREFIX)
 
     def _coverage(self, event: VersionEvaluated) -> Coverage:
         metric = self.selection.metric or ""
         if metric in (event.server or ()):  # the strategy does not say how much data it has
             return Coverage(1, 1)
-        evaluated = (event.test_samples or 0) if self._is_test_metric else event.samples
-        return Coverage((event.metric_samples or {}).get(metric, evaluated), evaluated)
+        evaluated = event.samples
+        if self._is_test_metric:
+            evaluated = event.test_samples or 0
+        partial_samples = event.metric_samples or {}
+        return Coverage(partial_samples.get(metric, evaluated), evaluated)
 
     def _size(self, coverage: Coverage) -> float:
-        """Return the samples behind a value.
-
-        If rounds sample their clients, that number varies by design, so return its share.
-        """
+        """Return the number by which coverages are compared: usually the samples behind a value."""
         spec = self.state.spec
         if spec.simulation is None:
             is_sampled = sample_size(spec.quorum, spec.workers.trainers) < spec.workers.trainers
         else:
             is_sampled = spec.simulation.sample_size < spec.simulation.clients
-        return (
-            coverage.samples / max(coverage.evaluated, 1)
-            if is_sampled and not self._is_test_metric
-            else coverage.samples
-        )
+        # If rounds sample their clients, that number varies by design, so compare its share.
+        if is_sampled and not self._is_test_metric:
+            return coverage.samples / max(coverage.evaluated, 1)
+        return coverage.samples
 
     def _is_narrower(self, coverage: Coverage, other: Coverage) -> bool:
         return self._size(coverage) < _COMPARABLE * self._size(other)
 
     def _gain(self, value: float, other: float) -> float:
+        """Return by how much ``value`` is better than ``other``."""
         return value - other if self.selection.mode == "max" else other - value
 
     def _compare(self, version: int, value: float, coverage: Coverage) -> None:
-        own = self.selection
-        own.widest_coverage = max(own.widest_coverage, coverage, key=self._size)
-        if self._is_narrower(own.best_coverage, coverage):
-            own.best_value = own.reference = None
-        if own.best_value is None or self._gain(value, own.best_value) > 0:
-            own.best_version, own.best_value, own.best_coverage = version, value, coverage
-        if own.reference is None or self._gain(value, own.reference) > (
-            self.state.spec.evaluation.min_delta or 0.0
-        ):
-            own.reference, own.stalled = value, 0
+        """Update the best model and the count for patience with a new value of the main metric."""
+        selection = self.selection
+        selection.widest_coverage = max(selection.widest_coverage, coverage, key=self._size)
 
-    def _find_stop(self, version: int, reached: float | None) -> EndRequest | None:
-        """Return why training stops after this version, if it does.
+        # A best value from much less data is no yardstick for this one.
+        if self._is_narrower(selection.best_coverage, coverage):
+            selection.best_value = None
+            selection.reference = None
 
-        ``reached`` is its value if that has reached the target.
-        """
-        own, settings = self.selection, self.state.spec.evaluation
-        if reached is not None:
-            message = (
-                f"{own.metric} was {reached:.4g} after {count(version, 'round')}; the target is "
-                f"{settings.target:g}"
-            )
+        if selection.best_value is None or self._gain(value, selection.best_value) > 0:
+            selection.best_version = version
+            selection.best_value = value
+            selection.best_coverage = coverage
+
+        # Any improvement makes a best model, but only a large enough one renews the patience.
+        min_delta = self.state.spec.evaluation.min_delta or 0.0
+        if selection.reference is None or self._gain(value, selection.reference) > min_delta:
+            selection.reference = value
+            selection.stalled = 0
+
+    def _find_stop(self, version: int, value: float | None) -> EndRequest | None:
+        """Return why training stops after the version that has this value, if it does."""
+        selection = self.selection
+        settings = self.state.spec.evaluation
+        if self._reaches_target(value):
+            reached = f"{selection.metric} was {value:.4g} after {count(version, 'round')}"
+            message = f"{reached}; the target is {settings.target:g}"
             return EndRequest(EndReason.TARGET_REACHED, message)
-        if settings.patience is None or own.best_value is None or own.stalled < settings.patience:
+
+        is_out_of_patience = (
+            settings.patience is not None and selection.stalled >= settings.patience
+        )
+        if not is_out_of_patience or selection.best_value is None:
             return None
-        best = (
-            f"its best value was {own.best_value:.4g} after {count(own.best_version or 0, 'round')}"
+        message = (
+            f"{selection.metric} did not improve in {count(selection.stalled, 'evaluation')}; "
+            f"its best value was {selection.best_value:.4g} after "
+            f"{count(selection.best_version or 0, 'round')}"
         )
-        return EndRequest(
-            EndReason.NO_IMPROVEMENT,
-            f"{own.metric} did not improve in {count(own.stalled, 'evaluation')}; {best}",
-        )
+        return EndRequest(EndReason.NO_IMPROVEMENT, message)
 
     def check_open(self, current: Round) -> EndRequest | None:  # noqa: ARG002 - the signature of the hook
-        """Fail a job with a target or patience as soon as all workers have registered, if none of
-        them can evaluate.
-        """
+        """Fail a job with a target or patience as soon as it is clear that nobody evaluates."""
         state = self.state
-        if (
-            state.spec.strategy is not None
-            or state.members.live_count < state.spec.workers.replicas
-        ):
+        # A strategy may compute the metric itself.
+        if state.spec.strategy is not None:
+            return None
+        # A worker that has yet to register may be able to evaluate.
+        if state.members.live_count < state.spec.workers.replicas:
             return None
         if any(TaskKind.EVALUATE in worker.kinds for worker in state.members.live()):
             return None
-        return self._refuse_stopping(
+        return self._fail_without_metric(
             "no worker evaluates; a task needs evaluate() and validation samples, a private job "
             "privacy.metrics"
         )
 
     def check_end(self) -> EndRequest | None:
         """Fail a job with a target or patience if no evaluation had a value of the main metric."""
-        reported = first_names(sorted(self.state.metrics) or ["none"], 8)
-        return self._refuse_stopping(
+        reported = first_names(sorted(self.state.metrics) or ["none"], _MAX_NAMES)
+        return self._fail_without_metric(
             f"no evaluation had a finite value for it; the last metrics were: {reported}"
         )
 
-    def _refuse_stopping(self, why: str) -> EndRequest | None:
+    def _fail_without_metric(self, why: str) -> EndRequest | None:
+        """Return a failure if the job needs its main metric and has never had a value for it."""
         settings = self.state.spec.evaluation
-        if self.selection.best_version is not None or (
-            settings.target is None and settings.patience is None
-        ):
+        needs_metric = settings.target is not None or settings.patience is not None
+        if not needs_metric or self.selection.best_version is not None:
             return None
         field = "patience" if settings.target is None else "target"
-        return EndRequest(
-            EndReason.TASK_FAILED,
-            f"evaluation.{field} needs the metric {settings.metric}, but {why}",
-        )
-
-    def retained(self) -> list[int]:
-        """Return the best version."""
-        return [] if self.selection.best_version is None else [self.selection.best_version]
+        message = f"evaluation.{field} needs the metric {settings.metric}, but {why}"
+        return EndRequest(EndReason.TASK_FAILED, message)
 
     def pin(self, changed: Spec) -> Spec:
         """Keep the main metric and its direction. Target and patience may change."""
         old = self.state.spec.evaluation
-        evaluation = (
-            changed.evaluation
-            if (changed.evaluation.metric, changed.evaluation.mode) == (old.metric, old.mode)
-            else old
-        )
-        return changed.model_copy(update={"evaluation": evaluation})
+        if changed.evaluation.metric == old.metric and changed.evaluation.mode == old.mode:
+            return changed
+        # The new target and patience are meant for the new metric, so ignore them too.
+        return changed.model_copy(update={"evaluation": old})
 
     def save(self) -> dict[str, Any]:
-        """Save the best value, and the evaluations since the last improvement."""
-        return {"selection": self.selection.model_dump(mode="json")}
+        """Save the history of the main metric, and retain the best version."""
+        entries: dict[str, Any] = {"selection": self.selection.model_dump(mode="json")}
+        if self.selection.best_version is not None:
+            entries[RETAINED] = [self.selection.best_version]
+        return entries
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore the history of the main metric."""

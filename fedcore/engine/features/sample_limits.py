@@ -14,16 +14,13 @@ if TYPE_CHECKING:
 class SampleLimits(Feature):
     """Checks the samples that a worker registers with."""
 
-    def check_worker(self, hello: Hello) -> Fault | None:
+    def admit(self, hello: Hello) -> Hello | Fault:
         """Refuse a worker that exceeds its limit."""
-        spec = self.state.spec
-        limit, claimed = (
-            spec.workers.sample_limit(hello.index),
-            max(hello.samples, hello.eval_samples),
-        )
+        limit = self.state.spec.workers.sample_limit(hello.index)
+        claimed = max(hello.samples, hello.eval_samples)
         if limit is not None and claimed > limit:
             return refuse(
                 f"{claimed} samples; the job allows {limit} for each worker "
                 "(spec.workers.maxSamples)"
             )
-        return None
+        return hello

@@ -1,8 +1,7 @@
-"""Refuse a worker that claims far more samples than all others together, which is usually a mistake
-such as counting bytes.
+"""Refuse a worker that claims far more samples than all others together.
 
-The verdict does not depend on the order of registration: until all claims are known, a suspect
-worker is only asked to wait.
+That is usually a mistake, such as counting bytes. The verdict does not depend on the order of
+registration: until all claims are known, a suspect worker is only asked to wait.
 """
 
 from __future__ import annotations
@@ -13,34 +12,34 @@ from fedcore._util.text import first_names
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.messages import Fault
+from fedcore.engine.slots import suspended_slots
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.capabilities import Capability
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EndReason
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Mapping
 
-    from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
     from fedcore.protocol.messages import Hello, Welcome
     from fedcore.spec import Spec
 
 MAX_RATIO = 1000
+_MAX_NAMES = 3
 
 
 def weights_by_samples(spec: Spec) -> bool:
-    """Return whether a job averages trained weights by samples.
-
-    A strategy without ``train`` fits its model from sums or statistics.
-    """
-    trains = spec.strategy is None or "train" in spec.strategy.methods
-    return (
-        trains
-        and spec.client_privacy is None
-        and Capability.SAMPLE_WEIGHTS not in ALGORITHMS[spec.aggregation.algorithm].option.removes
-    )
+    """Return whether a job averages trained weights by samples."""
+    # A strategy without `train` fits its model from sums or statistics.
+    if spec.strategy is not None and "train" not in spec.strategy.methods:
+        return False
+    # With client-level privacy, all clients have the same weight.
+    if spec.client_privacy is not None:
+        return False
+    algorithm = ALGORITHMS[spec.aggregation.algorithm]
+    return Capability.SAMPLE_WEIGHTS not in algorithm.option.removes
 
 
 class SampleRatio(Feature):
@@ -58,47 +57,51 @@ class SampleRatio(Feature):
         """Workers that learn their samples only by training. Their claim is the largest count that
         they have reported."""
 
-    def check_worker(self, hello: Hello) -> Fault | None:
-        """Refuse a worker whose claim is out of proportion, or let it wait while missing claims
-        could change the verdict.
-        """
-        if (index := self._suspect(hello)) is None:
-            return None
-        if not (missing := self._missing(index)):
-            return refuse(self._describe("this worker", hello.samples))
-        # Those workers can report a count only if rounds take place.
-        if self._counted_late - self._claims.keys():
-            return None
-        problem = self._describe("it", hello.samples)
-        return Fault(
-            FaultCode.BUSY,
-            f"waiting for {first_names(missing, 3)} to register, because so far {problem}",
-        )
+    def admit(self, hello: Hello) -> Hello | Fault:
+        """Refuse a claim that is out of proportion, or let it wait while others are missing."""
+        members = self.state.members
+        index = members.find_index(hello)
+        if isinstance(index, Fault) or hello.samples_unknown:
+            return hello
+        if not self._is_excessive(index, hello.samples):
+            return hello
+
+        # Record even a suspect claim, because the other workers are judged against it.
+        if members.live_at(index) is None:
+            self._claims[index] = hello.samples
+
+        undeclared = self._find_undeclared(index)
+        if not undeclared:
+            return refuse(_describe_excess("this worker", hello.samples))
+        # Waiting would be a deadlock: those workers can report a count only if rounds take place.
+        if self._awaits_late_counts:
+            return hello
+        names = first_names(undeclared, _MAX_NAMES)
+        problem = _describe_excess("it", hello.samples)
+        return Fault(FaultCode.BUSY, f"waiting for {names} to register, because so far {problem}")
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
-        """Record the claim of a worker that has loaded its data."""
+        """Record the claim of a worker that has loaded its data, and judge the others again."""
         if hello.samples_unknown:
             self._counted_late.add(welcome.index)
         elif hello.samples:
             self._counted_late.discard(welcome.index)
             self._claims[welcome.index] = hello.samples
+        self._evict_excessive()
         return welcome
 
-    def evictions(self) -> Iterable[tuple[Worker, str]]:
-        """Return the worker with the largest claim, if the claims known by now show it to be out of
-        proportion.
-        """
-        index = max(self._claims, key=self._claims.__getitem__, default=None)
-        worker = (
-            None if index is None or index in self._counted_late else self.state.members.at(index)
-        )
-        if (
-            worker is None
-            or self._counted_late - self._claims.keys()
-            or not self._is_excessive(worker.index, worker.samples)
-        ):
-            return ()
-        return [(worker, f"it claims more than {MAX_RATIO:,} times the samples of the others")]
+    def _evict_excessive(self) -> None:
+        """Evict the worker with the largest claim, if that has turned out to be excessive."""
+        if not self._claims or self._awaits_late_counts:
+            return
+        index = _largest(self._claims)
+        worker = self.state.members.at(index)
+        # A count that came with an update is judged by `check_close`.
+        if worker is None or index in self._counted_late:
+            return
+        if self._is_excessive(index, worker.samples):
+            reason = f"it claims more than {MAX_RATIO:,} times the samples of the others"
+            self.state.evictions.append((worker, reason))
 
     def check_close(self, current: Round) -> EndRequest | None:
         """Fail the job if a count that was first reported with an update is out of proportion.
@@ -108,21 +111,17 @@ class SampleRatio(Feature):
         if not self._counted_late:
             return None
         samples = {index: current.results[index].samples for index in current.counted}
-        self._claims |= {
-            index: max(samples[index], self._claims.get(index, 0))
-            for index in self._counted_late & samples.keys()
-        }
-        index = max(samples, key=samples.__getitem__)
-        if not self._is_excessive(index, samples[index]) or self._missing(index):
+        for index in self._counted_late & samples.keys():
+            self._claims[index] = max(samples[index], self._claims.get(index, 0))
+
+        suspect = _largest(samples)
+        if not self._is_excessive(suspect, samples[suspect]) or self._find_undeclared(suspect):
             return None
-        return EndRequest(
-            EndReason.UPDATES_REJECTED, self._describe(self._name(index), samples[index])
-        )
+        message = _describe_excess(self.state.display_name(suspect), samples[suspect])
+        return EndRequest(EndReason.UPDATES_REJECTED, message)
 
     def save(self) -> dict[str, Any]:
-        """Save the claims, so that the verdict does not depend on who returns first after a
-        restart.
-        """
+        """Save the claims, so that the verdict does not depend on who returns first."""
         return {
             "claims": {str(index): samples for index, samples in self._claims.items()},
             "counted_late": sorted(self._counted_late),
@@ -133,56 +132,43 @@ class SampleRatio(Feature):
         self._claims = {int(index): samples for index, samples in saved.get("claims", {}).items()}
         self._counted_late = set(saved.get("counted_late", ()))
 
-    def _suspect(self, hello: Hello) -> int | None:
-        """Return the worker's index if its claim is out of proportion to the known ones, else None.
-
-        A suspect claim is recorded too, because the other workers are judged against it.
-        """
-        index = self.state.members.find_index(hello)
-        if (
-            not isinstance(index, int)
-            or hello.samples_unknown
-            or not self._is_excessive(index, hello.samples)
-        ):
-            return None
-        holder = self.state.members.at(index)
-        if holder is None or not holder.live:
-            self._claims[index] = hello.samples
-        return index
+    @property
+    def _awaits_late_counts(self) -> bool:
+        """Whether a worker that learns its samples only by training has yet to report them."""
+        return not self._counted_late.issubset(self._claims)
 
     def _is_excessive(self, index: int, samples: int) -> bool:
+        """Return whether a worker's claim is out of proportion to those that are known so far."""
         workers = self.state.spec.workers
         if samples <= MAX_RATIO or workers.sample_limit(index) is not None:
             return False
         trainers = workers.trainers
-        return (
-            0
-            < MAX_RATIO
-            * sum(
-                claim
-                for other, claim in self._claims.items()
-                if other != index and other < trainers
-            )
-            < samples
+        others = sum(
+            claim for other, claim in self._claims.items() if other != index and other < trainers
         )
+        return others > 0 and samples > MAX_RATIO * others
 
-    def _missing(self, index: int) -> list[str]:
+    def _find_undeclared(self, index: int) -> list[str]:
         """Return the names of the other workers whose claims are still to come."""
-        workers = self.state.spec.workers
-        suspended = {slot for site in workers.sites if site.suspended for slot in site.slots}
-        settled = {index, *self._claims, *suspended, *(worker.index for worker in self.state.gone)}
-        return [self._name(other) for other in range(workers.trainers) if other not in settled]
+        state = self.state
+        given_up = {worker.index for worker in state.given_up_trainers}
+        settled = {index} | self._claims.keys() | suspended_slots(state.spec) | given_up
+        trainers = range(state.spec.workers.trainers)
+        return [state.display_name(other) for other in trainers if other not in settled]
 
-    def _name(self, index: int) -> str:
-        return self.state.spec.workers.display_name(index, self.state.members.names.get(index))
 
-    def _describe(self, who: str, samples: int) -> str:
-        """Explain a refusal.
+def _largest(samples: dict[int, int]) -> int:
+    """Return the index of the worker with the most samples."""
+    return max(samples, key=lambda index: samples[index])
 
-        The refused worker reads the text, so it must not reveal the others' sample counts.
-        """
-        return (
-            f"{who} claims {samples} samples, more than {MAX_RATIO:,} times as many as all others "
-            "together, which would then have almost no weight; correct the count, or allow it by "
-            f"setting spec.workers.maxSamples to at least {samples}"
-        )
+
+def _describe_excess(who: str, samples: int) -> str:
+    """Explain a refusal.
+
+    The refused worker reads the text, so it must not reveal the others' sample counts.
+    """
+    return (
+        f"{who} claims {samples} samples, more than {MAX_RATIO:,} times as many as all others "
+        "together, which would then have almost no weight; correct the count, or allow it by "
+        f"setting spec.workers.maxSamples to at least {samples}"
+    )

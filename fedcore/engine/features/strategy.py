@@ -1,5 +1,6 @@
-"""The engine's side of ``spec.strategy``: report each round's replies to the strategy, and apply
-the `RoundNotes` that it returns.
+"""The engine's side of ``spec.strategy``.
+
+It reports each round's replies to the strategy, and applies the `RoundNotes` that come back.
 """
 
 from __future__ import annotations
@@ -11,24 +12,30 @@ from fedcore._util.text import count, first_names
 from fedcore.engine.feature import Feature
 from fedcore.engine.round import Answered
 from fedcore.engine.state import EndRequest
+from fedcore.protocol.causes import DeclineCause
+from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.strategy import NOTES, ORDER, RoundNotes
 from fedcore.spec.quorum import sample_size
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
     from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import UpdateReport
+    from fedcore.protocol.messages import ReportContent
     from fedcore.spec import Spec
 
-_LISTED = 10
+_MAX_LISTED = 10
+_ALL_CLIENTS = ""
+"""The key of the total sample count in a simulation, in place of a worker's index."""
 
 
 class StrategyRounds(Feature):
-    """Selects the workers that a request needs, fails the job if too many decline, and ends it when
+    """Runs the requests of a strategy as rounds.
+
+    It selects the workers that a request needs, fails the job if too many decline, and ends it when
     the strategy is done.
     """
 
@@ -36,9 +43,10 @@ class StrategyRounds(Feature):
         super().__init__(state)
         state.needs_initial_weights = False  # the strategy can create them
         self._notes = RoundNotes()
-        self._clients = self._left_out = 0
-        """Numbers of simulated clients that have contributed to the open round, and that were left
-        out of it."""
+        self._clients = 0
+        """Number of simulated clients that have contributed to the open round."""
+        self._left_out = 0
+        """Number of simulated clients that were left out of it."""
         self._samples: dict[str, dict[str, int]] = {}
         """The sample count of each reply, by method and worker index, from the first round that
         needed all replies."""
@@ -46,158 +54,169 @@ class StrategyRounds(Feature):
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore the sample counts, and apply the notes of the checkpoint."""
         self._samples = saved.get("strategy_samples", {})
-        self.on_written(saved)
+        self.on_committed(saved)
 
-    def on_written(self, saved: Mapping[str, Any]) -> None:
-        """Apply the strategy's notes on a new version: which workers the next round needs, whether
-        to evaluate, and whether to stop.
-        """
-        state, notes = self.state, RoundNotes(**saved[NOTES])
-        self._notes, trainers = notes, state.spec.workers.trainers
-        state.is_model, state.server_metrics = notes.evaluate, notes.metrics
+    def on_committed(self, saved: Mapping[str, Any]) -> None:
+        """Apply the strategy's notes on a new version."""
+        state = self.state
+        notes = RoundNotes(**saved[NOTES])
+        self._notes = notes
+        state.is_model = notes.evaluate
+        state.server_metrics = notes.metrics
+        # The rest is about the next round, which an outdated request will not get.
         if state.is_request_outdated:
             return
+
+        trainers = state.spec.workers.trainers
         state.needed = range(trainers) if notes.needs_all else notes.clients
         if notes.done is not None:
             state.early_success = EndRequest(EndReason.COMPLETED, notes.done)
-        elif (
-            notes.needs_all
-            and state.spec.masking is not None
-            and sample_size(state.spec.quorum, trainers) < trainers
-        ):
-            problem = (
+            return
+
+        job_samples_workers = sample_size(state.spec.quorum, trainers) < trainers
+        if notes.needs_all and job_samples_workers and state.spec.masking is not None:
+            message = (
                 f"{notes.method}() needs every worker, but with secure aggregation they insist on "
-                "quorum.workersPerRound"
+                "quorum.workersPerRound; remove that, or request with partial=True"
             )
-            state.stop(
-                EndReason.STRATEGY_FAILED, f"{problem}; remove that, or request with partial=True"
-            )
+            state.stop(EndRequest(EndReason.STRATEGY_FAILED, message))
 
-    def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:  # noqa: ARG002 - the signature of the hook
+    def on_open(self, current: Round) -> None:  # noqa: ARG002 - the signature of the hook
         """Reset the counts."""
-        self._clients = self._left_out = 0
+        self._clients = 0
+        self._left_out = 0
 
-    def on_accept(self, report: UpdateReport) -> None:
-        """Count simulated clients."""
-        self._clients += report.clients
-        self._left_out += report.clients_rejected + report.clients_spent
+    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:  # noqa: ARG002 - as above
+        """Count the simulated clients behind an update."""
+        if task is TaskKind.TRAIN:
+            self._clients += content.clients
+            self._left_out += content.clients_rejected + content.clients_spent
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Fail the job if too many workers have declined.
+        """Fail the job if so many workers have refused the request that it cannot be answered."""
+        state = self.state
+        refusals = self._find_refusals(current)
+        tolerated = 0
+        if state.needed is None:
+            tolerated = state.spec.workers.trainers - state.required
+        if len(refusals) <= tolerated:
+            return None
+        # Wait for the other answers first, so that one message names them all.
+        if not current.deadlines_missed and self._expects_more_answers(current):
+            return None
 
-        Wait for the other answers first, so that one message names them all.
-        """
-        state, answers = self.state, current.participants
-        refused = {
-            index: one.reason
-            for index, one in answers.items()
-            if one.answered is Answered.DECLINED and one.reason.startswith("declined")
-        }
-        if state.needed is not None:
-            rejected = (
-                index for index, one in answers.items() if one.answered is Answered.EXHAUSTED
-            )
-            refused |= {
-                index: f"its reply was rejected: {state.failures.describe_last(index)}"
-                for index in rejected
-            }
-        if len(refused) <= (
-            0 if state.needed is not None else state.spec.workers.trainers - state.required
-        ):
-            return None
-        if not current.deadlines_missed and any(
-            answers[one.index].answered is None
-            for one in state.members.live()
-            if one.index in answers
-        ):
-            return None
-        listed = "; ".join(
-            f"{self._name(index)}: {reason}" for index, reason in sorted(refused.items())[:_LISTED]
-        )
-        more = f"; and {len(refused) - _LISTED} more" if len(refused) > _LISTED else ""
-        needs = "every client" if self._notes.needs_all else count(state.required, "client")
-        return EndRequest(
-            EndReason.STRATEGY_FAILED,
-            f"{self._notes.method}() in round {current.number} needs {needs}: {listed}{more}",
+        entries = [
+            f"{state.display_name(index)}: {reason}" for index, reason in sorted(refusals.items())
+        ]
+        listed = "; ".join(entries[:_MAX_LISTED])
+        if len(entries) > _MAX_LISTED:
+            listed += f"; and {len(entries) - _MAX_LISTED} more"
+        needed = "every client" if self._notes.needs_all else count(state.required, "client")
+        message = f"{self._notes.method}() in round {current.number} needs {needed}: {listed}"
+        return EndRequest(EndReason.STRATEGY_FAILED, message)
+
+    def _find_refusals(self, current: Round) -> dict[int, str]:
+        """Return why workers will never answer the round's request, by index."""
+        declines = current.declined_for(DeclineCause.PERMANENT)
+        refusals = {index: decline.text for index, decline in declines.items()}
+        # If the round needs certain workers, nobody can replace one whose replies are rejected.
+        if self.state.needed is not None:
+            for index, participant in current.participants.items():
+                if participant.answered is Answered.EXHAUSTED:
+                    failure = self.state.failures.describe_last(index)
+                    refusals[index] = f"its reply was rejected: {failure}"
+        return refusals
+
+    def _expects_more_answers(self, current: Round) -> bool:
+        live = self.state.members.live_indexes()
+        return any(
+            participant.answered is None and index in live
+            for index, participant in current.participants.items()
         )
 
     def check_close(self, current: Round) -> EndRequest | None:
-        """Fail the job if a request to all clients missed some, or if a client's sample count
-        differs from its earlier reply.
-        """
+        """Fail the job if a request to all clients has missed some, or their data has changed."""
         method = self._notes.method
         if not self._notes.needs_all:
             return None
         if self._left_out:
-            problem = (
-                "needs every client, but the replies of "
-                f"{count(self._left_out, 'simulated client')} are missing or were rejected"
+            message = (
+                f"{method}() in round {current.number} needs every client, but the replies of "
+                f"{count(self._left_out, 'simulated client')} are missing or were rejected; see "
+                "the workers' logs"
             )
-            return EndRequest(
-                EndReason.STRATEGY_FAILED,
-                f"{method}() in round {current.number} {problem}; see the workers' logs",
-            )
+            return EndRequest(EndReason.STRATEGY_FAILED, message)
         if method in {"train", "evaluate"}:  # a task may use other samples for these in each round
             return None
-        samples = {str(index): current.results[index].samples for index in current.counted}
-        samples = samples if self.state.spec.simulation is None else {"": current.samples}
-        first = self._samples.setdefault(method, samples)
-        if changed := [key for key in samples if samples[key] != first.get(key)]:
-            key = changed[0]
-            problem = (
-                f"{self._name(int(key)) if key else 'the clients'} answered {method}() with "
-                f"{count(samples[key], 'sample')}"
+        return self._check_same_samples(current, method)
+
+    def _check_same_samples(self, current: Round, method: str) -> EndRequest | None:
+        """Fail the job if a sample count differs from that of the first reply to this method."""
+        if self.state.spec.simulation is None:
+            counts = {str(index): current.results[index].samples for index in current.counted}
+        else:
+            counts = {_ALL_CLIENTS: current.samples}
+        first_counts = self._samples.setdefault(method, counts)
+
+        for key, samples in counts.items():
+            earlier = first_counts.get(key)
+            if samples == earlier:
+                continue
+            who = "the clients" if key == _ALL_CLIENTS else self.state.display_name(int(key))
+            message = (
+                f"{who} answered {method}() with {count(samples, 'sample')}, but earlier with "
+                f"{earlier}; restore the data, or start a new run"
             )
-            return EndRequest(
-                EndReason.STRATEGY_FAILED,
-                (
-                    f"{problem}, but earlier with {first.get(key)}; restore the data, or start a "
-                    "new run"
-                ),
-            )
+            return EndRequest(EndReason.STRATEGY_FAILED, message)
         return None
 
     def describe_shortage(self) -> str:
         """Name the workers that the round cannot do without."""
         state = self.state
-        counted = state.round.counted if state.round is not None and state.round_open else ()
-        live = {worker.index for worker in state.members.live()}
-        missing = [index for index in state.needed or () if index not in live] or [
-            one for one in state.needed or () if one not in counted
-        ]
-        return (
-            f"{self._notes.method}() needs "
-            f"{first_names(list(dict.fromkeys(map(self._name, missing))), _LISTED)}"
-            if missing
-            else ""
-        )
+        needed = state.needed or ()
+        live = state.members.live_indexes()
+        missing = [index for index in needed if index not in live]
+        # If all of them are live, name those that have not answered.
+        if not missing:
+            counted = () if state.open_round is None else state.open_round.counted
+            missing = [index for index in needed if index not in counted]
+        if not missing:
+            return ""
+        distinct_names = list(dict.fromkeys(state.display_name(index) for index in missing))
+        return f"{self._notes.method}() needs {first_names(distinct_names, _MAX_LISTED)}"
 
     def pin(self, changed: Spec) -> Spec:
         """Keep the number of workers, because the strategy has been told it."""
-        return changed.model_copy(
-            update={
-                "workers": changed.workers.model_copy(
-                    update={"replicas": self.state.spec.workers.replicas}
-                )
-            }
-        )
+        workers = changed.workers.model_copy(update={"replicas": self.state.spec.workers.replicas})
+        return changed.model_copy(update={"workers": workers})
 
     def save(self) -> dict[str, Any]:
         """Return the `StepOrder` for the strategy's next step, and the sample counts."""
-        spec, current, replies = self.state.spec, self.state.round, {}
-        if current is not None:
-            own = [] if spec.simulation else sorted(current.counted)
-            replies = {
-                "samples": current.samples,
-                "count": self._clients if spec.simulation else len(own),
-                "clients": tuple(own),
-                "client_samples": tuple(current.results[index].samples for index in own),
-                "client_metrics": tuple(
-                    current.results[index].values_or_nan for index in own if spec.masking is None
-                ),
-                "metrics": current.training.values_or_nan,
-            }
-        return {ORDER: asdict(spec.step_order) | replies, "strategy_samples": self._samples}
+        order = asdict(self.state.spec.step_order)
+        if self.state.round is not None:
+            order |= self._describe_replies(self.state.round)
+        return {ORDER: order, "strategy_samples": self._samples}
 
-    def _name(self, index: int) -> str:
-        return self.state.spec.workers.display_name(index, self.state.members.names.get(index))
+    def _describe_replies(self, current: Round) -> dict[str, Any]:
+        """Return the fields of a `StepOrder` that summarize a round's replies."""
+        spec = self.state.spec
+        if spec.simulation is None:
+            clients = sorted(current.counted)
+            reply_count = len(clients)
+        else:
+            # The workers are only processes, and report nothing about single clients.
+            clients = []
+            reply_count = self._clients
+        results = [current.results[index] for index in clients]
+        # With secure aggregation, the results have only the means of their groups.
+        client_metrics = []
+        if spec.masking is None:
+            client_metrics = [result.values_or_nan for result in results]
+        return {
+            "samples": current.samples,
+            "count": reply_count,
+            "clients": tuple(clients),
+            "client_samples": tuple(result.samples for result in results),
+            "client_metrics": tuple(client_metrics),
+            "metrics": current.training.values_or_nan,
+        }

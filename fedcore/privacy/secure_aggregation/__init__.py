@@ -22,7 +22,8 @@ With more than 32 workers, this runs separately in each group (`fedcore.protocol
 metrics are aggregated in the "share" step (`metrics`).
 
 Read `member` first, which has a worker's steps and checks, and then `secure_sum`, the coordinator's
-side of the same steps. `client` and `rounds` plug them into the worker and the engine.
+side of the same steps. `client` plugs them into the worker, and `rounds` and `exchange` into the
+engine.
 
 This implementation has not been audited by a cryptographer.
 

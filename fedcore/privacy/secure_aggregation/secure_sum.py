@@ -1,7 +1,6 @@
-"""The second half of a secure aggregation round: members sum their masked updates and unmask the
-sum.
+"""The second half of a secure aggregation round: add up the masked updates, and unmask the sum.
 
-In the first half, the round is open and workers send keys once they have trained. The engine then
+In the first half, the round is open and workers send keys once they have trained. The round then
 starts a `SecureSum`, which goes through the steps below. When a step completes, all members receive
 the task for the next one.
 
@@ -35,7 +34,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from fedcore.metrics.coarse import choose_bins
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
@@ -61,6 +60,8 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import SumAnswer
 
 
+_T = TypeVar("_T")
+
 _MAX_DAMAGED = 3
 """After this many messages that were damaged in transit, a sum continues without the member."""
 
@@ -74,8 +75,26 @@ class SumProgress(Enum):
     IS_COMPLETE = auto()
     """All updates that count are in the sum, which has to be made durable."""
     IS_OPEN = auto()
+    """Enough members have revealed their shares to unmask it."""
     CANNOT_BE_OPENED = auto()
     """Too many members have lost their keys."""
+
+
+class UnmaskedMetric(NamedTuple):
+    """A metric as one member of a sum contributes it."""
+
+    samples: int
+    """The member's own samples."""
+    mean: float
+    """The mean over its whole group."""
+
+
+class FailedMetric(NamedTuple):
+    """A metric that was NaN or infinite at one worker."""
+
+    worker: int
+    samples: int
+    name: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,17 +110,55 @@ class GroupSum:
     failures: dict[str, dict[int, int]] = field(default_factory=dict)
     """By metric: the samples of each member at which it has failed."""
 
+    @classmethod
+    def begin(
+        cls,
+        group: WorkerGroup,
+        context: SumContext,
+        offers: Mapping[int, SumAnswer],
+        colluding: int,
+    ) -> GroupSum:
+        """Return the sum of a group, given the offers of exactly its members."""
+        members = tuple(answer.offer for answer in offers.values() if answer.offer is not None)
+
+        # How many members it takes to unmask the sum.
+        needs_all = any(answer.members for answer in offers.values())
+        if needs_all:
+            threshold = len(members)
+        else:
+            signers = [member.signer for member in members]
+            threshold = unmasking_threshold(len(group.organisations), signers, colluding)
+        threshold = max(group.threshold, threshold)
+        cohort = SumCohort(context=context, threshold=threshold, members=members)
+
+        holders_by_name: dict[str, dict[int, int]] = {}
+        for index, answer in offers.items():
+            for name, samples in answer.metric_weights.items():
+                holders_by_name.setdefault(name, {})[index] = samples
+
+        # A metric is added up only if enough members have it to hide each of their values.
+        metric_weights = {}
+        failures = {}
+        for name, holders in holders_by_name.items():
+            if name.startswith(FAILURE):
+                failures[name.removeprefix(FAILURE)] = holders
+            elif group.hides(holders):
+                metric_weights[name] = holders
+        return cls(group, cohort, metric_weights, needs_all, failures)
+
     def among(self, indexes: Collection[int]) -> tuple[int, ...]:
         """Return the given workers that are members of this group's sum."""
         return tuple(index for index in self.cohort.by_index if index in indexes)
 
     def is_enough(self, indexes: Collection[int]) -> bool:
         """Return whether the members would agree to unmask the sum of these workers."""
-        return (
-            self.cohort.by_index.keys() <= set(indexes)
-            if self.needs_all
-            else bool(self.group.members(indexes))
-        )
+        if self.needs_all:
+            return self.cohort.by_index.keys() <= set(indexes)
+        return bool(self.group.members(indexes))
+
+    def select(self, by_index: Mapping[int, _T]) -> dict[int, _T]:
+        """Return the entries of a mapping that belong to members of this group's sum."""
+        return {index: by_index[index] for index in self.among(by_index)}
 
 
 @dataclass(slots=True)
@@ -128,7 +185,9 @@ class SecureSum:
     held: bool = False
     """Whether the sum is on disk."""
     signatures: dict[int, str] = field(default_factory=dict)
+    """Each member's signature of the list of included members."""
     shares: dict[int, dict[int, str]] = field(default_factory=dict)
+    """The shares that members have revealed for unmasking, by index of the sender."""
     opened: list[int] = field(default_factory=list)
     """Numbers of the groups whose shares suffice to reconstruct their members' secrets."""
     bins: dict[str, int] = field(default_factory=dict)
@@ -144,40 +203,16 @@ class SecureSum:
         offers: Mapping[int, SumAnswer],
         colluding: int,
     ) -> SecureSum:
-        """Return the sum of the workers that have offered keys, excluding groups with too few of
-        them.
-        """
-        parts, demands = [], {index: answer.members for index, answer in offers.items()}
+        """Return the sum of the workers that have offered keys, except in too small groups."""
+        demands = {index: answer.members for index, answer in offers.items()}
+        parts = []
         for group in groups:
-            members = tuple(
-                keys
-                for index in group.members(offers, demands)
-                if (keys := offers[index].offer) is not None
-            )
-            if not members:
-                continue
-            needs_all = any(demands[one.index] for one in members)
-            demanded = (
-                len(members)
-                if needs_all
-                else unmasking_threshold(
-                    len(group.organisations), [one.signer for one in members], colluding
-                )
-            )
-            weights: dict[str, dict[int, int]] = {}
-            for one in members:
-                for name, weight in offers[one.index].metric_weights.items():
-                    weights.setdefault(name, {})[one.index] = weight
-            failures = {
-                name.removeprefix(FAILURE): weights.pop(name)
-                for name in [*weights]
-                if name.startswith(FAILURE)
+            members = group.members(offers, demands)
+            member_offers = {
+                index: offers[index] for index in members if offers[index].offer is not None
             }
-            hidden = {name: holders for name, holders in weights.items() if group.hides(holders)}
-            cohort = SumCohort(
-                context=context, threshold=max(group.threshold, demanded), members=members
-            )
-            parts.append(GroupSum(group, cohort, hidden, needs_all, failures))
+            if member_offers:
+                parts.append(GroupSum.begin(group, context, member_offers, colluding))
         return cls(parts)
 
     def use_coarse_bins(self, indexes: Collection[int]) -> None:
@@ -186,28 +221,32 @@ class SecureSum:
         All groups get the same, because their histograms are added up.
         """
         for part in self.parts:
-            for name in filter(is_histogram, part.metric_weights):
-                counts = {
-                    index: count
-                    for index, count in part.metric_weights[name].items()
-                    if index in indexes
-                }
-                bins = choose_bins(
-                    (part.cohort.by_index[index].signer, count) for index, count in counts.items()
-                )
+            for name, holders in part.metric_weights.items():
+                if not is_histogram(name):
+                    continue
+                counts = {index: count for index, count in holders.items() if index in indexes}
+                keys = part.cohort.by_index
+                bins = choose_bins((keys[index].signer, count) for index, count in counts.items())
                 self.bins[name] = min(bins, self.bins.get(name, bins))
                 self.eval_samples |= counts
 
     @property
     def members(self) -> set[int]:
         """Indexes of the members of all groups."""
-        return set().union(*(part.cohort.by_index for part in self.parts))
+        members: set[int] = set()
+        for part in self.parts:
+            members.update(part.cohort.by_index)
+        return members
 
     def part_of(self, index: int) -> GroupSum | None:
         """Return the part of which a worker is a member, if there is one."""
-        return next((part for part in self.parts if index in part.cohort.by_index), None)
+        for part in self.parts:
+            if index in part.cohort.by_index:
+                return part
+        return None
 
     def _can_open(self, indexes: Collection[int]) -> bool:
+        """Return whether these members reach the threshold for unmasking in every group."""
         return all(len(part.among(indexes)) >= part.cohort.threshold for part in self.parts)
 
     def are_enough(self, indexes: set[int], required: int) -> bool:
@@ -217,21 +256,30 @@ class SecureSum:
     @property
     def step(self) -> SumStep:
         """The current step."""
-        if len(self.encrypted_shares) < sum(len(part.cohort.members) for part in self.parts):
+        member_count = sum(len(part.cohort.members) for part in self.parts)
+        if len(self.encrypted_shares) < member_count:
             return SumStep.SHARE
         if not self.counted:
             return SumStep.UPLOAD
         return SumStep.OPEN if self._can_open(self.signatures) else SumStep.AGREE
 
     @property
+    def is_being_stored(self) -> bool:
+        """Whether the sum is complete but not yet on disk. Until it is, nobody may sign it."""
+        return bool(self.counted) and not self.held
+
+    @property
     def _answered(self) -> Collection[int]:
+        """Members that have answered the current step."""
         match self.step:
             case SumStep.SHARE:
                 return self.encrypted_shares
             case SumStep.UPLOAD:
                 return self.uploaded
-            case step:
-                return self.signatures if step is SumStep.AGREE else self.shares
+            case SumStep.AGREE:
+                return self.signatures
+            case SumStep.OPEN:
+                return self.shares
 
     @property
     def missing(self) -> set[int]:
@@ -241,100 +289,110 @@ class SecureSum:
     def order(self, index: int) -> SumOrder | None:
         """Return what this worker has to do now, if anything."""
         part = self.part_of(index)
-        if part is None or index not in self.missing or (self.counted and not self.held):
+        if part is None or index not in self.missing or self.is_being_stored:
             return None
         step = self.step
-        encrypted_shares = {
-            sender: self.encrypted_shares[sender][index]
-            for sender in part.among(self.encrypted_shares)
-            if index in self.encrypted_shares[sender]
-        }
-        is_complete = len(part.among(self.counted)) == len(part.cohort.members)
+        if step is SumStep.SHARE:
+            return SumOrder(
+                step=step,
+                cohort=part.cohort,
+                holders={name: tuple(holders) for name, holders in part.metric_weights.items()},
+                bins=self.bins,
+                eval_samples=part.select(self.eval_samples),
+            )
+
+        counted = part.among(self.counted)
+        # A member needs its shares to mask its update, and to reveal them. If nobody has dropped
+        # out, it reveals them along with its signature.
+        encrypted_shares = {}
+        if step is not SumStep.AGREE or len(counted) == len(part.cohort.members):
+            encrypted_shares = self._encrypted_shares_for(part, index)
+        signatures = part.select(self.signatures) if step is SumStep.OPEN else {}
         return SumOrder(
-            step=step,
-            cohort=part.cohort if step is SumStep.SHARE else None,
-            encrypted_shares=encrypted_shares
-            if step in {SumStep.UPLOAD, SumStep.OPEN} or is_complete
-            else {},
-            counted=part.among(self.counted),
-            signatures={one: self.signatures[one] for one in part.among(self.signatures)}
-            if step is SumStep.OPEN
-            else {},
-            holders={name: tuple(holders) for name, holders in part.metric_weights.items()}
-            if step is SumStep.SHARE
-            else {},
-            bins=self.bins if step is SumStep.SHARE else {},
-            eval_samples={one: self.eval_samples[one] for one in part.among(self.eval_samples)}
-            if step is SumStep.SHARE
-            else {},
+            step=step, encrypted_shares=encrypted_shares, counted=counted, signatures=signatures
         )
+
+    def _encrypted_shares_for(self, part: GroupSum, receiver: int) -> dict[int, str]:
+        """Return the encrypted shares that were sent to a member, by index of the sender."""
+        return {
+            sender: shares[receiver]
+            for sender, shares in part.select(self.encrypted_shares).items()
+            if receiver in shares
+        }
 
     def take(self, index: int, answer: SumAnswer) -> bool:
         """Handle a member's answer and return whether the next step begins.
 
         An answer to another step is ignored.
         """
-        step, part = self.step, self.part_of(index)
-        if part is not None and index in self.missing:
-            others = part.cohort.by_index.keys() - {index}
-            if answer.unable or (
-                step is SumStep.SHARE
-                and answer.encrypted_shares is not None
-                and answer.encrypted_shares.keys() != others
-            ):
-                self.unable.append(index)
-            elif step is SumStep.SHARE and answer.encrypted_shares is not None:
-                self._take_shares(part, index, answer.encrypted_shares, answer)
-            elif step is SumStep.UPLOAD and answer.complaints:
-                self._take_complaints(
-                    index,
-                    {
-                        sender: digest
-                        for sender, digest in answer.complaints.items()
-                        if sender in others
-                    },
-                )
-            elif step is SumStep.AGREE and answer.signature is not None:
-                self.signatures[index] = answer.signature
-            if answer.shares is not None and (step is SumStep.OPEN or index in self.signatures):
-                self._take_revealed(part, index, answer.shares)
-        return self._is_over(step)
+        step = self.step
+        part = self.part_of(index)
+        if part is None or index not in self.missing:
+            return False
+
+        if answer.unable:
+            self.unable.append(index)
+        elif step is SumStep.SHARE:
+            self._take_encrypted_shares(part, index, answer)
+        elif step is SumStep.UPLOAD and answer.complaints:
+            self._take_complaints(part, index, answer.complaints)
+        elif step is SumStep.AGREE and answer.signature is not None:
+            self.signatures[index] = answer.signature
+
+        # A member may reveal its shares along with its signature.
+        may_reveal = step is SumStep.OPEN or index in self.signatures
+        if answer.shares is not None and may_reveal:
+            self._take_revealed(part, index, answer.shares)
+
+        if self.step is step:
+            return False
+        self.unable.clear()  # a member that has lost its update may still have its keys
+        return True
 
     def _take_revealed(self, part: GroupSum, index: int, shares: dict[int, str]) -> None:
+        """Store a member's revealed shares, and try whether its group can be unmasked now."""
         self.shares[index] = shares
         if part.group.number not in self.opened:
             with suppress(UnmaskingError):  # too few, or one is wrong
                 self.recover_masks(part)
                 self.opened.append(part.group.number)
 
-    def _take_shares(
-        self, part: GroupSum, index: int, encrypted_shares: dict[int, str], answer: SumAnswer
-    ) -> None:
-        if is_signed(
-            part.cohort.by_index[index].signer,
-            answer.shares_signature,
-            part.cohort.shares_text(index, encrypted_shares),
-        ):
-            self.encrypted_shares[index], self.metrics[index], self.statistics[index] = (
-                encrypted_shares,
-                answer.metrics,
-                answer.statistics,
-            )
-        else:
+    def _take_encrypted_shares(self, part: GroupSum, index: int, answer: SumAnswer) -> None:
+        """Store a member's encrypted shares, and the masked metrics that come with them."""
+        encrypted_shares = answer.encrypted_shares
+        if encrypted_shares is None:
+            return
+        # Every other member needs exactly one share.
+        if encrypted_shares.keys() != part.cohort.by_index.keys() - {index}:
+            self.unable.append(index)
+            return
+        # With a wrong signature, they may merely have been damaged in transit.
+        signer = part.cohort.by_index[index].signer
+        text = part.cohort.shares_text(index, encrypted_shares)
+        if not is_signed(signer, answer.shares_signature, text):
             self._ask_again(index)
+            return
+        self.encrypted_shares[index] = encrypted_shares
+        self.metrics[index] = answer.metrics
+        self.statistics[index] = answer.statistics
 
-    def _take_complaints(self, index: int, complaints: Mapping[int, str]) -> None:
-        if accused := [
+    def _take_complaints(self, part: GroupSum, index: int, complaints: Mapping[int, str]) -> None:
+        """Handle the hashes of the encrypted shares that a member cannot use, by sender."""
+        others = part.cohort.by_index.keys() - {index}
+        # If a hash matches, the share has arrived as it was sent, so its sender is at fault.
+        accused = [
             sender
             for sender, digest in complaints.items()
-            if digest == hash_share(self.encrypted_shares[sender][index])
-        ]:
+            if sender in others and digest == hash_share(self.encrypted_shares[sender][index])
+        ]
+        if accused:
             self.complaints[index] = accused
             self.unable.append(index)
         else:
             self._ask_again(index)
 
     def _ask_again(self, index: int) -> None:
+        """Count a damaged message. The member gets its order again, up to a limit."""
         self.damaged[index] = self.damaged.get(index, 0) + 1
         if self.damaged[index] >= _MAX_DAMAGED:
             self.unable.append(index)
@@ -345,11 +403,8 @@ class SecureSum:
 
     def exponents(self, part: GroupSum) -> tuple[int, ...]:
         """Return the exponents that most of a group's masked updates have."""
-        return max(
-            (counts := Counter(self.uploaded[index] for index in part.among(self.uploaded))),
-            key=counts.__getitem__,
-            default=(),
-        )
+        counts = Counter(part.select(self.uploaded).values())
+        return max(counts, key=lambda exponents: counts[exponents], default=())
 
     @property
     def _dissenters(self) -> set[int]:
@@ -357,84 +412,74 @@ class SecureSum:
 
         Members that follow the protocol never do.
         """
-        agreed = [(part, self.exponents(part)) for part in self.parts]
-        return {
-            index
-            for part, exponents in agreed
-            for index in part.among(self.uploaded)
-            if self.uploaded[index] != exponents
-        }
+        dissenters = set()
+        for part in self.parts:
+            agreed = self.exponents(part)
+            for index, exponents in part.select(self.uploaded).items():
+                if exponents != agreed:
+                    dissenters.add(index)
+        return dissenters
 
     @property
     def culprits(self) -> set[int]:
-        """The members to blame if this attempt fails.
-
-        A single complaint could be a lie, so it takes two to blame a sender.
-        """
-        blamed = {
-            sender
-            for sender, count in Counter(chain.from_iterable(self.complaints.values())).items()
-            if count > 1
-        }
+        """The members to blame if this attempt fails."""
+        # A single complaint could be a lie, so it takes two to blame a sender.
+        accusations = Counter(chain.from_iterable(self.complaints.values()))
+        blamed = {sender for sender, count in accusations.items() if count > 1}
+        # A member that has dropped out is not to blame if others confirm all its complaints.
         excused = {
             index for index, accused in self.complaints.items() if blamed.issuperset(accused)
         }
         return blamed | self._dissenters | (set(self.unable) - excused)
 
     def reject_upload(self, index: int) -> bool:
-        """Stop waiting for a member whose masked update was rejected, and return whether it was
-        being waited for.
-        """
+        """Stop waiting for a member whose update is invalid, and return whether it was awaited."""
         awaited = self.step is SumStep.UPLOAD and index in self.missing
         if awaited:
             self.unable.append(index)
         return awaited
 
-    def fix(self) -> None:
+    def freeze(self) -> None:
         """Freeze the list of included members."""
         self.counted = tuple(sorted(self.uploaded))
         self.unable.clear()
 
-    def unmask_metrics(self) -> dict[int, dict[str, tuple[int, float]]]:
-        """Return (own samples, group's mean) by member and metric.
-
-        A metric is included only if all its holders have answered.
-        """
-        opened: dict[int, dict[str, tuple[int, float]]] = {}
+    def unmask_metrics(self) -> dict[int, dict[str, UnmaskedMetric]]:
+        """Return the metrics whose holders have all answered, by member and name."""
+        unmasked: dict[int, dict[str, UnmaskedMetric]] = {}
         for part in self.parts:
-            for name, weights in part.metric_weights.items():
-                elements = [self.metrics.get(index, {}).get(name, "") for index in weights]
-                if all(elements) and not name.startswith(STATISTIC):
-                    mean = unmask_metric(elements, sum(weights.values()))
-                    for index, weight in weights.items():
-                        opened.setdefault(index, {})[name] = weight, mean
-        return opened
+            for name, holders in part.metric_weights.items():
+                elements = [self.metrics.get(index, {}).get(name, "") for index in holders]
+                # Without the element of one holder, the masks do not cancel.
+                if name.startswith(STATISTIC) or not all(elements):
+                    continue
+                mean = unmask_metric(elements, sum(holders.values()))
+                for index, samples in holders.items():
+                    unmasked.setdefault(index, {})[name] = UnmaskedMetric(samples, mean)
+        return unmasked
 
-    def failures(self, prefix: str) -> Iterator[tuple[int, int, str]]:
-        """Yield (member, its samples, name without the prefix) for each failure of a metric with
-        this prefix.
-        """
+    def failures(self, prefix: str) -> Iterator[FailedMetric]:
+        """Yield each failure of a metric with this prefix. The names are without the prefix."""
         for part in self.parts:
             for name, members in part.failures.items():
-                if name.startswith(prefix):
-                    yield from (
-                        (index, samples, name.removeprefix(prefix))
-                        for index, samples in members.items()
-                    )
+                if not name.startswith(prefix):
+                    continue
+                for index, samples in members.items():
+                    yield FailedMetric(index, samples, name.removeprefix(prefix))
 
     def unmask_statistics(self) -> Iterator[tuple[str, dict[int, int], Statistic]]:
-        """Yield (name, samples by holder, summed statistic) for each statistic of each group, if
-        all its holders have answered.
+        """Yield each group's statistics whose holders have all answered.
+
+        Each item has the name, the samples by holder, and the summed statistic.
         """
         for part in self.parts:
-            for name, weights in part.metric_weights.items():
-                elements = [self.statistics.get(index, {}).get(name, "") for index in weights]
-                if (
-                    all(elements)
-                    and name.startswith(STATISTIC)
-                    and (statistic := unmask_statistic(name, elements)) is not None
-                ):
-                    yield name, weights, statistic
+            for name, holders in part.metric_weights.items():
+                elements = [self.statistics.get(index, {}).get(name, "") for index in holders]
+                if not name.startswith(STATISTIC) or not all(elements):
+                    continue
+                statistic = unmask_statistic(name, elements)
+                if statistic is not None:
+                    yield name, holders, statistic
 
     def recover_masks(self, part: GroupSum) -> Masks:
         """Return the masks that turn the sum of a group's uploads into the sum of its updates.
@@ -444,14 +489,8 @@ class SecureSum:
         UnmaskingError
             Shares are missing or wrong.
         """
-        shares = {index: self.shares[index] for index in part.among(self.shares)}
+        shares = part.select(self.shares)
         return recover_masks(part.cohort, part.among(self.counted), shares, self.exponents(part))
-
-    def _is_over(self, step: SumStep) -> bool:
-        if self.step is step:
-            return False
-        self.unable.clear()  # a member that has lost its update may still have its keys
-        return True
 
     def progress(self, live: Collection[int], required: int, *, in_time: bool) -> SumProgress:
         """Return what the coordinator should do next.
@@ -465,35 +504,45 @@ class SecureSum:
         in_time : bool
             Whether to wait for live members although there are enough updates.
         """
-        expected = self.missing & set(live)
         match self.step:
             case SumStep.SHARE:
-                return (
-                    SumProgress.WAITS
-                    if expected == self.missing and not self.unable
-                    else SumProgress.NEEDS_NEW_KEYS
-                )
-            case SumStep.UPLOAD if self.are_enough(set(self.uploaded), required):
-                if expected and in_time:
-                    return SumProgress.WAITS
-                return SumProgress.NEEDS_NEW_KEYS if self._dissenters else SumProgress.IS_COMPLETE
+                # Everybody needs a share from everybody else.
+                if self.unable or not self.missing.issubset(live):
+                    return SumProgress.NEEDS_NEW_KEYS
+                return SumProgress.WAITS
             case SumStep.UPLOAD:
-                needs_witnesses = self.complaints and expected and in_time
-                can_succeed = self.are_enough({*self.uploaded, *expected}, required)
-                return (
-                    SumProgress.WAITS
-                    if can_succeed or needs_witnesses
-                    else SumProgress.NEEDS_NEW_KEYS
-                )
-            case _ if self._can_open(self.shares):
-                return (
-                    SumProgress.WAITS
-                    if len(self.opened) < len(self.parts) and self.missing and in_time
-                    else SumProgress.IS_OPEN
-                )
+                return self._upload_progress(live, required, in_time=in_time)
             case _:
-                return (
-                    SumProgress.WAITS
-                    if self._can_open(self.members - set(self.unable))
-                    else SumProgress.CANNOT_BE_OPENED
-                )
+                return self._unmasking_progress(in_time=in_time)
+
+    def _upload_progress(
+        self, live: Collection[int], required: int, *, in_time: bool
+    ) -> SumProgress:
+        expected = self.missing.intersection(live)
+        waits_for_more = bool(expected) and in_time
+        if self.are_enough(set(self.uploaded), required):
+            if waits_for_more:
+                return SumProgress.WAITS
+            if self._dissenters:
+                return SumProgress.NEEDS_NEW_KEYS
+            return SumProgress.IS_COMPLETE
+
+        can_succeed = self.are_enough(expected.union(self.uploaded), required)
+        if can_succeed:
+            return SumProgress.WAITS
+        # This attempt has failed, but the remaining members may confirm who is to blame.
+        if self.complaints and waits_for_more:
+            return SumProgress.WAITS
+        return SumProgress.NEEDS_NEW_KEYS
+
+    def _unmasking_progress(self, *, in_time: bool) -> SumProgress:
+        if self._can_open(self.shares):
+            # If a revealed share is wrong, those of further members can make up for it.
+            has_closed_group = len(self.opened) < len(self.parts)
+            if has_closed_group and self.missing and in_time:
+                return SumProgress.WAITS
+            return SumProgress.IS_OPEN
+        # Absent members count, because they may return with their keys.
+        if self._can_open(self.members - set(self.unable)):
+            return SumProgress.WAITS
+        return SumProgress.CANNOT_BE_OPENED

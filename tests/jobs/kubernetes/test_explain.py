@@ -658,7 +658,7 @@ def test_many_names_are_counted():
 
 
 def test_it_names_who_the_coordinator_is_waiting_for():
-    missing = [{"workers": "bank, clinic", "reason": "it is waiting for approval at the site"}]
+    missing = [{"workers": "bank, clinic", "reason": "each is waiting for approval at the site"}]
     sentence = "Missing bank, clinic: each is waiting for approval at the site"
     assert f"{sentence}." in told(
         job(VALID, phase="Starting", startTime=ago(300), progress={"missing": missing})
