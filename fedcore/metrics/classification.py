@@ -24,7 +24,7 @@ from fedcore.protocol.intervals import NoInterval
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
-    from fedcore.metrics.inputs import Decisions
+    from fedcore.metrics.inputs import LabelDecisions
     from fedcore.metrics.registry import Entries
     from fedcore.protocol.intervals import Uncertainty
 
@@ -265,7 +265,7 @@ def confusion_matrix(
 # Entries
 
 
-def _find_class_count(kind: str, decisions: Decisions, num_classes: int | None) -> int:
+def _find_class_count(kind: str, decisions: LabelDecisions, num_classes: int | None) -> int:
     """Return the number of classes: that of the scores, else ``num_classes``, else 2."""
     if num_classes is not None and decisions.classes not in {None, num_classes}:
         raise MetricInputError(
@@ -277,7 +277,9 @@ def _find_class_count(kind: str, decisions: Decisions, num_classes: int | None) 
     return classes
 
 
-def _count_by_class(kind: str, decisions: Decisions | None, num_classes: int | None) -> Statistic:
+def _count_by_class(
+    kind: str, decisions: LabelDecisions | None, num_classes: int | None
+) -> Statistic:
     """Count the true positives, false positives and false negatives of each class."""
     if decisions is None:
         return FAILED

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 IGNORED_LABEL = -100
 
 
-class Decisions(NamedTuple):
+class LabelDecisions(NamedTuple):
     """The true and the predicted label of each sample, as int64 of shape (n,)."""
 
     labels: NDArray[np.int64]
@@ -120,7 +120,9 @@ def _check_scores(scores: NDArray[Any], *, from_logits: bool | None) -> None:
         )
 
 
-def decide(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None) -> Decisions | None:
+def decide(
+    y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None
+) -> LabelDecisions | None:
     """Return the true and the predicted labels; None if a score is NaN."""
     labels, scores = flatten(y_true, y_pred)
     if np.isnan(scores).any():
@@ -130,17 +132,17 @@ def decide(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None) ->
     if scores.ndim == 2:
         classes = scores.shape[1]
         check_labels(labels, classes)
-        return Decisions(labels, scores.argmax(1), classes)
+        return LabelDecisions(labels, scores.argmax(1), classes)
 
     # Integers and bools are labels already.
     if scores.dtype.kind != "f":
-        return Decisions(labels, scores.astype(np.int64), classes=None)
+        return LabelDecisions(labels, scores.astype(np.int64), classes=None)
 
     # A single float is the score of class 1.
     _check_scores(scores, from_logits=from_logits)
     check_labels(labels, 2, ", because there is one score for each sample")
     threshold = 0 if from_logits else 0.5
-    return Decisions(labels, (scores > threshold).astype(np.int64), classes=2)
+    return LabelDecisions(labels, (scores > threshold).astype(np.int64), classes=2)
 
 
 def scored_classes(classes: int) -> range:
