@@ -24,7 +24,7 @@ class TensorColumns:
     """Samples in memory: tensors, by position or name, with the samples along the first axis."""
 
     def __init__(self, columns: Mapping[str, Any] | Sequence[Any]) -> None:
-        self._named = isinstance(columns, Mapping)
+        self._is_named = isinstance(columns, Mapping)
         items = columns.items() if isinstance(columns, Mapping) else enumerate(columns)
         self._columns = {name: torch.as_tensor(column) for name, column in items}
         lengths = {name: len(column) for name, column in self._columns.items()}
@@ -35,16 +35,20 @@ class TensorColumns:
 
     @classmethod
     def join(cls, parts: Sequence[Any]) -> TensorColumns | None:
-        """Return the samples of all parts, if all are in memory and their samples have the same
-        shapes.
-        """
+        """Concatenate datasets; None unless all are in memory and their samples have one shape."""
         if not all(isinstance(part, cls) for part in parts):
             return None
-        columns = {name: [part._columns[name] for part in parts] for name in parts[0]._columns}  # noqa: SLF001 - of the same class
-        if any(len({tensor.shape[1:] for tensor in tensors}) > 1 for tensors in columns.values()):
-            return None
-        joined = {name: torch.cat(tensors) for name, tensors in columns.items()}
-        return cls(joined if parts[0]._named else list(joined.values()))  # noqa: SLF001 - as above
+        first = parts[0]
+        joined = {}
+        for name in first._columns:  # noqa: SLF001 - of the same class
+            tensors = [part._columns[name] for part in parts]  # noqa: SLF001 - as above
+            sample_shapes = {tensor.shape[1:] for tensor in tensors}
+            if len(sample_shapes) > 1:
+                return None
+            joined[name] = torch.cat(tensors)
+        if first._is_named:  # noqa: SLF001 - as above
+            return cls(joined)
+        return cls(list(joined.values()))
 
     @property
     def nbytes(self) -> int:
@@ -57,7 +61,7 @@ class TensorColumns:
     def __getitem__(self, indices: Any) -> Any:
         indices = torch.as_tensor(indices)  # PyTorch takes several times as long with an array
         batch = {name: column[indices] for name, column in self._columns.items()}
-        return batch if self._named else tuple(batch.values())
+        return batch if self._is_named else tuple(batch.values())
 
 
 class LazyData:
@@ -68,24 +72,12 @@ class LazyData:
         self._data: Any = None
 
     def get(self) -> Any:
-        """Return the samples: `TensorColumns` if they are tensors or arrays, and otherwise the
-        dataset itself.
-        """
+        """Return the samples: `TensorColumns` for tensors or arrays, else the dataset itself."""
         if self._data is None:
             data = self._source() if callable(self._source) else self._source
             if isinstance(data, TensorDataset):
                 data = data.tensors
-            parts = (
-                list(data.values())
-                if isinstance(data, Mapping)
-                else data
-                if isinstance(data, (tuple, list))
-                else []
-            )
-            in_memory = isinstance(data, tuple) or (
-                parts and all(isinstance(part, (Tensor, np.ndarray)) for part in parts)
-            )
-            self._data = TensorColumns(data) if in_memory else data
+            self._data = TensorColumns(data) if _has_columns(data) else data
         return self._data
 
     def __len__(self) -> int:
@@ -98,14 +90,27 @@ class LazyData:
             ) from error
 
 
+def _has_columns(data: Any) -> bool:
+    """Return whether the items of ``data`` are columns, each of all samples, and not samples."""
+    if isinstance(data, tuple):
+        return True
+    if isinstance(data, Mapping):
+        items = list(data.values())
+    elif isinstance(data, list):
+        items = data
+    else:
+        return False
+    return len(items) > 0 and all(isinstance(item, (Tensor, np.ndarray)) for item in items)
+
+
 def to_device(value: Any, device: torch.device) -> Any:
     """Return a batch, or a loss with its class weights, on a device."""
     if hasattr(value, "to"):
         return value.to(device)
     if isinstance(value, partial):
-        return partial(
-            value.func, *to_device(value.args, device), **to_device(value.keywords, device)
-        )
+        arguments = to_device(value.args, device)
+        keywords = to_device(value.keywords, device)
+        return partial(value.func, *arguments, **keywords)
     if isinstance(value, Mapping):
         return {name: to_device(part, device) for name, part in value.items()}
     if isinstance(value, (tuple, list)):

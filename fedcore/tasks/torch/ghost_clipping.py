@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -38,6 +38,13 @@ if TYPE_CHECKING:
 MAX_POSITIONS = 64
 """Maximum number of outer products for one record and weight. With more tokens or pixels, the
 gradient itself is cheaper."""
+_CPU_BLOCK_VALUES = 2**17
+"""A block of this many float64 values fits into the processor's cache."""
+_GPU_BLOCK_VALUES = 2**22
+_MIN_NORM = 1e-140
+"""A floor that covers the values whose squares underflow."""
+_EPSILON = 2.0**-52
+"""A bound on the relative error of one rounding to float64."""
 _CONVOLUTION = ("input", "weight", "bias", "stride", "padding", "dilation", "groups")
 _ARGUMENTS: dict[Any, tuple[str, ...]] = {
     functional.linear: ("input", "weight", "bias"),
@@ -50,43 +57,46 @@ _ARGUMENTS: dict[Any, tuple[str, ...]] = {
         "scale_grad_by_freq",
         "sparse",
     ),
-    **dict.fromkeys((functional.conv1d, functional.conv2d, functional.conv3d), _CONVOLUTION),
+    functional.conv1d: _CONVOLUTION,
+    functional.conv2d: _CONVOLUTION,
+    functional.conv3d: _CONVOLUTION,
 }
+"""The functions that can be intercepted, with the names of their arguments."""
 
 
 class DenseGradients:
     """The gradients of n records for one parameter, given as a tensor of shape (n, ...).
 
-    Only a block at a time becomes float64.
+    Only a block of columns at a time becomes float64.
     """
 
     def __init__(self, gradients: Tensor) -> None:
-        self._rows = _with_float64(gradients).reshape(len(gradients), -1)
-        # A block fits into the processor's cache.
-        width = max(1, (2**17 if self._rows.is_cpu else 2**22) // len(gradients))
-        self._blocks = [
-            slice(start, start + width) for start in range(0, max(1, self._rows.shape[1]), width)
-        ]
-        self.values = self._rows.numel()
-        """Number of values that are stored."""
+        records = len(gradients)
+        self._rows = _where_float64_works(gradients).reshape(records, -1)
+        block_values = _CPU_BLOCK_VALUES if self._rows.is_cpu else _GPU_BLOCK_VALUES
+        width = max(1, block_values // records)
+        columns = max(1, self._rows.shape[1])  # an empty parameter still gets one block
+        self._blocks = [slice(start, start + width) for start in range(0, columns, width)]
+        self.stored_values = self._rows.numel()
 
     def dense(self) -> Tensor:
         """Return the gradients, of shape (n, size of the parameter) and with its dtype."""
         return self._rows
 
-    def squares(self) -> tuple[Tensor, Tensor | float]:
+    def squared_norms(self) -> tuple[Tensor, Tensor | float]:
         """Return the squared norms as float64 of shape (n,), and 0 because no terms cancel."""
         norms = [
             torch.linalg.vector_norm(self._rows[:, block].double(), dim=1) for block in self._blocks
         ]
         return torch.stack(norms).square().sum(0), 0.0
 
-    def add_to(self, total: Tensor, factors: Tensor, kept: Tensor | slice) -> None:
-        """Add the ``kept`` records, times their float64 ``factors`` of shape (n,), to a float64
-        vector of the parameter's size.
+    def add_to(self, total: Tensor, factors: Tensor, included: Tensor | slice) -> None:
+        """Add the gradients of the ``included`` records, times their factors, to ``total``.
+
+        Both are float64 vectors: ``factors`` of length n, and ``total`` of the parameter's size.
         """
         for block in self._blocks:
-            total[block].addmv_(self._rows[kept, block].double().T, factors[kept])
+            total[block].addmv_(self._rows[included, block].double().T, factors[included])
 
 
 class OuterProducts:
@@ -98,93 +108,131 @@ class OuterProducts:
 
     def __init__(self, inputs: Tensor, outputs: Tensor) -> None:
         self._dtype = outputs.dtype
-        self._inputs, self._outputs = inputs, _with_float64(outputs).double()
-        self.values = 2 * (inputs.numel() + outputs.numel())
+        self._inputs = inputs
+        self._outputs = _where_float64_works(outputs).double()
+        self.stored_values = 2 * (inputs.numel() + outputs.numel())
 
     def dense(self) -> Tensor:
         """Return the gradients, of shape (n, p * d) and with the parameter's dtype."""
         return (self._outputs.to(self._dtype).mT @ self._inputs.to(self._dtype)).flatten(1)
 
-    def squares(self) -> tuple[Tensor, Tensor | float]:
-        """Return upper bounds on the squared norms, and what they would be if no terms cancelled;
-        both float64 of shape (n,).
+    def squared_norms(self) -> tuple[Tensor, Tensor | float]:
+        """Return upper bounds on the squared norms, and what they would be if no terms cancelled.
+
+        Both are float64 of shape (n,).
         """
-        both = self._inputs, self._outputs
-        # The floor covers underflow.
-        first, second = (torch.linalg.vector_norm(one, dim=2).clamp_min(1e-140) for one in both)
-        uncancelled = (first * second).sum(1).square()
+        # The norm of an outer product is the product of the norms of its factors.
+        input_norms = torch.linalg.vector_norm(self._inputs, dim=2).clamp_min(_MIN_NORM)
+        output_norms = torch.linalg.vector_norm(self._outputs, dim=2).clamp_min(_MIN_NORM)
+        uncancelled = (input_norms * output_norms).sum(1).square()
         positions = self._inputs.shape[1]
         if positions == 1:
             return uncancelled, uncancelled
-        squares = (self._inputs @ self._inputs.mT * (self._outputs @ self._outputs.mT)).sum((1, 2))
+
+        # The squared norm of a sum of outer products is the inner product of two Gram matrices.
+        input_gram = self._inputs @ self._inputs.mT
+        output_gram = self._outputs @ self._outputs.mT
+        squares = (input_gram * output_gram).sum((1, 2))
+
         # Each term passes through fewer roundings than this, and the absolute values of all terms
         # add up to at most `uncancelled`.
         roundings = self._inputs.shape[2] + self._outputs.shape[2] + positions**2
-        return squares + roundings * 2.0**-52 * uncancelled, uncancelled
+        return squares + roundings * _EPSILON * uncancelled, uncancelled
 
-    def add_to(self, total: Tensor, factors: Tensor, kept: Tensor | slice) -> None:
-        """Add the ``kept`` records, times their float64 ``factors`` of shape (n,), to a float64
-        vector of shape (p * d,).
+    def add_to(self, total: Tensor, factors: Tensor, included: Tensor | slice) -> None:
+        """Add the gradients of the ``included`` records, times their factors, to ``total``.
+
+        Both are float64: ``factors`` of shape (n,), and ``total`` of shape (p * d,).
         """
-        inputs, outputs = (
-            self._inputs[kept].flatten(0, 1),
-            (self._outputs[kept] * factors[kept, None, None]).flatten(0, 1),
-        )
+        inputs = self._inputs[included].flatten(0, 1)
+        outputs = (self._outputs[included] * factors[included, None, None]).flatten(0, 1)
         matrix = total.view(outputs.shape[1], inputs.shape[1])
-        if self._inputs.shape[1] == 1:
+        positions = self._inputs.shape[1]
+        if positions == 1:
             matrix.addmm_(outputs.T, inputs)
         else:  # round the total once, and not for every position
             matrix += outputs.T @ inputs
 
 
 class SparseRows:
-    """The gradients of n records for an embedding: ``outputs`` of shape (n, t, p) belong to the
-    rows ``ids`` of shape (n, t).
+    """The gradients of n records for an embedding, as only the rows that each record uses.
+
+    ``outputs`` has the shape (n, t, p), and belongs to the rows ``ids`` of shape (n, t).
     """
 
     def __init__(self, ids: Tensor, outputs: Tensor, rows: int) -> None:
-        self._shape, self._dtype = (len(ids), rows, outputs.shape[2]), outputs.dtype
-        ids, outputs = _with_float64(ids), _with_float64(outputs).double().flatten(0, 1)
-        keys, places = torch.unique(
-            (ids + rows * torch.arange(len(ids), device=ids.device)[:, None]).flatten(),
-            return_inverse=True,
-        )
-        self._records, self._ids = keys // rows, keys % rows
-        self._rows = outputs.new_zeros(len(keys), outputs.shape[1]).index_add_(0, places, outputs)
-        self.values = 2 * outputs.numel()
+        records, _positions, width = outputs.shape
+        self._records = records
+        self._table_shape = (rows, width)
+        self._dtype = outputs.dtype
+        ids = _where_float64_works(ids)
+        outputs = _where_float64_works(outputs).double().flatten(0, 1)
+
+        # A record may use a row at several positions. Give each pair of a record and a row one
+        # number, and add up the gradients with the same number.
+        record_numbers = torch.arange(records, device=ids.device)[:, None]
+        pair_numbers = (ids + rows * record_numbers).flatten()
+        pairs, pair_of_position = torch.unique(pair_numbers, return_inverse=True)
+        self._record_of_pair = pairs // rows
+        self._row_of_pair = pairs % rows
+        self._gradients = outputs.new_zeros(len(pairs), width)
+        self._gradients.index_add_(0, pair_of_position, outputs)
+        self.stored_values = 2 * outputs.numel()
 
     def dense(self) -> Tensor:
         """Return the gradients, of shape (n, rows * p) and with the parameter's dtype."""
-        rows = self._rows.to(self._dtype)
-        return rows.new_zeros(self._shape).index_put_((self._records, self._ids), rows).flatten(1)
+        gradients = self._gradients.to(self._dtype)
+        tables = gradients.new_zeros((self._records, *self._table_shape))
+        tables.index_put_((self._record_of_pair, self._row_of_pair), gradients)
+        return tables.flatten(1)
 
-    def squares(self) -> tuple[Tensor, Tensor | float]:
-        """Return the squared norms as float64 of shape (n,), and 0 because no terms cancel: a
-        record has each row once.
-        """
-        return self._rows.new_zeros(self._shape[0]).index_add_(
-            0, self._records, self._rows.square().sum(1)
-        ), 0.0
+    def squared_norms(self) -> tuple[Tensor, Tensor | float]:
+        """Return the squared norms as float64 of shape (n,), and 0 because no terms cancel."""
+        squares = self._gradients.new_zeros(self._records)
+        squares.index_add_(0, self._record_of_pair, self._gradients.square().sum(1))
+        return squares, 0.0
 
-    def add_to(self, total: Tensor, factors: Tensor, kept: Tensor | slice) -> None:
-        """Add the ``kept`` records, times their float64 ``factors`` of shape (n,), to a float64
-        vector of shape (rows * p,).
+    def add_to(self, total: Tensor, factors: Tensor, included: Tensor | slice) -> None:
+        """Add the gradients of the ``included`` records, times their factors, to ``total``.
+
+        Both are float64: ``factors`` of shape (n,), and ``total`` of shape (rows * p,).
         """
-        own = kept if isinstance(kept, slice) else kept[self._records]
-        total.view(self._shape[1:]).index_add_(
-            0, self._ids[own], self._rows[own] * factors[self._records[own], None]
-        )
+        pairs = included if isinstance(included, slice) else included[self._record_of_pair]
+        scaled = self._gradients[pairs] * factors[self._record_of_pair[pairs], None]
+        total.view(self._table_shape).index_add_(0, self._row_of_pair[pairs], scaled)
 
 
 Gradients = DenseGradients | OuterProducts | SparseRows
 
 
+class RawGradients(NamedTuple):
+    """What a backward pass yields: for one record, or after ``vmap`` with the records first."""
+
+    calls: dict[int, tuple[Tensor, Tensor]]
+    """The input of each intercepted call and the gradient of its output, by the call's number."""
+    others: dict[int, Tensor]
+    """The gradients from all other uses of a parameter, by its position."""
+
+
 @dataclass(frozen=True, slots=True)
 class _Call:
-    weight: int
-    """Its position among the parameters."""
+    """An intercepted call of a layer's function."""
+
+    weight_position: int
+    """The position of its weight among the parameters."""
     function: Any
     options: dict[str, Any]
+    """Its arguments other than the input and the weight."""
+
+
+class _Window(NamedTuple):
+    """How the kernel of a convolution moves along one axis."""
+
+    span: int
+    """The distance that the kernel covers, including the gaps of a dilation."""
+    stride: int
+    padding: int
+    dilation: int
 
 
 class LayerCalls(TorchFunctionMode):
@@ -196,205 +244,275 @@ class LayerCalls(TorchFunctionMode):
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         super().__init__()
         self._shapes = [parameter.shape for parameter in parameters]
+        self._positions: dict[int, int] = {}
+        """The positions of the parameters whose calls may be intercepted, by their ids."""
+        self._needs_full_graph = False
+        self._forget_calls()
+
+    def _forget_calls(self) -> None:
         self._calls: list[_Call] = []
         self._inputs: list[Tensor] = []
         self._probes: list[Tensor] = []
-        self._weights: dict[int, int] = {}
-        self._complete = True
+        """The zeros that were added to each call's output, and so have that output's gradient."""
         self.activations = 0
-        """Number of values that the linear, convolutional and embedding layers put out for one
-        record."""
+        """Number of values that linear, convolutional and embedding layers put out per record."""
 
     def differentiate(
-        self, loss: Callable[[], Tensor], parameters: Sequence[Tensor], zero: Tensor
-    ) -> dict[str, dict[int, Any]]:
-        """Return one record's input and output gradient of each intercepted call, and its gradients
-        from all other uses of parameters.
+        self, compute_loss: Callable[[], Tensor], parameters: Sequence[Tensor], zero: Tensor
+    ) -> RawGradients:
+        """Run the forward and the backward pass of one record.
 
         ``parameters`` have the shapes of the module's, and ``zero`` is a scalar. Both must require
         gradients.
         """
-        self._weights = {id(parameter): index for index, parameter in enumerate(parameters)}
-        self._zero, self._level = zero, _transform_level()
+        self._positions = {id(parameter): index for index, parameter in enumerate(parameters)}
+        self._zero = zero
+        self._level = _transform_level()
         with self:
-            value = loss()
-            if not self._complete:  # again, without detaching any weight
-                self._calls, self._inputs, self._probes, self._weights, self.activations = (
-                    [],
-                    [],
-                    [],
-                    {},
-                    0,
-                )
-                value = loss()
-        if value.dim():
-            raise ValueError(f"the loss must be a scalar, but has the shape {list(value.shape)}")
-        found: Sequence[Tensor | None] = torch.autograd.grad(
-            value, [*parameters, *self._probes], allow_unused=True
-        )
-        calls = enumerate(zip(self._inputs, found[len(parameters) :], strict=True))
-        self._inputs, self._probes = [], []
-        return {
-            "calls": {index: pair for index, pair in calls if pair[1] is not None},
-            "others": {
-                index: one for index, one in enumerate(found[: len(parameters)]) if one is not None
-            },
-        }
+            loss = compute_loss()
+            if self._needs_full_graph:
+                # Run the model again, and intercept nothing.
+                self._positions = {}
+                self._forget_calls()
+                loss = compute_loss()
+        if loss.dim():
+            raise ValueError(f"the loss must be a scalar, but has the shape {list(loss.shape)}")
 
-    def gradients(self, found: dict[str, dict[int, Any]]) -> Iterator[tuple[int, Gradients]]:
-        """Yield the position and the gradients of each used parameter, from the result of
-        `differentiate` with the records first.
-        """
+        # What the loss does not depend on has the gradient None.
+        gradients: Sequence[Tensor | None] = torch.autograd.grad(
+            loss, [*parameters, *self._probes], allow_unused=True
+        )
+        raw = RawGradients(calls={}, others={})
+        for position, gradient in enumerate(gradients[: len(parameters)]):
+            if gradient is not None:
+                raw.others[position] = gradient
+        for number, gradient in enumerate(gradients[len(parameters) :]):
+            if gradient is not None:
+                raw.calls[number] = (self._inputs[number], gradient)
+
+        # These tensors must not outlive the transform.
+        self._inputs = []
+        self._probes = []
+        return raw
+
+    def gradients(self, raw: RawGradients) -> Iterator[tuple[int, Gradients]]:
+        """Yield the position and the gradients of each parameter that the records have used."""
+        # Group the intercepted calls by their weight.
         products: dict[int, list[tuple[Tensor, Tensor]]] = {}
         lookups: dict[int, list[tuple[Tensor, Tensor]]] = {}
-        for index, (inputs, outputs) in found["calls"].items():
-            call = self._calls[index]
-            uses = lookups if call.function is functional.embedding else products
-            uses.setdefault(call.weight, []).append(
-                _by_position(call, self._shapes[call.weight], inputs, outputs)
-            )
-        for index, shape in enumerate(self._shapes):
+        for number, (inputs, outputs) in raw.calls.items():
+            call = self._calls[number]
+            shape = self._shapes[call.weight_position]
+            if call.function is functional.embedding:
+                factors = _lookup_factors(call, shape, inputs, outputs)
+                lookups.setdefault(call.weight_position, []).append(factors)
+            else:
+                factors = _product_factors(call, shape, inputs, outputs)
+                products.setdefault(call.weight_position, []).append(factors)
+
+        for position, shape in enumerate(self._shapes):
             parts: list[Gradients] = []
-            if index in found["others"]:
-                parts.append(DenseGradients(found["others"][index]))
-            if index in lookups:
-                parts.append(SparseRows(*_joined(lookups[index]), shape[0]))
-            if index in products:
-                inputs, outputs = _joined(products[index])
-                factored = OuterProducts(inputs, outputs)
-                parts.append(
-                    factored if _saves(inputs.shape[1], shape) else DenseGradients(factored.dense())
-                )
-            if len(parts) > 1:  # tied: the norm is that of the sum
-                parts = [
-                    DenseGradients(sum((part.dense() for part in parts[1:]), parts[0].dense()))
-                ]
+            if position in raw.others:
+                parts.append(DenseGradients(raw.others[position]))
+            if position in lookups:
+                ids, outputs = _join_calls(lookups[position])
+                parts.append(SparseRows(ids, outputs, rows=shape[0]))
+            if position in products:
+                inputs, outputs = _join_calls(products[position])
+                parts.append(_product_gradients(inputs, outputs, shape))
             if parts:
-                yield index, parts[0]
+                yield position, _add_parts(parts)
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        """Call a function.
-
-        For a layer, detach the weight, and add zeros to the output in order to get its gradient.
-        """
+        """Call a function of PyTorch for the model, and intercept it if it is that of a layer."""
         kwargs = kwargs or {}
+        checked_func = CHECKED_INDEXING.get(func, func)
         if func not in _ARGUMENTS:
             # A derivative within the loss, or a hook on a weight, would miss the weights that are
             # detached.
-            if func is torch.autograd.grad or (
-                func is Tensor.register_hook and id(args[0]) in self._weights
-            ):
-                self._complete = False
-            return CHECKED_INDEXING.get(func, func)(*args, **kwargs)
+            hooks_weight = func is Tensor.register_hook and id(args[0]) in self._positions
+            if func is torch.autograd.grad or hooks_weight:
+                self._needs_full_graph = True
+            return checked_func(*args, **kwargs)
+
         options = dict(zip(_ARGUMENTS[func], args, strict=False)) | kwargs
-        inputs, weight = options.pop("input"), options.pop("weight")
-        if not self._understands(func, inputs, weight, options):
-            output = CHECKED_INDEXING.get(func, func)(*args, **kwargs)
-        else:  # all records share this weight, so an index cannot reach another's
-            output = func(inputs, weight.detach(), **options)
-            self._calls.append(_Call(self._weights[id(weight)], func, options))
-            dtype = inputs.dtype if func is functional.embedding else torch.float64
-            # The model may overwrite the original.
-            self._inputs.append(_with_float64(inputs.detach()).to(dtype, copy=True))
-            self._probes.append(self._zero.to(output).expand(output.shape))
-            output = output + self._probes[-1]
+        inputs = options.pop("input")
+        weight = options.pop("weight")
+        if self._can_intercept(func, inputs, weight, options):
+            output = self._intercept(func, inputs, weight, options)
+        else:
+            output = checked_func(*args, **kwargs)
         self.activations += output.numel()
         return output
 
-    def _understands(
+    def _intercept(
+        self, function: Any, inputs: Tensor, weight: Tensor, options: dict[str, Any]
+    ) -> Tensor:
+        """Call a layer with its weight detached, and record the factors of its gradient."""
+        # All records share this weight, so an index cannot reach another record's rows.
+        output: Tensor = function(inputs, weight.detach(), **options)
+        self._calls.append(_Call(self._positions[id(weight)], function, options))
+
+        # Copy the input, because the model may overwrite it.
+        dtype = inputs.dtype if function is functional.embedding else torch.float64
+        self._inputs.append(_where_float64_works(inputs.detach()).to(dtype, copy=True))
+
+        # Adding zeros changes nothing, and their gradient is that of the output.
+        probe = self._zero.to(output).expand(output.shape)
+        self._probes.append(probe)
+        return output + probe
+
+    def _can_intercept(
         self, function: Any, inputs: Tensor, weight: Tensor, options: dict[str, Any]
     ) -> bool:
         """Return whether to intercept a call.
 
         That depends on shapes and options, and never on values.
         """
-        if (
-            id(weight) not in self._weights
-            or weight.dim() < 2
-            or not weight.numel()
-            or not inputs.numel()
-        ):
+        # The weight must be a trainable matrix itself, not something computed from one.
+        if id(weight) not in self._positions or weight.dim() < 2:
             return False
-        if (
-            not torch.is_grad_enabled()
-            or torch.is_autocast_enabled(weight.device.type)
-            or _transform_level() != self._level
-        ):
+        if weight.numel() == 0 or inputs.numel() == 0:
             return False
+        if not self._is_plain_autograd(weight.device):
+            return False
+
+        # These options change the weight, or scale its gradient.
         if function is functional.embedding:
             return options.get("max_norm") is None and not options.get("scale_grad_by_freq")
-        tangent = forward_ad.unpack_dual(inputs).tangent  # type: ignore[no-untyped-call]
-        if type(inputs) is not Tensor or inputs.layout != torch.strided or tangent is not None:
+        if not _is_plain_tensor(inputs):
             return False
         if function is functional.linear:
-            return _saves(inputs.numel() // weight.shape[1], weight.shape)
+            positions = inputs.numel() // weight.shape[1]
+            return _are_factors_cheaper(positions, weight.shape)
+
+        # `_to_patches` handles neither groups nor a padding such as "same".
         if options.get("groups", 1) != 1 or isinstance(options.get("padding"), str):
             return False
-        sizes = zip(inputs.shape[2 - weight.dim() :], _windows(weight.shape, options), strict=True)
-        pixels = math.prod(
-            (size + 2 * padding - span) // stride + 1 for size, (span, stride, padding, _) in sizes
+        positions = _count_patches(inputs.shape, _windows(weight.shape, options))
+        return _are_factors_cheaper(positions, weight.shape)
+
+    def _is_plain_autograd(self, device: torch.device) -> bool:
+        """Return False within ``no_grad``, autocast, or a transform of the model's own."""
+        return (
+            torch.is_grad_enabled()
+            and not torch.is_autocast_enabled(device.type)
+            and _transform_level() == self._level
         )
-        return _saves(math.prod(inputs.shape[: 1 - weight.dim()]) * pixels, weight.shape)
 
 
-def _saves(positions: int, shape: torch.Size) -> bool:
+def _is_plain_tensor(tensor: Tensor) -> bool:
+    """Return False for a subclass, a sparse tensor, or one with a forward-mode derivative."""
+    tangent = forward_ad.unpack_dual(tensor).tangent  # type: ignore[no-untyped-call]
+    return type(tensor) is Tensor and tensor.layout == torch.strided and tangent is None
+
+
+def _are_factors_cheaper(positions: int, shape: torch.Size) -> bool:
     """Return whether this many outer products are cheaper than the gradient of a weight."""
-    return (
-        positions <= MAX_POSITIONS and positions * (shape[0] + shape[1:].numel()) <= shape.numel()
+    values_per_position = shape[0] + shape[1:].numel()
+    return positions <= MAX_POSITIONS and positions * values_per_position <= shape.numel()
+
+
+def _windows(shape: torch.Size, options: dict[str, Any]) -> list[_Window]:
+    """Return the window along each spatial axis of a convolution whose weight has this shape."""
+    kernel = shape[2:]
+
+    def per_axis(name: str, default: int) -> list[int]:
+        option = options.get(name, default)
+        values = list(option) if isinstance(option, (tuple, list)) else [option]
+        # A single value applies to all axes.
+        return values * len(kernel) if len(values) == 1 else values
+
+    axes = zip(
+        kernel, per_axis("stride", 1), per_axis("padding", 0), per_axis("dilation", 1), strict=True
     )
-
-
-def _windows(shape: torch.Size, options: dict[str, Any]) -> list[tuple[int, int, int, int]]:
-    """Return the span, stride, padding and dilation of a convolution along each axis."""
-
-    def each(name: str, default: int) -> list[int]:
-        given = options.get(name, default)
-        values = list(given) if isinstance(given, (tuple, list)) else [given]
-        return values * (len(shape) - 2) if len(values) == 1 else values
-
-    axes = zip(shape[2:], each("stride", 1), each("padding", 0), each("dilation", 1), strict=True)
     return [
-        ((size - 1) * dilation + 1, stride, padding, dilation)
+        _Window((size - 1) * dilation + 1, stride, padding, dilation)
         for size, stride, padding, dilation in axes
     ]
 
 
-def _by_position(
+def _count_patches(input_shape: torch.Size, windows: Sequence[_Window]) -> int:
+    """Return the positions of a convolution's kernel in an input (..., channels, *spatial)."""
+    spatial_axes = len(windows)
+    patches = math.prod(input_shape[: -spatial_axes - 1])
+    for size, window in zip(input_shape[-spatial_axes:], windows, strict=True):
+        patches *= (size + 2 * window.padding - window.span) // window.stride + 1
+    return patches
+
+
+def _to_patches(images: Tensor, windows: Sequence[_Window]) -> Tensor:
+    """Cut images of shape (n, channels, *spatial) into (n, *positions, channels, *kernel)."""
+    # PyTorch takes the padding before and after each axis, starting with the last axis.
+    padding: list[int] = []
+    for window in reversed(windows):
+        padding += [window.padding, window.padding]
+    patches = functional.pad(images, padding)
+
+    # Each `unfold` turns a spatial axis into positions, and appends an axis of the kernel.
+    for axis, window in enumerate(windows, start=2):
+        patches = patches.unfold(axis, window.span, window.stride)[..., :: window.dilation]
+    return patches.movedim(1, len(windows) + 1)
+
+
+def _lookup_factors(
+    call: _Call, shape: torch.Size, ids: Tensor, outputs: Tensor
+) -> tuple[Tensor, Tensor]:
+    """Return an embedding's ids as (records, positions), and their output gradients as rows."""
+    records = len(ids)
+    rows, width = shape
+    ids = ids.reshape(records, -1).long()
+    outputs = outputs.reshape(records, -1, width)
+    # The row of the padding gets no gradient.
+    padding_index = call.options.get("padding_idx")
+    if padding_index is not None:
+        is_padding = ids == padding_index % rows
+        outputs = outputs.masked_fill(is_padding[..., None], 0)
+    return ids, outputs
+
+
+def _product_factors(
     call: _Call, shape: torch.Size, inputs: Tensor, outputs: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """Return the inputs and output gradients of a call with the records along the first axis, and
-    all positions along the second.
-    """
-    count = len(inputs)
-    if call.function is functional.embedding:
-        ids, outputs = inputs.reshape(count, -1).long(), outputs.reshape(count, -1, shape[1])
-        padding = call.options.get("padding_idx")
-        return ids, outputs if padding is None else outputs.masked_fill(
-            (ids == padding % shape[0])[..., None], 0
-        )
+    """Return a layer's inputs and output gradients, each as (records, positions, features)."""
+    records = len(inputs)
+    # A convolution is a linear layer on patches.
     if call.function is not functional.linear:
         windows = _windows(shape, call.options)
-        inputs, outputs = (
-            one.reshape(-1, *one.shape[1 - len(shape) :]) for one in (inputs, outputs)
-        )
-        inputs = functional.pad(
-            inputs, [padding for _, _, padding, _ in reversed(windows) for _ in range(2)]
-        )
-        for axis, (span, stride, _, dilation) in enumerate(windows, 2):
-            inputs = inputs.unfold(axis, span, stride)[..., ::dilation]
-        inputs, outputs = inputs.movedim(1, len(shape) - 1), outputs.movedim(1, -1)
-    return inputs.reshape(count, -1, shape[1:].numel()), outputs.reshape(count, -1, shape[0])
+        image_axes = len(windows) + 1  # the channels and the spatial axes
+        images = inputs.reshape(-1, *inputs.shape[-image_axes:])
+        inputs = _to_patches(images, windows)
+        outputs = outputs.reshape(-1, *outputs.shape[-image_axes:]).movedim(1, -1)
+    return inputs.reshape(records, -1, shape[1:].numel()), outputs.reshape(records, -1, shape[0])
 
 
-def _joined(uses: list[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
+def _join_calls(factors: list[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
     """Treat several calls with one weight as one call with more positions."""
-    return (
-        uses[0]
-        if len(uses) == 1
-        else (torch.cat([use[0] for use in uses], 1), torch.cat([use[1] for use in uses], 1))
-    )
+    if len(factors) == 1:
+        return factors[0]
+    inputs, outputs = zip(*factors, strict=True)
+    return torch.cat(inputs, dim=1), torch.cat(outputs, dim=1)
+
+
+def _product_gradients(inputs: Tensor, outputs: Tensor, shape: torch.Size) -> Gradients:
+    """Keep the factors of a weight's gradients, unless all its calls together make too many."""
+    products = OuterProducts(inputs, outputs)
+    if _are_factors_cheaper(inputs.shape[1], shape):
+        return products
+    return DenseGradients(products.dense())
+
+
+def _add_parts(parts: Sequence[Gradients]) -> Gradients:
+    """Add the gradients from different kinds of use of one parameter, such as a tied embedding."""
+    if len(parts) == 1:
+        return parts[0]
+    # The norm of a sum does not follow from the norms of its parts, so compute the sum itself.
+    total = parts[0].dense()
+    for part in parts[1:]:
+        total = total + part.dense()
+    return DenseGradients(total)
 
 
 def _transform_level() -> int | None:
@@ -402,6 +520,6 @@ def _transform_level() -> int | None:
     return torch._C._functorch.maybe_current_level()  # noqa: SLF001 - there is no public way
 
 
-def _with_float64(tensor: Tensor) -> Tensor:
+def _where_float64_works(tensor: Tensor) -> Tensor:
     """Move a tensor to the CPU if its device has no float64."""
     return tensor.cpu() if tensor.is_mps else tensor

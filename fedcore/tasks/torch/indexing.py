@@ -18,30 +18,35 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
+_FAR_OUT_OF_RANGE = -(2**31)
+"""An index that is still invalid after ``vmap`` has added an offset."""
+
+
 def _checked(indices: Tensor, size: int) -> Tensor:
-    """Replace the indices outside [0, size) with one that is still out of range after an offset is
-    added.
-    """
-    return torch.where((indices >= 0) & (indices < size), indices, -(2**31))
+    """Make sure that the indices outside [0, size) raise an error under ``vmap``."""
+    return torch.where((indices >= 0) & (indices < size), indices, _FAR_OUT_OF_RANGE)
 
 
 def _embedding(
     indices: Tensor, weight: Tensor, padding_idx: int | None = None, *others: Any, **options: Any
 ) -> Tensor:
+    # vmap would apply `padding_idx` only to the first sample's table, so it is applied here: the
+    # padding gets no gradient.
     output = functional.embedding(_checked(indices, len(weight)), weight, None, *others, **options)
-    if padding_idx is None:  # vmap would apply it only to the first table
+    if padding_idx is None:
         return output
-    return torch.where(
-        (indices == padding_idx % len(weight)).unsqueeze(-1), output.detach(), output
-    )
+    is_padding = indices == padding_idx % len(weight)
+    return torch.where(is_padding.unsqueeze(-1), output.detach(), output)
 
 
 def _torch_embedding(
     weight: Tensor, indices: Tensor, padding_idx: int = -1, *others: Any, **options: Any
 ) -> Tensor:
-    return _embedding(
-        indices, weight, None if padding_idx < 0 else padding_idx, None, 2.0, *others, **options
-    )
+    """Translate the arguments of `torch.embedding` to those of `functional.embedding`."""
+    padding = None if padding_idx < 0 else padding_idx
+    max_norm = None
+    norm_type = 2.0
+    return _embedding(indices, weight, padding, max_norm, norm_type, *others, **options)
 
 
 def _index_fill(
@@ -52,16 +57,16 @@ def _index_fill(
     value: Any,
 ) -> Tensor:
     size = input.size(dim) if input.dim() else 1
-    return fill(input, dim, _checked(torch.where(index < 0, index + size, index), size), value)
+    from_start = torch.where(index < 0, index + size, index)
+    return fill(input, dim, _checked(from_start, size), value)
 
 
 CHECKED_INDEXING: dict[Any, Callable[..., Tensor]] = {
     functional.embedding: _embedding,
     torch.embedding: _torch_embedding,
-    **{
-        fill: partial(_index_fill, fill)
-        for fill in (torch.index_fill, Tensor.index_fill, Tensor.index_fill_)
-    },
+    torch.index_fill: partial(_index_fill, torch.index_fill),
+    Tensor.index_fill: partial(_index_fill, Tensor.index_fill),
+    Tensor.index_fill_: partial(_index_fill, Tensor.index_fill_),
 }
 """For each such function, one with the same arguments that behaves under ``vmap`` as the original
 does outside."""

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from itertools import chain
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -31,18 +32,33 @@ MetricsOption: TypeAlias = (
 _Function: TypeAlias = Callable[[Any, Any], Any]
 
 _OF_SCORES = (
-    *("accuracy", "precision", "recall", "f1", "confusion_matrix", "roc_auc", "average_precision"),
-    *("brier_score", "calibration", "calibration_slope", "calibration_intercept", "dice"),
+    "accuracy",
+    "precision",
+    "recall",
+    "f1",
+    "confusion_matrix",
+    "roc_auc",
+    "average_precision",
+    "brier_score",
+    "calibration",
+    "calibration_slope",
+    "calibration_intercept",
+    "dice",
 )
+"""The built-in metrics that take ``from_logits``."""
 _BUILT_IN = (*_OF_SCORES, "rmse", "r2", "perplexity")
 _TAKES_LOGITS = {
-    **dict.fromkeys((functional.binary_cross_entropy_with_logits, nn.BCEWithLogitsLoss), True),
-    **dict.fromkeys(
-        (functional.cross_entropy, nn.CrossEntropyLoss, functional.nll_loss, nn.NLLLoss), True
-    ),
-    **dict.fromkeys((functional.binary_cross_entropy, nn.BCELoss), False),
+    functional.binary_cross_entropy_with_logits: True,
+    nn.BCEWithLogitsLoss: True,
+    functional.cross_entropy: True,
+    nn.CrossEntropyLoss: True,
+    functional.nll_loss: True,
+    nn.NLLLoss: True,
+    functional.binary_cross_entropy: False,
+    nn.BCELoss: False,
 }
-_BINARY = (
+"""Whether a model that is trained with this loss puts out logits, rather than probabilities."""
+_BINARY_LOSSES = (
     functional.binary_cross_entropy_with_logits,
     nn.BCEWithLogitsLoss,
     functional.binary_cross_entropy,
@@ -53,13 +69,25 @@ _ADDED_TOGETHER = 64
 batch."""
 
 
+class BatchOutput(NamedTuple):
+    """What the model has made of one batch."""
+
+    samples: int
+    output: Any
+    target: Any
+
+
 class BatchMetrics:
     """The metrics that a `TorchTask` was given.
 
+    They come in three forms. *Additive* metrics return a statistic for each batch. Objects of
+    torchmetrics, and a single function that replaces all other metrics, get the outputs of all
+    batches at once.
+
     Parameters
     ----------
-    given : MetricsOption
-        Its argument ``metrics``.
+    option : MetricsOption
+        The task's argument ``metrics``.
     loss : callable (output, target) -> Tensor
         Its loss, which also says whether outputs are logits or probabilities, and which label to
         ignore.
@@ -70,44 +98,117 @@ class BatchMetrics:
         A name is not that of a built-in metric.
     """
 
-    def __init__(self, given: Any, loss: _Function) -> None:
+    def __init__(self, option: Any, loss: _Function) -> None:
         self._loss = loss
-        self._kind_of_loss: Any = (
-            type(loss)
-            if isinstance(loss, nn.Module)
-            else loss.func
-            if isinstance(loss, partial)
-            else loss
-        )
-        self._ignored_label = getattr(loss, "keywords", {}).get(
-            "ignore_index", getattr(loss, "ignore_index", IGNORED_LABEL)
-        )
-        self._is_default = given is None
-        self._function: _Function | None = None
-        named: Mapping[str, Any] = {}
-        if isinstance(given, nn.ModuleDict | Mapping):  # including a torchmetrics.MetricCollection
-            named = {name: given[name] for name in given}
-        elif _is_torchmetric(given):
-            named = {type(given).__name__: given}
-        elif callable(given):
-            self._function = given
-        elif given is not None:
-            named = {
-                one if isinstance(one, str) else type(one).__name__: one
-                for one in ([given] if isinstance(given, str) else given)
-            }
-        self._objects = {name: one for name, one in named.items() if _is_torchmetric(one)}
-        self._additive = {
-            name: self._resolve(one)
-            for name, one in named.items()
-            if name not in self._objects and one != "loss"
-        }
-        self._is_built_in_auc = "roc_auc" in self._additive and named["roc_auc"] in (
-            "roc_auc",
-            metrics.roc_auc,
-        )
+        self._kind_of_loss = _kind_of(loss)
+        self._ignored_label = _ignored_label(loss)
+        self._is_default = option is None
+        self._function: _Function | None = option if _is_single_function(option) else None
+
+        named = _name_metrics(option)
+        self._objects = {}
+        self._additive = {}
+        for name, metric in named.items():
+            if _is_torchmetric(metric):
+                self._objects[name] = metric
+            elif metric != "loss":  # the loss is always computed
+                self._additive[name] = self._resolve(metric)
+        auc = named["roc_auc"] if "roc_auc" in self._additive else None
+        self._is_built_in_auc = auc in ("roc_auc", metrics.roc_auc)
+
+    def compute(self, batches: Iterable[BatchOutput]) -> dict[str, Any]:
+        """Return the metrics of all batches together."""
+        if self._function is not None:
+            outputs = [_copy_to_cpu(batch) for batch in batches]
+            if not outputs:
+                return {}
+            return _read_function_result(self._function(*_join_batches(outputs)))
+
+        outputs = []
+        sums = _RunningSums()
+        for batch in batches:
+            sums.add(self._of_batch(batch))
+            if self._objects:
+                outputs.append(_copy_to_cpu(batch))
+        results: dict[str, Any] = sums.totals()
+        if outputs:
+            output, target = _join_batches(outputs)
+            for name, metric in self._objects.items():
+                results[name] = _compute_object(metric, output, target)
+        return results
+
+    def of_record(self, output: Any, target: Any) -> dict[str, Any]:
+        """Return one record's value of each metric that is a mean over records.
+
+        For the built-in ``roc_auc``, return the record's label and logit instead.
+        """
+        if self._function is None:
+            results = self._of_batch(BatchOutput(1, output, target))
+        else:
+            results = self._function(output, target)
+
+        values: dict[str, Any] = {}
+        for name, result in results.items():
+            value = _record_value(name, result)
+            if value is not None:
+                values[name] = value
+
+        # This name is reserved for a label and a logit, which only the built-in AUC has.
+        values.pop("roc_auc", None)
+        if self._is_built_in_auc:
+            scores, labels, from_logits = self._unpack(output, target)
+            pairs = labeled_logits(labels, scores, from_logits=from_logits)
+            if len(pairs) == 1:
+                values["roc_auc"] = pairs[0]
+        return values
+
+    def _of_batch(self, batch: BatchOutput) -> dict[str, Statistic]:
+        """Return a batch's statistics: the additive metrics or the default one, and the loss."""
+        samples, output, target = batch
+        labels = self._mark_ignored(target)
+        statistics = {}
+        if self._is_default and isinstance(output, Tensor) and isinstance(labels, Tensor):
+            correct = self._mark_correct(output, labels)
+            if correct is not None:
+                statistics["accuracy"] = average("proportion", correct)
+
+        for name, function in self._additive.items():
+            statistics[name] = function(output, target)
+            if not isinstance(statistics[name], Statistic):
+                raise TaskSetupError(
+                    f"metrics[{name!r}] is called for each batch, so it must return a statistic "
+                    "of fedcore.metrics; for any other value, pass one function of all outputs "
+                    "as metrics"
+                )
+
+        if "loss" not in statistics:
+            # A loss is a mean over the labels that it does not ignore, and NaN if there are none.
+            has_labels = isinstance(labels, Tensor) and labels.dtype == torch.int64
+            weight = int((labels != IGNORED_LABEL).sum()) if has_labels else samples
+            loss_sum = float(self._loss(output, target)) * weight if weight else 0
+            statistics["loss"] = metrics.ratio(loss_sum, weight)
+        return statistics
+
+    def _mark_correct(self, output: Tensor, target: Tensor) -> Tensor | None:
+        """Return 1 for each correct prediction, 0 for a wrong one, and NaN for a NaN output.
+
+        Return None unless the model is clearly a classifier.
+        """
+        has_single_scores = output.numel() == target.numel() == len(target)
+        if not has_single_scores:
+            return _mark_correct_classes(output, target)
+
+        # Only the loss tells a binary classifier from a regression.
+        if self._kind_of_loss not in _BINARY_LOSSES:
+            return None
+        scores = output.reshape(-1)
+        threshold = 0.0 if _TAKES_LOGITS[self._kind_of_loss] else 0.5
+        is_correct = (scores > threshold) == (target.reshape(-1) > 0.5)
+        return is_correct.float().masked_fill(scores.isnan(), math.nan)
 
     def _resolve(self, metric: Any) -> _Function:
+        """Return a function of a batch's output and target, for a metric's name or function."""
+        # A built-in function takes the target first, so treat it like its name.
         if any(metric is getattr(metrics, name) for name in _BUILT_IN):
             metric = metric.__name__
         if callable(metric):
@@ -117,37 +218,23 @@ class BatchMetrics:
                 f"metrics has the unknown name {metric!r}; the built-in metrics are "
                 f"{', '.join(_BUILT_IN)}"
             )
-        return partial(self._built_in, metric)
+        return partial(self._compute_built_in, metric)
 
-    def _unpack(self, output: Any, target: Any) -> tuple[Any, Any, bool | None]:
-        """Return the scores, the labels, and whether the scores are logits, if that is known."""
-        if isinstance(output, Mapping) and isinstance(target, Mapping):
-            return output["logits"], target["labels"], True
-        return output, self._mark_ignored(target), _TAKES_LOGITS.get(self._kind_of_loss)
+    def _compute_built_in(self, name: str, output: Any, target: Any) -> Statistic:
+        scores, labels, from_logits = self._unpack(output, target)
+        if name == "perplexity":
+            if isinstance(output, Mapping):
+                # In Hugging Face's causal language models, each position predicts the next label.
+                scores = scores[:, :-1]
+                labels = labels[:, 1:]
+            elif scores.shape[:-1] != labels.shape:
+                # PyTorch's losses have the classes on the second axis.
+                scores = scores.movedim(1, -1)
 
-    def _mark_ignored(self, target: Any) -> Any:
-        """Replace the label that the loss ignores with the one that `fedcore.metrics` ignores."""
-        if (
-            not isinstance(target, Tensor)
-            or target.is_floating_point()
-            or self._ignored_label in {None, IGNORED_LABEL}
-        ):
-            return target
-        labels = target.long()
-        return labels.masked_fill(labels == self._ignored_label, IGNORED_LABEL)
-
-    def _built_in(self, name: str, output: Any, target: Any) -> Statistic:
-        shifts_labels = isinstance(output, Mapping)  # as Hugging Face's causal language models do
-        output, target, from_logits = self._unpack(output, target)
-        if name == "perplexity" and shifts_labels:
-            output, target = output[:, :-1], target[:, 1:]
-        elif name == "perplexity" and output.shape[:-1] != target.shape:
-            # The layout of PyTorch's losses.
-            output = output.movedim(1, -1)
+        function: Callable[..., Statistic] = getattr(metrics, name)
+        options = {"from_logits": from_logits} if name in _OF_SCORES else {}
         try:
-            return getattr(metrics, name)(
-                target, output, **({"from_logits": from_logits} if name in _OF_SCORES else {})
-            )  # type: ignore[no-any-return]
+            return function(labels, scores, **options)
         except metrics.MetricInputError as error:
             example = (
                 f"{{{name!r}: lambda output, target: fedcore.metrics.{name}(target, output, ...)}}"
@@ -157,233 +244,266 @@ class BatchMetrics:
                 str(error),
             ) from error
 
-    def compute(self, batches: Any) -> dict[str, Any]:
-        """Return the metrics of all batches, which are given as (number of samples, output,
-        target).
-        """
-        parts: dict[str, list[Statistic]] = {}
-        kept: list[tuple[int, Any, Any]] = []
-        incomplete: set[str] = set()
-        for position, (count, output, target) in enumerate(batches):
-            own = {} if self._function is not None else self._of_batch(count, output, target)
-            incomplete |= own.keys() ^ parts.keys() if position else set()
-            for name, statistic in own.items():
-                parts.setdefault(name, []).append(statistic)
-                if len(parts[name]) > _ADDED_TOGETHER:
-                    parts[name] = [add_statistics(parts[name])]
-            if self._function is not None or self._objects:
-                kept.append((count, _to_cpu(output), _to_cpu(target)))
-        found: dict[str, Any] = {
-            name: add_statistics(own) for name, own in parts.items() if name not in incomplete
-        }
-        if not kept:
-            return found
-        counts, *columns = zip(*kept, strict=True)
-        output, target = (_concatenate(column, counts) for column in columns)
-        if self._function is not None:
-            return _values(self._function(output, target))
-        return found | {
-            name: _compute_object(metric, output, target) for name, metric in self._objects.items()
-        }
+    def _unpack(self, output: Any, target: Any) -> tuple[Any, Any, bool | None]:
+        """Return the scores, the labels, and whether the scores are logits, if that is known."""
+        if isinstance(output, Mapping) and isinstance(target, Mapping):  # as in Hugging Face
+            return output["logits"], target["labels"], True
+        return output, self._mark_ignored(target), _TAKES_LOGITS.get(self._kind_of_loss)
 
-    def of_record(self, output: Any, target: Any) -> dict[str, Any]:
-        """Return the metrics of a single record that are means over records, and its label and
-        logit as ``roc_auc``.
-
-        A private worker must not reveal that a metric has failed. It gets the worst value instead,
-        if its direction is known.
-        """
-        own = (
-            self._of_batch(1, output, target)
-            if self._function is None
-            else self._function(output, target)
-        )
-        means = {
-            name: one
-            for name, one in own.items()
-            if not isinstance(one, Statistic) or one.kind in MEANS
-        }
-        values = {
-            name: one.value() if isinstance(one, Statistic) else one for name, one in means.items()
-        }
-        found: dict[str, Any] = {
-            name: float(value) for name, value in values.items() if value is not None
-        }
-        found |= {
-            name: math.inf if MODES[name] == "min" else -math.inf
-            for name in own.keys() & MODES
-            if own[name] is FAILED
-        }
-        found.pop("roc_auc", None)
-        if self._is_built_in_auc:
-            scores, labels, from_logits = self._unpack(output, target)
-            pairs = labeled_logits(labels, scores, from_logits=from_logits)
-            found |= {"roc_auc": pairs[0]} if len(pairs) == 1 else {}
-        return found
-
-    def _of_batch(self, count: int, output: Any, target: Any) -> dict[str, Statistic]:
-        found, labels = {}, self._mark_ignored(target)
-        if self._is_default and isinstance(output, Tensor) and isinstance(labels, Tensor):
-            right = self._right_answers(output, labels)
-            found = {} if right is None else {"accuracy": average("proportion", right)}
-        for name, function in self._additive.items():
-            found[name] = function(output, target)
-            if not isinstance(found[name], Statistic):
-                raise TaskSetupError(
-                    f"metrics[{name!r}] is called for each batch, so it must return a statistic "
-                    "of fedcore.metrics; for any other value, pass one function of all outputs "
-                    "as metrics"
-                )
-        if "loss" not in found:  # a loss is a mean over the labels that it does not ignore
-            has_labels = isinstance(labels, Tensor) and labels.dtype == torch.int64
-            weight = int((labels != IGNORED_LABEL).sum()) if has_labels else count
-            found["loss"] = metrics.ratio(
-                float(self._loss(output, target)) * weight if weight else 0, weight
-            )
-        return found
-
-    def _right_answers(self, output: Tensor, target: Tensor) -> Tensor | None:
-        """Return 1 for each correct prediction, 0 for a wrong one and NaN for NaN, or None if their
-        meaning is ambiguous.
-        """
-        if output.numel() == target.numel() == len(target):
-            if self._kind_of_loss not in _BINARY:
-                return None
-            right = (output.reshape(-1) > (0.0 if _TAKES_LOGITS[self._kind_of_loss] else 0.5)) == (
-                target.reshape(-1) > 0.5
-            )
-            return right.float().masked_fill(output.reshape(-1).isnan(), math.nan)
-        if target.is_floating_point() or target.is_complex():
-            return None
-        # Scores for the classes are along axis 1, or along the last one; the other axes are those
-        # of the labels.
-        axes = [axis for axis in {1, output.ndim - 1} if output.ndim > 1 and output.shape[axis] > 1]
-        fitting = [
-            axis for axis in axes if _long_axes(output.select(axis, 0)) == _long_axes(target)
-        ]
-        if len(fitting) != 1:
-            return None
-        labels = target.long().reshape(-1)
-        kept = labels != IGNORED_LABEL
-        # The loss may ignore these too.
-        if (kept & ((labels < 0) | (labels >= output.shape[fitting[0]]))).any():
-            return None
-        scores, answers = (values.reshape(-1) for values in output.max(fitting[0]))
-        return (answers == labels).float().masked_fill(scores.isnan(), math.nan)[kept]
+    def _mark_ignored(self, target: Any) -> Any:
+        """Replace the label that the loss ignores with the one that `fedcore.metrics` ignores."""
+        has_labels = isinstance(target, Tensor) and not target.is_floating_point()
+        if not has_labels or self._ignored_label in {None, IGNORED_LABEL}:
+            return target
+        labels = target.long()
+        return labels.masked_fill(labels == self._ignored_label, IGNORED_LABEL)
 
 
-def _long_axes(values: Tensor) -> list[int]:
-    return [len(values), *(size for size in values.shape[1:] if size > 1)]
+class _RunningSums:
+    """Adds up the statistics of batches, by name."""
+
+    def __init__(self) -> None:
+        self._parts: dict[str, list[Statistic]] | None = None
+
+    def add(self, statistics: Mapping[str, Statistic]) -> None:
+        if self._parts is None:
+            self._parts = {name: [] for name in statistics}
+        # Drop a metric that any batch lacks, as can happen to the default accuracy.
+        self._parts = {name: parts for name, parts in self._parts.items() if name in statistics}
+        for name, parts in self._parts.items():
+            parts.append(statistics[name])
+            if len(parts) > _ADDED_TOGETHER:
+                self._parts[name] = [add_statistics(parts)]
+
+    def totals(self) -> dict[str, Statistic]:
+        return {name: add_statistics(parts) for name, parts in (self._parts or {}).items()}
+
+
+# The arguments of the task
+
+
+def _kind_of(loss: _Function) -> Any:
+    """Return the class of a loss module, or the function behind any other loss."""
+    if isinstance(loss, nn.Module):
+        return type(loss)
+    if isinstance(loss, partial):
+        return loss.func
+    return loss
+
+
+def _ignored_label(loss: _Function) -> Any:
+    """Return the ``ignore_index`` of a partial function or of a loss module."""
+    keywords = getattr(loss, "keywords", {})
+    if "ignore_index" in keywords:
+        return keywords["ignore_index"]
+    return getattr(loss, "ignore_index", IGNORED_LABEL)
 
 
 def _is_torchmetric(value: Any) -> bool:
     return all(hasattr(value, method) for method in ("update", "compute", "reset"))
 
 
-def _values(given: Any) -> dict[str, Any]:
-    if not isinstance(given, Mapping):
+def _is_single_function(option: Any) -> bool:
+    # Objects and collections of torchmetrics are callable, too.
+    is_collection = isinstance(option, nn.ModuleDict | Mapping)
+    return callable(option) and not is_collection and not _is_torchmetric(option)
+
+
+def _name_metrics(option: Any) -> dict[str, Any]:
+    """Return the metrics in the argument ``metrics`` by name. An object is named by its class."""
+    if option is None or _is_single_function(option):
+        return {}
+    if isinstance(option, nn.ModuleDict | Mapping):  # including a torchmetrics.MetricCollection
+        return {name: option[name] for name in option}
+    if isinstance(option, str) or _is_torchmetric(option):
+        option = [option]
+    named = {}
+    for metric in option:
+        name = metric if isinstance(metric, str) else type(metric).__name__
+        named[name] = metric
+    return named
+
+
+# Values
+
+
+def _record_value(name: str, result: Any) -> float | None:
+    """Return a metric's result for one record as a number; None if it cannot be averaged."""
+    if result is FAILED:
+        # A private worker must not reveal that a metric has failed. It gets the worst value
+        # instead, if its direction is known.
+        if name not in MODES:
+            return None
+        return math.inf if MODES[name] == "min" else -math.inf
+    if isinstance(result, Statistic):
+        return result.value() if result.kind in MEANS else None
+    return None if result is None else float(result)
+
+
+def _mark_correct_classes(output: Tensor, target: Tensor) -> Tensor | None:
+    """Do what `BatchMetrics._mark_correct` does, for an output with a score for each class."""
+    if target.is_floating_point() or target.is_complex():
+        return None
+    class_axis = _find_class_axis(output, target)
+    if class_axis is None:
+        return None
+
+    # A custom loss may ignore further labels, and then it is unclear which samples count.
+    labels = target.long().reshape(-1)
+    is_counted = labels != IGNORED_LABEL
+    is_out_of_range = (labels < 0) | (labels >= output.shape[class_axis])
+    if (is_counted & is_out_of_range).any():
+        return None
+
+    best_scores, predicted = output.max(class_axis)
+    is_correct = predicted.reshape(-1) == labels
+    return is_correct.float().masked_fill(best_scores.reshape(-1).isnan(), math.nan)[is_counted]
+
+
+def _find_class_axis(output: Tensor, target: Tensor) -> int | None:
+    """Return the second or the last axis of the output, if just one of them can be the classes."""
+    if output.ndim < 2:
+        return None
+    # Without the axis of the classes, the output has the shape of the labels.
+    candidates = [
+        axis
+        for axis in {1, output.ndim - 1}
+        if output.shape[axis] > 1 and _long_axes(output.select(axis, 0)) == _long_axes(target)
+    ]
+    return candidates[0] if len(candidates) == 1 else None
+
+
+def _long_axes(values: Tensor) -> list[int]:
+    """Return the number of samples, followed by the sizes of the other axes that exceed 1."""
+    return [len(values)] + [size for size in values.shape[1:] if size > 1]
+
+
+def _read_function_result(result: Any) -> dict[str, Any]:
+    if not isinstance(result, Mapping):
         raise TaskSetupError(
             "the function given as metrics must return a dict of metrics by name, not a "
-            f"{type(given).__name__}"
+            f"{type(result).__name__}"
         )
-    return {
-        name: value.item() if isinstance(value, Tensor) and value.numel() == 1 else value
-        for name, value in given.items()
-    }
+    return {name: _unwrap_scalar(value) for name, value in result.items()}
+
+
+def _unwrap_scalar(value: Any) -> Any:
+    if isinstance(value, Tensor) and value.numel() == 1:
+        return value.item()
+    return value
 
 
 def _compute_object(metric: Any, output: Any, target: Any) -> Any:
-    """Return the value of a torchmetrics object, or None if a class is absent, for which it would
-    report 0.
+    """Return the value of a torchmetrics object, or None if a class is absent.
 
-    It gets all outputs at once and in float64: it decides for each call whether to apply a sigmoid,
-    which ties large logits in float32.
+    The object gets all outputs at once and in float64: it decides for each call whether to apply a
+    sigmoid, which ties large logits in float32.
     """
     if isinstance(output, Tensor) and isinstance(target, Tensor):
-        output = output.double() if output.is_floating_point() else output
-        if (
-            target.is_floating_point()
-            and ".classification." in type(metric).__module__
-            and bool(((target == 0) | (target == 1)).all())
-        ):
-            target = target.long()  # binary losses need floats, and torchmetrics integers
+        if output.is_floating_point():
+            output = output.double()
+        # Binary losses need floats as labels, but torchmetrics needs integers.
+        is_classification = ".classification." in type(metric).__module__
+        if is_classification and target.is_floating_point() and _is_zero_or_one(target):
+            target = target.long()
+
     metric.cpu().reset()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         metric.update(output, target)
         value = metric.compute()
     metric.reset()
-    if any(
-        str(warning.message).startswith(("No positive samples", "No negative samples"))
-        for warning in caught
-    ):
+    if any(_warns_of_absent_class(warning) for warning in caught):
         return None
-    return value.item() if isinstance(value, Tensor) and value.numel() == 1 else value
+    return _unwrap_scalar(value)
 
 
-def _to_cpu(value: Any) -> Any:
+def _is_zero_or_one(values: Tensor) -> bool:
+    return bool(((values == 0) | (values == 1)).all())
+
+
+def _warns_of_absent_class(warning: warnings.WarningMessage) -> bool:
+    # torchmetrics then reports the value 0, and only the text of its warning says why.
+    return str(warning.message).startswith(("No positive samples", "No negative samples"))
+
+
+# The outputs of all batches at once
+
+
+def _copy_to_cpu(value: Any) -> Any:
+    """Copy all tensors in a nested structure, because a model may reuse its output's memory."""
     if isinstance(value, Tensor):
-        return value.detach().to("cpu", copy=True)  # a model may reuse its output's memory
+        return value.detach().to("cpu", copy=True)
     if isinstance(value, Mapping):
-        return _rebuild(value, {name: _to_cpu(part) for name, part in value.items()})
-    return (
-        _rebuild(value, [_to_cpu(part) for part in value])
-        if isinstance(value, tuple | list)
-        else value
-    )
+        return _rebuild(value, {name: _copy_to_cpu(part) for name, part in value.items()})
+    if isinstance(value, tuple | list):
+        return _rebuild(value, [_copy_to_cpu(part) for part in value])
+    return value
 
 
 def _rebuild(like: Any, parts: Any) -> Any:
-    """Return a container of the type of ``like``, so that attributes such as ``output.logits`` keep
-    working.
-    """
+    """Put ``parts`` into a container like ``like``, so that ``output.logits`` keeps working."""
     if hasattr(like, "__dataclass_fields__"):
         return type(like)(**parts)
-    if isinstance(like, tuple):
-        return type(like)(*parts) if hasattr(like, "_fields") else tuple(parts)
-    return parts
+    if not isinstance(like, tuple):
+        return parts
+    if hasattr(like, "_fields"):  # a named tuple
+        return type(like)(*parts)
+    return tuple(parts)
 
 
-def _concatenate(batches: Sequence[Any], counts: Sequence[int]) -> Any:
-    """Join the outputs or targets of all batches.
+def _join_batches(batches: Sequence[BatchOutput]) -> tuple[Any, Any]:
+    """Return the output and the target of all samples."""
+    sizes = [batch.samples for batch in batches]
+    output = _concatenate([batch.output for batch in batches], sizes)
+    target = _concatenate([batch.target for batch in batches], sizes)
+    return output, target
 
-    Shorter ones are padded, integers with -100, and scalars become their mean.
-    """
+
+def _concatenate(batches: Sequence[Any], sizes: Sequence[int]) -> Any:
+    """Join the outputs or the targets of batches of these sizes, and keep their structure."""
     first = batches[0]
+    if first is None:
+        return None
+    if isinstance(first, Tensor):
+        return _concatenate_tensors(batches, sizes)
     if isinstance(first, Mapping):
-        return _rebuild(
-            first,
-            {name: _concatenate([batch[name] for batch in batches], counts) for name in first},
-        )
-    if isinstance(first, tuple | list):
-        # One item for each sample, such as a text.
-        if not any(isinstance(part, Tensor | Mapping | tuple | list) for part in first):
-            return [item for batch in batches for item in batch]
-        return _rebuild(
-            first, [_concatenate(column, counts) for column in zip(*batches, strict=True)]
-        )
-    if not isinstance(first, Tensor):
-        return None if first is None else list(batches)
-    if all(batch.ndim == 0 for batch in batches) and max(counts) > 1:
-        return sum(
-            batch.double() * count for batch, count in zip(batches, counts, strict=True)
-        ) / sum(counts)
-    # ``squeeze`` drops the first axis of a last batch with one sample
+        joined = {}
+        for name in first:
+            joined[name] = _concatenate([batch[name] for batch in batches], sizes)
+        return _rebuild(first, joined)
+    if not isinstance(first, tuple | list):
+        return list(batches)
+
+    # A sequence has either the parts of a batch, or one item for each sample, such as a text.
+    has_parts = any(isinstance(part, Tensor | Mapping | tuple | list) for part in first)
+    if has_parts:
+        return _rebuild(first, [_concatenate(part, sizes) for part in zip(*batches, strict=True)])
+    return list(chain.from_iterable(batches))
+
+
+def _concatenate_tensors(batches: Sequence[Tensor], sizes: Sequence[int]) -> Any:
+    """Join tensors along their first axis, and pad the others to the same length."""
+    # A scalar for a batch of several samples, such as a loss, is a mean over them.
+    if all(batch.ndim == 0 for batch in batches) and max(sizes) > 1:
+        total = sum(batch.double() * size for batch, size in zip(batches, sizes, strict=True))
+        return total / sum(sizes)
+
+    # A model that calls `squeeze` drops the first axis of a last batch with one sample.
     rank = max(1, *(batch.ndim for batch in batches))
     tensors = [batch[None] if batch.ndim < rank else batch for batch in batches]
-    sizes = [max(tensor.shape[axis] for tensor in tensors) for axis in range(1, rank)]
-    fill = IGNORED_LABEL if first.dtype in {torch.int16, torch.int32, torch.int64} else 0
-    missing = (
-        [
-            side
-            for size, own in zip(sizes[::-1], one.shape[:0:-1], strict=True)
-            for side in (0, size - own)
-        ]
-        for one in tensors
-    )
-    return torch.cat(
-        [
-            functional.pad(one, pad, value=fill) if any(pad) else one
-            for one, pad in zip(tensors, missing, strict=True)
-        ]
-    )
+
+    # Integers are padded with the label that metrics ignore.
+    is_integer = batches[0].dtype in {torch.int16, torch.int32, torch.int64}
+    fill = IGNORED_LABEL if is_integer else 0
+    sample_shape = [max(tensor.shape[axis] for tensor in tensors) for axis in range(1, rank)]
+    return torch.cat([_pad(tensor, sample_shape, fill) for tensor in tensors])
+
+
+def _pad(batch: Tensor, sample_shape: Sequence[int], fill: int) -> Tensor:
+    """Extend each sample of a batch to this shape."""
+    # PyTorch takes the padding before and after each axis, starting with the last axis.
+    padding: list[int] = []
+    for size, full_size in zip(reversed(batch.shape[1:]), reversed(sample_shape), strict=True):
+        padding += [0, full_size - size]
+    return functional.pad(batch, padding, value=fill) if any(padding) else batch

@@ -18,9 +18,7 @@ _T = TypeVar("_T", bound=Tensor)
 
 
 def half_precision_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the trainable parameters of a module that are stored in bfloat16 or float16,
-    by name.
-    """
+    """Return a module's trainable parameters in bfloat16 or float16, by name."""
     half = (torch.bfloat16, torch.float16)
     return {
         name: parameter
@@ -30,8 +28,7 @@ def half_precision_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
 
 
 class MasterWeights:
-    """Float32 copies of a module's half-precision parameters, which the optimizer updates in their
-    place.
+    """Float32 copies of a module's half-precision parameters, for the optimizer to update.
 
     Parameters
     ----------
@@ -47,27 +44,25 @@ class MasterWeights:
 
     def __init__(self, module: nn.Module, weights: Weights) -> None:
         self._pairs: dict[int, tuple[nn.Parameter, nn.Parameter]] = {}
+        """Each parameter with its copy, by the id of the parameter."""
         for name, parameter in half_precision_parameters(module).items():
             start = torch.tensor(weights[name]) if name in weights else parameter.detach()
-            self._pairs[id(parameter)] = (
-                parameter,
-                nn.Parameter(start.to(parameter.device, torch.float32)),
-            )
+            master = nn.Parameter(start.to(parameter.device, torch.float32))
+            self._pairs[id(parameter)] = (parameter, master)
             parameter.grad = None
 
     def of(self, tensor: _T) -> _T | nn.Parameter:
-        """Return the float32 copy of a tensor, with the same shape, or the tensor itself if it has
-        none.
-        """
-        return self._pairs[id(tensor)][1] if id(tensor) in self._pairs else tensor
+        """Return a tensor's float32 copy, of the same shape, or else the tensor itself."""
+        if id(tensor) not in self._pairs:
+            return tensor
+        _parameter, master = self._pairs[id(tensor)]
+        return master
 
     def take_gradients(self) -> None:
         """Move the module's gradients to the copies."""
         for parameter, master in self._pairs.values():
-            master.grad, parameter.grad = (
-                None if parameter.grad is None else parameter.grad.float(),
-                None,
-            )
+            master.grad = None if parameter.grad is None else parameter.grad.float()
+            parameter.grad = None
 
     def update_module(self) -> None:
         """Round the copies into the module's parameters."""

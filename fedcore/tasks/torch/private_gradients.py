@@ -20,7 +20,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -41,13 +42,17 @@ if TYPE_CHECKING:
 _VALUES_AT_ONCE = 2**24
 """Maximum number of gradient values and layer outputs of a microbatch: 64 MiB of float32."""
 _RECORDS_AT_ONCE = 1024
-_UNSUPPORTED = re.compile(r"\bvmap\b|[Bb]atching rule|functorch")
-"""Matches the errors with which vmap refuses an operation, whatever the values are."""
+
+
+class _MicrobatchGradients(NamedTuple):
+    by_parameter: dict[int, Gradients]
+    """The gradients of all records, by the position of the parameter."""
+    activations: int
+    """Number of layer outputs of each record."""
 
 
 def check_layers(module: nn.Module) -> None:
-    """Reject layers that, in their current mode, would store information about the data without
-    noise.
+    """Reject layers that, in their current mode, would learn from the data without noise.
 
     Raises
     ------
@@ -55,27 +60,22 @@ def check_layers(module: nn.Module) -> None:
         There is such a layer.
     """
     for name, layer in module.named_modules():
-        which = f"{name or 'the model'} ({type(layer).__name__})"
-        if layer.training and (
-            isinstance(layer, _BatchNorm)
-            or (isinstance(layer, _InstanceNorm) and layer.track_running_stats)
-        ):
+        label = f"{name or 'the model'} ({type(layer).__name__})"
+        tracks_instances = isinstance(layer, _InstanceNorm) and layer.track_running_stats
+        if layer.training and (isinstance(layer, _BatchNorm) or tracks_instances):
             raise NotPrivateError(
-                f"{which} computes statistics across records, which are not protected by noise; "
+                f"{label} computes statistics across records, which are not protected by noise; "
                 "use GroupNorm, or freeze it"
             )
-        if getattr(layer, "max_norm", None) is not None and isinstance(
-            layer, (nn.Embedding, nn.EmbeddingBag)
-        ):
+        if isinstance(layer, (nn.Embedding, nn.EmbeddingBag)) and layer.max_norm is not None:
             raise NotPrivateError(
-                f"{which} rescales the rows that records use, which reveals them; remove max_norm"
+                f"{label} rescales the rows that records use, which reveals them; remove max_norm"
             )
-        if any(
-            parameter.is_complex() and parameter.requires_grad
-            for parameter in layer.parameters(recurse=False)
-        ):
+        # Clipping and noise would ignore the imaginary parts.
+        parameters = layer.parameters(recurse=False)
+        if any(parameter.is_complex() and parameter.requires_grad for parameter in parameters):
             raise NotPrivateError(
-                f"{which} has complex parameters; store them as pairs of real numbers"
+                f"{label} has complex parameters; store them as pairs of real numbers"
             )
 
 
@@ -110,118 +110,114 @@ class RecordGradients(nn.Module):
             if parameter.requires_grad
         }
         self._sizes = [parameter.numel() for parameter in self._trainable.values()]
-        self._vectorized = False
-        self._unsupported: set[Hashable] = set()
+        self._uses_vmap = False
+        self._refused_shapes: set[Hashable] = set()
         """Shapes of records for which vmap refuses the model. Trying another such record would only
         take time."""
-        # Terms that cancel within a gradient still cause rounding errors in the sum. If no record's
-        # terms add up to more than r clipping norms, a matrix product over k terms at a time is off
-        # by at most k * r * 2^-53 clipping norms for each unit of the batch. This r keeps the total
-        # below the 2^-14 that `fedcore.privacy.noise` allows; a batch has more units with a
-        # probability below 1e-25.
-        units = 2 * steps.sampling_rate * steps.samples + 64
-        self._max_cancellation = min(
-            2.0**10, 2.0**39 / ((_RECORDS_AT_ONCE * MAX_POSITIONS + 1) * units)
-        )
+        self._max_cancellation = _max_cancellation(steps)
 
     def forward(self, batch: Any) -> Tensor:
         """Return the loss of a batch."""
         return self._loss(batch)
 
-    def max_microbatch_size(self) -> int:
-        """Return the maximum number of records per microbatch, determined by a trial run on the
-        first record.
+    def plan_microbatches(self) -> int:
+        """Turn on vmap if the model allows it, and return the maximum records per microbatch.
+
+        A trial run on the first record shows how much memory a record needs.
         """
-        if any(
-            parameter.element_size() < 4
-            for parameter in self.parameters()
-            if parameter.is_floating_point()
-        ):
+        # In half precision, a record's rounding errors would depend too much on the other records.
+        floats = [parameter for parameter in self.parameters() if parameter.is_floating_point()]
+        if any(parameter.element_size() < 4 for parameter in floats):
             return 1
+
         # Even if the trial fails: the first record must not choose the method for the others.
-        self._vectorized = True
-        found = self._try_together(np.zeros(1, np.int64), None)
-        if found is None:
+        self._uses_vmap = True
+        trial = self._try_vmap(np.zeros(1, np.int64), records=None)
+        if trial is None:
             return 1
-        gradients, activations = found
-        values = 1 + activations + sum(one.values for one in gradients.values())
-        return max(
-            1,
-            min(
-                int(2 * self._steps.sampling_rate * self._steps.samples),
-                _RECORDS_AT_ONCE,
-                _VALUES_AT_ONCE // values,
-            ),
-        )
+        gradient_values = sum(gradients.stored_values for gradients in trial.by_parameter.values())
+        values_per_record = 1 + trial.activations + gradient_values
+        twice_expected_batch = int(2 * self._steps.sampling_rate * self._steps.samples)
+        size = min(twice_expected_batch, _RECORDS_AT_ONCE, _VALUES_AT_ONCE // values_per_record)
+        return max(1, size)
 
-    def set_gradients(self, parts: Iterable[tuple[NDArray[np.int64], Any]]) -> None:
-        """Set the noisy gradient of each trainable parameter.
+    def set_gradients(self, microbatches: Iterable[tuple[NDArray[np.int64], Any]]) -> None:
+        """Set the noisy gradient of each trainable parameter, from the microbatches of one batch.
 
-        ``parts`` are the microbatches of one batch: int64 indices of shape (n,), and the records,
-        or None if they could not be loaded.
+        Each microbatch has int64 indices of shape (n,), and the records, or None if they could not
+        be loaded.
         """
-        device = next(iter(self._trainable.values())).device
-        # No float64.
-        total = torch.zeros(
-            sum(self._sizes) + 1,
-            dtype=torch.float64,
-            device="cpu" if device.type == "mps" else device,
-        )
+        parameters = list(self._trainable.values())
+        device = parameters[0].device
+        if device.type == "mps":  # Apple's GPUs have no float64
+            device = torch.device("cpu")
+
+        # 1. Add the clipped gradients to one vector. `sums` are its parts, one for each parameter,
+        # and `flat_noisy_mean` needs a spare value at the end.
+        total = torch.zeros(sum(self._sizes) + 1, dtype=torch.float64, device=device)
         sums = total[:-1].split_with_sizes(self._sizes)
-        for indices, records in parts:
-            (self._add if self._vectorized else self._add_alone)(sums, indices, records)
-        dtype = (
-            np.float32
-            if all(parameter.dtype == torch.float32 for parameter in self._trainable.values())
-            else np.float64
-        )
-        means = torch.from_numpy(
-            self._steps.flat_noisy_mean(total.cpu().numpy(), dtype)
-        ).split_with_sizes(self._sizes)
-        for parameter, mean in zip(self._trainable.values(), means, strict=True):
+        add = self._add_with_vmap if self._uses_vmap else self._add_without_vmap
+        for indices, records in microbatches:
+            add(sums, indices, records)
+
+        # 2. Add the noise, and hand each parameter its part.
+        all_float32 = all(parameter.dtype == torch.float32 for parameter in parameters)
+        dtype = np.float32 if all_float32 else np.float64
+        noisy_mean = torch.from_numpy(self._steps.flat_noisy_mean(total.cpu().numpy(), dtype))
+        means = noisy_mean.split_with_sizes(self._sizes)
+        for parameter, mean in zip(parameters, means, strict=True):
             parameter.grad = mean.reshape(parameter.shape).to(parameter)
 
-    def _add(self, sums: Sequence[Tensor], indices: NDArray[np.int64], records: Any) -> None:
-        """Add the clipped gradients of a microbatch to ``sums``.
+    def _add_with_vmap(
+        self, sums: Sequence[Tensor], indices: NDArray[np.int64], records: Any
+    ) -> None:
+        """Add the clipped gradients of a microbatch to ``sums``; load ``records`` if they are None.
 
         Each record is treated as it would be in a microbatch of its own.
         """
-        if len(indices) == 1 and records is not None and _shapes(records) in self._unsupported:
-            self._add_alone(sums, indices, records)
+        # Save the time of an attempt that is known to fail.
+        if len(indices) == 1 and records is not None and _shapes(records) in self._refused_shapes:
+            self._add_without_vmap(sums, indices, records)
             return
-        found = self._try_together(indices, records)
-        if found is not None:
-            for single in self._add_clipped(sums, indices, found[0]).reshape(-1, 1):
-                self._add_alone(sums, single, None)
-        elif len(indices) > 1:
-            for single in indices.reshape(-1, 1):
-                self._add(sums, single, None)
-        else:
-            self._add_alone(sums, indices, None)
 
-    def _add_alone(self, sums: Sequence[Tensor], index: NDArray[np.int64], record: Any) -> None:
-        """Add the clipped gradient of one record without vmap, or skip the record if it raises an
-        error.
-        """
+        gradients = self._try_vmap(indices, records)
+        if gradients is not None:
+            too_inexact = self._add_clipped(sums, indices, gradients.by_parameter)
+            for index in too_inexact.reshape(-1, 1):
+                self._add_without_vmap(sums, index, record=None)
+        elif len(indices) > 1:
+            # One record may have caused the failure, which must not affect the others.
+            for index in indices.reshape(-1, 1):
+                self._add_with_vmap(sums, index, records=None)
+        else:
+            self._add_without_vmap(sums, indices, record=None)
+
+    def _add_without_vmap(
+        self, sums: Sequence[Tensor], index: NDArray[np.int64], record: Any
+    ) -> None:
+        """Add the clipped gradient of one record, or skip the record if it raises an error."""
         try:
-            gradients = self._alone(self._load(index) if record is None else record)
+            if record is None:
+                record = self._load(index)
+            gradients = self._differentiate_record(record)
         except Exception as error:  # noqa: BLE001 - any error would tell the coordinator that the record exists
             self._steps.skip(int(index[0]), error)
         else:
             self._add_clipped(sums, index, gradients)
 
-    def _try_together(
-        self, indices: NDArray[np.int64], records: Any
-    ) -> tuple[dict[int, Gradients], int] | None:
-        """Return the result of `_together`, or None if it fails."""
+    def _try_vmap(self, indices: NDArray[np.int64], records: Any) -> _MicrobatchGradients | None:
+        """Return the gradients of a microbatch, or None if loading it or vmap fails."""
         shapes = None
         try:
-            records = self._load(indices) if records is None else records
+            if records is None:
+                records = self._load(indices)
             shapes = _shapes(records)
-            return None if shapes in self._unsupported else self._together(records)
-        except Exception as error:  # noqa: BLE001 - an error in the model or in a record resurfaces in `_add_alone`
-            if shapes is not None and _UNSUPPORTED.search(str(error)):
-                self._unsupported.add(shapes)
+            if shapes in self._refused_shapes:
+                return None
+            return self._differentiate_with_vmap(records)
+        except Exception as error:  # noqa: BLE001 - an error in the model or in a record resurfaces in `_add_without_vmap`
+            if shapes is not None and _is_refusal_of_vmap(error):
+                self._refused_shapes.add(shapes)
             return None
 
     def _add_clipped(
@@ -231,56 +227,87 @@ class RecordGradients(nn.Module):
 
         Return the records that were left out because their terms cancel too much.
         """
+        # 1. Each record's norm across all parameters, and what it would be if no terms cancelled.
         squares = sums[0].new_zeros(2, len(indices))
-        for one in gradients.values():
-            own, uncancelled = one.squares()
-            squares[0] += own
+        for parameter_gradients in gradients.values():
+            actual, uncancelled = parameter_gradients.squared_norms()
+            squares[0] += actual
             squares[1] += uncancelled
-        norms, terms = squares.sqrt().cpu().numpy()
-        left = terms / self._max_cancellation > np.maximum(norms, self._steps.clip)
-        factors = np.zeros(len(indices))
-        factors[~left] = self._steps.clip_factors(norms[~left], indices[~left])
-        on_device = torch.from_numpy(factors).to(sums[0].device)
-        kept = slice(None) if factors.all() else on_device > 0  # 0 times NaN would reveal a record
-        for index, one in gradients.items():
-            one.add_to(sums[index], on_device, kept)
-        return indices.compress(left)
+        norms, uncancelled_norms = squares.sqrt().cpu().numpy()
 
-    def _alone(self, record: Any) -> dict[int, Gradients]:
+        # 2. The factors that clip the gradients. A record that is left out or skipped gets 0.
+        too_inexact = uncancelled_norms / self._max_cancellation > np.maximum(
+            norms, self._steps.clip
+        )
+        usable = ~too_inexact
+        factors = np.zeros(len(indices))
+        factors[usable] = self._steps.clip_factors(norms[usable], indices[usable])
+
+        # 3. Add only the records with a positive factor, because 0 times NaN would reveal a record.
+        # If these are all records, a slice selects them without a copy.
+        device_factors = torch.from_numpy(factors).to(sums[0].device)
+        included = slice(None) if factors.all() else device_factors > 0
+        for position, parameter_gradients in gradients.items():
+            parameter_gradients.add_to(sums[position], device_factors, included)
+        return indices.compress(too_inexact)
+
+    def _differentiate_record(self, record: Any) -> dict[int, Gradients]:
         """Return the gradients of one record, by the position of the parameter."""
-        found: Iterable[Tensor | None] = torch.autograd.grad(
+        gradients: Iterable[Tensor | None] = torch.autograd.grad(
             self._loss(record), list(self._trainable.values()), allow_unused=True
         )
         return {
-            index: DenseGradients(one.to_dense().unsqueeze(0))
-            for index, one in enumerate(found)
-            if one is not None
+            position: DenseGradients(gradient.to_dense().unsqueeze(0))
+            for position, gradient in enumerate(gradients)
+            if gradient is not None
         }
 
-    def _together(self, records: Any) -> tuple[dict[int, Gradients], int]:
-        """Return the gradients of several records by the position of the parameter, and the number
-        of layer outputs of each record.
-        """
-        values = [parameter.detach() for parameter in self._trainable.values()]
-        calls = LayerCalls(values)
+    def _differentiate_with_vmap(self, records: Any) -> _MicrobatchGradients:
+        """Return the gradients of several records, each computed as a batch of one."""
+        detached = [parameter.detach() for parameter in self._trainable.values()]
+        calls = LayerCalls(detached)
+
+        def differentiate(record: Any, parameters: list[Tensor], zero: Tensor) -> Any:
+            by_name = dict(zip(self._trainable, parameters, strict=True))
+
+            def loss() -> Any:
+                return torch.func.functional_call(self, by_name, (_as_batch(record),))
+
+            return zero, calls.differentiate(loss, parameters, zero)
 
         def of_record(record: Any) -> Any:
-            def differentiate(parameters: list[Tensor], zero: Tensor) -> Any:
-                named = dict(zip(self._trainable, parameters, strict=True))
-                return zero, calls.differentiate(
-                    lambda: torch.func.functional_call(self, named, (_as_batch(record),)),
-                    parameters,
-                    zero,
-                )
-
-            # The transform only provides autograd under vmap. Unlike `torch.func.grad`, this way
-            # does not fill unused gradients with zeros.
-            return torch.func.vjp(differentiate, values, values[0].new_zeros(()), has_aux=True)[-1]
+            # `vjp` serves only to provide autograd under vmap: its output is a dummy, and the
+            # gradients are its auxiliary result. Unlike `torch.func.grad`, this way does not fill
+            # unused gradients with zeros.
+            zero = detached[0].new_zeros(())
+            *_, gradients = torch.func.vjp(
+                partial(differentiate, record), detached, zero, has_aux=True
+            )
+            return gradients
 
         with torch.no_grad(), _without_vmap_fallback():
-            return dict(
-                calls.gradients(torch.func.vmap(of_record, randomness="different")(records))
-            ), calls.activations
+            raw = torch.func.vmap(of_record, randomness="different")(records)
+            return _MicrobatchGradients(dict(calls.gradients(raw)), calls.activations)
+
+
+def _max_cancellation(steps: PrivateSteps) -> float:
+    """Return how many clipping norms the terms of one record's gradient may add up to.
+
+    Terms that cancel within a gradient still cause rounding errors in the sum. If no record's terms
+    add up to more than r clipping norms, a matrix product over k terms at a time is off by at most
+    k * r * 2^-53 clipping norms for each unit of the batch. The result is an r that keeps the total
+    below the 2^-14 that `fedcore.privacy.noise` allows.
+    """
+    terms_at_once = _RECORDS_AT_ONCE * MAX_POSITIONS + 1
+    # A batch has more units than this with a probability below 1e-25.
+    max_units = 2 * steps.sampling_rate * steps.samples + 64
+    return min(2.0**10, 2.0 ** (53 - 14) / (terms_at_once * max_units))
+
+
+def _is_refusal_of_vmap(error: Exception) -> bool:
+    """Return whether vmap has refused an operation, as it would whatever the values are."""
+    # PyTorch has no class for these errors, so only their text tells.
+    return re.search(r"\bvmap\b|[Bb]atching rule|functorch", str(error)) is not None
 
 
 @contextmanager
@@ -298,25 +325,23 @@ def _without_vmap_fallback() -> Iterator[None]:
 
 
 def _shapes(records: Any) -> Hashable:
-    """Return all that a model can branch on under vmap: the structure of a record, and the shapes
-    and dtypes of its tensors.
+    """Return the structure of a batch's records, with the shapes and dtypes of their tensors.
+
+    That is all that a model can branch on under vmap.
     """
     if isinstance(records, Tensor):
         return records.shape[1:], records.dtype
     if isinstance(records, Mapping):
         return tuple((name, _shapes(part)) for name, part in records.items())
-    return (
-        tuple(map(_shapes, records))
-        if isinstance(records, (tuple, list))
-        else type(records).__name__
-    )
+    if isinstance(records, (tuple, list)):
+        return tuple(_shapes(part) for part in records)
+    return type(records).__name__
 
 
 def _as_batch(record: Any) -> Any:
+    """Turn a record into a batch of one."""
     if isinstance(record, Tensor):
         return record.unsqueeze(0)
-    return (
-        {name: _as_batch(part) for name, part in record.items()}
-        if isinstance(record, Mapping)
-        else [_as_batch(part) for part in record]
-    )
+    if isinstance(record, Mapping):
+        return {name: _as_batch(part) for name, part in record.items()}
+    return [_as_batch(part) for part in record]

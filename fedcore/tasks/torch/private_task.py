@@ -10,6 +10,7 @@ import secrets
 from collections.abc import Callable, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import chain, islice, tee
 from typing import TYPE_CHECKING, Any
 
@@ -62,7 +63,8 @@ class PrivateTorchTask(TorchTask):
     >>> import torch
     >>> from fedcore.tasks import Context, PrivateTorchTask, TorchTask
     >>> def task(context):
-    ...     return (PrivateTorchTask if context.private else TorchTask)(
+    ...     task_class = PrivateTorchTask if context.private else TorchTask
+    ...     return task_class(
     ...         module=lambda: torch.nn.Linear(4, 2),
     ...         optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1),
     ...         loss=torch.nn.CrossEntropyLoss(),
@@ -81,7 +83,8 @@ class PrivateTorchTask(TorchTask):
         **options: Any,
     ) -> None:
         super().__init__(**options)
-        self._patients, self._eval_patients = patients, eval_patients
+        self._patients = patients
+        self._eval_patients = eval_patients
 
     def private_batch_size(self) -> int:
         """Return the expected batch size.
@@ -92,7 +95,7 @@ class PrivateTorchTask(TorchTask):
             The module has a layer that would store information about the data without noise, such
             as BatchNorm.
         """
-        check_layers(for_training(self._own_module()))
+        check_layers(for_training(self._get_module()))
         return self._batch_size
 
     def patients(self) -> ArrayLike | None:
@@ -122,30 +125,31 @@ class PrivateTorchTask(TorchTask):
         NotPrivateError
             The model changes one of its tensors while it evaluates.
         """
-        samples, first_error = self.eval_samples(), None
         if self._eval_data is None:
             return {}
-        records = _Records(self._eval_data.get(), self._collate, self._device)
+        samples = self.eval_samples()
+        records = _RecordLoader(self._eval_data.get(), self._collate, self._device)
+        single_indices = np.arange(samples).reshape(-1, 1)
         values: dict[str, NDArray[np.float64]] = {}
+        first_error = None
         with (
             self._loaded(weights) as module,
             torch.no_grad(),
             _unchanged(module, trainable=True, frozen=True),
         ):
             module.eval()
-            for index, batch in records.prefetch(
-                list(np.arange(samples).reshape(-1, 1)), self._loader_workers, secrets.randbits(32)
-            ):
+            loaded = records.prefetch(single_indices, self._loader_workers, secrets.randbits(32))
+            for index, prefetched in loaded:
                 try:
-                    metrics = self._metrics.of_record(
-                        *self._forward(module, records.load(index) if batch is None else batch)
-                    )
-                    for name, value in metrics.items():
-                        if name not in values:
-                            values[name] = np.full((samples, *np.shape(value)), np.nan)
-                        values[name][index] = value
+                    # If prefetching has failed, loading the record again raises its error here.
+                    batch = records.load(index) if prefetched is None else prefetched
+                    output, target = self._forward(module, batch)
+                    _store_record(values, self._metrics.of_record(output, target), index, samples)
                 except Exception as error:  # noqa: BLE001 - any error would tell the coordinator that the record exists
-                    first_error = first_error or error
+                    if first_error is None:
+                        first_error = error
+
+        # The worker's log does not leave the site.
         if first_error is not None and self._context is not None:
             self._context.log(
                 f"skipped a validation record: {describe_error(first_error)}: {first_error}"
@@ -153,8 +157,10 @@ class PrivateTorchTask(TorchTask):
         return values
 
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
+        # The coordinator knows the round's seed, so dropout and the like get a secret one.
+        secret_work = replace(work, seed=secrets.randbits(32))
         with _unchanged(module, frozen=True):
-            return super()._train(module, weights, replace(work, seed=secrets.randbits(32)))
+            return super()._train(module, weights, secret_work)
 
     def _steps(
         self, module: nn.Module, work: Work
@@ -168,60 +174,76 @@ class PrivateTorchTask(TorchTask):
     def _backward_privately(
         self, module: nn.Module, steps: PrivateSteps, seed: int
     ) -> Iterator[tuple[int, Tensor | float]]:
-        """Compute the noisy gradients of each batch, and yield like `_backward`, but reveal no
-        data: the loss is NaN.
+        """Compute the noisy gradients of each batch, and yield like `_backward`.
+
+        To reveal no data, it yields the expected batch size, and NaN as the loss.
         """
-        records = _Records(self._train_data.get(), self._collate, self._device)
-        gradients = RecordGradients(
-            module, lambda batch: self._loss(*self._forward(module, batch)), records.load, steps
-        )
-        with _unchanged(module, trainable=True):
-            # With a collate_fn, padding to the longest record would let one record change the
-            # others.
-            maximum = gradients.max_microbatch_size() if self._collate is None else 1
-        batches, ahead = tee(
-            [indices[start : start + maximum] for start in range(0, len(indices), maximum)]
-            for indices in steps
-        )
-        loaded = records.prefetch(chain.from_iterable(ahead), self._loader_workers, seed)
-        for parts in batches:
+        records = _RecordLoader(self._train_data.get(), self._collate, self._device)
+        gradients = RecordGradients(module, partial(self._batch_loss, module), records.load, steps)
+        if self._collate is None:
             with _unchanged(module, trainable=True):
-                gradients.set_gradients(islice(loaded, len(parts)))
+                microbatch_size = gradients.plan_microbatches()
+        else:
+            # A collate_fn may pad to the longest record, which lets one record change the others.
+            microbatch_size = 1
+
+        # Each batch is sampled once but read twice: the loader runs ahead of the steps.
+        batches, batches_to_load = tee(_split(indices, microbatch_size) for indices in steps)
+        loaded = records.prefetch(chain.from_iterable(batches_to_load), self._loader_workers, seed)
+        for microbatches in batches:
+            with _unchanged(module, trainable=True):
+                gradients.set_gradients(islice(loaded, len(microbatches)))
             yield steps.batch_size, math.nan
 
 
-class _Records(Dataset):  # type: ignore[type-arg]  # its items are batches of any type
-    """Loads the records of a private task, so that one which cannot be loaded does not end the
-    training.
-    """
+def _split(indices: NDArray[np.int64], size: int) -> list[NDArray[np.int64]]:
+    return [indices[start : start + size] for start in range(0, len(indices), size)]
+
+
+def _store_record(
+    columns: dict[str, NDArray[np.float64]], metrics: Mapping[str, Any], index: Any, samples: int
+) -> None:
+    """Write a record's metrics to its row in ``columns``. A new column starts with NaN."""
+    for name, value in metrics.items():
+        if name not in columns:
+            columns[name] = np.full((samples, *np.shape(value)), np.nan)
+        columns[name][index] = value
+
+
+class _RecordLoader(Dataset):  # type: ignore[type-arg]  # its items are batches of any type
+    """Loads the records of a private task, without letting a damaged one end the training."""
 
     def __init__(
         self, data: Any, collate: Callable[[list[Any]], Any] | None, device: torch.device
     ) -> None:
-        self._data, self._collate, self._device = data, collate, device
+        self._data = data
+        self._collate = collate
+        self._device = device
         self._in_memory = isinstance(data, TensorColumns) and collate is None
 
     def load(self, indices: Any) -> Any:
         """Return records as a batch on the device."""
         return to_device(self._read(indices), self._device)
 
-    def prefetch(self, parts: Iterable[Any], workers: int, seed: int) -> Iterator[tuple[Any, Any]]:
-        """Yield the indices of each part, and its batch on the device, or None if loading it raises
-        an error.
-        """
-        parts, ahead = tee(parts)
-        loaded: Iterable[Any] = map(self.__getitem__, ahead)
+    def prefetch(
+        self, microbatches: Iterable[Any], workers: int, seed: int
+    ) -> Iterator[tuple[Any, Any]]:
+        """Yield each array of indices with its batch on the device; None if loading it fails."""
+        to_yield, to_load = tee(microbatches)
+        loaded: Iterable[Any]
         if workers and not self._in_memory:
-            generator = torch.Generator().manual_seed(seed)
+            # The items of this dataset are whole batches, so the loader must not collate them.
             loaded = DataLoader(
                 self,
                 batch_size=None,
-                sampler=ahead,
+                sampler=to_load,
                 collate_fn=_as_is,
                 num_workers=workers,
-                generator=generator,
+                generator=torch.Generator().manual_seed(seed),
             )
-        for indices, batch in zip(parts, loaded, strict=True):
+        else:
+            loaded = map(self.__getitem__, to_load)
+        for indices, batch in zip(to_yield, loaded, strict=True):
             yield indices, to_device(batch, self._device)
 
     def __getitem__(self, indices: Any) -> Any:
@@ -234,19 +256,20 @@ class _Records(Dataset):  # type: ignore[type-arg]  # its items are batches of a
         if self._in_memory:
             return self._data[indices]
         records = [self._data[index] for index in indices.tolist()]
-        # Collating would convert some, or drop their keys.
-        if len(records) > 1 and len(set(map(_types, records))) > 1:
+        # Collating unlike records would convert values or drop keys, so one would change another.
+        if len(records) > 1 and len({_types(record) for record in records}) > 1:
             raise TypeError("the records have different types")
-        return (self._collate or default_collate)(records)
+        collate = self._collate or default_collate
+        return collate(records)
 
 
 def _types(record: Any) -> Hashable:
     """Return the structure of a record, with the type and dtype of each part."""
     if isinstance(record, Mapping):
         return type(record), tuple((name, _types(part)) for name, part in record.items())
-    return type(record), tuple(map(_types, record)) if isinstance(
-        record, (tuple, list)
-    ) else getattr(record, "dtype", None)
+    if isinstance(record, (tuple, list)):
+        return type(record), tuple(_types(part) for part in record)
+    return type(record), getattr(record, "dtype", None)
 
 
 def _as_is(batch: Any) -> Any:
@@ -257,21 +280,23 @@ def _as_is(batch: Any) -> Any:
 def _unchanged(
     module: nn.Module, *, trainable: bool = False, frozen: bool = False
 ) -> Iterator[None]:
-    """Raise `NotPrivateError` if the block changes the module's trainable parameters, or its frozen
-    ones and its buffers.
+    """Raise `NotPrivateError` if the block changes some of the module's tensors.
+
+    ``trainable`` watches the trainable parameters, and ``frozen`` the other ones and the buffers.
     """
 
     def hashes() -> set[tuple[str, str]]:
-        tensors = chain(module.named_buffers(), module.named_parameters())
-        return {
-            (name, hash_tensors({name: tensor}))
-            for name, tensor in tensors
-            if (trainable if tensor.requires_grad else frozen)
-        }
+        watched = set()
+        for name, tensor in chain(module.named_buffers(), module.named_parameters()):
+            is_watched = trainable if tensor.requires_grad else frozen
+            if is_watched:
+                watched.add((name, hash_tensors({name: tensor})))
+        return watched
 
     before = hashes()
     yield
-    if changed := {name for name, _ in hashes() ^ before}:
+    changed = {name for name, _ in hashes().symmetric_difference(before)}
+    if changed:
         raise NotPrivateError(
             f"the model changes tensors without noise: {list_names(changed)}; only the optimizer "
             "may change a tensor"

@@ -1,16 +1,15 @@
-"""Decide which tensors of a module are sent, which are personal and which are frozen, for
-`TorchTask` and for scripts.
+"""Decide which tensors of a module are sent, which are personal and which are frozen.
 
 The global model consists of the tensors that are sent. It describes what the workers have trained
 only if every other tensor is either personal because the user has said so, or equal at all workers
 and never changes. So frozen tensors are compared between workers when they register, and checked
-after every training.
+after every training. `TorchTask` and scripts both use this module.
 """
 
 from __future__ import annotations
 
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import xxhash
 from torch import Tensor, nn
@@ -32,17 +31,17 @@ if TYPE_CHECKING:
 Share: TypeAlias = "str | Sequence[str] | Callable[[str, Tensor], bool]"
 _SAMPLED_VALUES = 4096
 _REPACKS = "support_avx512bf16_for_cpu"
+"""The attribute of a layer of bitsandbytes that allows it to convert its weights."""
 
 
 def default_share(module: nn.Module) -> Share:
-    """Return ``"trainable"`` if any part of a module has PEFT's adapters or is quantized by
-    bitsandbytes, and otherwise ``"all"``.
-    """
-    has_base = any(
-        hasattr(part, "peft_config") or type(part).__module__.startswith("bitsandbytes.")
-        for part in module.modules()
-    )
-    return "trainable" if has_base else "all"
+    """Return ``"trainable"`` for a module with a frozen base model, and otherwise ``"all"``."""
+    for part in module.modules():
+        has_adapters = hasattr(part, "peft_config")
+        is_quantized = type(part).__module__.startswith("bitsandbytes.")
+        if has_adapters or is_quantized:
+            return "trainable"
+    return "all"
 
 
 class TensorSharing:
@@ -66,21 +65,22 @@ class TensorSharing:
     def __init__(
         self, module: nn.Module, share: Share, *, frozen_parts_train: bool = False
     ) -> None:
-        self._module, self._share = module, share
+        self._module = module
+        self._share = share
         tensors = named_tensors(module)
-        fixed = (
-            set()
-            if share == "all"
-            else _fixed_names(module, tensors, frozen_parts_train=frozen_parts_train)
-        )
+        fixed: set[str] = set()
+        if share != "all":
+            fixed = _fixed_names(module, tensors, frozen_parts_train=frozen_parts_train)
         self.sent = _select(tensors, share, fixed)
         """The names of the tensors that are sent."""
-        sent = {id(tensors[name]) for name in self.sent}  # a tied tensor has several names
-        kept = [name for name, tensor in tensors.items() if id(tensor) not in sent]
-        self.personal = [name for name in kept if name not in fixed]
+
+        # A tied tensor has several names, and is sent if one of them is.
+        sent_ids = {id(tensors[name]) for name in self.sent}
+        unsent = [name for name, tensor in tensors.items() if id(tensor) not in sent_ids]
+        self.personal = [name for name in unsent if name not in fixed]
         """The names of the tensors that may change, but that ``share`` leaves out."""
-        unused = _unused_prefixes(module) if kept else ()
-        self.frozen = [name for name in kept if name in fixed and not name.startswith(unused)]
+        unused = _unused_prefixes(module) if unsent else ()
+        self.frozen = [name for name in unsent if name in fixed and not name.startswith(unused)]
         """The names of the tensors that the model uses, and that must not change."""
 
     def load(self, weights: Weights, personal: Weights) -> None:
@@ -93,19 +93,23 @@ class TensorSharing:
         TaskSetupError
             The weights are not the tensors that are sent.
         """
-        if self._share != "all":
-            tensors = named_tensors(self._module)
-            given = {id(tensors[name]) for name in weights if name in tensors}
-            missing, other = (
-                {name for name in self.sent if id(tensors[name]) not in given},
-                weights.keys() - set(self.sent),
+        is_partial = self._share != "all"
+        # `to_state` checks the names of a whole model, but cannot know those of a part.
+        if is_partial:
+            self._check_names(weights)
+        to_state(self._module, {**personal, **weights}, partial=is_partial)
+
+    def _check_names(self, weights: Weights) -> None:
+        tensors = named_tensors(self._module)
+        # One of the names of a tied tensor is enough.
+        received_ids = {id(tensors[name]) for name in weights if name in tensors}
+        missing = {name for name in self.sent if id(tensors[name]) not in received_ids}
+        not_shared = weights.keys() - set(self.sent)
+        if missing or not_shared:
+            raise TaskSetupError(
+                f"share={self._share!r} does not fit the given weights; missing: "
+                f"{list_names(missing)}; not shared: {list_names(not_shared)}"
             )
-            if missing or other:
-                raise TaskSetupError(
-                    f"share={self._share!r} does not fit the given weights; missing: "
-                    f"{list_names(missing)}; not shared: {list_names(other)}"
-                )
-        to_state(self._module, {**personal, **weights}, partial=self._share != "all")
 
 
 class FrozenTensors:
@@ -122,28 +126,34 @@ class FrozenTensors:
             _prevent_repacking(module)
         tensors = named_tensors(module) if names else {}
         self._hashes = {name: hash_tensors({name: tensors[name]}) for name in names}
-        self._marks = {name: _mark(tensors[name]) for name in names}
+        self._stamps = {name: _stamp(tensors[name]) for name in names}
 
     @property
     def fingerprint(self) -> str:
         """A hash of all the tensors; an empty string if there are none."""
-        return (
-            xxhash.xxh3_128_hexdigest("".join(sorted(self._hashes.values())).encode())
-            if self._hashes
-            else ""
-        )
+        if not self._hashes:
+            return ""
+        return xxhash.xxh3_128_hexdigest("".join(sorted(self._hashes.values())).encode())
 
     def check(self) -> None:
         """Raise `TaskRefusedError` with the names of the tensors that have changed, if any."""
-        tensors, changed = named_tensors(self._module) if self._marks else {}, []
-        for name, before in self._marks.items():
+        if not self._hashes:
+            return
+        tensors = named_tensors(self._module)
+        changed = []
+        for name, expected_hash in self._hashes.items():
             if name not in tensors:
                 changed.append(name)
-            elif (mark := _mark(tensors[name])) != before or tensors[name].requires_grad:
-                if hash_tensors({name: tensors[name]}) == self._hashes[name]:
-                    self._marks[name] = mark
-                else:
-                    changed.append(name)
+                continue
+            tensor = tensors[name]
+            stamp = _stamp(tensor)
+            # A tensor that has been unfrozen is always read, whatever its stamp says.
+            if stamp == self._stamps[name] and not tensor.requires_grad:
+                continue
+            if hash_tensors({name: tensor}) == expected_hash:
+                self._stamps[name] = stamp  # it was only moved, or overwritten with equal values
+            else:
+                changed.append(name)
         if changed:
             raise TaskRefusedError(
                 "training changed tensors that were frozen at the start, and so are not sent: "
@@ -153,6 +163,7 @@ class FrozenTensors:
 
 
 def _select(tensors: Mapping[str, Tensor], share: Share, fixed: set[str]) -> list[str]:
+    """Return the names of the tensors that are sent. For ``"all"``, ``fixed`` is empty."""
     if callable(share):
         names = [name for name, tensor in tensors.items() if share(name, tensor)]
     elif share == "all" or share == "trainable":  # noqa: PLR1714 - may be a list
@@ -173,27 +184,27 @@ def _fixed_names(
     module: nn.Module, tensors: Mapping[str, Tensor], *, frozen_parts_train: bool
 ) -> set[str]:
     """Return the names of the tensors that training is not expected to change."""
-    frozen_parts = tuple(frozen_modules(module))
-    owners = {
-        id(buffer): part for part in module.modules() for buffer in part.buffers(recurse=False)
-    }
+    frozen_prefixes = tuple(frozen_modules(module))
+    layer_of_buffer = {}
+    for layer in module.modules():
+        for buffer in layer.buffers(recurse=False):
+            layer_of_buffer[id(buffer)] = layer
 
     def is_fixed(name: str, tensor: Tensor) -> bool:
         if isinstance(tensor, nn.Parameter):
             return not tensor.requires_grad
+        is_in_frozen_part = name.startswith(frozen_prefixes)
         # Computed by `state_dict`, such as the scales of a quantized weight.
-        if id(tensor) not in owners:
-            return name.startswith(frozen_parts)
-        owner = owners[id(tensor)]
-        if getattr(owner, "track_running_stats", False):
-            return name.startswith(frozen_parts) and not frozen_parts_train
+        if id(tensor) not in layer_of_buffer:
+            return is_in_frozen_part
+        # Running statistics change in training mode, even if the layer is frozen.
+        layer = layer_of_buffer[id(tensor)]
+        if getattr(layer, "track_running_stats", False):
+            return is_in_frozen_part and not frozen_parts_train
         # Some libraries store a quantized weight as a buffer, in a layer without parameters.
-        is_packed_weight = (
-            tensor.ndim > 1
-            and not tensor.is_floating_point()
-            and next(owner.parameters(), None) is None
-        )
-        return name.startswith(frozen_parts) or is_packed_weight
+        is_integer_matrix = tensor.ndim > 1 and not tensor.is_floating_point()
+        is_packed_weight = is_integer_matrix and next(layer.parameters(), None) is None
+        return is_in_frozen_part or is_packed_weight
 
     return {name for name, tensor in tensors.items() if is_fixed(name, tensor)}
 
@@ -201,14 +212,14 @@ def _fixed_names(
 def _unused_prefixes(module: nn.Module) -> tuple[str, ...]:
     """Return the name prefixes of the layers that PEFT has replaced with trained copies.
 
-    Those of a new head are random.
+    They must not be compared between workers: the original of a new head has random values.
     """
-    parts = module.named_modules()
-    return tuple(
-        f"{name}.original_module."
-        for name, part in parts
-        if {"original_module", "modules_to_save"} <= _child_names(part)
-    )
+    prefixes = []
+    for name, part in module.named_modules():
+        children = dict(part.named_children())
+        if "original_module" in children and "modules_to_save" in children:
+            prefixes.append(f"{name}.original_module.")
+    return tuple(prefixes)
 
 
 def _prevent_repacking(module: nn.Module) -> None:
@@ -221,16 +232,18 @@ def _prevent_repacking(module: nn.Module) -> None:
             setattr(part, _REPACKS, False)
 
 
-def _child_names(module: nn.Module) -> set[str]:
-    return {name for name, _ in module.named_children()}
+class _Stamp(NamedTuple):
+    """What is cheap to read of a tensor, and almost always changes when its values do."""
+
+    address: int
+    recorded_writes: int
+    sample_hash: str
+    """A hash of evenly spaced values."""
 
 
-def _mark(tensor: Tensor) -> tuple[int, int, str]:
-    """Return a tensor's address, its number of recorded writes, and a hash of evenly
-    spaced values.
-    """
+def _stamp(tensor: Tensor) -> _Stamp:
     values = tensor.detach().reshape(-1)
-    # Odd, so that it does not stay in one column of a typical matrix.
+    # The step is odd, so that it does not stay in one column of a typical matrix.
     step = (len(values) // _SAMPLED_VALUES) | 1
     writes = 0 if tensor.is_inference() else tensor._version  # noqa: SLF001 - autograd's counter has no public name
-    return tensor.data_ptr(), writes, hash_tensors({"": values[::step]})
+    return _Stamp(tensor.data_ptr(), writes, hash_tensors({"": values[::step]}))

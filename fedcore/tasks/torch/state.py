@@ -1,6 +1,4 @@
-"""Convert between the tensors of a PyTorch module and numpy arrays, and tell trained tensors from
-frozen ones.
-"""
+"""Convert between a PyTorch module and numpy arrays, and tell trained tensors from frozen ones."""
 
 from __future__ import annotations
 
@@ -20,11 +18,11 @@ if TYPE_CHECKING:
 
     from fedcore.tasks.task import Weights
 
+_MAX_LISTED_NAMES = 5
+
 
 class _ModuleWeights(dict[str, "NDArray[Any]"]):
-    """Weights that know which of them the optimizer does not train, so that a task need not
-    implement ``roles``.
-    """
+    """Weights that carry their roles, so that a task need not implement ``roles``."""
 
     roles: Mapping[str, str]
 
@@ -62,13 +60,16 @@ def from_state(module: nn.Module, names: Iterable[str] | None = None) -> Weights
     {'weight': (2, 3), 'bias': (2,)}
     """
     tensors = named_tensors(module)
-    chosen = {name: tensors[name] for name in (tensors if names is None else names)}
+    if names is None:
+        names = tensors.keys()
+    chosen = {name: tensors[name] for name in names}
     weights = _ModuleWeights({name: np.array(to_array(tensor)) for name, tensor in chosen.items()})
+
+    roles = tensor_roles(chosen)
     # A module without any trainable parameter is updated by hand, or is only frozen for the moment.
-    trains = any(tensor.requires_grad for tensor in tensors.values())
-    weights.roles = {
-        name: role for name, role in tensor_roles(chosen).items() if trains or role != "constant"
-    }
+    if not any(tensor.requires_grad for tensor in tensors.values()):
+        roles = {name: role for name, role in roles.items() if role != "constant"}
+    weights.roles = roles
     return weights
 
 
@@ -102,36 +103,43 @@ def to_state(module: nn.Module, weights: Weights, *, partial: bool = False) -> N
     >>> module.bias.tolist()
     [1.0, 2.0]
     """
-    # PyTorch has no read-only tensors and warns about read-only arrays, so copy those.
-    arrays = {
-        name: array if array.flags.writeable else array.copy() for name, array in weights.items()
-    }
-    state = {
-        name: torch.from_numpy(np.ascontiguousarray(array).reshape(array.shape))
-        for name, array in arrays.items()
-    }
     tensors = named_tensors(module)
-    given = {id(tensors[name]): value for name, value in state.items() if name in tensors}
-    tied = {name: given[id(tensor)] for name, tensor in tensors.items() if id(tensor) in given}
+    state = {name: _to_tensor(array) for name, array in weights.items()}
+
+    values_by_id = {}
     for name, value in state.items():
-        if (
-            name in tensors
-            and not nn.parameter.is_lazy(tensors[name])
-            and value.shape != tensors[name].shape
-        ):
+        if name not in tensors:
+            continue  # reported below, with all other such names
+        tensor = tensors[name]
+        # A lazy parameter takes the shape of the first value that it gets.
+        if not nn.parameter.is_lazy(tensor) and value.shape != tensor.shape:
             raise TaskSetupError(
                 f"tensor {name!r} has the shape {list(value.shape)}, but the module expects "
-                f"{list(tensors[name].shape)}"
+                f"{list(tensor.shape)}"
             )
-    missing, unexpected = module.load_state_dict({**tied, **state}, strict=False)
-    if unexpected or (missing and not partial):
-        problems = (
-            f"missing: {list_names([] if partial else missing)}; unexpected: "
-            f"{list_names(unexpected)}"
-        )
+        values_by_id[id(tensor)] = value
+
+    # A tied tensor has several names, and `load_state_dict` expects a value under each of them.
+    for name, tensor in tensors.items():
+        if name not in state and id(tensor) in values_by_id:
+            state[name] = values_by_id[id(tensor)]
+
+    missing, unexpected = module.load_state_dict(state, strict=False)
+    if partial:
+        missing = []
+    if missing or unexpected:
         raise TaskSetupError(
-            f"the weights do not match the tensors of {type(module).__name__}; {problems}"
+            f"the weights do not match the tensors of {type(module).__name__}; "
+            f"missing: {list_names(missing)}; unexpected: {list_names(unexpected)}"
         )
+
+
+def _to_tensor(array: NDArray[Any]) -> Tensor:
+    # PyTorch has no read-only tensors and warns about read-only arrays, so copy those.
+    if not array.flags.writeable:
+        array = array.copy()
+    # `ascontiguousarray` gives a scalar one dimension.
+    return torch.from_numpy(np.ascontiguousarray(array).reshape(array.shape))
 
 
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:
@@ -147,14 +155,12 @@ def named_tensors(module: nn.Module) -> dict[str, Tensor]:
 
 
 def tensor_roles(tensors: Mapping[str, Tensor]) -> dict[str, str]:
-    """Return the role of each tensor that is not trained: constant for a frozen parameter, and
-    statistic for a buffer.
-    """
-    untrained = {name: tensor for name, tensor in tensors.items() if not tensor.requires_grad}
-    return {
-        name: "constant" if isinstance(tensor, nn.Parameter) else "statistic"
-        for name, tensor in untrained.items()
-    }
+    """Return the role ``constant`` for each frozen parameter, and ``statistic`` for each buffer."""
+    roles = {}
+    for name, tensor in tensors.items():
+        if not tensor.requires_grad:
+            roles[name] = "constant" if isinstance(tensor, nn.Parameter) else "statistic"
+    return roles
 
 
 def to_array(tensor: Tensor) -> NDArray[Any]:
@@ -163,12 +169,15 @@ def to_array(tensor: Tensor) -> NDArray[Any]:
     They share memory if possible.
     """
     tensor = tensor.detach().cpu()
-    return (tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy()
+    if tensor.dtype == torch.bfloat16:
+        tensor = tensor.float()
+    return tensor.numpy()
 
 
 def for_training(module: nn.Module) -> nn.Module:
-    """Put a module into training mode, but not its frozen parts: a BatchNorm would keep updating
-    its statistics.
+    """Put a module into training mode, except for its frozen parts.
+
+    Otherwise, a frozen BatchNorm would keep updating its statistics.
     """
     module.train()
     if not all(parameter.requires_grad for parameter in module.parameters()):
@@ -177,16 +186,15 @@ def for_training(module: nn.Module) -> nn.Module:
     return module
 
 
-def frozen_modules(module: nn.Module, name: str = "") -> dict[str, nn.Module]:
+def frozen_modules(module: nn.Module, prefix: str = "") -> dict[str, nn.Module]:
     """Return the largest parts of a module whose parameters are all frozen, by name prefix."""
     parameters = list(module.parameters())
     if parameters and not any(parameter.requires_grad for parameter in parameters):
-        return {name: module}
-    parts = (
-        frozen_modules(child, f"{name}{child_name}.")
-        for child_name, child in module.named_children()
-    )
-    return {key: value for part in parts for key, value in part.items()}
+        return {prefix: module}
+    parts: dict[str, nn.Module] = {}
+    for name, child in module.named_children():
+        parts |= frozen_modules(child, f"{prefix}{name}.")
+    return parts
 
 
 def hash_tensors(tensors: Mapping[str, Tensor]) -> str:
@@ -194,14 +202,15 @@ def hash_tensors(tensors: Mapping[str, Tensor]) -> str:
     digest = xxhash.xxh3_128()
     for name, tensor in tensors.items():
         digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)} ".encode())
-        digest.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+        values = tensor.detach().cpu().contiguous().reshape(-1)
+        digest.update(values.view(torch.uint8).numpy().data)
     return digest.hexdigest()
 
 
 def list_names(names: Iterable[str]) -> str:
-    """Return up to five names for a message."""
+    """Return the first few names in sorted order, for a message."""
     ordered = sorted(names)
-    return (
-        ", ".join(ordered[:5]) + (f" and {len(ordered) - 5} more" if len(ordered) > 5 else "")
-        or "none"
-    )
+    text = ", ".join(ordered[:_MAX_LISTED_NAMES])
+    if len(ordered) > _MAX_LISTED_NAMES:
+        text += f" and {len(ordered) - _MAX_LISTED_NAMES} more"
+    return text or "none"

@@ -25,9 +25,10 @@ from fedcore.tasks.batches import Batches
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.seeds import publicly_seeded, restore_secret_seed, seed_generators
-from fedcore.tasks.task import Evaluated, Trained, Weights, Work, current_context
+from fedcore.tasks.task import Context, Evaluated, Trained, Weights, Work, current_context
 from fedcore.tasks.torch.data import Data, LazyData, TensorColumns, to_device
-from fedcore.tasks.torch.metrics import BatchMetrics, MetricsOption
+from fedcore.tasks.torch.metrics import BatchMetrics, BatchOutput, MetricsOption
+from fedcore.tasks.torch.optimizer_state import restore_optimizer, save_optimizer
 from fedcore.tasks.torch.precision import MasterWeights
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing
 from fedcore.tasks.torch.state import (
@@ -45,8 +46,15 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-_PERSONAL, _PERSONAL_FILE = "personal/", "personal.pt"
-_OPTIMIZER = "optimizer/"
+_PERSONAL = "personal/"
+"""Prefix of the names of personal tensors in ``context.state``."""
+_PERSONAL_FILE = "personal.pt"
+
+_MIB = 2**20
+# Options of glibc's `mallopt`.
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_MAX_MMAP_THRESHOLD = 32 * _MIB
 
 
 class Recipe(NamedTuple):
@@ -59,8 +67,7 @@ class Recipe(NamedTuple):
     module: Callable[[], nn.Module]
     """Returns the task's own module."""
     unused_module: Callable[[], nn.Module]
-    """Returns a module in training mode that has never computed anything, and so has cached
-    nothing."""
+    """Returns a module in training mode that has never run, and so has cached nothing."""
     optimizer_factory: Callable[[Iterable[Any]], torch.optim.Optimizer]
     forward: Callable[[nn.Module, Any], tuple[Any, Any]]
     loss: Callable[[Any, Any], Tensor]
@@ -74,27 +81,26 @@ class Recipe(NamedTuple):
     personal: Weights
     samples: int
     data_bytes: int | None
-    """Size of the training data if it consists of tensors, from which batches are taken without the
-    user's code."""
+    """Size of the training data; None unless batches are cut from tensors without user code."""
     load: Callable[[Iterable[Any], int], Iterator[tuple[int, Any]]]
-    """Given the indices of batches and a seed, yields the number of samples of each, and the
-    batch."""
+    """Takes the indices of the batches and a seed, and yields each batch after its size."""
     unbatchable: str
     """An argument that only training in turn supports, if the task has one."""
 
     def objective(self, module: nn.Module, batch: Any) -> Tensor:
         """Return the loss of a batch as a float scalar, of shape ()."""
-        return self.loss(*self.forward(module, batch))
+        output, target = self.forward(module, batch)
+        return self.loss(output, target)
 
 
 class TrainedAhead(NamedTuple):
-    """The result of a `Recipe`: the shared tensors that may have changed, the personal ones, and
-    the mean loss.
-    """
+    """The result of training by a `Recipe`."""
 
     weights: Weights
+    """The shared tensors that may have changed."""
     personal: Weights
     loss: float
+    """The mean over all samples."""
 
 
 class TorchTask:
@@ -156,9 +162,10 @@ class TorchTask:
         What to evaluate besides the loss. Names such as ``["roc_auc", "f1"]`` select the pooled
         metrics of `fedcore.metrics`. A mapping gives each metric a name; its values are such names,
         torchmetrics objects, or functions that return the `fedcore.metrics.Statistic` of a batch. A
-        single function is called once, with the outputs and targets of all batches concatenated on
-        the CPU, and replaces the loss. None: the accuracy of a classifier, if its output and
-        targets are unambiguous. See docs/guides/evaluation.md.
+        single callable takes ``(output, target)`` and returns a mapping of names to values, which
+        replaces the loss. It is called once, with the outputs and targets of all batches
+        concatenated on the CPU. None: the accuracy of a classifier, if its output and targets are
+        unambiguous. See docs/guides/evaluation.md.
     device : str or None
         Device of the model. None: a GPU if PyTorch finds one, otherwise the CPU. Workers on one
         machine are assigned to its GPUs round-robin.
@@ -217,42 +224,41 @@ class TorchTask:
         device: str | None = None,
         loader_workers: int = 0,
     ) -> None:
-        torch.set_num_threads(_threads(os.environ.get("FEDCORE_TORCH_THREADS", "1")))
+        torch.set_num_threads(_parse_thread_count(os.environ.get("FEDCORE_TORCH_THREADS", "1")))
         context = current_context()
-        self._in_worker = context is not None
-        self._seed = 0 if context is None else context.seed
         self._context = context
+        """None outside of a worker, as in a test."""
+        self._seed = 0 if context is None else context.seed
         self._initial_personal: Weights = {}
         """The personal tensors before the first round."""
-        self._device = torch.device(
-            device or _default_device(0 if context is None else context.index)
-        )
+        self._device = torch.device(device or _default_device(context))
         self._make_module = module
         self._make_optimizer = optimizer
-        self._loss = _own_loss if loss is None else to_device(loss, self._device)
+        self._loss = _loss_from_output if loss is None else to_device(loss, self._device)
         self._train_data = LazyData([] if train_data is None else train_data)
         self._eval_data = None if eval_data is None else LazyData(eval_data)
         self._batch_size = batch_size
         self._eval_batch_size = eval_batch_size or batch_size
         self._collate = collate_fn
-        self._forward = forward or _forward
+        self._forward = forward or _default_forward
         self._share = share
         self._schedule = schedule
         self._keeps_optimizer = keep_optimizer_state
         self._state: Weights = {} if context is None else context.state
         self._clip_norm = clip_norm
-        self._mu = proximal_mu
+        self._proximal_mu = proximal_mu
         self._metrics = BatchMetrics(metrics, self._loss)
         self._loader_workers = loader_workers
+
+        # `_get_module` sets these three.
         self._module: nn.Module | None = None
         self._sharing: TensorSharing
         self._frozen: FrozenTensors
-        """This and the sharing are set when the module is created."""
+
         self._module_is_used = False
         self._roles: dict[str, str] = {}
         self.trained_ahead: TrainedAhead | None = None
-        """Set by a batched simulation while it calls `train`, which then only has to hand over this
-        result."""
+        """Set by a batched simulation while it calls `train`, which then returns this result."""
 
     def samples(self) -> int:
         """Return the number of this worker's training samples."""
@@ -267,15 +273,14 @@ class TorchTask:
             The tasks of the other clients. They are not modified.
         """
         parts = [task._train_data.get() for task in (self, *others)]  # noqa: SLF001 - of the same class
-        self._train_data = LazyData(TensorColumns.join(parts) or ConcatDataset(parts))
+        pooled = TensorColumns.join(parts) or ConcatDataset(parts)
+        self._train_data = LazyData(pooled)
 
     def fingerprint(self) -> str:
-        """Return a hash of the frozen tensors that are not shared; an empty string if there are
-        none.
-        """
+        """Return a hash of the frozen tensors that are not shared, or an empty string if none."""
         if self._share == "all":
             return ""
-        self._own_module()
+        self._get_module()  # which hashes the frozen tensors
         return self._frozen.fingerprint
 
     def initial_weights(self, seed: int) -> Weights:
@@ -298,9 +303,10 @@ class TorchTask:
             ``share`` selects no tensor, or the module has extra state that is not a tensor.
         """
         module = self._new_module(seed)
-        tensors, shared = named_tensors(module), TensorSharing(module, self._share).sent
-        self._roles = tensor_roles({name: tensors[name] for name in shared})
-        return {name: to_array(tensors[name]) for name in shared}
+        tensors = named_tensors(module)
+        shared = {name: tensors[name] for name in TensorSharing(module, self._share).sent}
+        self._roles = tensor_roles(shared)
+        return {name: to_array(tensor) for name, tensor in shared.items()}
 
     def roles(self) -> Mapping[str, str]:
         """Return the roles of frozen parameters and of buffers."""
@@ -308,8 +314,9 @@ class TorchTask:
 
     @property
     def accepted(self) -> Callable[[int], None] | None:
-        """Writes the personal tensors to ``personal.pt`` in the state directory after an update has
-        counted; None if there are none.
+        """The method to call after an update has counted; None without personal tensors.
+
+        It writes the personal tensors to ``personal.pt`` in the state directory.
         """
         return self._export_personal if self._initial_personal else None
 
@@ -337,24 +344,22 @@ class TorchTask:
             tensor that is not shared.
         """
         # A worker does not use the given arrays again, and may not have the memory for a second
-        # model.
-        if not self._in_worker:
+        # model. Any other caller keeps its arrays.
+        if self._context is None:
             weights = {name: array.copy() for name, array in weights.items()}
-        if (ahead := self.trained_ahead) is not None:
-            for name, values in ahead.weights.items():
+
+        # A batched simulation has already done the work.
+        if self.trained_ahead is not None:
+            for name, values in self.trained_ahead.weights.items():
                 np.copyto(weights[name], values, casting="unsafe")
-            self._state.update({_PERSONAL + name: value for name, value in ahead.personal.items()})
-            return Trained(weights, self.samples(), ahead.loss)
+            self._store_personal(self.trained_ahead.personal)
+            return Trained(weights, self.samples(), self.trained_ahead.loss)
+
         with self._loaded(weights) as module:
             trained = self._train(for_training(module), weights, work)
             self._frozen.check()
-            if self._context is not None and self._initial_personal:
-                self._context.state.update(
-                    {
-                        _PERSONAL + name: value
-                        for name, value in from_state(module, self._initial_personal).items()
-                    }
-                )
+            if self._initial_personal:
+                self._store_personal(from_state(module, names=self._initial_personal))
             return trained
 
     def recipe(self) -> Recipe:
@@ -363,13 +368,16 @@ class TorchTask:
         Only the batched simulation needs them.
         """
         data = self._train_data.get()
-        options = {
-            "keep_optimizer_state": self._keeps_optimizer,
-            "loader_workers": self._loader_workers,
-        }
+        data_bytes = data.nbytes if self._is_sliced(data) else None
+        shared = None if self._share == "all" else self._sent_names()
+        unbatchable = ""
+        if self._keeps_optimizer:
+            unbatchable = f"keep_optimizer_state={self._keeps_optimizer}"
+        elif self._loader_workers:
+            unbatchable = f"loader_workers={self._loader_workers}"
         return Recipe(
             module_factory=self._make_module,
-            module=self._own_module,
+            module=self._get_module,
             unused_module=self._unused_module,
             optimizer_factory=self._make_optimizer,
             forward=self._forward,
@@ -377,84 +385,81 @@ class TorchTask:
             schedule=self._schedule,
             batch_size=self._batch_size,
             clip_norm=self._clip_norm,
-            proximal_mu=self._mu,
+            proximal_mu=self._proximal_mu,
             device=self._device,
-            shared=None if self._share == "all" else self._sent_names(),
+            shared=shared,
             personal=self._personal(),
             samples=len(data),
-            data_bytes=data.nbytes
-            if isinstance(data, TensorColumns) and self._collate is None
-            else None,
+            data_bytes=data_bytes,
             load=partial(self._batches, data),
-            unbatchable=next((f"{name}={value}" for name, value in options.items() if value), ""),
+            unbatchable=unbatchable,
         )
 
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
-        # After creating the module, which uses random numbers, but only the first time.
-        if work.private is not None or not restore_secret_seed():
+        """Train a module into which ``weights`` have been loaded, for one round."""
+        # 1. Seed only now, because creating the module draws random numbers in the first round
+        # alone. A secret seed takes precedence, except in private training, which brings its own.
+        has_secret_seed = work.private is None and restore_secret_seed()
+        if not has_secret_seed:
             seed_generators(work.seed)
+
+        # 2. Create the optimizer. It updates float32 copies of half-precision parameters.
         masters = MasterWeights(module, weights)
         trainable = {
             name: masters.of(parameter)
             for name, parameter in module.named_parameters()
             if parameter.requires_grad
         }
-        sent = (
-            {
-                id(masters.of(tensor))
-                for name, tensor in named_tensors(module).items()
-                if name in weights
-            }
-            if self._mu
-            else set()
-        )  # tied too
-        base = {
-            name: parameter.detach().clone()
-            for name, parameter in trainable.items()
-            if id(parameter) in sent
-        }
+        anchors = _proximal_anchors(module, masters, weights) if self._proximal_mu else []
         optimizer = self._make_optimizer(trainable.values())
-        defaults = [dict(group) for group in optimizer.param_groups]
+        initial_groups = [dict(group) for group in optimizer.param_groups]
         if self._keeps_optimizer:
-            _restore_optimizer(optimizer, self._state)
-        rates = [group["lr"] for group in defaults]
-        steps, losses = self._steps(module, work)
+            restore_optimizer(optimizer, self._state)
+        initial_rates = [group["lr"] for group in initial_groups]
+
+        # 3. Take the steps. The iterator computes the gradients of each batch before it yields.
+        step_count, backward_passes = self._steps(module, work)
         optimizer.zero_grad(set_to_none=True)
-        loss_sum, samples = torch.zeros((), device=self._device), 0
-        for done, (count, loss) in enumerate(losses, 1):
+        # The sum stays on the device: reading it would wait for the GPU after each batch.
+        loss_sum = torch.zeros((), device=self._device)
+        samples = 0
+        for step, (batch_size, loss) in enumerate(backward_passes):
             if self._schedule is not None:
-                factor = self._schedule(work.round - 1 + (done - 1) / steps)
-                for group, rate in zip(optimizer.param_groups, rates, strict=True):
-                    group["lr"] = rate * factor
+                completed_rounds = work.round - 1 + step / step_count
+                _scale_learning_rates(optimizer, initial_rates, self._schedule(completed_rounds))
             masters.take_gradients()
-            if base:
-                _add_proximal_gradient(trainable, base, self._mu)
+            if anchors:
+                _add_proximal_gradient(anchors, self._proximal_mu)
             if self._clip_norm is not None:
                 nn.utils.clip_grad_norm_(trainable.values(), self._clip_norm)
             optimizer.step()
             masters.update_module()
             optimizer.zero_grad(set_to_none=True)
-            # The sum stays on the device: reading it would wait for the GPU after each batch.
-            loss_sum.add_(loss, alpha=count)
-            samples += count
-            work.report(done / steps)
+
+            loss_sum.add_(loss, alpha=batch_size)
+            samples += batch_size
+            work.report((step + 1) / step_count)
             if work.superseded():
                 break
+
+        # 4. Collect the results.
         if self._keeps_optimizer:
-            self._state.update(_optimizer_arrays(optimizer, defaults))
-        mean = float(loss_sum) / samples
+            self._state.update(save_optimizer(optimizer, initial_groups))
+        mean_loss = float(loss_sum) / samples
+        reported_loss = mean_loss if math.isfinite(mean_loss) else None
         tensors = named_tensors(module)
         trained = {
-            name: _trained_array(masters.of(tensors[name]), given)
-            for name, given in weights.items()
+            name: _trained_array(masters.of(tensors[name]), original)
+            for name, original in weights.items()
         }
-        return Trained(trained, self.samples(), mean if math.isfinite(mean) else None)
+        return Trained(trained, self.samples(), reported_loss)
 
     def _steps(
         self, module: nn.Module, work: Work
     ) -> tuple[int, Iterator[tuple[int, Tensor | float]]]:
-        """Return the number of optimizer steps, and an iterator that computes the gradients of
-        each, like `_backward`.
+        """Return the number of optimizer steps, and an iterator like that of `_backward`.
+
+        `PrivateTorchTask` overrides this.
         """
         if work.private is not None:
             raise NotPrivateError("TorchTask adds no noise; use PrivateTorchTask")
@@ -465,10 +470,15 @@ class TorchTask:
         self, module: nn.Module, batches: Iterable[Any], seed: int
     ) -> Iterator[tuple[int, Tensor | float]]:
         """Compute the gradients of each batch, and yield its size and its loss."""
-        for count, batch in self._batches(self._train_data.get(), batches, seed):
-            loss = self._loss(*self._forward(module, batch))
-            loss.backward()
-            yield count, loss.detach().float()
+        for batch_size, batch in self._batches(self._train_data.get(), batches, seed):
+            loss = self._batch_loss(module, batch)
+            loss.backward()  # type: ignore[no-untyped-call]
+            yield batch_size, loss.detach().float()
+
+    def _batch_loss(self, module: nn.Module, batch: Any) -> Tensor:
+        output, target = self._forward(module, batch)
+        loss: Tensor = self._loss(output, target)
+        return loss
 
     def eval_samples(self) -> int:
         """Return the number of this worker's validation samples, 0 without ``eval_data``."""
@@ -497,55 +507,58 @@ class TorchTask:
         samples = self.eval_samples()
         if self._eval_data is None or not samples:
             return Evaluated(0)
-        batches = np.split(
-            np.arange(samples), range(self._eval_batch_size, samples, self._eval_batch_size)
-        )
+        cuts = range(self._eval_batch_size, samples, self._eval_batch_size)
+        batch_indices = np.split(np.arange(samples), cuts)
         with self._loaded(weights) as module, torch.no_grad():
             seed_generators(0)  # after the module has been created, as in `_train`
             module.eval()
-            outputs = (
-                (count, *self._forward(module, batch))
-                for count, batch in self._batches(self._eval_data.get(), batches, 0)
-            )
+            batches = self._batches(self._eval_data.get(), batch_indices, seed=0)
+            outputs = (BatchOutput(size, *self._forward(module, batch)) for size, batch in batches)
             return Evaluated(samples, self._metrics.compute(outputs))
 
-    def _own_module(self) -> nn.Module:
+    def _get_module(self) -> nn.Module:
         """Return this worker's module, which is created when it is first needed."""
         if self._module is None:
             module = self._new_module(self._seed).to(self._device)
             self._sharing = TensorSharing(module, self._share)
             if self._context is not None and self._share != "all":
-                # Of an earlier job.
-                if (exported := self._context.state_dir / _PERSONAL_FILE).exists():
-                    module.load_state_dict(
-                        torch.load(exported, map_location=self._device, weights_only=True),
-                        strict=False,
-                    )
-                personal = self._sharing.personal
-                self._initial_personal = from_state(module, personal)
-                if personal and self._context.evaluate_only and not exported.exists():
-                    log_event(
-                        "personal_untrained",
-                        at="warning",
-                        tensors=list_names(personal),
-                        missing=str(exported),
-                    )
-            self._module, self._frozen = module, FrozenTensors(module, self._sharing.frozen)
+                self._start_personal(module, self._context)
+            self._frozen = FrozenTensors(module, self._sharing.frozen)
+            self._module = module
         return self._module
+
+    def _start_personal(self, module: nn.Module, context: Context) -> None:
+        """Set the initial personal tensors: those of an earlier job, or else the new module's."""
+        exported = context.state_dir / _PERSONAL_FILE
+        names = self._sharing.personal
+        if exported.exists():
+            tensors = torch.load(exported, map_location=self._device, weights_only=True)
+            module.load_state_dict(tensors, strict=False)
+        elif names and context.evaluate_only:
+            # This worker never trains, so it would evaluate with random personal layers.
+            log_event(
+                "personal_untrained", at="warning", tensors=list_names(names), missing=str(exported)
+            )
+        self._initial_personal = from_state(module, names)
 
     def _unused_module(self) -> nn.Module:
         if not self._module_is_used:
-            return for_training(self._own_module())
+            return for_training(self._get_module())
         return for_training(self._new_module(self._seed).to(self._device))
 
     def _new_module(self, seed: int) -> nn.Module:
         """Create a module whose memory is returned to the system when it is freed."""
-        _map_blocks(1 << 20)
+        _set_mmap_threshold(_MIB)
         with publicly_seeded(seed):
             module = self._make_module()
+
+        # From now on, keep freed memory for the next batch, except for the gradients of very large
+        # parameters.
         largest = max((tensor.nbytes for tensor in module.parameters()), default=0)
-        # Gradients of large parameters, too.
-        _map_blocks(largest if largest >= 16 << 20 else 32 << 20)
+        if 16 * _MIB <= largest < _MAX_MMAP_THRESHOLD:
+            _set_mmap_threshold(largest)
+        else:
+            _set_mmap_threshold(_MAX_MMAP_THRESHOLD)
         return module
 
     @contextmanager
@@ -555,60 +568,53 @@ class TorchTask:
         On a CPU, the parameters share memory with the given arrays inside the block, so a large
         model is never held twice.
         """
-        module, self._module_is_used = self._own_module(), True
-        tensors = named_tensors(module)
-        bound = [
-            (tensors[name], array)
-            for name, array in weights.items()
-            if isinstance(tensors.get(name), nn.Parameter)
-        ]
-        bound = [
-            (tensor, array)
-            for tensor, array in bound
-            if tensor.device.type == "cpu" and tensor.shape == array.shape
-        ]
-        for tensor, array in bound:
-            tensor.data = torch.from_numpy(array if array.flags.carray else array.copy()).to(
-                tensor.dtype
-            )
+        module = self._get_module()
+        self._module_is_used = True
+        borrowers = _borrow_memory(module, weights)
         try:
             self._sharing.load(weights, self._personal())
             yield module
         finally:
-            for tensor, _ in bound:
-                tensor.data = _placeholder(tensor.dtype, tensor.shape)
+            # The arrays belong to the caller, so the module must not keep them alive.
+            for parameter in borrowers:
+                parameter.data = _placeholder(parameter.dtype, parameter.shape)
 
     def _sent_names(self) -> tuple[str, ...]:
-        self._own_module()
+        self._get_module()  # which divides the tensors
         return tuple(self._sharing.sent)
 
     def _personal(self) -> Weights:
-        """Return the tensors that are neither shared nor frozen, as of the last update that
-        counted.
-        """
+        """Return the personal tensors as of the last update that counted."""
         return {
             name: self._state.get(_PERSONAL + name, initial)
             for name, initial in self._initial_personal.items()
         }
 
+    def _store_personal(self, personal: Weights) -> None:
+        self._state.update({_PERSONAL + name: array for name, array in personal.items()})
+
     def _export_personal(self, _round: int) -> None:
         assert self._context is not None
-        path, tensors = self._context.state_dir / _PERSONAL_FILE, named_tensors(self._own_module())
-        new = path.with_suffix(".new")
-        torch.save(
-            {
-                name: torch.tensor(value, dtype=tensors[name].dtype)
-                for name, value in self._personal().items()
-            },
-            new,
-        )
-        new.replace(path)
+        tensors = named_tensors(self._get_module())
+        personal = {
+            name: torch.tensor(array, dtype=tensors[name].dtype)
+            for name, array in self._personal().items()
+        }
+        # Replace the file in one step, so that a crash does not leave half of it.
+        path = self._context.state_dir / _PERSONAL_FILE
+        temporary = path.with_suffix(".new")
+        torch.save(personal, temporary)
+        temporary.replace(path)
+
+    def _is_sliced(self, data: Any) -> bool:
+        """Return whether batches are cut directly from tensors, without any code of the user."""
+        return isinstance(data, TensorColumns) and self._collate is None
 
     def _batches(self, data: Any, batches: Iterable[Any], seed: int) -> Iterator[tuple[int, Any]]:
         """Yield the number of samples of each batch, and the batch on the device."""
         batches = list(batches)
         loaded: Iterable[Any]
-        if isinstance(data, TensorColumns) and self._collate is None:
+        if self._is_sliced(data):
             # A DataLoader would collect the samples one by one.
             loaded = map(data.__getitem__, batches)
         else:
@@ -626,119 +632,112 @@ class TorchTask:
             report_progress()
 
 
+def _borrow_memory(module: nn.Module, weights: Weights) -> list[nn.Parameter]:
+    """Let the module's parameters on the CPU use the memory of their arrays, and return them."""
+    tensors = named_tensors(module)
+    borrowers = []
+    for name, array in weights.items():
+        parameter = tensors.get(name)
+        if not isinstance(parameter, nn.Parameter) or parameter.device.type != "cpu":
+            continue
+        if parameter.shape != array.shape:  # loading the weights reports this
+            continue
+        # PyTorch needs memory that is contiguous, aligned and writable.
+        memory = array if array.flags.carray else array.copy()
+        parameter.data = torch.from_numpy(memory).to(parameter.dtype)
+        borrowers.append(parameter)
+    return borrowers
+
+
 @cache
 def _placeholder(dtype: torch.dtype, shape: torch.Size) -> Tensor:
     """Return a tensor of this shape that takes no memory."""
     return torch.zeros((), dtype=dtype).expand(shape)
 
 
-def _map_blocks(size: int) -> None:
-    """Let glibc return blocks of ``size`` bytes or more to the system when they are freed, and keep
-    smaller ones for the next batch.
+def _set_mmap_threshold(size: int) -> None:
+    """Let glibc return freed blocks of at least ``size`` bytes to the system, and reuse the rest.
 
     Without this, it keeps memory of a model that is no longer needed, and returns some of every
     batch, which makes training slower.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:  # other C libraries have none
-        mallopt(-3, min(size, 32 << 20))  # M_MMAP_THRESHOLD
-        mallopt(-1, 64 << 20)  # M_TRIM_THRESHOLD
+        mallopt(_M_MMAP_THRESHOLD, size)
+        mallopt(_M_TRIM_THRESHOLD, 64 * _MIB)
 
 
-def _trained_array(tensor: Tensor, given: NDArray[Any]) -> NDArray[Any]:
-    """Return a tensor as an array that later training does not modify, or the given array if it was
-    trained in place.
+def _trained_array(tensor: Tensor, original: NDArray[Any]) -> NDArray[Any]:
+    """Return a trained tensor as an array that later training does not modify.
+
+    That is ``original``, the array from which the tensor was loaded, if it was trained in place.
     """
     if not isinstance(tensor, nn.Parameter):
         return np.array(to_array(tensor))  # a buffer shares memory with the module
-    alike = given.flags.carray and tensor.shape == given.shape and tensor.is_contiguous()
-    in_place = alike and tensor.data_ptr() == torch.from_numpy(given).data_ptr()
+    same_layout = (
+        original.flags.carray and tensor.shape == original.shape and tensor.is_contiguous()
+    )
+    if same_layout and tensor.data_ptr() == torch.from_numpy(original).data_ptr():
+        return original
     # The master weights of float16 are wider.
-    return given if in_place else to_array(tensor).astype(given.dtype, copy=False)
+    return to_array(tensor).astype(original.dtype, copy=False)
 
 
-def _forward(module: nn.Module, batch: Any) -> tuple[Any, Any]:
+def _default_forward(module: nn.Module, batch: Any) -> tuple[Any, Any]:
+    """Return the output and the target of a batch, as the docstring of `TorchTask` describes."""
     if isinstance(batch, Mapping):
         return module(**batch), batch
     if isinstance(batch, Tensor):
         return module(batch), batch
     *inputs, target = batch
-    return module(*(inputs or [target])), target
+    if not inputs:  # as for an autoencoder
+        return module(target), target
+    return module(*inputs), target
 
 
-def _own_loss(output: Any, _target: Any) -> Tensor:
+def _loss_from_output(output: Any, _target: Any) -> Tensor:
     loss: Tensor = output["loss"]
     return loss
 
 
-def _default_device(index: int) -> str:
-    """Return a GPU if there is one.
-
-    Workers on a machine are assigned to several GPUs round-robin.
-    """
-    return f"cuda:{index % torch.cuda.device_count()}" if torch.cuda.is_available() else "cpu"
-
-
-def _optimizer_arrays(
-    optimizer: torch.optim.Optimizer, defaults: Sequence[Mapping[str, Any]]
-) -> Weights:
-    """Return an optimizer's state, and what it has changed in its parameter groups, named
-    ``optimizer/PART/INDEX/KIND/KEY``.
-    """
-    saved, arrays = optimizer.state_dict(), {}
-    changed = {
-        index: {
-            key: value
-            for key, value in group.items()
-            if key not in {"params", "lr"} and value is not defaults[index].get(key)
-        }
-        for index, group in enumerate(saved["param_groups"])
-    }
-    for part, entries in (("state", saved["state"]), ("param_groups", changed)):
-        for index, values in entries.items():
-            for key, value in values.items():
-                if isinstance(value, Tensor):
-                    dense = value.to_dense() if value.is_sparse else value
-                    arrays[f"{_OPTIMIZER}{part}/{index}/tensor/{key}"] = to_array(dense)
-                elif isinstance(value, (int, float)):
-                    arrays[f"{_OPTIMIZER}{part}/{index}/number/{key}"] = np.array(value)
-                elif value is not None and (part == "state" or value != defaults[index].get(key)):
-                    kind = f"{type(optimizer).__name__} has {key!r} of type {type(value).__name__}"
-                    raise TaskSetupError(
-                        f"keep_optimizer_state can keep only tensors and numbers, but {kind}"
-                    )
-    return arrays
+def _default_device(context: Context | None) -> str:
+    """Return a GPU if there is one. Workers on a machine are assigned to its GPUs round-robin."""
+    if not torch.cuda.is_available():
+        return "cpu"
+    index = 0 if context is None else context.index
+    return f"cuda:{index % torch.cuda.device_count()}"
 
 
-def _restore_optimizer(optimizer: torch.optim.Optimizer, state: Weights) -> None:
-    """Load what `_optimizer_arrays` has returned, and remove it from ``state``, so that it is not
-    held twice.
-    """
-    saved = optimizer.state_dict()
-    names = [name for name in state if name.startswith(_OPTIMIZER)]
-    for name in names:
-        _, part, index, kind, key = name.split("/", 4)
-        values = (
-            saved[part].setdefault(int(index), {}) if part == "state" else saved[part][int(index)]
-        )
-        array = state.pop(name)
-        values[key] = torch.tensor(array) if kind == "tensor" else array.item()
-    if names:
-        optimizer.load_state_dict(saved)
-
-
-def _add_proximal_gradient(
-    trainable: Mapping[str, nn.Parameter], base: Mapping[str, Tensor], mu: float
+def _scale_learning_rates(
+    optimizer: torch.optim.Optimizer, initial_rates: Sequence[float], factor: float
 ) -> None:
-    """Add the gradient of mu/2 * |w - base|^2."""
+    for group, rate in zip(optimizer.param_groups, initial_rates, strict=True):
+        group["lr"] = rate * factor
+
+
+def _proximal_anchors(
+    module: nn.Module, masters: MasterWeights, weights: Weights
+) -> list[tuple[nn.Parameter, Tensor]]:
+    """Return each trainable parameter of the global model, with a copy of its current value."""
+    # Compare by identity, because a tied parameter may be sent under another of its names.
+    shared_ids = {id(tensor) for name, tensor in named_tensors(module).items() if name in weights}
+    anchors = []
+    for parameter in module.parameters():
+        if parameter.requires_grad and id(parameter) in shared_ids:
+            optimized = masters.of(parameter)
+            anchors.append((optimized, optimized.detach().clone()))
+    return anchors
+
+
+def _add_proximal_gradient(anchors: Iterable[tuple[nn.Parameter, Tensor]], mu: float) -> None:
+    """Add the gradient of FedProx's term mu/2 * |w - w_global|^2."""
     with torch.no_grad():
-        for name, start in base.items():
-            parameter = trainable[name]
+        for parameter, global_value in anchors:
             if parameter.grad is not None:
-                parameter.grad.add_(parameter - start, alpha=mu)
+                parameter.grad.add_(parameter - global_value, alpha=mu)
 
 
-def _threads(text: str) -> int:
+def _parse_thread_count(text: str) -> int:
     if text.isdecimal() and int(text) > 0:
         return int(text)
     raise TaskSetupError(

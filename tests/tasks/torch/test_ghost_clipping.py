@@ -248,7 +248,7 @@ def ghost(module, loss, data, clip, patients=None):
             return super()._add_clipped(sums, indices, gradients)
 
     gradients = Watched(module, loss, lambda indices: data[indices], steps)
-    size, indices = gradients.max_microbatch_size(), next(iter(steps))
+    size, indices = gradients.plan_microbatches(), next(iter(steps))
     gradients.set_gradients(
         (indices[start : start + size], None) for start in range(0, len(data), size)
     )
