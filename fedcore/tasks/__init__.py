@@ -134,7 +134,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.torch.task import TorchTask
 else:
     # Imported lazily: PyTorch takes seconds to import and may not be installed.
-    _LATER = {
+    _LAZY_MODULES = {
         "TorchTask": "fedcore.tasks.torch.task",
         "PrivateTorchTask": "fedcore.tasks.torch.private_task",
         "from_state": "fedcore.tasks.torch.state",
@@ -143,6 +143,6 @@ else:
 
     def __getattr__(name: str) -> Any:
         """Import a module when one of its names is used."""
-        if name in _LATER:
-            return getattr(import_module(_LATER[name]), name)
+        if name in _LAZY_MODULES:
+            return getattr(import_module(_LAZY_MODULES[name]), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

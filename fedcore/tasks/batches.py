@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-_SPARE_STATES: list[np.random.RandomState] = []
+_IDLE_GENERATORS: list[np.random.RandomState] = []
 """Pool of idle generators. Reseeding one is much faster than creating it, which matters with
 thousands of simulated clients."""
 
@@ -44,31 +44,35 @@ class Batches:
     """
 
     def __init__(self, samples: int, batch_size: int, epochs: float, seed: int) -> None:
-        self._starts = list(range(0, samples, batch_size))
-        if batch_size > 1 and len(self._starts) > 1 and samples - self._starts[-1] == 1:
-            self._starts.pop()
+        starts = list(range(0, samples, batch_size))
+        has_single_leftover = len(starts) > 1 and samples - starts[-1] == 1
+        if has_single_leftover and batch_size > 1:
+            starts.pop()
+        self._starts = starts
         self._samples = samples
         self._seed = seed
         # The tolerance keeps a rounding error from adding a batch, as in 0.1 epochs of 10 batches.
-        self._total = max(1, math.ceil(epochs * len(self._starts) - 1e-6))
+        self._batch_count = max(1, math.ceil(epochs * len(starts) - 1e-6))
 
     def __len__(self) -> int:
         """Return the number of batches in all epochs."""
-        return self._total
+        return self._batch_count
 
     def __iter__(self) -> Iterator[NDArray[np.int64]]:
         """Yield each batch's sample indices, an int64 array of shape (batch,)."""
         try:
-            state = _SPARE_STATES.pop()
+            generator = _IDLE_GENERATORS.pop()
         except IndexError:
-            state = np.random.RandomState()
-        state.seed(self._seed)
-        left = self._total
-        while left > 0:
+            generator = np.random.RandomState()
+        generator.seed(self._seed)
+
+        remaining = self._batch_count
+        while remaining > 0:
+            # One epoch, or the first batches of the last one.
             order = np.arange(self._samples, dtype=np.int64)
-            state.shuffle(order)
-            yield from [
-                order[start:stop] for start, stop in pairwise([*self._starts, self._samples])
-            ][:left]
-            left -= len(self._starts)
-        _SPARE_STATES.append(state)
+            generator.shuffle(order)
+            bounds = pairwise([*self._starts, self._samples])
+            for start, stop in islice(bounds, remaining):
+                yield order[start:stop]
+            remaining -= len(self._starts)
+        _IDLE_GENERATORS.append(generator)

@@ -47,13 +47,12 @@ def client_method(method: _Method) -> _Method:
 
 def list_methods(task: object) -> list[str]:
     """Return the names of the methods that a strategy may call."""
-    marked = {
-        name
-        for owner in type(task).__mro__
-        for name, value in vars(owner).items()
-        if getattr(value, _MARK, False) is True
-    }
-    return sorted(marked | ({"train"} if hasattr(task, "train") else set()))
+    names = {"train"} if hasattr(task, "train") else set()
+    for task_class in type(task).__mro__:
+        for name, attribute in vars(task_class).items():
+            if getattr(attribute, _MARK, False) is True:
+                names.add(name)
+    return sorted(names)
 
 
 def call_method(
@@ -61,16 +60,22 @@ def call_method(
 ) -> Trained:
     """Call ``train`` or a marked method with arrays of any shape and dtype.
 
-    ``samples`` is the weight of a reply that is a plain dict.
+    If the method returns a plain dict, it is wrapped in a `Trained` with the weight ``samples``.
 
     Raises
     ------
     TaskSetupError
         The task has no such method, or the weight of its reply is unknown.
     """
-    if not (hasattr(task, name) if name == "train" else name in list_methods(task)):
-        advice = "" if name == "train" else " that is marked with @fedcore.tasks.client_method"
-        raise TaskSetupError(f"the task has no method {name}(){advice}")
+    if name == "train":
+        if not hasattr(task, "train"):
+            raise TaskSetupError("the task has no method train()")
+    elif name not in list_methods(task):
+        # The name comes from the coordinator, which must not reach any other attribute.
+        raise TaskSetupError(
+            f"the task has no method {name}() that is marked with @fedcore.tasks.client_method"
+        )
+
     result = getattr(task, name)(weights, work)
     if not isinstance(result, Mapping):
         return cast("Trained", result)

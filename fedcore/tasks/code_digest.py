@@ -1,5 +1,4 @@
-"""Identify a project's code, to tell whether two sites, or two runs of a sweep or a notebook, have
-the same.
+"""Compute checksums of a project's code, to tell whether two sites or two runs have the same.
 
 `hash_code` covers only what an entrypoint imports, so that editing a README or a notebook makes no
 difference. A site's approval covers the whole project instead
@@ -15,7 +14,7 @@ import tomllib
 import warnings
 from fnmatch import fnmatchcase
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.fingerprint import strict_fingerprint
 from fedcore._util.files.project import DIGEST_CHARS, walk_project
@@ -36,6 +35,12 @@ if TYPE_CHECKING:
 
 _PARTS_OF_BUILT_IN_TASKS = {"fedcore/analyses/statistics/task": ("fedcore/analyses/statistics",)}
 """Code that belongs to a built-in task, but lies in other modules."""
+
+
+class _SourceFile(NamedTuple):
+    root: Path
+    """The folder that the file's name in the result is relative to."""
+    path: Path
 
 
 def hash_code(
@@ -65,41 +70,47 @@ def hash_code(
     project = find_user_project(entrypoint, search_dir)
     if project is None:
         return {}
-    module = entrypoint.partition(":")[0].replace(".", "/")
     try:
-        modules, follows_imports = _OwnModules(project), True
-        if entrypoint.startswith(FLOWER_ENTRYPOINTS) or is_script(entrypoint):
-            waiting = [(project.folder, project.paths[0])]
-        elif project.name == "fedcore":
-            # A built-in task imports none of the user's modules, and parsing it takes time.
-            follows_imports = False
-            parts = (module, *_PARTS_OF_BUILT_IN_TASKS.get(module, ()))
-            waiting = [
-                (project.folder, file)
-                for part in parts
-                for file in _python_files(project.folder / part)
-            ]
-        else:
-            waiting = list(modules.files_of([module]))
-        digests: dict[str, str] = {}
-        while waiting:
-            folder, file = waiting.pop()
-            name = file.relative_to(folder).as_posix()
-            if name not in digests and not any(
-                fnmatchcase(name, pattern) for pattern in may_differ
-            ):
-                digests[name], imports = _read(
-                    file, strict_fingerprint(file), follows_imports=follows_imports
-                )
-                waiting += modules.files_of(imports)
+        return _hash_project(project, entrypoint, may_differ)
     except OSError as error:
         raise ValueError(f"cannot read {error.filename}: {error.strerror}") from None
+
+
+def _hash_project(project: Project, entrypoint: str, may_differ: Collection[str]) -> dict[str, str]:
+    modules = _ProjectModules(project)
+    module = _module_path(entrypoint)
+
+    # Start with the files of the entrypoint itself.
+    follows_imports = True
+    if entrypoint.startswith(FLOWER_ENTRYPOINTS) or is_script(entrypoint):
+        pending = [_SourceFile(project.folder, project.paths[0])]
+    elif project.name == "fedcore":
+        # A built-in task imports none of the user's modules, and parsing it takes time.
+        follows_imports = False
+        pending = []
+        for part in (module, *_PARTS_OF_BUILT_IN_TASKS.get(module, ())):
+            files = _python_files(project.folder / part)
+            pending += [_SourceFile(project.folder, file) for file in files]
+    else:
+        pending = list(modules.files_of([module]))
+
+    # Hash each file, and go on with those that it imports.
+    digests: dict[str, str] = {}
+    while pending:
+        root, file = pending.pop()
+        name = file.relative_to(root).as_posix()
+        if name in digests or any(fnmatchcase(name, pattern) for pattern in may_differ):
+            continue
+        digest, imports = _read(file, strict_fingerprint(file), follows_imports=follows_imports)
+        digests[name] = digest
+        pending += modules.files_of(imports)
     return digests
 
 
 def hash_imported_code(source: bytes, search_dir: Path | None) -> dict[str, str]:
-    """Return the result of `hash_code` for all modules that some source code imports, except
-    FedCore and installed libraries.
+    """Return the result of `hash_code` for all modules that some source code imports.
+
+    FedCore and installed libraries are left out.
     """
     digests: dict[str, str] = {}
     for module in _imports(source):
@@ -110,9 +121,10 @@ def hash_imported_code(source: bytes, search_dir: Path | None) -> dict[str, str]
     return digests
 
 
-class _OwnModules:
-    """Finds the files of the modules that belong to a project, without listing its other folders,
-    which may hold data.
+class _ProjectModules:
+    """Finds the files of a project's modules.
+
+    It does not list the project's other folders, which may hold data.
     """
 
     def __init__(self, project: Project) -> None:
@@ -121,40 +133,58 @@ class _OwnModules:
         """A script also imports from its own folder."""
         self._distribution = distribution_paths(project)
         self._foreign = {"fedcore"} if project.is_installed else foreign_modules(project)
-        self._listed: set[Path] = set()
+        """Top-level modules that lie in the project's folder, but do not belong to it."""
+        self._listed_packages: set[Path] = set()
 
-    def files_of(self, modules: Iterable[str]) -> Iterator[tuple[Path, Path]]:
-        """Yield the files that count if modules such as ``models/unet`` are imported, each after
-        the folder that it is named from.
-        """
+    def files_of(self, modules: Iterable[str]) -> Iterator[_SourceFile]:
+        """Yield the files that count if these modules, such as ``models/unet``, are imported."""
         for module in modules:
-            top = module.partition("/")[0]
-            for folder in self._folders(top):
+            top_level = module.partition("/")[0]
+            for folder in self._search_folders(top_level):
                 root = self._project.folder if folder == self._script_folder else folder
-                yield from ((root, file) for file in self._files(folder, top, module))
+                for file in self._files_in(folder, top_level, module):
+                    yield _SourceFile(root, file)
 
-    def _folders(self, top: str) -> list[Path]:
-        if top in self._foreign:
+    def _search_folders(self, top_level: str) -> list[Path]:
+        """Return the folders of the project that may have this top-level module or package."""
+        if top_level in self._foreign:
             return []
-        folders = [path.parent for path in self._distribution if path.name.partition(".")[0] == top]
+        folders = [
+            path.parent for path in self._distribution if path.name.partition(".")[0] == top_level
+        ]
+        # The other modules in site-packages belong to other projects.
         if not self._project.is_installed:
             folders.append(self._project.folder)
         if self._script_folder != self._project.folder:
             folders.append(self._script_folder)
         return list(dict.fromkeys(folders))
 
-    def _files(self, folder: Path, top: str, module: str) -> list[Path]:
-        if (file := folder / f"{top}.py").is_file():
-            return [file]
-        named = [
-            file
-            for name in (f"{top}/__init__.py", f"{module}.py", f"{module}/__init__.py")
-            if (file := folder / name).is_file()
-        ]
-        if not named or folder / top in self._listed:
-            return named
-        self._listed.add(folder / top)
-        return named + _python_files(folder / top)
+    def _files_in(self, folder: Path, top_level: str, module: str) -> list[Path]:
+        """Return the files in a folder that count if the module is imported from there."""
+        single_file = folder / f"{top_level}.py"
+        if single_file.is_file():
+            return [single_file]
+
+        package = folder / top_level
+        candidates = (
+            package / "__init__.py",
+            folder / f"{module}.py",
+            folder / module / "__init__.py",
+        )
+        imported = [file for file in candidates if file.is_file()]
+        # A folder that merely has the same name is no package, and may hold data.
+        if not imported:
+            return []
+        # A package counts as a whole, but needs to be listed only once.
+        if package in self._listed_packages:
+            return imported
+        self._listed_packages.add(package)
+        return imported + _python_files(package)
+
+
+def _module_path(entrypoint: str) -> str:
+    """Return ``models/unet`` for ``models.unet:task``."""
+    return entrypoint.partition(":")[0].replace(".", "/")
 
 
 def _python_files(module: Path) -> list[Path]:
@@ -163,11 +193,14 @@ def _python_files(module: Path) -> list[Path]:
     ``module`` has no suffix.
     """
     if not module.is_dir():
-        return [file for file in [module.with_suffix(".py")] if file.is_file()]
-    files = (file for file in walk_project(module, ignored_code=True) if file.suffix == ".py")
-    return [
-        file for file in files if not any(map(_is_test_or_hidden, file.relative_to(module).parts))
-    ]
+        file = module.with_suffix(".py")
+        return [file] if file.is_file() else []
+    files = []
+    for file in walk_project(module, ignored_code=True):
+        names = file.relative_to(module).parts
+        if file.suffix == ".py" and not any(_is_test_or_hidden(name) for name in names):
+            files.append(file)
+    return files
 
 
 def _is_test_or_hidden(name: str) -> bool:
@@ -178,22 +211,24 @@ def _is_test_or_hidden(name: str) -> bool:
 
 @lru_cache(maxsize=2**14)
 def _read(file: Path, _fingerprint: object, *, follows_imports: bool) -> tuple[str, frozenset[str]]:
-    """Return a file's checksum, and if they are followed, the modules that it may import."""
+    """Return a file's checksum, and the modules that it may import if imports are followed.
+
+    The fingerprint is only a key of the cache, so that a changed file is read again.
+    """
     source = file.read_bytes().replace(b"\r\n", b"\n")
-    find_imports = _flower_components if file.suffix == ".toml" else _imports
-    return hashlib.sha256(source).hexdigest()[:DIGEST_CHARS], find_imports(
-        source
-    ) if follows_imports else frozenset()
+    digest = hashlib.sha256(source).hexdigest()[:DIGEST_CHARS]
+    if not follows_imports:
+        return digest, frozenset()
+    if file.suffix == ".toml":
+        return digest, _flower_components(source)
+    return digest, _imports(source)
 
 
 def _flower_components(pyproject: bytes) -> frozenset[str]:
     """Return the modules of an app's ``ClientApp`` and ``ServerApp``, as paths."""
     match tomllib.loads(pyproject.decode(errors="replace")):
         case {"tool": {"flwr": {"app": {"components": dict(components)}}}}:
-            return frozenset(
-                str(entrypoint).partition(":")[0].replace(".", "/")
-                for entrypoint in components.values()
-            )
+            return frozenset(_module_path(str(entrypoint)) for entrypoint in components.values())
         case _:
             return frozenset()
 
@@ -208,7 +243,10 @@ def _imports(source: bytes) -> frozenset[str]:
     modules: set[str] = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            modules.update(one.name for one in node.names)
+            modules.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            modules.update([node.module, *(f"{node.module}.{one.name}" for one in node.names)])
+            # Relative imports are not needed, because a package counts as a whole. Each imported
+            # name may be a submodule.
+            modules.add(node.module)
+            modules.update(f"{node.module}.{alias.name}" for alias in node.names)
     return frozenset(module.replace(".", "/") for module in modules)

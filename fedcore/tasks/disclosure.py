@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -46,35 +45,35 @@ class Disclosure:
 
     def violations(self, rules: DatasetRules) -> list[str]:
         """Return how the job goes beyond a dataset's rules."""
-        problems = [
-            f"column {name} identifies a person"
-            if name == rules.person
-            else f"column {name} is not offered"
-            for name in self.columns or ()
-            if name == rules.person or (rules.columns is not None and name not in rules.columns)
-        ]
-        too_much = (
-            f"the job needs the disclosure level {self.level}, but only {rules.disclosure} is "
-            "allowed"
-        )
-        return problems + ([too_much] if exceeds(self.level, rules.disclosure) else [])
+        problems = []
+        for name in self.columns or ():
+            if name == rules.person:
+                problems.append(f"column {name} identifies a person")
+            elif rules.columns is not None and name not in rules.columns:
+                problems.append(f"column {name} is not offered")
+        if exceeds(self.level, rules.disclosure):
+            problems.append(
+                f"the job needs the disclosure level {self.level}, but only {rules.disclosure} is "
+                "allowed"
+            )
+        return problems
 
     def enforce(self, rules: DatasetRules | None) -> None:
         """Raise `TaskRefusedError` if there are violations.
 
         An analysis calls this itself, so that no other entrypoint evades the rules.
         """
-        if rules is not None and (problems := self.violations(rules)):
+        if rules is None:
+            return
+        problems = self.violations(rules)
+        if problems:
             raise TaskRefusedError(
                 "the rules of the site's dataset do not allow this analysis", "; ".join(problems)
             )
 
     def __str__(self) -> str:
-        return (
-            f"{self.level} "
-            f"({'built-in analysis' if self.is_built_in else 'declared by the author'}): "
-            f"{MEANINGS[self.level]}"
-        )
+        source = "built-in analysis" if self.is_built_in else "declared by the author"
+        return f"{self.level} ({source}): {MEANINGS[self.level]}"
 
 
 def discloses(
@@ -94,9 +93,13 @@ def discloses(
 
 def is_built_in(entrypoint: str) -> bool:
     """Return whether an entrypoint is one of FedCore's own analyses, and can be imported."""
-    with suppress(EntrypointError):
-        return entrypoint.startswith(ANALYSES) and hasattr(load_entrypoint(entrypoint), _DESCRIBE)
-    return False
+    # This comes first, so that the author's code is never imported.
+    if not entrypoint.startswith(ANALYSES):
+        return False
+    try:
+        return hasattr(load_entrypoint(entrypoint), _DESCRIBE)
+    except EntrypointError:
+        return False
 
 
 def find_disclosure(
@@ -116,15 +119,19 @@ def find_disclosure(
     InvalidParameterError
         A built-in analysis does not accept the parameters.
     """
-    if is_built_in(entrypoint):
-        own: Disclosure = getattr(load_entrypoint(entrypoint), _DESCRIBE)(parameters)
-        return replace(own, level=declared) if declared and exceeds(declared, own.level) else own
-    return Disclosure(declared_level(declared, methods, private=private))
+    if not is_built_in(entrypoint):
+        return Disclosure(declared_level(declared, methods, private=private))
+    describe = getattr(load_entrypoint(entrypoint), _DESCRIBE)
+    disclosure: Disclosure = describe(parameters)
+    if declared and exceeds(declared, disclosure.level):
+        return replace(disclosure, level=declared)
+    return disclosure
 
 
 def job_disclosure(spec: Spec) -> Disclosure:
     """Return what a job reveals about the sites that train. Raises like `find_disclosure`."""
-    task, methods = spec.task, () if spec.strategy is None else spec.strategy.methods
+    task = spec.task
+    methods = () if spec.strategy is None else spec.strategy.methods
     return find_disclosure(
         task.worker_entrypoint,
         task.worker_parameters,

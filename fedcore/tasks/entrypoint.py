@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     from fedcore.tasks.task import Context, Task
 
+_MISSING = object()
+"""Stands for an attribute that does not exist."""
 
 # -- import ----------------------------------------------------------------------------------------
 
@@ -45,29 +47,30 @@ def load_entrypoint(entrypoint: str, search_dir: Path | None = None) -> Callable
         The message says what is wrong, in which file, and where the module was searched.
     """
     module_name, colon, attribute = entrypoint.partition(":")
-    parts = [*module_name.split("."), *attribute.split(".")]
-    if not colon or not all(part.isidentifier() for part in parts):
+    names = module_name.split(".") + attribute.split(".")
+    if not colon or not all(name.isidentifier() for name in names):
         raise EntrypointError(
             f'invalid entrypoint "{entrypoint}"; use MODULE:ATTRIBUTE, such as '
             "my_package.my_task:task"
         )
+
     searched = "searched the Python path"
     if search_dir is not None:
-        folder = str(search_dir.resolve())
+        folder = search_dir.resolve()
         searched = f"searched {folder} and the Python path"
-        if sys.path[:1] != [folder]:
-            sys.path.insert(0, folder)
-            importlib.invalidate_caches()
-        _check_not_shadowed(module_name, Path(folder))
-    target: object = _explain_errors(
-        partial(importlib.import_module, module_name), module_name, searched
-    )
+        _put_first_on_path(folder)
+        _check_not_shadowed(module_name, folder)
+
+    # Looking up an attribute can run the user's code, too.
+    run = partial(_run_user_code, module_name=module_name, searched=searched)
+    target = run(partial(importlib.import_module, module_name))
     for name in attribute.split("."):
-        target = _explain_errors(
-            partial(_get_attribute, target, name, entrypoint), module_name, searched
-        )
-        if isinstance(target, EntrypointError):
-            raise target
+        owner = target
+        target = run(partial(_get_attribute, owner, name))
+        if target is _MISSING:
+            problem = run(partial(_describe_missing, owner, name))
+            raise EntrypointError(f'cannot use "{entrypoint}": {problem}')
+
     if not callable(target):
         kind = type(target).__name__
         raise EntrypointError(
@@ -77,30 +80,36 @@ def load_entrypoint(entrypoint: str, search_dir: Path | None = None) -> Callable
     return cast("Callable[[Context], Task]", target)
 
 
+def _put_first_on_path(folder: Path) -> None:
+    if sys.path[:1] != [str(folder)]:
+        sys.path.insert(0, str(folder))
+        importlib.invalidate_caches()
+
+
 def _check_not_shadowed(module_name: str, folder: Path) -> None:
-    """Raise `EntrypointError` if the folder has the module, but Python would use an installed one,
-    which nobody has reviewed.
+    """Raise `EntrypointError` if the folder has the module, but Python would import another one.
+
+    Nobody has reviewed that other module.
     """
-    path, top = folder.joinpath(*module_name.split(".")), module_name.partition(".")[0]
-    if top == "fedcore" or not (
-        path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()
-    ):
+    top_level = module_name.partition(".")[0]
+    path = folder.joinpath(*module_name.split("."))
+    is_in_folder = path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()
+    if top_level == "fedcore" or not is_in_folder:
         return
-    found = find_project(f"{top}:")
-    if (
-        found is not None
-        and found.folder.resolve() != folder
-        and (found.is_installed or top not in sys.modules)
-    ):
-        raise EntrypointError(
-            f'cannot import "{module_name}" from {folder}: an installed module is also named '
-            f'"{top}"; rename yours'
-        )
+    project = find_project(f"{top_level}:")
+    if project is None or project.folder.resolve() == folder:
+        return
+    # This process has itself imported the module, from another project of the user.
+    if top_level in sys.modules and not project.is_installed:
+        return
+    raise EntrypointError(
+        f'cannot import "{module_name}" from {folder}: an installed module is also named '
+        f'"{top_level}"; rename yours'
+    )
 
 
-def _explain_errors(step: Callable[[], object], module_name: str, searched: str) -> object:
-    """Return the result of ``step``, converting any exception from the user's module to an
-    `EntrypointError`.
+def _run_user_code(step: Callable[[], object], module_name: str, searched: str) -> object:
+    """Return the result of ``step``, and convert any exception to an `EntrypointError`.
 
     The message omits the original error text, except for names that appear in the source code.
     """
@@ -108,24 +117,13 @@ def _explain_errors(step: Callable[[], object], module_name: str, searched: str)
         return step()
     except ModuleNotFoundError as error:
         missing = error.name or ""
-        if missing and (module_name == missing or module_name.startswith(f"{missing}.")):
-            # Says that the module before the dot is not a package.
-            reason = (error.msg or "").partition("; ")[2]
+        is_task_module = module_name == missing or module_name.startswith(f"{missing}.")
+        if is_task_module:
             raise EntrypointError(
-                f'cannot import "{module_name}": No module named {missing!r} ({searched})', reason
+                f'cannot import "{module_name}": No module named {missing!r} ({searched})',
+                _not_a_package_remark(error),
             ) from None
-        package = missing.partition(".")[0]
-        if package not in (traceback.extract_tb(error.__traceback__)[-1].line or ""):
-            raise _other_error(error, module_name) from error
-        hint = (
-            f"install it with: pip install {package}"
-            if package in {"torch", "torchvision"}
-            else searched
-        )
-        raise EntrypointError(
-            f'cannot import "{module_name}": {_location(error)} needs "{missing}", which is not '
-            f"installed ({hint})"
-        ) from error
+        raise _missing_dependency_error(error, module_name, searched) from error
     except SyntaxError as error:
         # The error is in a string that the user's code parsed, not in a module.
         if not Path(error.filename or "").is_file():
@@ -138,6 +136,32 @@ def _explain_errors(step: Callable[[], object], module_name: str, searched: str)
         raise _other_error(error, module_name) from error
 
 
+def _not_a_package_remark(error: ModuleNotFoundError) -> str:
+    """Return Python's remark that the module before a dot is not a package, or an empty string."""
+    # Python says that only in the text of the error.
+    return (error.msg or "").partition("; ")[2]
+
+
+def _missing_dependency_error(
+    error: ModuleNotFoundError, module_name: str, searched: str
+) -> EntrypointError:
+    missing = error.name or ""
+    package = missing.partition(".")[0]
+    # A name that is not written in the failing line was computed, and may contain data.
+    failing_line = traceback.extract_tb(error.__traceback__)[-1].line or ""
+    if package not in failing_line:
+        return _other_error(error, module_name)
+
+    if package in {"torch", "torchvision"}:
+        hint = f"install it with: pip install {package}"
+    else:
+        hint = searched
+    return EntrypointError(
+        f'cannot import "{module_name}": {_location(error)} needs "{missing}", which is not '
+        f"installed ({hint})"
+    )
+
+
 def _other_error(error: BaseException, module_name: str) -> EntrypointError:
     return EntrypointError(
         f'cannot import "{module_name}": {_location(error)} raised {type(error).__name__}',
@@ -145,38 +169,38 @@ def _other_error(error: BaseException, module_name: str) -> EntrypointError:
     )
 
 
-def _get_attribute(owner: object, name: str, entrypoint: str) -> object:
-    """Return the attribute, or an `EntrypointError` if it is missing.
-
-    Raising it would look like an error from the module itself.
-    """
+def _get_attribute(owner: object, name: str) -> object:
+    """Return an attribute, or `_MISSING`: an exception would look like one from the user's code."""
     try:
         return getattr(owner, name)
     except AttributeError as error:
         # A bug inside the module's own __getattr__.
         if error.obj is not None and error.obj is not owner:
             raise
-        similar = difflib.get_close_matches(
-            name, [item for item in dir(owner) if not item.startswith("_")], n=1
-        )
-        hint = f'; did you mean "{similar[0]}"?' if similar else ""
-        label = f'"{getattr(owner, "__name__", type(owner).__name__)}"'
-        if isinstance(owner, ModuleType):
-            label = (
-                f"module {label} ({owner.__file__})"
-                if getattr(owner, "__file__", None)
-                else f"module {label}"
-            )
-        return EntrypointError(
-            f'cannot use "{entrypoint}": {label} has no attribute "{name}"{hint}'
-        )
+        return _MISSING
+
+
+def _describe_missing(owner: object, name: str) -> str:
+    """Say that an object lacks an attribute, and suggest a similar one."""
+    owner_name = getattr(owner, "__name__", type(owner).__name__)
+    if not isinstance(owner, ModuleType):
+        label = f'"{owner_name}"'
+    elif getattr(owner, "__file__", None):
+        label = f'module "{owner_name}" ({owner.__file__})'
+    else:
+        label = f'module "{owner_name}"'
+    public_names = [item for item in dir(owner) if not item.startswith("_")]
+    similar = difflib.get_close_matches(name, public_names, n=1)
+    hint = f'; did you mean "{similar[0]}"?' if similar else ""
+    return f'{label} has no attribute "{name}"{hint}'
 
 
 def _location(error: BaseException) -> str:
+    """Return the file and line of an error as the subject of a sentence; "it" if unknown."""
     frame = locate_error(error)
-    return (
-        "it" if frame is None or frame.filename == __file__ else f"{frame.filename}:{frame.lineno}"
-    )
+    if frame is None or frame.filename == __file__:
+        return "it"
+    return f"{frame.filename}:{frame.lineno}"
 
 
 # -- checks before a run ---------------------------------------------------------------------------

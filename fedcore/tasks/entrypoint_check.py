@@ -60,14 +60,8 @@ def check_entrypoint(
         The launcher of the workers. If the task imports a library that the launcher can preload, it
         is preloaded and the check restarts.
     """
-    return run_check(
-        __name__,
-        entrypoint,
-        search_dir,
-        None if context is None else _encode(context),
-        launcher,
-        timeout,
-    )
+    encoded = None if context is None else _encode_context(context)
+    return run_check(__name__, entrypoint, search_dir, encoded, launcher, timeout)
 
 
 def run_check(
@@ -78,8 +72,9 @@ def run_check(
     launcher: Launcher | None,
     timeout: float = 60.0,
 ) -> EntrypointProblem | None:
-    """Run the ``main`` of a module that works like the one here, and return the problem that it
-    finds, or None.
+    """Run a module's ``main`` in a subprocess, and return the problem that it finds, or None.
+
+    That function must work like `main` here. It finds ``context`` in the file `CONTEXT`.
     """
     launcher = launcher or Launcher()
     while True:
@@ -121,22 +116,18 @@ def _check(
 
     The two processes exchange files in ``folder``.
     """
-    child = launcher.start(
-        Command(
-            module,
-            [str(folder), entrypoint, str(search_dir or "")],
-            dict(os.environ),
-            folder / _OUTPUT,
-            {},
-        )
-    )
+    arguments = [str(folder), entrypoint, str(search_dir or "")]
+    child = launcher.start(Command(module, arguments, dict(os.environ), folder / _OUTPUT, {}))
     try:
         code = child.wait(timeout)
     finally:
         child.send(signal.SIGKILL)
         child.wait()
+
     if (folder / _RESULT).exists():
         return _read_result(folder)
+
+    # A slow import is no mistake in the job, so the run goes on.
     if code is None:
         log_event(
             "entrypoint_not_checked",
@@ -145,86 +136,86 @@ def _check(
             message=f"importing it takes longer than {timeout:g} s",
         )
         return None
-    last = (
-        (folder / _OUTPUT).read_bytes().decode(errors="replace").strip().splitlines()
-        or ["it printed nothing"]
-    )[-1]
+
+    # The process has crashed. Its last line is most likely to say why.
+    lines = (folder / _OUTPUT).read_bytes().decode(errors="replace").strip().splitlines()
+    last_line = lines[-1] if lines else "it printed nothing"
     return EntrypointProblem(
-        f'cannot import "{entrypoint}": the process ended with exit code {code}: {last}'
+        f'cannot import "{entrypoint}": the process ended with exit code {code}: {last_line}'
     )
 
 
 def main() -> None:
     """Run the check, and write its result to the folder in the first argument."""
-    folder, entrypoint, search_dir = sys.argv[1:]
-    context, result_file = Path(folder) / CONTEXT, Path(folder) / _RESULT
-    module, shareable = entrypoint.partition(":")[0], shareable_libraries()
+    folder_name, entrypoint, search_dir_name = sys.argv[1:]
+    folder = Path(folder_name)
+    search_dir = Path(search_dir_name) if search_dir_name else None
+
+    # If the fork server can preload what the task needs, the workers need not import it again. A
+    # built-in task is known by its name, and a library shows when the task imports it.
+    module = entrypoint.partition(":")[0]
+    shareable = shareable_libraries()
     if module in shareable and module.startswith("fedcore."):
-        _share(module, result_file)
-    if libraries := [name for name in shareable if not name.startswith("fedcore.")]:
-        _stop_at_import(libraries, result_file)
+        _preload_and_restart(module, folder)
+    libraries = [name for name in shareable if not name.startswith("fedcore.")]
+    if libraries:
+        _restart_at_import(libraries, folder)
+
     try:
-        create_task = load_entrypoint(entrypoint, Path(search_dir) if search_dir else None)
+        create_task = load_entrypoint(entrypoint, search_dir)
         check = getattr(create_task, CHECK, None)
-        if context.exists() and check is not None:
-            check(_decode(context.read_bytes(), Path(search_dir) if search_dir else None))
+        if (folder / CONTEXT).exists() and check is not None:
+            check(_decode_context((folder / CONTEXT).read_bytes(), search_dir))
     except EntrypointError as error:
-        write_result(Path(folder), EntrypointProblem(str(error)))
+        write_result(folder, EntrypointProblem(str(error)))
     except InvalidParameterError as error:
-        write_result(Path(folder), EntrypointProblem(error.explanation, error.name))
+        write_result(folder, EntrypointProblem(error.explanation, error.name))
     else:
-        write_result(Path(folder), None)
+        write_result(folder, None)
 
 
-def _stop_at_import(libraries: Sequence[str], result_file: Path) -> None:
-    """When the task is about to import one of these libraries, let the fork server import it, and
-    ask for another check.
-
-    The check continues if the task has set environment variables or has its own copy of the
-    library: the server's import would differ.
-    """
-    specs, environment, pid = (
-        {name: PathFinder.find_spec(name) for name in libraries},
-        dict(os.environ),
-        os.getpid(),
-    )
+def _restart_at_import(libraries: Sequence[str], folder: Path) -> None:
+    """Call `_preload_and_restart` when the task is about to import one of these libraries."""
+    specs = {name: PathFinder.find_spec(name) for name in libraries}
+    environment = dict(os.environ)
+    pid = os.getpid()
 
     def audit(event: str, details: tuple[Any, ...]) -> None:
-        spec = specs.get(details[0].partition(".")[0]) if event == "import" else None
-        if (
-            spec is not None
-            and spec == PathFinder.find_spec(spec.name)
-            and os.environ == environment
-            and os.getpid() == pid
-        ):
-            _share(spec.name, result_file)
+        if event != "import":
+            return
+        imported_module = details[0]
+        spec = specs.get(imported_module.partition(".")[0])
+        if spec is None:
+            return
+        # The server's import would differ if the task has its own copy of the library, or has set
+        # environment variables.
+        if spec != PathFinder.find_spec(spec.name) or os.environ != environment:
+            return
+        # A process that the task has forked inherits this hook, but is not the check.
+        if os.getpid() == pid:
+            _preload_and_restart(spec.name, folder)
 
     sys.addaudithook(audit)
 
 
-def _share(library: str, result_file: Path) -> NoReturn:
-    result_file.write_text(json.dumps(_AGAIN), "ascii")
+def _preload_and_restart(library: str, folder: Path) -> NoReturn:
+    """Let the fork server import a library, ask for another check, and end this process."""
+    (folder / _RESULT).write_text(json.dumps(_AGAIN), "ascii")
     share_with_later_processes(library)
     os._exit(0)
 
 
-def _encode(context: Context) -> bytes:
+def _encode_context(context: Context) -> bytes:
     data_dir = None if context.data_dir is None else str(context.data_dir)
     return json.dumps(
         [context.index, context.replicas, context.seed, dict(context.parameters), data_dir]
     ).encode()
 
 
-def _decode(encoded: bytes, job_dir: Path | None) -> Context:
-    index, replicas, seed, parameters, data_dir = json.loads(encoded)
-    return Context(
-        index,
-        replicas,
-        seed,
-        parameters,
-        None if data_dir is None else Path(data_dir),
-        job_dir=job_dir,
-    )
+def _decode_context(encoded: bytes, job_dir: Path | None) -> Context:
+    index, replicas, seed, parameters, data_dir_name = json.loads(encoded)
+    data_dir = None if data_dir_name is None else Path(data_dir_name)
+    return Context(index, replicas, seed, parameters, data_dir, job_dir=job_dir)
 
 
 if __name__ == "__main__":

@@ -23,8 +23,9 @@ from typing import Literal
 
 
 class DeclinedError(Exception):
-    """Raise this in a method that a strategy calls, to refuse the request: for example, because the
-    answer would reveal records.
+    """Raise this in a method that a strategy calls, to refuse the request.
+
+    A typical reason is that the answer would reveal records.
 
     If the round needs this client, the job ends and names it. A site keeps the message in its own
     log; other workers send it too.
@@ -149,33 +150,36 @@ class MnistDownloadError(Exception):
     """The full MNIST dataset could not be downloaded; a retry may succeed."""
 
 
-_LIBRARIES = tuple(
-    {
-        *(sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")),
-        str(Path(__file__).parents[1]),
-    }
+_LIBRARY_FOLDERS = (
+    sysconfig.get_path("stdlib"),
+    sysconfig.get_path("platstdlib"),
+    sysconfig.get_path("purelib"),
+    sysconfig.get_path("platlib"),
+    str(Path(__file__).parents[1]),  # FedCore
 )
 
 
 def locate_error(error: BaseException) -> traceback.FrameSummary | None:
-    """Return the innermost frame of an error in the user's own code, otherwise the innermost one
-    outside the import system.
-    """
+    """Return the frame of an error's traceback that `locate_frame` chooses."""
     return locate_frame(traceback.extract_tb(error.__traceback__))
 
 
 def locate_frame(stack: traceback.StackSummary) -> traceback.FrameSummary | None:
-    """Return the innermost frame of a stack in the user's own code, otherwise the innermost one
-    outside the import system.
+    """Return the innermost frame in the user's own code.
+
+    If there is none, return the innermost frame outside the import system.
     """
     frames = [frame for frame in stack if not frame.filename.startswith("<frozen")]
-    own = [frame for frame in frames if not frame.filename.startswith(_LIBRARIES)]
-    return next(reversed(own or frames), None)
+    for frame in reversed(frames):
+        if not frame.filename.startswith(_LIBRARY_FOLDERS):
+            return frame
+    return frames[-1] if frames else None
 
 
 def describe_error(error: BaseException) -> str:
-    """Return the type and location of an error, such as ``ValueError at task.py:12 in train``,
-    without its text, which may contain data.
+    """Return the type and location of an error, such as ``ValueError at task.py:12 in train``.
+
+    Its text is left out, because that may contain data.
     """
     frame = locate_error(error)
     if frame is None:

@@ -43,7 +43,7 @@ class Parameters:
 
     def __init__(self, values: Mapping[str, str]) -> None:
         self._values = values
-        self._known: list[str] = []
+        self._read_names: list[str] = []
 
     def text(self, name: str, default: str) -> str:
         """Read a string.
@@ -60,7 +60,7 @@ class Parameters:
         str
             The value.
         """
-        self._known.append(name)
+        self._read_names.append(name)
         return self._values.get(name, default)
 
     def choice(self, name: str, default: str, allowed: Sequence[str]) -> str:
@@ -122,17 +122,22 @@ class Parameters:
         InvalidParameterError
             The value is not a finite number within the bounds.
         """
+        bounds = []
+        if math.isfinite(above):
+            bounds.append(f" above {above:g}")
+        if math.isfinite(at_least):
+            bounds.append(f" of at least {at_least:g}")
+        if math.isfinite(below):
+            bounds.append(f" below {below:g}")
+        allowed = "a number" + " and".join(bounds)
+
         text = self.text(name, repr(default))
-        bounds = (("above", above), ("of at least", at_least), ("below", below))
-        allowed = (
-            "a number "
-            f"{' and '.join(f'{word} {bound:g}' for word, bound in bounds if math.isfinite(bound))}"
-        ).rstrip()
         try:
             value = float(text)
         except ValueError:
             raise InvalidParameterError(name, text, allowed) from None
-        if not (math.isfinite(value) and above < value < below and value >= at_least):
+        is_within_bounds = above < value < below and value >= at_least
+        if not (math.isfinite(value) and is_within_bounds):
             raise InvalidParameterError(name, text, allowed)
         return value
 
@@ -160,12 +165,12 @@ class Parameters:
         InvalidParameterError
             The value is not an integer within the bounds.
         """
+        if at_most is None:
+            allowed = f"a whole number of at least {at_least}"
+        else:
+            allowed = f"a whole number from {at_least} to {at_most}"
+
         text = self.text(name, str(default))
-        allowed = (
-            f"a whole number of at least {at_least}"
-            if at_most is None
-            else f"a whole number from {at_least} to {at_most}"
-        )
         try:
             value = int(text)
         except ValueError:
@@ -183,16 +188,11 @@ class Parameters:
             A parameter has not been read, so its name is probably mistyped.
         """
         for name, value in self._values.items():
-            if name not in self._known:
-                similar = difflib.get_close_matches(name, self._known, n=1)
-                problem = (
-                    f'unknown parameter (did you mean "{similar[0]}"?)'
-                    if similar
-                    else "unknown parameter"
-                )
-                raise InvalidParameterError(
-                    name,
-                    value,
-                    ", ".join(self._known) or "none, since this task has no parameters",
-                    problem,
-                )
+            if name in self._read_names:
+                continue
+            problem = "unknown parameter"
+            similar = difflib.get_close_matches(name, self._read_names, n=1)
+            if similar:
+                problem += f' (did you mean "{similar[0]}"?)'
+            allowed = ", ".join(self._read_names) or "none, since this task has no parameters"
+            raise InvalidParameterError(name, value, allowed, problem)

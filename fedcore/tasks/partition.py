@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import heapq
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
@@ -41,8 +42,12 @@ if TYPE_CHECKING:
 
 Indices = NDArray[np.int64]
 
-_SELECTION, _RANDOM, _DIRICHLET, _SHARDS = 1, 2, 3, 4
-"""Second component of the seed, which gives each step its own random stream."""
+# The second component of the seed, which gives each step its own random stream.
+_SELECTION_STREAM = 1
+_RANDOM_STREAM = 2
+_DIRICHLET_STREAM = 3
+_SHARDS_STREAM = 4
+
 _MIN_DIRICHLET_SAMPLES = 10
 """Minimum number of samples per worker, if the dataset is large enough. An update from fewer
 samples would be mostly noise."""
@@ -135,9 +140,13 @@ class Partition:
         shares = _divide(self, labels.tobytes(), labels.dtype.str, samples, replicas, seed)
         if self.kind != "random":
             return np.sort(shares[index])
-        own, selected = np.random.RandomState([seed, _RANDOM, index]), shares[0]
-        size = round(samples / replicas * own.uniform(0.5, 1.5))
-        return np.sort(own.permutation(selected)[: min(max(size, 1), samples)])
+
+        # Each worker draws its own subset from a common pool.
+        [pool] = shares
+        generator = np.random.RandomState([seed, _RANDOM_STREAM, index])
+        size = round(samples / replicas * generator.uniform(0.5, 1.5))
+        size = min(max(size, 1), samples)
+        return np.sort(generator.permutation(pool)[:size])
 
 
 def parse_partition(text: str) -> Partition:
@@ -162,39 +171,40 @@ def parse_partition(text: str) -> Partition:
     Raises
     ------
     InvalidParameterError
-        The text is none of these, ALPHA is not a number above 0, or K is not a whole number above
-        0.
+        The text is none of these, or ALPHA or the whole number K is not above 0.
 
     Examples
     --------
     >>> from fedcore.tasks import parse_partition
     >>> import numpy as np
     >>> labels = np.array([0, 1, 0, 1, 0, 1])
-    >>> own = parse_partition("shards(1)").share(labels, samples=6, index=0, replicas=2, seed=0)
-    >>> len(own), len(set(labels[own]))
+    >>> rows = parse_partition("shards(1)").share(labels, samples=6, index=0, replicas=2, seed=0)
+    >>> len(rows), len(set(labels[rows]))
     (3, 1)
     """
     if text in {"random", "iid"}:
         return Partition(text)
-    if match := re.fullmatch(r"shards\(\s*([1-9][0-9]{0,8})\s*\)", text):
-        return Partition("shards", shards=int(match.group(1)))
-    match = re.fullmatch(r"dirichlet\(\s*([0-9.eE+-]+)\s*\)", text)
-    try:
-        alpha = float(match.group(1)) if match else 0.0
-    except ValueError:
-        alpha = 0.0
-    if not 0 < alpha < float("inf"):
-        allowed = (
-            "random | iid | dirichlet(ALPHA) | shards(K) with ALPHA and K above 0, such as "
-            "dirichlet(0.5) or shards(2)"
-        )
-        raise InvalidParameterError("partition", text, allowed)
-    return Partition("dirichlet", alpha)
+
+    shards = re.fullmatch(r"shards\(\s*([1-9][0-9]{0,8})\s*\)", text)
+    if shards:
+        return Partition("shards", shards=int(shards[1]))
+
+    dirichlet = re.fullmatch(r"dirichlet\(\s*([0-9.eE+-]+)\s*\)", text)
+    if dirichlet:
+        with suppress(ValueError):
+            alpha = float(dirichlet[1])
+            if 0 < alpha < float("inf"):
+                return Partition("dirichlet", alpha)
+
+    allowed = (
+        "random | iid | dirichlet(ALPHA) | shards(K) with ALPHA and K above 0, such as "
+        "dirichlet(0.5) or shards(2)"
+    )
+    raise InvalidParameterError("partition", text, allowed)
 
 
 def partition_by_column(column: ArrayLike, replicas: int) -> list[Indices]:
-    """Partition the rows of a table so that all rows with the same value in a column belong to the
-    same worker.
+    """Partition the rows of a table so that rows with the same value in a column stay together.
 
     With one worker for each distinct value, worker i gets the i-th value in sorted order. With
     fewer workers, the values are grouped: each goes to the worker with the fewest rows so far,
@@ -225,26 +235,7 @@ def partition_by_column(column: ArrayLike, replicas: int) -> list[Indices]:
     >>> [rows.tolist() for rows in partition_by_column(cities, replicas=3)]
     [[1], [3], [0, 2]]
     """
-    # Otherwise, NaN among strings would become the string "nan".
-    values = np.asarray(column, dtype=object)
-    if values.ndim != 1:
-        raise TaskSetupError(
-            f"the column to partition by must have the shape (n,), not {values.shape}"
-        )
-    if missing := [row for row, value in enumerate(values) if _is_missing(value)]:
-        raise TaskSetupError(
-            "the column to partition by has missing values; drop those rows, or fill in a value",
-            f"{len(missing)} of {len(values)} rows, first at index {missing[0]}",
-        )
-    rows: dict[Any, list[int]] = {}
-    try:
-        for row, value in enumerate(values):
-            rows.setdefault(value, []).append(row)
-        groups = [rows[value] for value in sorted(rows)]
-    except TypeError as error:
-        raise TaskSetupError(
-            "the column to partition by must contain only numbers or only strings", str(error)
-        ) from None
+    groups = _group_rows(column)
     if not 1 <= replicas <= len(groups):
         raise TaskSetupError(
             f"cannot divide a column with {count(len(groups), 'distinct value')} among {replicas} "
@@ -252,13 +243,41 @@ def partition_by_column(column: ArrayLike, replicas: int) -> list[Indices]:
         )
     if replicas == len(groups):
         return [np.array(group, dtype=np.int64) for group in groups]
+
+    # The first item of the heap is the worker with the fewest rows.
     shares: list[list[int]] = [[] for _ in range(replicas)]
-    sizes = [(0, index) for index in range(replicas)]
+    heap = [(0, worker) for worker in range(replicas)]
     for group in sorted(groups, key=len, reverse=True):
-        size, index = sizes[0]
-        shares[index] += group
-        heapq.heapreplace(sizes, (size + len(group), index))
+        size, worker = heap[0]
+        shares[worker] += group
+        heapq.heapreplace(heap, (size + len(group), worker))
     return [np.array(sorted(share), dtype=np.int64) for share in shares]
+
+
+def _group_rows(column: ArrayLike) -> list[list[int]]:
+    """Return the rows of each distinct value of a column, in the sorted order of the values."""
+    # Without the dtype object, NaN among strings would become the string "nan".
+    values = np.asarray(column, dtype=object)
+    if values.ndim != 1:
+        raise TaskSetupError(
+            f"the column to partition by must have the shape (n,), not {values.shape}"
+        )
+    missing = [row for row, value in enumerate(values) if _is_missing(value)]
+    if missing:
+        raise TaskSetupError(
+            "the column to partition by has missing values; drop those rows, or fill in a value",
+            f"{len(missing)} of {len(values)} rows, first at index {missing[0]}",
+        )
+
+    rows_by_value: dict[Any, list[int]] = {}
+    try:
+        for row, value in enumerate(values):
+            rows_by_value.setdefault(value, []).append(row)
+        return [rows_by_value[value] for value in sorted(rows_by_value)]
+    except TypeError as error:  # the values cannot be hashed or compared
+        raise TaskSetupError(
+            "the column to partition by must contain only numbers or only strings", str(error)
+        ) from None
 
 
 def _is_missing(value: Any) -> bool:
@@ -296,55 +315,57 @@ def evaluation_share(samples: int, *, index: int, replicas: int) -> Indices:
 
 @lru_cache(maxsize=1)
 def _divide(
-    partition: Partition, labels: bytes, dtype: str, samples: int, replicas: int, seed: int
+    partition: Partition, label_bytes: bytes, dtype: str, samples: int, replicas: int, seed: int
 ) -> Sequence[Indices]:
-    """Return every worker's partition, or one common pool if partitions overlap.
+    """Return every worker's share, or one common pool if the shares overlap.
 
-    Cached, because a process may simulate many clients.
+    The result is cached, because a process may simulate many clients. The labels come as bytes,
+    because an array cannot be a key of the cache.
     """
-    classes = np.frombuffer(labels, dtype)
-    selected = (
-        np.random.RandomState([seed, _SELECTION])
-        .permutation(len(classes))[:samples]
-        .astype(np.int64)
-    )
+    labels = np.frombuffer(label_bytes, dtype)
+    shuffled = np.random.RandomState([seed, _SELECTION_STREAM]).permutation(len(labels))
+    selected = shuffled[:samples].astype(np.int64)
     if partition.kind == "random":
         return [selected]
     if partition.kind == "iid":
         return np.array_split(selected, replicas)
     if partition.kind == "shards":
-        shards = np.array_split(
-            selected[np.argsort(classes[selected], kind="stable")], partition.shards * replicas
-        )
-        dealt = (
-            np.random.RandomState([seed, _SHARDS])
-            .permutation(len(shards))
-            .reshape(replicas, partition.shards)
-        )
-        return [np.concatenate([shards[number] for number in numbers]) for numbers in dealt]
-    state = np.random.RandomState([seed, _DIRICHLET])
-    return _dirichlet_shares(selected, classes[selected], partition.alpha, replicas, state)
+        return _shard_shares(selected, labels[selected], partition.shards, replicas, seed)
+    return _dirichlet_shares(selected, labels[selected], partition.alpha, replicas, seed)
+
+
+def _shard_shares(
+    selected: Indices, labels: NDArray[Any], shards_per_worker: int, replicas: int, seed: int
+) -> list[Indices]:
+    """Sort the samples by their labels, cut them into shards, and deal those out at random."""
+    by_label = selected[np.argsort(labels, kind="stable")]
+    shards = np.array_split(by_label, shards_per_worker * replicas)
+    order = np.random.RandomState([seed, _SHARDS_STREAM]).permutation(len(shards))
+    shuffled = [shards[number] for number in order]
+    starts = range(0, len(shuffled), shards_per_worker)
+    return [np.concatenate(shuffled[start : start + shards_per_worker]) for start in starts]
 
 
 def _dirichlet_shares(
-    selected: Indices,
-    labels: NDArray[Any],
-    alpha: float,
-    replicas: int,
-    state: np.random.RandomState,
+    selected: Indices, labels: NDArray[Any], alpha: float, replicas: int, seed: int
 ) -> list[Indices]:
+    """Divide the samples of each class among the workers, in proportions drawn at random."""
+    generator = np.random.RandomState([seed, _DIRICHLET_STREAM])
     shares: list[list[int]] = [[] for _ in range(replicas)]
     for label in np.unique(labels):
         members = selected[labels == label]
-        proportions = state.dirichlet(np.full(replicas, alpha))
+        proportions = generator.dirichlet(np.full(replicas, alpha))
         # With a tiny alpha all gamma draws underflow to 0: one worker gets the whole class.
         if not np.isfinite(proportions).all():
-            proportions = np.eye(replicas)[state.randint(replicas)]
+            proportions = np.eye(replicas)[generator.randint(replicas)]
         cuts = np.rint(np.cumsum(proportions)[:-1] * len(members)).astype(np.int64)
         for share, part in zip(shares, np.split(members, cuts), strict=True):
             share.extend(part.tolist())
+
+    # Fill up the shares that are too small, from whichever is the largest.
     minimum = min(_MIN_DIRICHLET_SAMPLES, len(selected) // replicas)
     for share in shares:
         while len(share) < minimum:
-            share.append(max(shares, key=len).pop())
+            largest = max(shares, key=len)
+            share.append(largest.pop())
     return [np.array(share, dtype=np.int64) for share in shares]

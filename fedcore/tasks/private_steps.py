@@ -1,5 +1,4 @@
-"""Framework-independent DP-SGD: Poisson sampling of batches, per-sample gradient clipping and
-Gaussian noise.
+"""DP-SGD for any framework: Poisson sampling, per-sample gradient clipping and Gaussian noise.
 
 All randomness comes from the operating system. The coordinator knows the job's seed, and could
 subtract noise that was drawn from it.
@@ -28,6 +27,8 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    _Sampler = Callable[[float, Callable[[int], bytes]], NDArray[np.int64]]
+    """Takes a sampling rate and a source of random bytes, and returns the records of a batch."""
 _ALARM_DEVIATIONS = 6
 """How far the noisy count of skipped records must stand out from its noise. Noise alone gets there
 once in a billion rounds."""
@@ -35,10 +36,9 @@ once in a billion rounds."""
 
 @dataclass(slots=True)
 class PrivateSteps:
-    """The DP-SGD steps that a worker has charged to its privacy budget for one round:
-    ``work.private``.
+    """The DP-SGD steps that a worker has charged to its privacy budget for one round.
 
-    Iterate over it only once.
+    A task gets them as ``work.private``. Iterate over them only once.
 
     For every batch, including empty ones, compute the per-sample gradients, and pass the
     `noisy_mean` of their `clipped_sum` to the optimizer. Nothing else that is computed from the
@@ -96,21 +96,23 @@ class PrivateSteps:
     patients: NDArray[np.intp] | None = None
     source: Callable[[int], bytes] = os.urandom
     first_error: Exception | None = field(default=None, init=False)
-    _batch: NDArray[np.int64] | None = field(default=None, init=False)
-    _drawn: int = field(default=0, init=False)
+    _latest_batch: NDArray[np.int64] | None = field(default=None, init=False)
+    _batches_drawn: int = field(default=0, init=False)
     _released: int = field(default=0, init=False)
-    _shares: NDArray[np.float64] = field(init=False)
-    """The weight of each record in its unit."""
+    _record_weights: NDArray[np.float64] = field(init=False)
+    """The weight of each record: 1, or 1 divided by the number of its patient's records."""
     _skipped: set[int] = field(default_factory=set, init=False)
+    """The records of the latest batch that have no gradient."""
     _noisy_skipped: float = field(default=0.0, init=False)
+    """The total weight of the skipped records in all steps so far, with noise."""
 
     def __post_init__(self) -> None:
         """Compute the weight of each record."""
-        self._shares = (
-            np.ones(self.samples)
-            if self.patients is None
-            else 1 / np.bincount(self.patients)[self.patients]
-        )
+        if self.patients is None:
+            self._record_weights = np.ones(self.samples)
+        else:
+            records_per_patient = np.bincount(self.patients)
+            self._record_weights = 1 / records_per_patient[self.patients]
 
     @property
     def released(self) -> int:
@@ -126,20 +128,20 @@ class PrivateSteps:
 
         A second iteration raises `NotPrivateError`.
         """
-        if self._drawn:
+        if self._batches_drawn:
             raise NotPrivateError(
                 "work.private already covers all epochs, and no further steps are charged to the "
                 "privacy budget; iterate over it once"
             )
-        draw = (
-            partial(poisson_sample, self.samples)
-            if self.patients is None
-            else _patient_sampler(self.patients)
-        )
-        while self._drawn < self.steps:
-            self._batch = draw(self.sampling_rate, self.source)
-            self._drawn += 1
-            yield self._batch
+        draw: _Sampler
+        if self.patients is None:
+            draw = partial(poisson_sample, self.samples)
+        else:
+            draw = _patient_sampler(self.patients)
+        while self._batches_drawn < self.steps:
+            self._latest_batch = draw(self.sampling_rate, self.source)
+            self._batches_drawn += 1
+            yield self._latest_batch
 
     def clipped_sum(
         self, gradients: NDArray[Any] | dict[str, NDArray[Any]], indices: NDArray[Any] | None = None
@@ -166,22 +168,28 @@ class PrivateSteps:
         NotPrivateError
             There is not one gradient for each record.
         """
+        # Treat a single array as a model with one tensor.
         if not isinstance(gradients, dict):
             return self.clipped_sum({"": gradients}, indices)[""]
-        wide = {name: np.asarray(array, np.float64) for name, array in gradients.items()}
+
+        arrays = {name: np.asarray(array, np.float64) for name, array in gradients.items()}
         with np.errstate(over="ignore"):
-            squares = sum(
-                np.square(array).sum(tuple(range(1, array.ndim))) for array in wide.values()
-            )
-        factors = self.clip_factors(np.sqrt(squares), indices)
-        kept = factors > 0
-        return {name: np.tensordot(factors[kept], array[kept], 1) for name, array in wide.items()}
+            squared_norms = sum(_squared_norms(array) for array in arrays.values())
+        factors = self.clip_factors(np.sqrt(squared_norms), indices)
+
+        # Leave skipped records out, because 0 times NaN would reveal them.
+        included = factors > 0
+        return {
+            name: np.tensordot(factors[included], array[included], axes=1)
+            for name, array in arrays.items()
+        }
 
     def clip_factors(
         self, norms: NDArray[np.float64], indices: NDArray[Any] | None = None
     ) -> NDArray[np.float64]:
-        """Return the factor for each per-sample gradient, for code that computes the sum without
-        `clipped_sum`.
+        """Return the factor that clips each per-sample gradient.
+
+        This is for code that computes the sum without `clipped_sum`.
 
         Parameters
         ----------
@@ -202,7 +210,8 @@ class PrivateSteps:
         NotPrivateError
             The norms are not float64, or there is not one for each record.
         """
-        indices = self._batch if indices is None else indices
+        if indices is None:
+            indices = self._latest_batch
         if norms.dtype != np.float64:
             raise NotPrivateError(
                 f"{norms.dtype} norms are too inexact for clipping; compute them in float64, or "
@@ -213,11 +222,10 @@ class PrivateSteps:
                 "clipping needs one gradient for each record of the batch; for a part of a batch, "
                 "pass its indices"
             )
-        finite = np.isfinite(norms)
-        self._skipped.update(indices[~finite].tolist())
-        return (
-            np.where(finite, self.clip / np.maximum(norms, self.clip), 0.0) * self._shares[indices]
-        )
+        is_finite = np.isfinite(norms)
+        self._skipped.update(indices[~is_finite].tolist())
+        factors = np.where(is_finite, self.clip / np.maximum(norms, self.clip), 0.0)
+        return factors * self._record_weights[indices]
 
     def skip(self, index: int, error: Exception) -> None:
         """Leave a record out of this step, instead of raising an error that would reveal it.
@@ -255,6 +263,7 @@ class PrivateSteps:
             The sum is not finite or not float64, the batch already has its noise, or most records
             of the round were skipped.
         """
+        # Treat a single array as a model with one tensor.
         if not isinstance(total, dict):
             return self.noisy_mean({"": total})[""]
         arrays = [np.asarray(array) for array in total.values()]
@@ -262,10 +271,13 @@ class PrivateSteps:
             raise NotPrivateError(
                 "noisy_mean needs a finite sum that was computed in float64; use clipped_sum"
             )
-        means = self.flat_noisy_mean(
-            np.concatenate([*(array.ravel() for array in arrays), [0.0]]), np.float64
-        )
-        parts = np.split(means, np.cumsum([array.size for array in arrays])[:-1])
+
+        # Join the tensors to one vector, and split the result in the same places.
+        vectors = [array.ravel() for array in arrays]
+        spare_value = np.zeros(1)
+        means = self.flat_noisy_mean(np.concatenate([*vectors, spare_value]), np.float64)
+        ends = np.cumsum([array.size for array in arrays])
+        parts = np.split(means, ends[:-1])
         return {
             name: part.reshape(array.shape)
             for name, part, array in zip(total, parts, arrays, strict=True)
@@ -294,52 +306,59 @@ class PrivateSteps:
         NotPrivateError
             The batch already has its noise, or most records of the round were skipped.
         """
-        if self._released >= self._drawn:
+        if self._released >= self._batches_drawn:
             raise NotPrivateError(
                 "only one noisy sum per batch is charged; pass all tensors to noisy_mean at once, "
                 "as a dict"
             )
+
         # A skipped record contributes `clip` to one more value instead of a gradient, so counting
         # it costs no privacy budget.
-        total[-1] = self.clip * self._shares[sorted(self._skipped)].sum()
+        total[-1] = self.clip * self._record_weights[sorted(self._skipped)].sum()
         self._skipped.clear()
         self._released += 1
         noisy = self.mechanism(total, self.clip, self.noise_multiplier)
         self._noisy_skipped += noisy[-1] / self.clip
         if self._released == self.steps:
             self._check_skipped()
+
+        noisy_sums = noisy[:-1]
         with np.errstate(over="ignore"):
-            return np.divide(noisy[:-1], self.batch_size, out=np.empty(len(noisy) - 1, dtype))
+            return np.divide(noisy_sums, self.batch_size, out=np.empty(len(noisy_sums), dtype))
 
     def _check_skipped(self) -> None:
         """Fail a round that has learned from less than half of its data.
 
         The decision uses only the noisy count.
         """
-        if self._noisy_skipped > max(
-            self.steps * self.batch_size / 2,
-            _ALARM_DEVIATIONS * self.noise_multiplier * math.sqrt(self.steps),
-        ):
+        half_of_data = self.steps * self.batch_size / 2
+        noise_level = _ALARM_DEVIATIONS * self.noise_multiplier * math.sqrt(self.steps)
+        if self._noisy_skipped > max(half_of_data, noise_level):
             raise NotPrivateError(
                 "most records raise an error or have a non-finite gradient; the worker's log has "
                 "the first error, if any"
             )
 
 
-def _patient_sampler(
-    patients: NDArray[np.intp],
-) -> Callable[[float, Callable[[int], bytes]], NDArray[np.int64]]:
-    """Return a function like `poisson_sample` that draws patients, and returns all
-    their records.
-    """
-    records, counts = np.argsort(patients, kind="stable"), np.bincount(patients)
-    ends = np.cumsum(counts)
+def _squared_norms(gradients: NDArray[np.float64]) -> Any:
+    """Return the sum of the squares over all axes but the first, which is that of the records."""
+    return np.square(gradients).sum(axis=tuple(range(1, gradients.ndim)))
+
+
+def _patient_sampler(patients: NDArray[np.intp]) -> _Sampler:
+    """Return a function that draws patients by Poisson sampling, and returns all their records."""
+    # In this order, the records of each patient form one run.
+    records_by_patient = np.argsort(patients, kind="stable")
+    run_lengths = np.bincount(patients)
+    run_ends = np.cumsum(run_lengths)
 
     def draw(rate: float, source: Callable[[int], bytes]) -> NDArray[np.int64]:
-        drawn = poisson_sample(len(counts), rate, source)
-        sizes = counts[drawn]
-        return np.sort(
-            records[np.repeat(ends[drawn] - np.cumsum(sizes), sizes) + np.arange(sizes.sum())]
-        )
+        drawn = poisson_sample(len(run_lengths), rate, source)
+        # Put the runs of the drawn patients one after the other. Each is shifted by the distance
+        # between its end in `records_by_patient` and its end in the batch.
+        lengths = run_lengths[drawn]
+        shifts = run_ends[drawn] - np.cumsum(lengths)
+        positions = np.arange(lengths.sum()) + np.repeat(shifts, lengths)
+        return np.sort(records_by_patient[positions])
 
     return draw

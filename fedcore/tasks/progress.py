@@ -1,6 +1,4 @@
-"""Tell the worker that the task is still making progress, so that it is not restarted as stalled
-(``task.stallSeconds``).
-"""
+"""Tell the worker that the task is still making progress, so that it does not count as stalled."""
 
 from __future__ import annotations
 
@@ -13,8 +11,9 @@ _listeners: list[Callable[[], None]] = []
 
 
 def report_progress() -> None:
-    """Report that a training or evaluation is still making progress, which restarts the clock of
-    ``task.stallSeconds``.
+    """Report that a training or evaluation is still making progress.
+
+    This restarts the clock of ``task.stallSeconds``.
 
     ``work.report(done)`` does this too. Use this function where there is no ``work``, as in
     ``evaluate``, or where the fraction that is done is unknown. It is cheap enough to call after

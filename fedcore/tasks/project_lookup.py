@@ -21,6 +21,7 @@ from fedcore.tasks.errors import EntrypointError
 
 if TYPE_CHECKING:
     from collections.abc import Collection
+    from importlib.machinery import ModuleSpec
 
 FLOWER_ENTRYPOINTS = "fedcore.integrations.flower."
 """Prefix of the entrypoints that run the Flower app in the job's folder."""
@@ -41,14 +42,11 @@ class Project(NamedTuple):
 
     @property
     def is_installed(self) -> bool:
-        """Whether ``folder`` holds the standard library or installed packages, rather than one
-        project.
-        """
-        standard = Path(sysconfig.get_path("stdlib")).resolve()
-        return self.folder.name in {"site-packages", "dist-packages"} or self.folder.resolve() in {
-            standard,
-            standard / "lib-dynload",
-        }
+        """Whether ``folder`` holds installed packages or the standard library, not one project."""
+        if self.folder.name in {"site-packages", "dist-packages"}:
+            return True
+        standard_library = Path(sysconfig.get_path("stdlib")).resolve()
+        return self.folder.resolve() in {standard_library, standard_library / "lib-dynload"}
 
 
 def is_script(entrypoint: str) -> bool:
@@ -62,7 +60,7 @@ def has_entrypoint(files: Collection[str], entrypoint: str) -> bool:
     Modules of FedCore and of the standard library never are.
     """
     module, colon, _ = entrypoint.partition(":")
-    if not colon:
+    if not colon:  # a script
         return module.removeprefix("./") in files
     if entrypoint.startswith(FLOWER_ENTRYPOINTS):
         return "pyproject.toml" in files
@@ -81,10 +79,10 @@ def find_script(path: str, search_dir: Path | None) -> Path:
     """
     project = find_project(path, search_dir)
     if project is None:
-        raise EntrypointError(
-            f"there is no script {path} (searched "
-            f"{'' if search_dir is None else f'{search_dir} and '}the Python path)"
-        )
+        searched = "the Python path"
+        if search_dir is not None:
+            searched = f"{search_dir} and the Python path"
+        raise EntrypointError(f"there is no script {path} (searched {searched})")
     try:
         ast.parse(project.paths[0].read_bytes(), path)
     except SyntaxError as error:
@@ -110,114 +108,137 @@ def find_project(entrypoint: str, search_dir: Path | None = None) -> Project | N
         The job's folder.
     """
     if is_script(entrypoint):
-        script = Path(entrypoint)
-        if script.is_absolute() or ".." in script.parts:
-            return None
-        folders = [
-            Path(folder).absolute() for folder in (search_dir, *sys.path) if folder is not None
-        ]
-        return next(
-            (
-                Project(folder, (folder / script,))
-                for folder in folders
-                if (folder / script).is_file()
-            ),
-            None,
-        )
-    name = entrypoint.partition(":")[0].partition(".")[0]
-    importlib.invalidate_caches()
+        return _find_script_project(Path(entrypoint), search_dir)
+
+    top_level = entrypoint.partition(":")[0].partition(".")[0]
     try:
-        local = (
-            None
-            if search_dir is None
-            else importlib.machinery.PathFinder.find_spec(name, [str(search_dir.absolute())])
-        )
-        specs = (
-            [local]
-            if local is not None and local.origin
-            else [local, importlib.util.find_spec(name)]
-        )
+        specs = _find_specs(top_level, search_dir)
     except (ImportError, ValueError):
         return None
-    # As in an import, a folder without __init__.py counts only if no module has that name.
-    found = [spec for spec in specs if spec is not None and spec.origin] or [
-        spec for spec in specs if spec is not None
-    ]
-    places = [
-        Path(place).absolute()
-        for spec in found
-        for place in spec.submodule_search_locations or [spec.origin or ""]
-        if place
-    ]
-    paths = tuple(dict.fromkeys(path for path in places if path.exists()))
-    return Project(paths[0].parent, paths) if paths else None
+
+    # A package has folders, and a module has a file. A built-in module has neither.
+    paths: list[Path] = []
+    for spec in specs:
+        for location in spec.submodule_search_locations or [spec.origin]:
+            if not location:
+                continue
+            path = Path(location).absolute()
+            if path.exists() and path not in paths:
+                paths.append(path)
+    return Project(paths[0].parent, tuple(paths)) if paths else None
+
+
+def _find_script_project(script: Path, search_dir: Path | None) -> Project | None:
+    # Such a path could lead out of the project.
+    if script.is_absolute() or ".." in script.parts:
+        return None
+    for entry in (search_dir, *sys.path):
+        if entry is not None:
+            folder = Path(entry).absolute()
+            if (folder / script).is_file():
+                return Project(folder, (folder / script,))
+    return None
+
+
+def _find_specs(name: str, search_dir: Path | None) -> list[ModuleSpec]:
+    """Return the spec of a top-level module, or those of the parts of a namespace package."""
+    importlib.invalidate_caches()
+    local = None
+    if search_dir is not None:
+        local = importlib.machinery.PathFinder.find_spec(name, [str(search_dir.absolute())])
+    if local is not None and local.origin:
+        return [local]
+    on_path = importlib.util.find_spec(name)
+    if on_path is not None and on_path.origin:
+        return [on_path]
+    # As in an import, folders without __init__.py count only if no module has that name.
+    return [spec for spec in (local, on_path) if spec is not None]
 
 
 def find_user_project(entrypoint: str, search_dir: Path | None = None) -> Project | None:
-    """Like `find_project`, but for one of the `FLOWER_ENTRYPOINTS` return the app that it would
-    run, with its ``pyproject.toml``.
+    """Find the project with the user's code, which for a Flower app is not that of the entrypoint.
+
+    For one of the `FLOWER_ENTRYPOINTS`, return the app that it would run, with its
+    ``pyproject.toml`` as the only path. For any other, do what `find_project` does.
     """
     if not entrypoint.startswith(FLOWER_ENTRYPOINTS):
         return find_project(entrypoint, search_dir)
-    for folder in map(Path, sys.path) if search_dir is None else [search_dir]:
+    folders = [Path(entry) for entry in sys.path] if search_dir is None else [search_dir]
+    for folder in folders:
         file = folder.absolute() / "pyproject.toml"
         with suppress(OSError, KeyError, TypeError, tomllib.TOMLDecodeError):
-            if "app" in tomllib.loads(file.read_text("utf-8", "replace"))["tool"]["flwr"]:
+            pyproject = tomllib.loads(file.read_text("utf-8", "replace"))
+            if "app" in pyproject["tool"]["flwr"]:
                 return Project(file.parent, (file,))
     return None
 
 
 def distribution_paths(project: Project) -> list[Path]:
-    """Return the project's top-level module or package, and all others of the distribution that it
-    was installed with.
-    """
-    installed = project.is_installed
-    paths = {
-        path if path.is_dir() or path.parent == project.folder else project.folder / project.name
-        for path in project.paths
-    }
-    for folder in (
-        [project.folder]
-        if installed
-        else map(Path, (*site.getsitepackages(), site.getusersitepackages()))
-    ):
+    """Return the top-level modules and packages of the project, and of its distribution if any."""
+    paths = set()
+    for path in project.paths:
+        if path.is_dir() or path.parent == project.folder:
+            paths.add(path)
+        else:  # a script in a subfolder, such as src/train.py, stands for that folder
+            paths.add(project.folder / project.name)
+
+    # An installed project has its metadata beside it. Any other may be an editable install, whose
+    # metadata is in site-packages, and whose modules are found through `sys.path`.
+    is_editable = not project.is_installed
+    if is_editable:
+        metadata_folders = [Path(entry) for entry in site.getsitepackages()]
+        metadata_folders.append(Path(site.getusersitepackages()))
+        search_dir = None
+    else:
+        metadata_folders = [project.folder]
+        search_dir = project.folder
+
+    names: set[str] = set()
+    for folder in metadata_folders:
         for modules in _read_distributions(
-            folder, strict_fingerprint(folder), editable=not installed
+            folder, strict_fingerprint(folder), editable=is_editable
         ):
-            for other in modules if project.name in modules else ():
-                if (
-                    found := find_project(f"{other}:", project.folder if installed else None)
-                ) is not None:
-                    paths.update(found.paths)
+            if project.name in modules:
+                names |= modules
+    for name in names:
+        sibling = find_project(f"{name}:", search_dir)
+        if sibling is not None:
+            paths.update(sibling.paths)
     return sorted(paths)
 
 
 def foreign_modules(project: Project) -> set[str]:
-    """Return the top-level modules of FedCore and of other distributions that
-    ``pip install --target`` has put into a project's folder.
+    """Return the top-level modules in a project's folder that do not belong to the project.
+
+    These are FedCore, and the distributions that ``pip install --target`` has put there.
     """
-    found = _read_distributions(project.folder, strict_fingerprint(project.folder), editable=False)
-    return {"fedcore"}.union(*(modules for modules in found if project.name not in modules))
+    folder = project.folder
+    foreign = {"fedcore"}
+    for modules in _read_distributions(folder, strict_fingerprint(folder), editable=False):
+        if project.name not in modules:
+            foreign |= modules
+    return foreign
 
 
 @lru_cache(maxsize=16)
 def _read_distributions(folder: Path, _fingerprint: object, *, editable: bool) -> list[set[str]]:
     """Return the top-level modules of each distribution in a folder.
 
-    The record of an editable one does not list its files.
+    The fingerprint is only a key of the cache, so that a changed folder is read again.
     """
-    found = []
-    for file in folder.glob("*.dist-info/top_level.txt" if editable else "*.dist-info/RECORD"):
-        tops = {
-            line.partition(",")[0].partition("/")[0]
-            for line in file.read_text("utf-8", "replace").splitlines()
-        }
-        names = {top.partition(".")[0] for top in tops if "." not in top or is_code(top)}
-        found.append(
-            {
-                name
-                for name in names
-                if name.isidentifier() and name not in {"__pycache__", "fedcore"}
-            }
-        )
-    return found
+    # The record of an editable distribution does not list its files.
+    listing = "top_level.txt" if editable else "RECORD"
+    return [_read_top_level_modules(file) for file in folder.glob(f"*.dist-info/{listing}")]
+
+
+def _read_top_level_modules(listing: Path) -> set[str]:
+    """Return the importable names in a file whose lines are ``NAME`` or ``PATH,HASH,SIZE``."""
+    lines = listing.read_text("utf-8", "replace").splitlines()
+    entries = {line.partition(",")[0].partition("/")[0] for line in lines}
+    modules = set()
+    for entry in entries:
+        name, dot, _ = entry.partition(".")
+        is_package_or_module = not dot or is_code(entry)
+        if is_package_or_module and name.isidentifier():
+            modules.add(name)
+    return modules - {"__pycache__", "fedcore"}

@@ -1,5 +1,6 @@
-"""Seed the global random number generators, so that user code draws the same numbers after a
-restart and in a simulation.
+"""Seed the global random number generators for calls of user code.
+
+That code then draws the same numbers after a restart, and in a simulation.
 
 Seeds normally follow from the job's seed, which is public. That would undo differential privacy in
 libraries that draw their noise from these generators, because anyone could repeat the noise and
@@ -31,9 +32,10 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 _NOISE_LIBRARIES = ("flwr", "opacus")
-_TORCH_WORDS = slice(24, 24 + 8 * 624)
-"""Bytes of the state of PyTorch's CPU generator that hold the Mersenne Twister's 624 words, each
-stored in 64 bits."""
+_TWISTER_WORDS = 624
+"""The state of a Mersenne Twister has this many words of 32 bits."""
+_TORCH_WORDS = slice(24, 24 + 8 * _TWISTER_WORDS)
+"""The bytes in the state of PyTorch's CPU generator that hold these words, each in 64 bits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +49,7 @@ class SeedSecret:
 
 
 def draws_privacy_noise() -> bool:
-    """Return whether this process has imported a library that draws noise for differential privacy
-    from the global generators.
-    """
+    """Return whether an imported library may draw privacy noise from the global generators."""
     return any(name in sys.modules for name in _NOISE_LIBRARIES)
 
 
@@ -60,8 +60,9 @@ def seeded(
     inputs: Sequence[object] = (),
     is_setup: bool = False,
 ) -> Iterator[None]:
-    """Seed the global generators of Python, numpy and PyTorch for a call of user code, even if only
-    that call imports PyTorch.
+    """Seed the global generators of Python, numpy and PyTorch for a call of user code.
+
+    PyTorch is seeded even if only that call imports it.
 
     Parameters
     ----------
@@ -82,16 +83,18 @@ def seeded(
 
 @contextmanager
 def publicly_seeded(seed: int) -> Iterator[None]:
-    """Seed the generators with exactly this integer, for a block that must draw the same numbers in
-    every worker, whatever it imports.
+    """Seed the generators with exactly this integer, whatever the block imports.
+
+    This is for a block that must draw the same numbers in every worker.
     """
     with _Seeder(seed).active():
         yield
 
 
 def seed_generators(seed: int) -> None:
-    """Seed the global generators of Python, numpy and, if it has been imported, PyTorch with an
-    integer from 0 to 2**64 - 1.
+    """Seed the global generators of Python, numpy and, if it has been imported, PyTorch.
+
+    The seed is an integer from 0 to 2**64 - 1.
     """
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002 - the generator that tasks and libraries draw from by default
@@ -99,9 +102,7 @@ def seed_generators(seed: int) -> None:
 
 
 def reseed(*parts: object, inputs: Sequence[object] = ()) -> None:
-    """Seed the generators as a nested `seeded` block would, for code that is not in a call
-    of ours.
-    """
+    """Seed the generators as a nested `seeded` block would, where no block can enclose the code."""
     _Seeder.for_call(parts, current_secret(), inputs).seed()
 
 
@@ -112,8 +113,9 @@ def current_secret() -> SeedSecret | None:
 
 
 def restore_secret_seed() -> bool:
-    """Seed the generators again if the enclosing `seeded` block needs a secret seed, and return
-    whether it does.
+    """Reset the generators to the secret seed of the enclosing `seeded` block.
+
+    Return False, and change nothing, if there is no such block or its seed is public.
     """
     seeder = _SEEDER.get()
     if seeder is None or not seeder.is_secret:
@@ -130,15 +132,18 @@ class _Seeder(MetaPathFinder):
 
     def __init__(
         self,
-        public: int,
+        public_seed: int,
         secret: SeedSecret | None = None,
         inputs: Sequence[object] = (),
         *,
         is_setup: bool = False,
     ) -> None:
-        self._public, self.secret, self._inputs, self._is_setup = public, secret, inputs, is_setup
-        self._key: bytes | None = None
-        """The secret seed, once it is in use."""
+        self._public_seed = public_seed
+        self.secret = secret
+        self._inputs = inputs
+        self._is_setup = is_setup
+        self._secret_seed: bytes | None = None
+        """None as long as the public seed is in use."""
 
     @classmethod
     def for_call(
@@ -149,16 +154,14 @@ class _Seeder(MetaPathFinder):
         *,
         is_setup: bool = False,
     ) -> Self:
+        """Return the seeder of the call that ``parts`` identify. See `seeded` for the arguments."""
         name = "".join(f"{part}:" for part in parts)
-        return cls(
-            int.from_bytes(hashlib.sha256(name.encode()).digest()[:8]),
-            secret,
-            [name, *inputs],
-            is_setup=is_setup,
-        )
+        public_seed = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8])
+        return cls(public_seed, secret, [name, *inputs], is_setup=is_setup)
 
     @contextmanager
     def active(self) -> Iterator[None]:
+        """Seed the generators, and watch the imports within the block."""
         self.seed()
         token = _SEEDER.set(self)
         sys.meta_path.insert(0, self)
@@ -170,55 +173,66 @@ class _Seeder(MetaPathFinder):
 
     @property
     def is_secret(self) -> bool:
-        return self.secret is not None and (
-            self.secret.always or (not self._is_setup and draws_privacy_noise())
-        )
+        """Whether the call needs a secret seed, given what has been imported so far."""
+        if self.secret is None:
+            return False
+        if self.secret.always:
+            return True
+        return not self._is_setup and draws_privacy_noise()
 
     def seed(self) -> None:
-        if self._key is None and self.secret is not None and self.is_secret:
-            self._key = _digest([self.secret.read(), *self._inputs])
-        if self._key is None:
-            seed_generators(self._public)
+        """Seed all generators: with the secret seed from the moment that the call needs it."""
+        if self._secret_seed is None and self.is_secret:
+            assert self.secret is not None
+            self._secret_seed = _digest([self.secret.read(), *self._inputs])
+        if self._secret_seed is None:
+            seed_generators(self._public_seed)
             return
         random.seed(self._derive("random", 32))
         np.random.seed(np.frombuffer(self._derive("numpy", 32), "<u4"))  # noqa: NPY002 - an integer would have only 32 bits
         self._seed_torch()
 
     def _derive(self, purpose: str, size: int) -> bytes:
-        assert self._key is not None
-        return hashlib.shake_256(self._key + purpose.encode()).digest(size)
+        """Return ``size`` bytes that follow from the secret seed, and differ for each purpose."""
+        assert self._secret_seed is not None
+        return hashlib.shake_256(self._secret_seed + purpose.encode()).digest(size)
 
     def _seed_torch(self) -> None:
-        _seed_torch(self._public if self._key is None else int.from_bytes(self._derive("gpu", 8)))
-        # Its CPU generator has used only 32 bits of that.
-        if self._key is not None and (torch := sys.modules.get("torch")) is not None:
-            state = torch.default_generator.get_state()
-            state.numpy()[_TORCH_WORDS].view(np.uint64)[:] = np.frombuffer(
-                self._derive("torch", 4 * 624), "<u4"
-            )
-            torch.default_generator.set_state(state)
+        torch = sys.modules.get("torch")
+        if torch is None:
+            return
+        if self._secret_seed is None:
+            _seed_torch(self._public_seed)
+            return
+        _seed_torch(int.from_bytes(self._derive("gpu", 8)))
+
+        # The CPU generator has used only 32 bits of that seed, so replace its whole state.
+        words = np.frombuffer(self._derive("torch", 4 * _TWISTER_WORDS), "<u4")
+        state = torch.default_generator.get_state()
+        state.numpy()[_TORCH_WORDS].view(np.uint64)[:] = words
+        torch.default_generator.set_state(state)
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        """Arrange to seed again right after PyTorch or a noise library has been imported."""
+        if fullname != "torch" and fullname not in _NOISE_LIBRARIES:
+            return None
         # Return the spec even if this seeder has nothing to do, so that the seeder of an enclosing
         # block does not see the import.
-        spec = (
-            PathFinder.find_spec(fullname, path, target)
-            if fullname in {"torch", *_NOISE_LIBRARIES}
-            else None
-        )
-        if spec is not None and spec.loader is not None and spec.origin is not None:
-            execute = spec.loader.exec_module
+        spec = PathFinder.find_spec(fullname, path, target)
+        if spec is None or spec.loader is None or spec.origin is None:
+            return spec
+        execute = spec.loader.exec_module
 
-            def exec_module(module: ModuleType) -> None:
-                execute(module)
-                if fullname == "torch":
-                    self._seed_torch()
-                elif self._key is None and self.is_secret:
-                    self.seed()
+        def execute_and_seed(module: ModuleType) -> None:
+            execute(module)
+            if fullname == "torch":
+                self._seed_torch()
+            elif self._secret_seed is None and self.is_secret:
+                self.seed()
 
-            spec.loader.exec_module = exec_module  # type: ignore[method-assign]  # the loader was made for this one import
+        spec.loader.exec_module = execute_and_seed  # type: ignore[method-assign]  # the loader was made for this one import
         return spec
 
 
@@ -226,33 +240,36 @@ _SEEDER: ContextVar[_Seeder | None] = ContextVar("seeder", default=None)
 
 
 def _digest(values: Sequence[object]) -> bytes:
+    """Hash the hashes of the values, so that the borders between them count."""
     total = hashlib.sha256()
     for value in values:
         if isinstance(value, dict):
             total.update(_digest_arrays(value))
+        elif isinstance(value, bytes | bytearray | memoryview):
+            total.update(hashlib.sha256(value).digest())
         else:
-            total.update(
-                hashlib.sha256(
-                    value
-                    if isinstance(value, bytes | bytearray | memoryview)
-                    else repr(value).encode()
-                ).digest()
-            )
+            total.update(hashlib.sha256(repr(value).encode()).digest())
     return total.digest()
 
 
 def _digest_arrays(arrays: Mapping[str, NDArray[Any]]) -> bytes:
-    named = ((name, np.asarray(arrays[name])) for name in sorted(arrays))
-    return _digest(
-        [_digest([name, array.dtype.str, array.shape, array.tobytes()]) for name, array in named]
-    )
+    digests = []
+    for name in sorted(arrays):
+        array = np.asarray(arrays[name])
+        digests.append(_digest([name, array.dtype.str, array.shape, array.tobytes()]))
+    return _digest(digests)
 
 
 def _seed_torch(seed: int) -> None:
-    if (torch := sys.modules.get("torch")) is not None:
-        # Without a GPU, `torch.manual_seed` takes as long as a small batch, because it records a
+    torch = sys.modules.get("torch")
+    if torch is None:
+        return
+    if _has_gpu(torch):
+        torch.manual_seed(seed)
+    else:
+        # Here `torch.manual_seed` would take as long as a small batch, because it records a
         # traceback for the GPU's later start.
-        (torch if _has_gpu(torch) else torch.default_generator).manual_seed(seed)
+        torch.default_generator.manual_seed(seed)
 
 
 @cache

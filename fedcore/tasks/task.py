@@ -56,8 +56,9 @@ class Task(Protocol):
     """
 
     def samples(self) -> int | None:
-        """Return the number of this worker's training samples, or None if only `Trained.samples`
-        can tell.
+        """Return the number of this worker's training samples.
+
+        Return None if it is not known before training; `Trained.samples` then gives it.
         """
         ...
 
@@ -102,8 +103,9 @@ class Evaluates(Protocol):
     """Optional methods of a task, to evaluate the global model."""
 
     def eval_samples(self) -> int | None:
-        """Return the number of this worker's validation samples, or None if only
-        `Evaluated.samples` can tell.
+        """Return the number of this worker's validation samples.
+
+        Return None if it is not known before an evaluation; `Evaluated.samples` then gives it.
         """
         ...
 
@@ -175,15 +177,13 @@ class HasRoles(Protocol):
 
 
 class HasFingerprint(Protocol):
-    """An optional method of a task that needs more than the weights to be the same on
-    all workers.
-    """
+    """An optional method of a task whose workers must agree on more than the weights."""
 
     def fingerprint(self) -> str:
-        """Return a hash of what must be the same and is not sent, up to 128 characters; an empty
-        string is not compared.
+        """Return a hash, of up to 128 characters, of what all workers must have but is not sent.
 
-        A worker whose hash differs from that of the first one is refused.
+        A worker whose hash differs from that of the first one is refused. An empty string is not
+        compared.
         """
         ...
 
@@ -192,8 +192,9 @@ class TrainsPrivately(Protocol):
     """An optional method of a task that can take part in a job with ``spec.privacy``."""
 
     def private_batch_size(self) -> int:
-        """Return the expected batch size, which promises that ``train`` follows `Work.private`, or
-        0 if it does not.
+        """Return the expected batch size, or 0 if ``train`` is not private.
+
+        A positive number promises that ``train`` follows `Work.private`.
         """
         ...
 
@@ -212,13 +213,14 @@ class HasPatients(Protocol):
         ...
 
     def eval_patients(self) -> ArrayLike | None:
-        """Return the same for the validation samples. Needed only with ``privacy.metrics``."""
+        """Return the patient of each validation sample. Needed only with ``privacy.metrics``."""
         ...
 
 
 class EvaluatesRecords(Protocol):
-    """An optional method of a private task, which jobs with ``privacy.metrics`` call instead of
-    `Evaluates.evaluate`.
+    """An optional method of a private task, for metrics with differential privacy.
+
+    Jobs with ``privacy.metrics`` call it instead of `Evaluates.evaluate`.
     """
 
     def evaluate_records(self, weights: Weights) -> Mapping[str, ArrayLike]:
@@ -239,9 +241,7 @@ class EvaluatesRecords(Protocol):
 
 
 class PoolsData(Protocol):
-    """An optional method of a task, with which a simulation trains on the pooled data
-    (``evaluation.baselines``).
-    """
+    """An optional method of a task, for the pooled baseline (``evaluation.baselines``)."""
 
     def pool(self, others: Sequence[Any]) -> None:
         """Add the training data of the other clients' tasks to this task's own.
@@ -381,8 +381,9 @@ def creating_task(context: Context) -> Iterator[None]:
 
 
 def current_context() -> Context | None:
-    """Return the context of the task that is being created, for classes such as `TorchTask`; None
-    outside of a worker's entrypoint.
+    """Return the context of the task that is being created; None outside of an entrypoint.
+
+    Classes such as `TorchTask` use it, so that users need not pass the context on.
     """
     return _current.get()
 
@@ -485,21 +486,18 @@ class Evaluated:
     independent: bool = field(default=True, repr=False)
 
     def __post_init__(self) -> None:
-        given = {
-            name: value for name, value in self.metrics.items() if isinstance(value, Statistic)
-        }
-        if given:
-            values = {
-                name: value.value() if name in given else value
-                for name, value in self.metrics.items()
-            }
-            object.__setattr__(
-                self,
-                "metrics",
-                {
-                    name: value
-                    for name, value in values.items()
-                    if value is not None or name not in given
-                },
-            )
-            object.__setattr__(self, "statistics", self.statistics | given)
+        """Move the statistics out of ``metrics``, and leave their values in their place."""
+        statistics = {}
+        values = {}
+        for name, metric in self.metrics.items():
+            if isinstance(metric, Statistic):
+                statistics[name] = metric
+                value = metric.value()
+                if value is not None:
+                    values[name] = value
+            else:
+                values[name] = metric
+        if statistics:
+            # The class is frozen.
+            object.__setattr__(self, "metrics", values)
+            object.__setattr__(self, "statistics", self.statistics | statistics)

@@ -37,21 +37,23 @@ def test_floating_point_and_exact_arithmetic_agree():
     source = np.random.default_rng(0).bytes
     block = source(8 * 100)
     exact = [
-        poisson_sampling._resolve(int(word) >> 11, 0.001, 2000, source)
+        poisson_sampling._settle_gap(int(word) >> 11, 0.001, 2000, source)
         for word in np.frombuffer(block, "<u8")
     ]
-    assert poisson_sampling._gaps(100, 0.001, 2000, lambda _count: block).tolist() == exact
+    assert poisson_sampling._draw_gaps(100, 0.001, 2000, lambda _count: block).tolist() == exact
 
 
 def test_further_bits_decide_a_gap_between_two_integers():
     # The gap is 0 if U > 1 - rate, which holds in the upper quarter of the last interval of 53
     # bits.
-    gaps = poisson_sampling._gaps(
+    gaps = poisson_sampling._draw_gaps(
         200, 2.0**-55, 1, starting_with(2**53 - 1, np.random.default_rng(0).bytes)
     )
     assert stats.binomtest(int((gaps == 0).sum()), 200, 1 / 4).pvalue > 0.001
 
 
 def test_gaps_go_beyond_what_53_bits_can_express():
-    gaps = poisson_sampling._gaps(100, 0.5, 1000, starting_with(0, np.random.default_rng(0).bytes))
+    gaps = poisson_sampling._draw_gaps(
+        100, 0.5, 1000, starting_with(0, np.random.default_rng(0).bytes)
+    )
     assert gaps.min() == 53 < gaps.max() < 80

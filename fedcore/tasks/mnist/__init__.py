@@ -30,9 +30,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> Any:
-        """Import PyTorch only when its task is used: that takes seconds, and it may not be
-        installed.
-        """
+        """Import PyTorch only when its task is used: it is slow to import, and may be missing."""
         if name == "task":
             from fedcore.tasks.mnist.cnn import task
 

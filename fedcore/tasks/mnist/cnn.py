@@ -1,5 +1,7 @@
-"""The MNIST task with PyTorch: two convolutions and two linear layers, 21,840 parameters, as in
-PyTorch's MNIST example.
+"""The MNIST task with PyTorch.
+
+The network is that of PyTorch's MNIST example: two convolutions and two linear layers, with 21,840
+parameters.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from __future__ import annotations
 import fcntl
 import gzip
 import math
+import struct
 import zlib
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -37,7 +38,11 @@ SHIPPED_FILE = Path(__file__).parent / "data" / "mnist-subset.npz"
 """12,000 training and 2,000 test images; see the README beside it."""
 
 _TRAINING_IMAGES = {"shipped": 12_000, "full": 60_000}
-_FILES = {"train": "train-{}-ubyte", "test": "t10k-{}-ubyte"}
+_TRAIN_IMAGES = "train-images-idx3-ubyte"
+_TRAIN_LABELS = "train-labels-idx1-ubyte"
+_TEST_IMAGES = "t10k-images-idx3-ubyte"
+_TEST_LABELS = "t10k-labels-idx1-ubyte"
+_IDX_UNSIGNED_BYTE = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,8 +108,13 @@ def load_mnist(dataset: str = "shipped", data_dir: Path | None = None) -> Mnist:
                 Digits(arrays["train_images"], arrays["train_labels"]),
                 Digits(arrays["test_images"], arrays["test_labels"]),
             )
-    files = _find_files(_download() if data_dir is None else data_dir)
-    return Mnist(_read_digits(files, "train"), _read_digits(files, "test"))
+    if data_dir is None:
+        data_dir = _download()
+    files = _find_files(data_dir)
+    return Mnist(
+        _read_digits(files[_TRAIN_IMAGES], files[_TRAIN_LABELS]),
+        _read_digits(files[_TEST_IMAGES], files[_TEST_LABELS]),
+    )
 
 
 def count_training_images(dataset: str = "shipped", data_dir: Path | None = None) -> int:
@@ -117,26 +127,23 @@ def count_training_images(dataset: str = "shipped", data_dir: Path | None = None
     """
     if dataset == "shipped" or data_dir is None:
         return _TRAINING_IMAGES[dataset]
-    return len(_read_idx(_find_files(data_dir)["train labels-idx1"], 1))
+    files = _find_files(data_dir)
+    return len(_read_idx(files[_TRAIN_LABELS], rank=1))
 
 
 def _find_files(folder: Path) -> dict[str, Path]:
-    """Return the paths of the four files, by dataset and content."""
-    files: dict[str, Path] = {}
+    """Return the paths of the four files by their standard names."""
+    files = {}
     missing = []
-    for part, pattern in _FILES.items():
-        for content in ("images-idx3", "labels-idx1"):
-            name = pattern.format(content)
-            candidates = [
-                below / file
-                for below in (folder, folder / "MNIST" / "raw")
-                for file in (name, f"{name}.gz")
-            ]
-            found = next((path for path in candidates if path.is_file()), None)
-            if found is None:
-                missing.append(name)
-            else:
-                files[f"{part} {content}"] = found
+    raw_folder = folder / "MNIST" / "raw"  # where torchvision puts them
+    for name in (_TRAIN_IMAGES, _TRAIN_LABELS, _TEST_IMAGES, _TEST_LABELS):
+        gzipped = f"{name}.gz"
+        for path in (folder / name, folder / gzipped, raw_folder / name, raw_folder / gzipped):
+            if path.is_file():
+                files[name] = path
+                break
+        if name not in files:
+            missing.append(name)
     if missing:
         raise MnistFilesError(
             f"the full MNIST dataset is not in {folder}: missing {', '.join(missing)} (also "
@@ -146,36 +153,38 @@ def _find_files(folder: Path) -> dict[str, Path]:
     return files
 
 
-def _read_digits(files: dict[str, Path], part: str) -> Digits:
-    path = files[f"{part} images-idx3"]
-    images, labels = _read_idx(path, 3), _read_idx(files[f"{part} labels-idx1"], 1)
+def _read_digits(image_file: Path, label_file: Path) -> Digits:
+    images = _read_idx(image_file, rank=3)
+    labels = _read_idx(label_file, rank=1)
     if len(images) != len(labels) or images.shape[1:] != (28, 28) or labels.max(initial=0) > 9:
         raise MnistFilesError(
-            f"{path}: images of shape {images.shape} do not match {len(labels)} labels; expected "
-            "28 x 28 images, labels from 0 to 9"
+            f"{image_file}: images of shape {images.shape} do not match {len(labels)} labels; "
+            "expected 28 x 28 images, labels from 0 to 9"
         )
     return Digits(images, labels)
 
 
 def _read_idx(path: Path, rank: int) -> NDArray[np.uint8]:
-    """Read an IDX file of unsigned bytes with ``rank`` dimensions; a name that ends in ``.gz`` is
-    decompressed.
-    """
+    """Read an IDX file of unsigned bytes with ``rank`` dimensions, which may be compressed."""
     raw = path.read_bytes()
     if path.suffix == ".gz":
         try:
             raw = gzip.decompress(raw)
         except (OSError, EOFError, zlib.error) as error:
             raise MnistFilesError(f"{path}: not a complete gzip file: {error}") from error
-    header = 4 + 4 * rank
-    if len(raw) < header or raw[:4] != bytes([0, 0, 8, rank]):
+
+    # The header has four bytes that give the type and the rank, and four for each dimension.
+    magic = bytes([0, 0, _IDX_UNSIGNED_BYTE, rank])
+    header_size = len(magic) + 4 * rank
+    if len(raw) < header_size or not raw.startswith(magic):
         raise MnistFilesError(f"{path}: not an IDX file of unsigned bytes with {rank} dimensions")
-    shape = tuple(int.from_bytes(raw[start : start + 4], "big") for start in range(4, header, 4))
-    if len(raw) - header != math.prod(shape):
+    shape = struct.unpack_from(f">{rank}I", raw, len(magic))
+    data_size = len(raw) - header_size
+    if data_size != math.prod(shape):
         raise MnistFilesError(
-            f"{path}: {len(raw) - header} bytes of data, expected {math.prod(shape)} by the header"
+            f"{path}: {data_size} bytes of data, expected {math.prod(shape)} by the header"
         )
-    return np.frombuffer(raw, np.uint8, offset=header).reshape(shape)
+    return np.frombuffer(raw, np.uint8, offset=header_size).reshape(shape)
 
 
 def _download() -> Path:
@@ -191,6 +200,7 @@ def _download() -> Path:
     try:
         with _locked(folder.with_suffix(".lock")):
             if not _is_complete(folder):
+                # The folder gets its name only when it is complete.
                 with TemporaryDirectory(prefix="fedcore-mnist-", dir=folder.parent) as temporary:
                     MNIST(temporary, train=True, download=True)
                     rmtree(folder, ignore_errors=True)  # an incomplete download

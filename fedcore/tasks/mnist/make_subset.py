@@ -1,5 +1,6 @@
-"""Create ``data/mnist-subset.npz`` from the full dataset: ``python -m
-fedcore.tasks.mnist.make_subset FOLDER [OUTPUT]``.
+"""Create ``data/mnist-subset.npz`` from the full dataset.
+
+Usage: ``python -m fedcore.tasks.mnist.make_subset FOLDER [OUTPUT]``
 
 FOLDER contains the four original files. Each class has the same proportion in the subset as in the
 full set, to within one image. The images are in random order; a fixed seed gives the same subset
@@ -14,13 +15,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore.tasks.mnist.dataset import SHIPPED_FILE, Digits, load_mnist
+from fedcore.tasks.mnist.dataset import SHIPPED_FILE, load_mnist
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-TRAIN, TEST, SEED = 12_000, 2_000, 20_240_101
+_TRAIN_IMAGES = 12_000
+_TEST_IMAGES = 2_000
+_SEED = 20_240_101
 
 
 def main(arguments: list[str]) -> int:
@@ -29,8 +32,9 @@ def main(arguments: list[str]) -> int:
         print("usage: python -m fedcore.tasks.mnist.make_subset FOLDER [OUTPUT]", file=sys.stderr)
         return 2
     full = load_mnist("full", Path(arguments[0]))
-    state = np.random.RandomState(SEED)
-    train, test = _subset(full.train, TRAIN, state), _subset(full.test, TEST, state)
+    state = np.random.RandomState(_SEED)
+    train = full.train.take(choose_stratified(full.train.labels, _TRAIN_IMAGES, state))
+    test = full.test.take(choose_stratified(full.test.labels, _TEST_IMAGES, state))
     output = Path(arguments[1]) if len(arguments) == 2 else SHIPPED_FILE
     np.savez_compressed(
         output,
@@ -43,23 +47,19 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def _subset(digits: Digits, size: int, state: np.random.RandomState) -> Digits:
-    return digits.take(choose_stratified(digits.labels, size, state))
-
-
 def choose_stratified(
     labels: NDArray[np.uint8], size: int, state: np.random.RandomState
 ) -> NDArray[np.int64]:
-    """Return a stratified random sample for integer ``labels`` of shape (n,), as int64 indices of
-    shape (size,).
+    """Return a random sample in which the classes keep their proportions.
 
-    Classes keep their original proportions (largest remainder method).
+    ``labels`` are integers of shape (n,). The result is int64 indices of shape (size,).
     """
-    counts = np.bincount(labels)
-    exact = counts * size / len(labels)
-    quotas = np.floor(exact).astype(np.int64)
-    for label in np.argsort(quotas - exact, kind="stable")[: size - int(quotas.sum())]:
-        quotas[label] += 1
+    # Round the quotas down, and give the places that are left to the largest remainders.
+    exact_quotas = np.bincount(labels) * size / len(labels)
+    quotas = np.floor(exact_quotas).astype(np.int64)
+    remainders = exact_quotas - quotas
+    places_left = size - int(quotas.sum())
+    quotas[np.argsort(-remainders, kind="stable")[:places_left]] += 1
     chosen = [
         state.permutation(np.flatnonzero(labels == label))[:quota]
         for label, quota in enumerate(quotas)

@@ -1,5 +1,4 @@
-"""The MNIST task with only numpy: 784 inputs, 64 ReLU units and 10 outputs, trained by stochastic
-gradient descent.
+"""The MNIST task with only numpy: a perceptron with 784 inputs, 64 ReLU units and 10 outputs.
 
 For machines without PyTorch, and for tests: a worker starts in a fraction of a second.
 """
@@ -26,7 +25,9 @@ if TYPE_CHECKING:
 
 Floats = NDArray[np.float32]
 
-_INPUTS, _HIDDEN, _CLASSES = 784, 64, 10
+_INPUTS = 784
+_HIDDEN = 64
+_CLASSES = 10
 _EVAL_BATCH_SIZE = 1000
 
 
@@ -50,7 +51,8 @@ def numpy_task(context: Context) -> DigitsPerceptron:
         A parameter is unknown or out of bounds, or the files of the full dataset are missing.
     """
     settings = read_settings(context, learning_rate=0.1, momentum=0.9)
-    return DigitsPerceptron(settings, *load_shares(context, settings), private=context.private)
+    train, validation = load_shares(context, settings)
+    return DigitsPerceptron(settings, train, validation, private=context.private)
 
 
 class DigitsPerceptron:
@@ -83,20 +85,20 @@ class DigitsPerceptron:
         return self._settings.batch_size if self._private else 0
 
     def initial_weights(self, seed: int) -> Weights:
-        """Return zero biases and He-initialized weights (He et al. 2015, arXiv:1502.01852, section
-        2.2).
+        """Return zero biases and He-initialized weights (arXiv:1502.01852, section 2.2).
 
         The arrays are float32, with the shapes listed in the class docstring.
         """
-        state = np.random.RandomState(seed)
+        generator = np.random.RandomState(seed)
+
+        def he_normal(inputs: int, outputs: int) -> Floats:
+            matrix = generator.standard_normal((inputs, outputs)) * np.sqrt(2 / inputs)
+            return np.asarray(matrix, np.float32)
+
         return {
-            "hidden.weight": (
-                state.standard_normal((_INPUTS, _HIDDEN)) * np.sqrt(2 / _INPUTS)
-            ).astype(np.float32),
+            "hidden.weight": he_normal(_INPUTS, _HIDDEN),
             "hidden.bias": np.zeros(_HIDDEN, np.float32),
-            "output.weight": (
-                state.standard_normal((_HIDDEN, _CLASSES)) * np.sqrt(2 / _HIDDEN)
-            ).astype(np.float32),
+            "output.weight": he_normal(_HIDDEN, _CLASSES),
             "output.bias": np.zeros(_CLASSES, np.float32),
         }
 
@@ -105,32 +107,50 @@ class DigitsPerceptron:
 
         Shapes and dtypes are those of `initial_weights`.
         """
-        rate = np.float32(self._settings.learning_rate)
-        momentum, mu = np.float32(self._settings.momentum), np.float32(self._settings.proximal_mu)
-        new = {name: np.array(value, np.float32) for name, value in weights.items()}
-        velocity = {name: np.zeros_like(value) for name, value in new.items()}
-        batches = work.private or Batches(
-            self.samples(), self._settings.batch_size, work.epochs, work.seed
-        )
-        loss_sum, samples = 0.0, 0
+        trained = {name: np.array(value, np.float32) for name, value in weights.items()}
+        velocity = {name: np.zeros_like(value) for name, value in trained.items()}
+        batches: Batches | PrivateSteps
+        if work.private is None:
+            batches = Batches(self.samples(), self._settings.batch_size, work.epochs, work.seed)
+        else:
+            batches = work.private
+
+        loss_sum = 0.0
+        samples = 0
         for done, indices in enumerate(batches, 1):
-            loss, gradients = _gradients(
-                new, self._images[indices], self._labels[indices], work.private
-            )
-            for name, gradient in gradients.items():
-                # FedProx adds the gradient of mu/2 * |w - base|^2: Li et al. 2020,
-                # arXiv:1812.06127, section 3.
-                full = gradient + mu * (new[name] - weights[name]) if mu else gradient
-                velocity[name] = momentum * velocity[name] + full
-                new[name] -= rate * velocity[name]
-            loss_sum += loss * len(indices)
-            samples += len(indices)
+            images = self._images[indices]
+            labels = self._labels[indices]
+            if work.private is None:
+                loss, gradients = _gradients(trained, images, labels)
+                loss_sum += loss * len(indices)
+                samples += len(indices)
+            else:
+                gradients = _private_gradients(trained, images, labels, work.private)
+            self._step(trained, velocity, gradients, global_weights=weights)
             work.report(done / len(batches))
             if work.superseded():
                 break
-        return Trained(
-            dict(new), self.samples(), None if work.private else _finite(loss_sum / samples)
-        )
+
+        # The loss has no noise, so private training does not report it.
+        if work.private is not None:
+            return Trained(trained, self.samples())
+        return Trained(trained, self.samples(), _finite(loss_sum / samples))
+
+    def _step(
+        self, weights: Weights, velocity: Weights, gradients: Weights, global_weights: Weights
+    ) -> None:
+        """Update ``weights`` and ``velocity`` by one step of SGD with momentum."""
+        rate = np.float32(self._settings.learning_rate)
+        momentum = np.float32(self._settings.momentum)
+        mu = np.float32(self._settings.proximal_mu)
+        for name, loss_gradient in gradients.items():
+            gradient = loss_gradient
+            if mu:
+                # FedProx adds the gradient of mu/2 * |w - w_global|^2: Li et al. 2020,
+                # arXiv:1812.06127, section 3.
+                gradient = gradient + mu * (weights[name] - global_weights[name])
+            velocity[name] = momentum * velocity[name] + gradient
+            weights[name] -= rate * velocity[name]
 
     def eval_samples(self) -> int:
         """Return the number of this worker's test images."""
@@ -141,33 +161,32 @@ class DigitsPerceptron:
 
         ``weights`` has the shapes and dtypes of `initial_weights`.
         """
-        digits = self._validation
-        predicted, losses = [], []
-        for start in range(0, len(digits), _EVAL_BATCH_SIZE):
-            labels = digits.labels[start : start + _EVAL_BATCH_SIZE]
-            _hidden, scores = _forward(
-                weights, _scale(digits.images[start : start + _EVAL_BATCH_SIZE])
-            )
-            predicted.append(scores.argmax(1))
-            losses.append(_cross_entropy(scores, labels))
-        if not len(digits):
+        labels = self._validation.labels
+        if len(labels) == 0:
             return Evaluated(0)
-        return Evaluated(
-            len(digits),
-            {
-                "accuracy": accuracy(digits.labels, np.concatenate(predicted)),
-                "loss": mean(np.concatenate(losses)),
-            },
-        )
+        scores = self._validation_scores(weights)
+        metrics = {
+            "accuracy": accuracy(labels, scores.argmax(1)),
+            "loss": mean(_cross_entropy(scores, labels)),
+        }
+        return Evaluated(len(labels), metrics)
 
     def evaluate_records(self, weights: Weights) -> dict[str, NDArray[Any]]:
-        """Return whether each test image is classified correctly (bool) and its cross-entropy
-        (float32), each of shape (images,).
+        """Return whether each test image is classified correctly, and its cross-entropy.
+
+        The arrays are bool and float32, of shape (images,).
         """
-        images, labels = self._validation.images, self._validation.labels
-        batches = np.split(images, range(_EVAL_BATCH_SIZE, len(images), _EVAL_BATCH_SIZE))
-        scores = np.concatenate([_forward(weights, _scale(batch))[1] for batch in batches])
+        labels = self._validation.labels
+        scores = self._validation_scores(weights)
         return {"accuracy": scores.argmax(1) == labels, "loss": _cross_entropy(scores, labels)}
+
+    def _validation_scores(self, weights: Weights) -> Floats:
+        images = self._validation.images
+        scores = []
+        for batch in np.split(images, range(_EVAL_BATCH_SIZE, len(images), _EVAL_BATCH_SIZE)):
+            _hidden, batch_scores = _forward(weights, _scale(batch))
+            scores.append(batch_scores)
+        return np.concatenate(scores)
 
 
 def _scale(images: NDArray[np.uint8]) -> Floats:
@@ -175,6 +194,7 @@ def _scale(images: NDArray[np.uint8]) -> Floats:
 
 
 def _forward(weights: Weights, images: Floats) -> tuple[Floats, Floats]:
+    """Return the activations of the hidden layer, and the scores of the classes."""
     hidden: Floats = np.maximum(images @ weights["hidden.weight"] + weights["hidden.bias"], 0)
     return hidden, hidden @ weights["output.weight"] + weights["output.bias"]
 
@@ -186,46 +206,75 @@ def _cross_entropy(scores: Floats, labels: NDArray[np.uint8]) -> Floats:
 
 
 def _gradients(
-    weights: Weights, images: Floats, labels: NDArray[np.uint8], private: PrivateSteps | None = None
+    weights: Weights, images: Floats, labels: NDArray[np.uint8]
 ) -> tuple[float, Weights]:
-    """Return a batch's mean cross-entropy and its gradient per tensor.
-
-    With ``private``, return NaN and the noisy gradient.
-    """
+    """Return a batch's mean cross-entropy, and its gradient for each tensor."""
     hidden, scores = _forward(weights, images)
-    error = np.exp(scores - scores.max(1, keepdims=True))
-    error /= error.sum(1, keepdims=True)
-    error[np.arange(len(labels)), labels] -= 1
-    if private is None:
-        error /= np.float32(len(labels))
-    back = (error @ weights["output.weight"].T) * (hidden > 0)
-    if private is not None:
-        # A linear layer's per-sample gradient is an outer product, so its norm is a product of
-        # norms: Goodfellow 2015, arXiv:1510.01799.
-        first, second = (
-            (np.square(inputs, dtype=np.float64).sum(1) + 1)
-            * np.square(errors, dtype=np.float64).sum(1)
-            for inputs, errors in ((images, back), (hidden, error))
-        )
-        factors = private.clip_factors(np.sqrt(first + second))
-        kept = factors > 0
-        images, hidden, back, error = (
-            images[kept],
-            hidden[kept],
-            back[kept] * factors[kept, None],
-            error[kept] * factors[kept, None],
-        )
-    gradients = {
-        "hidden.weight": images.T @ back,
-        "hidden.bias": back.sum(0),
-        "output.weight": hidden.T @ error,
-        "output.bias": error.sum(0),
+    output_errors = _output_errors(scores, labels) / np.float32(len(labels))
+    hidden_errors = _hidden_errors(weights, hidden, output_errors)
+    loss = float(_cross_entropy(scores, labels).mean())
+    return loss, _sum_gradients(images, hidden_errors, hidden, output_errors)
+
+
+def _private_gradients(
+    weights: Weights, images: Floats, labels: NDArray[np.uint8], steps: PrivateSteps
+) -> Weights:
+    """Return the noisy mean of the clipped per-sample gradients of a batch."""
+    hidden, scores = _forward(weights, images)
+    output_errors = _output_errors(scores, labels)
+    hidden_errors = _hidden_errors(weights, hidden, output_errors)
+    squared_norms = _squared_norms(images, hidden_errors) + _squared_norms(hidden, output_errors)
+    factors = steps.clip_factors(np.sqrt(squared_norms))
+
+    # Scaling a record's errors scales its gradient. Leave skipped records out, because 0 times NaN
+    # would reveal them.
+    included = factors > 0
+    scales = factors[included, None]
+    sums = _sum_gradients(
+        images[included],
+        hidden_errors[included] * scales,
+        hidden[included],
+        output_errors[included] * scales,
+    )
+    means = steps.noisy_mean(sums)
+    return {name: gradient.astype(np.float32) for name, gradient in means.items()}
+
+
+def _output_errors(scores: Floats, labels: NDArray[np.uint8]) -> Floats:
+    """Return the gradient of each sample's loss by its scores: the softmax, less 1 at the label."""
+    errors: Floats = np.exp(scores - scores.max(1, keepdims=True))
+    errors /= errors.sum(1, keepdims=True)
+    errors[np.arange(len(labels)), labels] -= 1
+    return errors
+
+
+def _hidden_errors(weights: Weights, hidden: Floats, output_errors: Floats) -> Floats:
+    """Propagate the errors back through the output layer and the ReLU."""
+    errors: Floats = (output_errors @ weights["output.weight"].T) * (hidden > 0)
+    return errors
+
+
+def _sum_gradients(
+    images: Floats, hidden_errors: NDArray[Any], hidden: Floats, output_errors: NDArray[Any]
+) -> Weights:
+    """Return the gradients summed over the samples, from the inputs and errors of both layers."""
+    return {
+        "hidden.weight": images.T @ hidden_errors,
+        "hidden.bias": hidden_errors.sum(0),
+        "output.weight": hidden.T @ output_errors,
+        "output.bias": output_errors.sum(0),
     }
-    if private is not None:
-        return np.nan, {
-            name: mean.astype(np.float32) for name, mean in private.noisy_mean(gradients).items()
-        }
-    return float(_cross_entropy(scores, labels).mean()), gradients
+
+
+def _squared_norms(inputs: Floats, errors: Floats) -> NDArray[Any]:
+    """Return the squared norm of each sample's gradient of a linear layer, as float64.
+
+    That gradient is an outer product, so its norm is a product of norms: Goodfellow 2015,
+    arXiv:1510.01799.
+    """
+    input_squares = np.square(inputs, dtype=np.float64).sum(1) + 1  # the input of the bias is 1
+    squares: NDArray[Any] = input_squares * np.square(errors, dtype=np.float64).sum(1)
+    return squares
 
 
 def _finite(value: float) -> float | None:

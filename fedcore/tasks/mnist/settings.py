@@ -89,8 +89,9 @@ def load_shares(context: Context, settings: MnistSettings) -> tuple[Digits, Digi
 def check(context: Context) -> None:
     """Check the parameters and the folder of the full dataset without reading any image.
 
-    Raises the same errors as the functions above.
+    It raises `InvalidParameterError` where `read_settings` or `load_shares` would.
     """
+    # Any valid defaults will do, because the settings are not used for training.
     settings = read_settings(context, learning_rate=0.1, momentum=0.0)
     with _as_parameter_error(settings.dataset):
         total = count_training_images(settings.dataset, context.data_dir)
@@ -99,15 +100,11 @@ def check(context: Context) -> None:
 
 def _count_images(settings: MnistSettings, replicas: int, total: int) -> int:
     """Return how many of the ``total`` training images the job uses."""
-    images = (
-        int(settings.images) if settings.images.isdecimal() else total if not settings.images else 0
-    )
-    if not replicas <= images <= total:
-        raise InvalidParameterError(
-            "images",
-            settings.images,
-            f"a whole number from {replicas} (one for each worker) to {total}",
-        )
+    text = settings.images or str(total)
+    if not (text.isdecimal() and replicas <= int(text) <= total):
+        allowed = f"a whole number from {replicas} (one for each worker) to {total}"
+        raise InvalidParameterError("images", settings.images, allowed)
+    images = int(text)
     settings.partition.check(samples=images, replicas=replicas)
     return images
 
