@@ -370,7 +370,8 @@ def _parse_answer(header: Mapping[str, Any], files: Sequence[bytearray]) -> _Ste
     """
     notes = _NOTES.validate_python(header["notes"])
     model_bytes, strategy_state, *contents = files
-    results = dict(zip(header["results"], map(memoryview, contents), strict=True))
+    named_contents = zip(header["results"], contents, strict=True)
+    results = {name: memoryview(content) for name, content in named_contents}
     model = memoryview(model_bytes)
     request = RequestFile.read(WeightsFile(model_bytes))
 
