@@ -172,7 +172,7 @@ class UploadFormat:
             if not tensor.values:
                 continue
             if position in scaled_positions:
-                width = encoding.width
+                width: int = encoding.width
                 digits = 1
                 scale = self.scales
                 self.scales += 1
