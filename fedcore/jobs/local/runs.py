@@ -101,7 +101,7 @@ def find_model(run_dir: Path, *, best: bool) -> Path:
 
     Raise ValueError if there is none, or only the checkpoint of an unfinished run.
     """
-    if read_summary(run_dir)["phase"] != Phase.SUCCEEDED:
+    if read_summary(run_dir).phase != Phase.SUCCEEDED:
         raise ValueError(
             f"{run_dir} has not succeeded, so it has no finished model; see `fedcore why {run_dir}`"
         )
