@@ -116,8 +116,10 @@ class SiteResults:
         trainers = {event.trained_on for event in events if event.trained_on is not None}
         self.trainers = sorted(trainers, key=natural_order)
         """Sites that have trained alone."""
-        models = {event.model for event in events}
-        self.models = [model for model in ("alone", "federated", "pooled") if model in models]
+        models: set[str] = {event.model for event in events}
+        self.models: list[str] = [
+            model for model in ("alone", "federated", "pooled") if model in models
+        ]
 
         baseline_sites = {event.site for event in events if event.model != "federated"}
         self._compared_sites: list[str | None] = [

@@ -72,14 +72,16 @@ class EventLog:
         self._past_bytes = self._path.stat().st_size
         self.last: Event | None = None
         """The last event of earlier coordinators."""
+        self.resume = 0
+        self._seq = 0
         self._tables = TableFiles(run_dir, self._replay())
-        self.resume = 0 if self.last is None else self.last.resume + 1
-        self._seq = 0 if self.last is None else self.last.seq + 1
 
     def _replay(self) -> Iterator[Event]:
-        """Yield the past events and set ``last``, so that the log is read only once."""
+        """Yield the past events and continue their numbering, so that the log is read once."""
         for event in self.past():
             self.last = event
+            self.resume = event.resume + 1
+            self._seq = event.seq + 1
             yield event
 
     def past(self, *kinds: type[Event]) -> Iterator[Event]:
