@@ -13,6 +13,7 @@ from fedcore._util.process.launcher import Command, Launcher, limit_threads
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
+from fedcore.supervision.signals import shell_exit_code
 from fedcore.supervision.supervisor import Exited
 
 if TYPE_CHECKING:
@@ -78,7 +79,7 @@ class Process:
         code = self.child.wait()
         assert code is not None
         if code < 0:  # killed, so the last line of the log is not the reason
-            return replace(self._read_termination(128 - code), cause="")
+            return replace(self._read_termination(shell_exit_code(code)), cause="")
         exited = self._read_termination(code)
         if self.name == COORDINATOR and not exited.message:  # a worker's log may contain data
             return replace(exited, message=last_line(self.log)[:_MESSAGE_CHARS])
