@@ -77,7 +77,8 @@ class ProcessOptions(BaseModel):
             return cls.model_validate(values)
         except ValidationError as error:
             missing_first = sorted(error.errors(), key=lambda details: details["type"] != "missing")
-            raise InvalidOptionsError("\n".join(map(cls._describe, missing_first))) from None
+            problems = [cls._describe(details) for details in missing_first]
+            raise InvalidOptionsError(*problems) from None
 
     @classmethod
     def _describe(cls, details: Mapping[str, Any]) -> str:
