@@ -28,7 +28,7 @@ Resampler: TypeAlias = "Callable[[NDArray[np.intp]], float]"
 """Takes how often a bootstrap has drawn each sample, and returns the metric or NaN."""
 
 FRACTION_BITS = 192
-ONE = 2**FRACTION_BITS
+ONE: int = 2**FRACTION_BITS
 """The entry that stands for the real number 1."""
 _REAL_BYTES = 64
 _COUNT_BYTES = 6

@@ -119,7 +119,7 @@ def find_project(entrypoint: str, search_dir: Path | None = None) -> Project | N
     # A package has folders, and a module has a file. A built-in module has neither.
     paths: list[Path] = []
     for spec in specs:
-        for location in spec.submodule_search_locations or [spec.origin]:
+        for location in spec.submodule_search_locations or [spec.origin or ""]:
             if not location:
                 continue
             path = Path(location).absolute()

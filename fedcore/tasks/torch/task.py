@@ -273,7 +273,7 @@ class TorchTask:
             The tasks of the other clients. They are not modified.
         """
         parts = [task._train_data.get() for task in (self, *others)]  # noqa: SLF001 - of the same class
-        pooled = TensorColumns.join(parts) or ConcatDataset(parts)
+        pooled: Data = TensorColumns.join(parts) or ConcatDataset(parts)
         self._train_data = LazyData(pooled)
 
     def fingerprint(self) -> str:
