@@ -18,7 +18,7 @@ from fedcore.protocol.messages import MAX_METRICS
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from fedcore.protocol.messages import ReportContent
+    from fedcore.protocol.messages import ReportContent, UpdateReport
 
 LOSS = "loss"
 
@@ -225,7 +225,7 @@ def _combine_intervals(parts: list[ClientMetrics]) -> dict[str, Uncertainty]:
     return intervals
 
 
-def without_histograms(report: ReportContent) -> ReportContent:
+def without_histograms(report: UpdateReport) -> UpdateReport:
     """Return a report that has confidence intervals in place of its histograms of scores.
 
     A suppressed value gets none.
