@@ -153,7 +153,8 @@ class WorkerStatus:
         if seconds is not None:
             parts.append(f"{seconds:.2f} s")
         if self.epochs is not None:
-            parts.append(f"{self.epochs:.2f} epochs")
+            decimal = f"{self.epochs:.2f}"  # takes the plural even if it is 1.00
+            parts.append(f"{decimal} epochs")
         if self.epsilon is not None:
             parts.append(f"epsilon {self.epsilon:.2f}")
         return parts
