@@ -243,7 +243,7 @@ def test_events_of_the_operator_are_all_known():
     to be thought of here.
     """
     source = (ROOT / "operator/fedcore_operator/controller/events.py").read_text("utf-8")
-    posted = set(re.findall(r'Event\("\w+", "(\w+)"', source))
+    posted = set(re.findall(r'Event\(\s*"\w+",\s*"(\w+)"', source))
     by_status = {
         "NotAccepted",
         "Suspended",
