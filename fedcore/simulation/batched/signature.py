@@ -205,7 +205,8 @@ class _Describer:
             return value.__code__, id(value.__globals__), state
         # All clients have the very same Python modules and built-in functions.
         if isinstance(value, ModuleType) or _is_unbound_builtin(value):
-            return value
+            shared: Hashable = value
+            return shared
         if isinstance(value, MethodType):
             return MethodType, self._items([value.__func__, value.__self__])
         if isinstance(value, partial):
