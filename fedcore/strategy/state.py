@@ -34,7 +34,7 @@ tree is null if the earlier state is lost."""
 _DTYPES = {dtype.numpy for code, dtype in DTYPES.items() if code != "BF16"}
 
 
-class StateSnapshot:
+class StateBeforeRequest:
     """A state as it was before ``request``, which may modify it.
 
     Arrays are not copied, so a change to one can only be detected.
@@ -53,7 +53,9 @@ class StateSnapshot:
         return _checksum(state) == self._checksum
 
 
-def encode_state(state: Any, model: Weights, snapshot: StateSnapshot | None = None) -> WeightsFile:
+def encode_state(
+    state: Any, model: Weights, snapshot: StateBeforeRequest | None = None
+) -> WeightsFile:
     """Return the file of a state.
 
     Arrays of any shape and dtype that are in ``model``, which is stored anyway, are only referred
@@ -137,7 +139,9 @@ def _checksum(value: Any) -> bytes:
     return repr(value).encode()
 
 
-def _encode_original(model_names: dict[int, str], arrays: Weights, snapshot: StateSnapshot) -> Any:
+def _encode_original(
+    model_names: dict[int, str], arrays: Weights, snapshot: StateBeforeRequest
+) -> Any:
     """Return the JSON tree of the state from before ``request``, or None if that state is lost."""
     # The snapshot shares its arrays with the state, so ``request`` may have changed them too.
     if not snapshot.matches(snapshot.state):

@@ -19,7 +19,12 @@ from fedcore.protocol.strategy import FILE_NAME
 from fedcore.strategy.errors import StrategyMistakeError
 from fedcore.strategy.library import Chain
 from fedcore.strategy.request_encoding import encode_final_model, encode_request
-from fedcore.strategy.state import StateSnapshot, decode_original_state, decode_state, encode_state
+from fedcore.strategy.state import (
+    StateBeforeRequest,
+    decode_original_state,
+    decode_state,
+    encode_state,
+)
 from fedcore.strategy.strategy import Done, Replies, Strategy, StrategyContext
 from fedcore.tasks.seeds import SeedSecret, seeded
 
@@ -118,7 +123,7 @@ def take_step(
             except (StrategyMistakeError, WeightsMismatchError) as error:
                 raise StrategyMistakeError(str(error), method) from None
 
-        snapshot = StateSnapshot(state)  # ``request`` may modify the state
+        snapshot = StateBeforeRequest(state)  # ``request`` may modify the state
         request = _next_request(strategy, state, order, version, spare)
         try:
             return _collect_result(strategy.context, request, state, snapshot)
@@ -237,7 +242,7 @@ def _next_request(
 
 
 def _collect_result(
-    context: StrategyContext, version: NextVersion, state: Any, snapshot: StateSnapshot | None
+    context: StrategyContext, version: NextVersion, state: Any, snapshot: StateBeforeRequest | None
 ) -> StepResult:
     """Encode the state, and check the metrics and the files in the strategy's context."""
     # The state can only refer to those weights that the version stores without rounding.
