@@ -37,7 +37,7 @@ _MAX_COMMITTED = 2
 checkpoint."""
 
 
-class StateSnapshot(NamedTuple):
+class ClientSnapshot(NamedTuple):
     """Identifies the state after the training of one round."""
 
     round: int
@@ -78,7 +78,7 @@ class StateStore:
         write_atomically(self._path(round_number, pending=True), parts(), mode=0o600)
         sync_directory(self._folder)
 
-    def discard_after(self, counted: int, *, has_state: bool = False) -> list[StateSnapshot]:
+    def discard_after(self, counted: int, *, has_state: bool = False) -> list[ClientSnapshot]:
         """Delete the snapshots of rounds after ``counted``, and return the others, oldest first.
 
         ``has_state`` asserts that a snapshot was written in round ``counted``.
@@ -96,7 +96,7 @@ class StateStore:
                 self._path(snapshot.round, pending=snapshot.is_pending).unlink()
         return [snapshot for snapshot in snapshots if snapshot.round <= counted]
 
-    def _list(self) -> list[StateSnapshot]:
+    def _list(self) -> list[ClientSnapshot]:
         """Return all snapshots by round; within a round, the pending one first."""
         try:
             names = os.listdir(self._folder)  # noqa: PTH208 - half the time, for each simulated client
@@ -106,11 +106,11 @@ class StateStore:
         for name in names:
             number, _, suffix = name.partition(".")
             if number.isdigit() and suffix in {_PENDING_SUFFIX, _COMMITTED_SUFFIX}:
-                snapshots.append(StateSnapshot(int(number), suffix == _PENDING_SUFFIX))
+                snapshots.append(ClientSnapshot(int(number), suffix == _PENDING_SUFFIX))
         return sorted(snapshots, key=lambda snapshot: (snapshot.round, not snapshot.is_pending))
 
     def _check_available(
-        self, snapshots: list[StateSnapshot], counted: int, *, has_state: bool
+        self, snapshots: list[ClientSnapshot], counted: int, *, has_state: bool
     ) -> None:
         """Raise `WeightsFormatError` if round ``counted`` has lost its state, but not all have."""
         # A pending snapshot of a later round has never counted, so it is no evidence.

@@ -19,6 +19,7 @@ from fedcore.protocol.messages import Base, MetricBounds, PrivacyPlan, TaskOrder
 from fedcore.tasks import Context, Trained
 from fedcore.tasks.mnist import numpy_task
 from fedcore.worker import trial
+from fedcore.worker.errors import TrialFailedError
 
 PLAN = PrivacyPlan(epsilon=0.5, delta=1e-5, clip=1, rounds=4, epochs=1)
 WITH_METRICS = PLAN.model_copy(update={"metrics": (MetricBounds(name="accuracy", min=0, max=1),)})
@@ -327,5 +328,5 @@ def test_the_error_of_a_skipped_record_stays_in_the_log_and_fails_a_trial(
     assert "seventy" in capsys.readouterr().err
     assert "seventy" not in report.model_dump_json()
     monkeypatch.setattr(trial, "import_entrypoint", lambda _options: Skipping)
-    with pytest.raises(SystemExit, match=r"training failed: ValueError.*seventy"):
+    with pytest.raises(TrialFailedError, match=r"training failed: ValueError.*seventy"):
         trial._try_training(options(state_dir=tmp_path), welcome(), None, 1.0)
