@@ -78,7 +78,7 @@ class _Partner(Member):
     def __init__(self, index):
         super().__init__(index, _KEYS[index], Trust(0), MemberState(), lambda _state: None, None)
 
-    def _check(self, cohort):
+    def _check_cohort(self, cohort):
         pass
 
 
