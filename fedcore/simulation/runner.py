@@ -81,7 +81,7 @@ its training is slower, because the CPU caches are cold.
 class _ClientResult(NamedTuple):
     """What one client has trained, before it is checked."""
 
-    index: int
+    client_index: int
     file: WeightsFile
     contribution: Contribution
     max_samples: int
@@ -431,13 +431,13 @@ class _RoundResults:
 
     def _check(self, result: _ClientResult) -> None:
         report = result.contribution.report
-        problem = self._sum.accept(result.index, result.contribution, result.max_samples)
+        problem = self._sum.accept(result.client_index, result.contribution, result.max_samples)
         if problem is None:
             self.reports.append(report)
             return
         decline = Decline.of(report)
-        self.problems[result.index] = problem if decline is None else decline.detail
-        self._reject(result.index, problem)
+        self.problems[result.client_index] = problem if decline is None else decline.detail
+        self._reject(result.client_index, problem)
 
 
 class _RunningSum:
