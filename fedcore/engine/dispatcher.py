@@ -82,7 +82,7 @@ class Dispatcher:
 
     # -- inputs in, effects out --------------------------------------------------------------------
 
-    def handle(self, event: msg.DispatcherInput, now: float) -> None:  # noqa: C901, PLR0912, RUF100 - a table of inputs
+    def handle(self, event: msg.DispatcherInput, now: float) -> None:  # noqa: C901, PLR0912 - a table of inputs
         """Handle an input. Call `run` afterwards."""
         state = self._state
         match event:
