@@ -246,7 +246,8 @@ def _check_distinct(names: Sequence[str]) -> None:
     """Refuse files that would overwrite each other, so that what is reviewed is what runs."""
     # Some file systems ignore case, and how accents are encoded.
     folded_names = [unicodedata.normalize("NFD", name).casefold() for name in names]
-    # A file cannot have the name of a folder either.
+    # A file cannot have the name of a folder either, so start with the paths of all folders: each
+    # part of a name that ends before a slash.
     taken: set[str] = set()
     for folded in folded_names:
         taken.update(folded[: slash.start()] for slash in re.finditer("/", folded))

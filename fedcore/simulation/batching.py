@@ -62,7 +62,7 @@ class Batching:
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
         from fedcore.simulation.batched.trainer import BatchTrainer
 
-        self._trainer = BatchTrainer(self._fall_back)
+        self._trainer = BatchTrainer(self._report_unbatched)
 
     def train_ahead(
         self,
@@ -76,30 +76,35 @@ class Batching:
 
         The caller then calls `Client.train`, which takes the other arguments too.
         """
+        # Get the global model, from the strategy's request if there is one. A batch can only do
+        # plain training, so for any other request the clients are passed on untrained.
         if request is None:
             weights = file.tensors()
         else:
             weights, extra = request.arguments()
             if extra or request.call.method != "train":
                 reason = "the strategy sends extra arrays, or calls a method other than train()"
-                self._fall_back(reason, None)
+                self._report_unbatched(reason, None)
                 yield from clients
                 return
-        # Clients are created on demand, and with the first one the trainer (see `check`).
-        first = list(islice(clients, 1))
-        if self._trainer is None:  # no client has data
+        # Taking a client from the iterator creates it, and creating the first client calls `check`,
+        # which sets `self._trainer`. So take one client now, and put it back in front below.
+        first_clients = list(islice(clients, 1))
+        # There is still no trainer only if none of the clients has data.
+        if self._trainer is None:
             return
         epochs = 1.0 if order.work is None else order.work.epochs
 
-        def prepared() -> Iterator[tuple[tuple[int, Client], Any, Work]]:
-            for index, client in chain(first, clients):
+        def prepare_clients() -> Iterator[tuple[tuple[int, Client], Any, Work]]:
+            """Prepare each client for the round, and yield it with its task and its work."""
+            for index, client in chain(first_clients, clients):
                 client.prepare(order)
                 seed = task_seed(self._seed, index, order.round)
                 work = Work(epochs, seed, order.round, activity.superseded.is_set)
                 yield (index, client), client.task, work
 
         try:
-            yield from self._trainer.train(prepared(), weights)
+            yield from self._trainer.train(prepare_clients(), weights)
         except MemoryError as error:
             log_failure("task_failed", error, doing="training a batch")
             message = (
@@ -111,7 +116,10 @@ class Batching:
             ) from error
 
     def complete(self, report: UpdateReport) -> UpdateReport:
-        """Add to a report the time of this round's batches, and why clients trained in turn."""
+        """Add to a report the time of this round's batches, and why clients trained in turn.
+
+        This resets the trainer's clock for the next round.
+        """
         seconds = 0.0
         if self._trainer is not None:
             seconds = self._trainer.seconds
@@ -120,7 +128,7 @@ class Batching:
             update={"seconds": report.seconds + seconds, "unbatched": tuple(self._reasons)}
         )
 
-    def _fall_back(self, reason: str, error: Exception | None) -> None:
+    def _report_unbatched(self, reason: str, error: Exception | None) -> None:
         """Report why clients train in turn, once for each reason."""
         reason = reason[:MAX_REASON_CHARS]
         if reason in self._reasons or len(self._reasons) >= MAX_UNBATCHED:

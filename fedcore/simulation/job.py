@@ -40,7 +40,8 @@ def simulate(draft: Draft, processes: int) -> None:
     evaluators = workers.get("evaluators", 0)  # they remain separate processes
     if not isinstance(evaluators, int):
         evaluators = 0
-    # A job that is a simulation already keeps its clients.
+    # If ``spec.simulation`` has any setting besides ``batched``, the job is a simulation already
+    # and keeps its clients.
     simulation = spec.get("simulation", {})
     if isinstance(simulation, dict) and simulation.keys() <= {"batched"}:
         _turn_workers_into_clients(draft, evaluators)

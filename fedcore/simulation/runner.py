@@ -108,6 +108,7 @@ class SimulatedClients:
         upload: UploadSettings,
         sums: ClientSums,
     ) -> None:
+        """Set up an empty cache of clients, and find out what this worker can do."""
         self._create_task = create_task
         self._welcome = welcome
         self._options = options
@@ -127,13 +128,19 @@ class SimulatedClients:
         """The clients that have more samples than the job allows."""
         self._fingerprint: str | None = None
         self._trained_round: int | None = None
+        # With client-level privacy, no event may mention a single client. Rejected clients are then
+        # counted in a private file, which `fedcore run` reads after the run.
         self._rejections = None
-        if sums.clip is not None:  # without client-level privacy, the events have the rejections
+        has_client_privacy = sums.clip is not None
+        if has_client_privacy:
             self._rejections = RejectionRecorder(self._folder, welcome.index)
         self._batching = Batching(welcome.seed, self._rejections) if sums.batched else None
+        # Two thresholds for the resident memory (RSS) of this process limit the cache of clients;
+        # see `_make_room`.
         self._process = psutil.Process()
-        self._max_bytes = self._process.memory_info().rss + _KEPT_BYTES
-        self._collect_at = self._max_bytes + _GARBAGE_BYTES
+        self._evict_above_rss = self._process.memory_info().rss + _KEPT_BYTES
+        self._collect_garbage_above_rss = self._evict_above_rss + _GARBAGE_BYTES
+        # This creates clients until one of them can take part, and leaves that one in the cache.
         self.abilities = self._find_abilities()
 
     def _find_abilities(self) -> Abilities:
@@ -168,11 +175,13 @@ class SimulatedClients:
 
         Return None if the activity was superseded meanwhile.
         """
-        # 1. If other clients are to evaluate than to train, they do so first.
+        # 1. If the order names a separate sample of clients for the evaluation, that sample
+        # evaluates first, and the clients that train do not evaluate.
         evaluation = {}
         if order.evaluate and order.evaluators is not None:
             evaluation = self._evaluate_before_training(order, file)
             order = order.model_copy(update={"evaluate": False})
+        # Roll back the clients' state if their previous updates were not aggregated.
         self._discard_uncounted(order)
         self._trained_round = order.round
 
@@ -194,7 +203,8 @@ class SimulatedClients:
                 results.add_group()
         results.add_group()
 
-        # 3. Answer for all of them.
+        # 3. Send one answer for all clients. If the strategy needs the reply of every client and
+        # some are missing, decline the request.
         if results.problems and request is not None and request.call.needs_all:
             return Contribution(_decline_for_all(order, results.problems))
         report = self._report_round(order, sampled, results, evaluation)
@@ -225,6 +235,8 @@ class SimulatedClients:
             contribution = client.train(client_order, file, client_activity, request)
         if contribution is None:
             return False
+        # An update may not claim more samples than its client has. If that number is unknown, the
+        # limit of the job applies.
         if client.abilities.samples_unknown:
             max_samples = self._sums.max_samples or MAX_SAMPLES
         else:
@@ -246,6 +258,7 @@ class SimulatedClients:
         results: _RoundResults,
         evaluation: dict[str, Any],
     ) -> UpdateReport:
+        """Return the worker's report: the clients' combined metrics, and how many took no part."""
         empty = len(self._empty.intersection(sampled))
         fields = {
             "clients_empty": empty,
@@ -309,7 +322,10 @@ class SimulatedClients:
     # -- the cache of clients ----------------------------------------------------------------------
 
     def _usable_clients(self, indexes: Iterable[int]) -> Iterator[tuple[int, Client]]:
-        """Yield (index, client) for each of these clients that can take part."""
+        """Yield (index, client) for each of these clients that can take part.
+
+        A client that is not in the cache is created, which may evict another one.
+        """
         for index in indexes:
             if index in self._empty or index in self._refused:
                 continue
@@ -317,9 +333,11 @@ class SimulatedClients:
                 self._make_room()
                 with _naming_client(index):
                     self._create_client(index)
+            # The client is still missing if it has turned out to be empty or was refused.
             if index in self._clients:
                 self._clients.move_to_end(index)
-                # Without a reference that would keep it alive while the next one is created.
+                # Use no local variable, which would keep this client in memory while the next one
+                # is created.
                 yield index, self._clients[index]
 
     def _create_client(self, index: int) -> None:
@@ -366,15 +384,15 @@ class SimulatedClients:
     def _make_room(self) -> None:
         """Evict the least recently used client if the process has outgrown its budget."""
         resident = self._process.memory_info().rss
-        if self._clients and resident > self._max_bytes:
+        if self._clients and resident > self._evict_above_rss:
             self._clients.popitem(last=False)
-        if resident > self._collect_at:
+        if resident > self._collect_garbage_above_rss:
             gc.collect()
-            # Or the freed tasks would count as memory in use, and each collection would raise the
-            # threshold.
+            # Return the freed memory to the system. Otherwise it would still count as resident, and
+            # each collection would raise the threshold.
             release_freed_memory()
             resident = self._process.memory_info().rss
-            self._collect_at = max(self._max_bytes, resident) + _GARBAGE_BYTES
+            self._collect_garbage_above_rss = max(self._evict_above_rss, resident) + _GARBAGE_BYTES
 
 
 class _RoundResults:
@@ -446,11 +464,12 @@ class _RunningSum:
     def __init__(
         self, base: WeightsFile, upload: UploadSettings, sums: ClientSums, workspace: Workspace
     ) -> None:
+        """Start an empty sum of updates to the global model ``base``."""
         self._upload = upload
         self._sums = sums
         self._accepted: list[UpdateFile] = []
-        # Adding a small model as one tensor is several times faster, but codecs, clipping and
-        # clipped sums see the tensors.
+        # Adding a small model is several times faster if its tensors are joined into one. That is
+        # not possible with a codec or with clipping, which need the separate tensors.
         file = base
         self._blocks: dict[str, slice] = {}
         if not upload.needs_base and not sums.clip:
@@ -463,6 +482,8 @@ class _RunningSum:
         self._base = BaseVersion(checked, memory_reader(file.body), memory=file.body)
         self._mean: ExactMean | ClippedSum
         self._budget: MemoryBudget | None = None
+        # Only client-level privacy sets ``clip``, and needs a sum of clipped deltas instead of a
+        # mean.
         if sums.clip is None:
             self._mean = ExactMean(self._base, workspace)
             self._budget = MemoryBudget(checked)
@@ -478,7 +499,7 @@ class _RunningSum:
         if body is None:
             return report.detail or report.declined
 
-        # Decode and validate it.
+        # Decode and validate the update.
         codec = self._upload.codec
         decoder = codec.decoder(self._base)
         if decoder is not None:
@@ -489,7 +510,7 @@ class _RunningSum:
         if isinstance(checked, Rejected):
             return checked.detail
 
-        # Apply the limits on its weight, and on the memory that the sum needs for it.
+        # Apply the limits on the update's samples, and on the memory that adding it needs.
         if not 1 <= report.samples <= max_samples:
             return f"{report.samples} samples; allowed: 1 to {max_samples}"
         if self._budget is not None:

@@ -68,6 +68,9 @@ def encode_request(
 
     ``previous`` is the current version, whose roles and bfloat16 dtypes are inherited.
 
+    ``order.refused_requests`` maps each feature of requests that this job does not allow to the
+    message that says why.
+
     Raises
     ------
     StrategyMistakeError, WeightsMismatchError
@@ -75,31 +78,40 @@ def encode_request(
     """
     if not isinstance(request, Request):
         raise StrategyMistakeError(f"request() returned a {type(request).__name__}, not a Request")
+    # 1. Check the arrays, and work out what the clients must reply and how the round runs.
     weights = _as_arrays(request.weights, "weights")
     extra = _as_arrays(request.extra, "extra")
     tensors = _model_to_store(weights, previous)
     reply = _describe_reply(request, tensors)
     notes = _plan_round(request, reply, order, needs_each_reply=needs_each_reply)
 
-    # Plain training needs no description, so its file is that of a job without a strategy.
+    # 2. Describe the call in additional tensors. Plain training, in which clients call ``train``
+    # with only the model and return a model, needs no description, so its file is the same as in a
+    # job without a strategy.
     is_plain_training = (
         request.method == "train"
-        and not (extra or request.config or notes.needs_all)
+        and not extra
+        and not request.config
+        and not notes.needs_all
         and len(tensors) > 0
         and reply == _describe_reply(Request(), tensors)
     )
     call_tensors: Weights = {}
     if not is_plain_training:
         config = _as_json_values(request.config)
-        if order.has_baselines:  # they repeat the request
+        # The baselines repeat every round after the job, and need the same config for that.
+        if order.has_baselines:
             notes = replace(notes, config=json.dumps(config))
         call = Call(method=request.method, config=config, reply=reply, needs_all=notes.needs_all)
         call_tensors = _encode_call(call, extra)
 
+    # 3. Write the file, and check that the job allows what the request uses.
     file = _write_version(tensors, call_tensors, previous, spare)
     if order.refused_requests:
         _check_options(file, order.refused_requests)
-    # Deltas and their residuals need the same tensors in each round. The initial weights are free.
+    # A job that sends deltas refuses `OTHER_REPLIES`: a delta and its residual need the same
+    # tensors in every round. The first request is exempt, because its previous version holds the
+    # initial weights, which the strategy may replace with any others.
     if previous is not None and order.round > 0 and str(OTHER_REPLIES) in order.refused_requests:
         _check_same_tensors(file, previous, order.refused_requests[str(OTHER_REPLIES)])
     return NextVersion(file, notes, weights)
@@ -274,6 +286,7 @@ def _plan_round(
     clients = None
     if request.clients is not None:
         clients = _check_clients(request.clients, order.client_count)
+    # Fill in the defaults of the options that the request leaves at None.
     evaluate = request.evaluate
     if evaluate is None:
         evaluate = request.method == "train"

@@ -134,17 +134,20 @@ def serve(
     def submit(
         head: Mapping[str, Any], files: Sequence[bytearray], spare: bytearray | None
     ) -> Future[Frame]:
+        """Queue a step for the main thread, and return the future of its answer."""
         future: Future[Frame] = Future()
         calls.put((future, partial(answer, head, files, job_dir, data_dir, spare)))
         return future
 
     keep_freed_memory()
     threading.Thread(target=_accept, args=(address, submit), name="socket", daemon=True).start()
-    with suppress(EntrypointError):  # while the workers start; the first step reports an error
+    # Import the strategy now, while the workers start. If that fails, the first step tries again
+    # and reports the error.
+    with suppress(EntrypointError):
         load_strategy(entrypoint, job_dir)
     while True:
-        # With a timeout, because a signal that arrives just before the wait, or in another thread,
-        # does not end it.
+        # Wait with a timeout, so that Python can handle a signal that has arrived just before the
+        # wait, or in another thread. Such a signal does not interrupt the wait.
         try:
             future, call = calls.get(timeout=_POLL_SECONDS)
         except Empty:
@@ -156,13 +159,15 @@ def serve(
 def _accept(address: Path | int, submit: Submit) -> NoReturn:
     """Serve one connection after the other. This is the socket's thread."""
     try:
+        # An integer is a socket that is already connected to the only coordinator.
         if isinstance(address, int):
             _converse(socket.socket(fileno=address), submit)
             _exit(0)
         address.unlink(missing_ok=True)
         listener = socket.socket(socket.AF_UNIX)
         listener.bind(str(address))
-        # The coordinator's container may have another user; no one else has the folder.
+        # Let every user connect, because the coordinator's container may run as another user. Only
+        # the coordinator and the strategy have access to this folder.
         address.chmod(0o666)
         listener.listen()
         while True:

@@ -71,7 +71,8 @@ def encode_state(
     model_names = {id(array): name for name, array in model.items()}
     arrays: Weights = {}
     try:
-        # `_encode` uses up the model's names, and the original state needs them too.
+        # `_encode` adds to ``arrays``, and removes the entries of ``model_names`` that it uses.
+        # Pass a copy of those, because the original state needs them too.
         trees = {_TREE: _encode(dict(model_names), arrays, state, "state")}
         if snapshot is not None and not snapshot.matches(state):
             trees[_ORIGINAL] = _encode_original(model_names, arrays, snapshot)
@@ -161,7 +162,8 @@ def _encode(model_names: dict[int, str], arrays: Weights, value: Any, path: str)
     encode = partial(_encode, model_names, arrays)
     if isinstance(value, np.ndarray | np.generic) and not isinstance(value, str):
         if id(value) in model_names:
-            # Only once, so that no two arrays of the decoded state share memory.
+            # Remove the name, so that a second occurrence of this array is stored as a copy. No two
+            # arrays of the decoded state may share memory.
             return {"model": model_names.pop(id(value))}
         if value.dtype not in _DTYPES:
             raise StrategyMistakeError(

@@ -115,6 +115,8 @@ def take_step(
     """
     with _seeded_generators(order, [version, state_file, *replies]):
         strategy = create_strategy(entrypoint, order, data_dir)
+        # ``method`` is the method of the strategy that has produced the state. An error about the
+        # state names its file and line.
         state, method = _next_state(strategy, order, version, state_file, replies)
         if isinstance(state, Done):
             try:
@@ -138,6 +140,7 @@ def _seeded_generators(
     secret = None
     if order.seed_secret:
         secret = SeedSecret(lambda: order.seed_secret, always=order.has_sites)
+    # A secret seed depends on all inputs of the step: the reports and the files.
     reports = (
         order.samples,
         order.count,
@@ -163,11 +166,15 @@ def _next_state(
     model: Weights = {}
     if version is not None:
         model = model_tensors(version.tensors())
+        # Tell the strategy which of the model's tensors are statistics or constants.
         for name, role in (version.layout.roles or {}).items():
             if name in model:
                 strategy.context.roles[name] = str(role)
 
     method: Any
+    # The first step starts the strategy. A step that only renews the request, after the code has
+    # changed, restores the state from before the old request. Any other step updates the state with
+    # the clients' replies.
     if state_file is None:
         method = strategy.start
         state = strategy.start(model)
@@ -189,6 +196,7 @@ def _next_state(
         method = strategy.update
         state = strategy.update(decode_state(state_file, model), reduced)
 
+    # In a chain of strategies, errors name the method of the current stage.
     method = _method_of_stage(method, "update")
     if state is None:
         raise StrategyMistakeError(

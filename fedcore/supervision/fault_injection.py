@@ -140,13 +140,15 @@ class Faults:
                 kills = self._take_waiting(event.round, lambda kill: kill.process == event.worker)
             case RoundOpened():
                 self._measure_round(event.round, now)
+                # A kill without an index is for the coordinator. Schedule it for a random time
+                # within the expected duration of the round.
                 for kill in self._take_waiting(event.round, lambda kill: kill.index is None):
                     delay = self._random.random() * self._round_seconds
                     self._scheduled.append(_ScheduledKill(now + delay, kill))
-                # The tasks of evaluators have no event.
+                # No event says when an evaluator gets its task, so kill it as the round opens.
                 kills = self._take_waiting(event.round, lambda kill: kill.index in self._evaluators)
             case RoundClosed():
-                # The round was shorter than expected.
+                # If a kill is still scheduled, the round was shorter than expected: do it now.
                 kills = self._take_scheduled(lambda entry: entry.kill.round <= event.round)
             case _:
                 kills = []

@@ -118,12 +118,14 @@ class ProcessMonitor:
             if on_readable is not None:
                 on_readable()
 
-        # Before looking for exits, or the SIGCHLD of an exit in between would be lost.
+        # Empty the pipe of signals before looking for exits. In the other order, the SIGCHLD of a
+        # process that exits in between would be lost.
         stop_requests = self._signals.taken()
 
         exits = []
         for (job, name), process in list(self._processes.items()):
-            # A fork announces its exit through its sentinel. A new interpreter has none.
+            # A forked child has a sentinel: a descriptor that becomes readable when it exits. A
+            # child that is a new interpreter has none, and is always polled.
             sentinel = process.child.sentinel
             may_have_ended = sentinel is None or sentinel in readable
             if may_have_ended and process.ended:

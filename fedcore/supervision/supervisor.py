@@ -208,6 +208,7 @@ class Supervisor:
         attempts: Mapping[str, int] | None = None,
         drain_seconds: float = DRAIN_SECONDS,
     ) -> None:
+        """Register the coordinator and the workers, which `start` then starts."""
         attempts = attempts or {}
         self._processes: dict[str, _Managed] = {}
         if coordinator is not None:
@@ -225,7 +226,7 @@ class Supervisor:
         """When the remaining processes get SIGTERM. None before the end, and once it is sent."""
         self._kill_at: float | None = None
         """The same for SIGKILL."""
-        self._alone_seconds = COORDINATOR_ALONE_SECONDS
+        self._coordinator_alone_seconds = COORDINATOR_ALONE_SECONDS
         """How long the coordinator may outlive the last worker after the end."""
         self._paused = False
         self._over = False
@@ -299,11 +300,13 @@ class Supervisor:
     # -- the end of a process ----------------------------------------------------------------------
 
     def _on_exit(self, exited: Exited, now: float) -> list[Action]:
+        """Decide whether a process that has ended is restarted, given up, or simply done."""
         process = self._processes[exited.name]
         process.state = _State.ENDED
         is_coordinator = process is self._coordinator
 
-        # After the end nothing is restarted. Without a coordinator, nobody dismisses the workers.
+        # Once the job is over, nothing is restarted. If the coordinator has gone, it can no longer
+        # dismiss the workers, so they get SIGTERM sooner.
         if self._over:
             if is_coordinator and self._term_at is not None:
                 self._term_at = min(self._term_at, now + WORKERS_ALONE_SECONDS)
@@ -319,6 +322,7 @@ class Supervisor:
             cause = worker_cause(exited, self._non_retryable)
         if cause is Cause.FINISHED:
             return []
+        # The restart policy returns the record of the next attempt, or says that it gives up.
         verdict = after_end(process.record, cause, process.started_at, now, process.policy)
         if isinstance(verdict, Record):
             return [self._schedule_restart(process, exited, cause, verdict, now)]
@@ -363,7 +367,7 @@ class Supervisor:
             budget = count(process.policy.max_restarts, "restart is", "restarts are")
             message += f"; {verdict.record.restarts} of {budget} used up"
 
-        # Without a coordinator, the job is over.
+        # Only the coordinator has no index. Without it, the job is over.
         if process.index is None:
             reason = EndReason.NON_RETRYABLE_EXIT if is_fatal else EndReason.COORDINATOR_FAILED
             self._end_job(End(Phase.FAILED, reason, message), now)
@@ -381,8 +385,8 @@ class Supervisor:
         if self._over:
             return
         # Leave the coordinator time to dismiss the workers, and to wait for its last scrape.
-        self._alone_seconds = event.linger_seconds + COORDINATOR_ALONE_SECONDS
-        self._shut_down(term_at=now + max(DISMISSAL_SECONDS, self._alone_seconds))
+        self._coordinator_alone_seconds = event.linger_seconds + COORDINATOR_ALONE_SECONDS
+        self._shut_down(term_at=now + max(DISMISSAL_SECONDS, self._coordinator_alone_seconds))
 
     def _on_stop_request(self, now: float) -> list[Action]:
         # A second Ctrl-C does not wait for the processes to stop by themselves.
@@ -406,9 +410,10 @@ class Supervisor:
         self._kill_at = term_at + self._drain_seconds
 
     def _send_due_signals(self, now: float) -> list[Action]:
+        """Return SIGTERM or SIGKILL for all running processes, if its time has come."""
         # Once the workers are gone, the coordinator has nobody left to dismiss.
         if self._term_at is not None and not self.running_workers:
-            self._term_at = min(self._term_at, now + self._alone_seconds)
+            self._term_at = min(self._term_at, now + self._coordinator_alone_seconds)
 
         actions: list[Action] = []
         if self._term_at is not None and now >= self._term_at:

@@ -77,12 +77,14 @@ def hash_code(
 
 
 def _hash_project(project: Project, entrypoint: str, may_differ: Collection[str]) -> dict[str, str]:
+    """Return the checksums of the entrypoint's files, and of the files that they import."""
     modules = _ProjectModules(project)
     module = _module_path(entrypoint)
 
     # Start with the files of the entrypoint itself.
     follows_imports = True
     if entrypoint.startswith(FLOWER_ENTRYPOINTS) or is_script(entrypoint):
+        # The first path is the script, or the Flower app's pyproject.toml.
         pending = [_SourceFile(project.folder, project.paths[0])]
     elif project.name == "fedcore":
         # A built-in task imports none of the user's modules, and parsing it takes time.

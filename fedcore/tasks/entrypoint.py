@@ -99,7 +99,8 @@ def _check_not_shadowed(module_name: str, folder: Path) -> None:
     project = find_project(f"{top_level}:")
     if project is None or project.folder.resolve() == folder:
         return
-    # This process has itself imported the module, from another project of the user.
+    # Allow a module of that name that this process has already imported from another of the user's
+    # projects. Only an installed module is a conflict then.
     if top_level in sys.modules and not project.is_installed:
         return
     raise EntrypointError(
@@ -125,7 +126,8 @@ def _run_user_code(step: Callable[[], object], module_name: str, searched: str) 
             ) from None
         raise _missing_dependency_error(error, module_name, searched) from error
     except SyntaxError as error:
-        # The error is in a string that the user's code parsed, not in a module.
+        # If the error names no file, it is in a string that the user's code has parsed, and not in
+        # a module.
         if not Path(error.filename or "").is_file():
             raise _other_error(error, module_name) from error
         where = f"{error.filename}:{error.lineno}"
@@ -145,6 +147,7 @@ def _not_a_package_remark(error: ModuleNotFoundError) -> str:
 def _missing_dependency_error(
     error: ModuleNotFoundError, module_name: str, searched: str
 ) -> EntrypointError:
+    """Return the error for a task whose module imports a package that is not installed."""
     missing = error.name or ""
     package = missing.partition(".")[0]
     # A name that is not written in the failing line was computed, and may contain data.

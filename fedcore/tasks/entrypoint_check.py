@@ -151,8 +151,9 @@ def main() -> None:
     folder = Path(folder_name)
     search_dir = Path(search_dir_name) if search_dir_name else None
 
-    # If the fork server can preload what the task needs, the workers need not import it again. A
-    # built-in task is known by its name, and a library shows when the task imports it.
+    # Workers are forked from a server process, and need not import what that has preloaded. If the
+    # task needs such a library, this process ends, and the check runs again after the preloading. A
+    # built-in task is recognized by its name, and any other library when the task imports it.
     module = entrypoint.partition(":")[0]
     shareable = shareable_libraries()
     if module in shareable and module.startswith("fedcore."):

@@ -71,6 +71,7 @@ def _draw_gaps(
         gaps: NDArray[np.int64] = np.minimum(shortest * (1 - _MARGIN), limit).astype(np.int64)
         upper_bounds = np.minimum(longest * (1 + _MARGIN), limit).astype(np.int64)
 
+    # ``gaps`` holds lower bounds so far. Where the upper bound differs, draw more bits of U.
     for index in np.flatnonzero(gaps != upper_bounds):
         gaps[index] = _settle_gap(int(leading[index]), rate, limit, source)
     return gaps

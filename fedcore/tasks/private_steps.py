@@ -223,8 +223,10 @@ class PrivateSteps:
                 "pass its indices"
             )
         is_finite = np.isfinite(norms)
+        # Note the records without a finite norm, so that `noisy_mean` counts them as skipped.
         self._skipped.update(indices[~is_finite].tolist())
         factors = np.where(is_finite, self.clip / np.maximum(norms, self.clip), 0.0)
+        # If patients are the unit, a record's weight is 1 over its patient's number of records.
         return factors * self._record_weights[indices]
 
     def skip(self, index: int, error: Exception) -> None:
@@ -274,6 +276,7 @@ class PrivateSteps:
 
         # Join the tensors to one vector, and split the result in the same places.
         vectors = [array.ravel() for array in arrays]
+        # `flat_noisy_mean` needs one more value, in which it counts the skipped records.
         spare_value = np.zeros(1)
         means = self.flat_noisy_mean(np.concatenate([*vectors, spare_value]), np.float64)
         ends = np.cumsum([array.size for array in arrays])
@@ -312,12 +315,14 @@ class PrivateSteps:
                 "as a dict"
             )
 
-        # A skipped record contributes `clip` to one more value instead of a gradient, so counting
-        # it costs no privacy budget.
+        # Count the skipped records in the spare last value, which gets noise like the others. A
+        # skipped record adds at most `clip` there instead of its gradient, so the count costs no
+        # further privacy budget.
         total[-1] = self.clip * self._record_weights[sorted(self._skipped)].sum()
         self._skipped.clear()
         self._released += 1
         noisy = self.mechanism(total, self.clip, self.noise_multiplier)
+        # After the last step, fail if the noisy count says that most records were skipped.
         self._noisy_skipped += noisy[-1] / self.clip
         if self._released == self.steps:
             self._check_skipped()

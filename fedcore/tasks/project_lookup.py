@@ -193,6 +193,7 @@ def distribution_paths(project: Project) -> list[Path]:
         metadata_folders = [project.folder]
         search_dir = project.folder
 
+    # Add the other top-level modules of each distribution that contains the project.
     names: set[str] = set()
     for folder in metadata_folders:
         for modules in _read_distributions(

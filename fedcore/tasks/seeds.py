@@ -198,6 +198,7 @@ class _Seeder(MetaPathFinder):
         return hashlib.shake_256(self._secret_seed + purpose.encode()).digest(size)
 
     def _seed_torch(self) -> None:
+        """Seed PyTorch, if it has been imported, with the public or the secret seed."""
         torch = sys.modules.get("torch")
         if torch is None:
             return
@@ -218,8 +219,8 @@ class _Seeder(MetaPathFinder):
         """Arrange to seed again right after PyTorch or a noise library has been imported."""
         if fullname != "torch" and fullname not in _NOISE_LIBRARIES:
             return None
-        # Return the spec even if this seeder has nothing to do, so that the seeder of an enclosing
-        # block does not see the import.
+        # Find the module as Python would, and wrap its loader. Returning a spec also keeps the
+        # seeder of an enclosing block from seeing this import.
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is None or spec.loader is None or spec.origin is None:
             return spec

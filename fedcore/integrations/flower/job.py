@@ -120,10 +120,13 @@ def _complete(draft: Draft, project: FlowerProject, *, simulated: bool) -> None:
     _check_overrides(draft)
     requested_nodes = _requested_nodes(spec, project)
     run_config = project.run_config(_task_parameters(spec))
+    # Run the ServerApp until it starts its strategy, to learn the strategy's settings.
     settings = inspect_server_app(project, run_config, requested_nodes or _DEFAULT_NODES)
     nodes = requested_nodes or max(settings.min_nodes, _DEFAULT_NODES)
 
     _check_rounds_and_nodes(settings, nodes)
+    # FedCore's own mean can replace Flower's unmodified (stock) FedAvg. Any other strategy needs
+    # each node's reply, which rules out more options.
     if settings.is_stock:
         _check_options_for_stock_fedavg(spec, settings, nodes)
     else:
@@ -180,6 +183,7 @@ def _check_rounds_and_nodes(settings: ServerSettings, nodes: int) -> None:
 def _check_options_for_stock_fedavg(
     spec: Mapping[str, Any], settings: ServerSettings, nodes: int
 ) -> None:
+    """Raise `FlowerAppError` if the job's options contradict the settings of the app's FedAvg."""
     train, evaluate = settings.sample_sizes(nodes)
     if not train:
         raise FlowerAppError(f"the app's FedAvg samples none of the {nodes} nodes for training")
@@ -188,6 +192,7 @@ def _check_options_for_stock_fedavg(
             "the app's FedAvg has accept_failures=False, so every node must reply; remove "
             "quorum.percent and quorum.minWorkers"
         )
+    # ``train`` and ``evaluate`` are numbers of nodes; 0 means that the app does not evaluate.
     if _is_secure(spec) and evaluate not in {0, train}:
         raise FlowerAppError(
             f"with secure aggregation, all rounds need the same number of nodes, but {train} "
@@ -250,6 +255,8 @@ def _derive_fields(settings: ServerSettings, nodes: int) -> dict[str, Any]:
         "quorum:percent": 100,
         "quorum:roundTimeoutSeconds": math.ceil(round_timeout),
     }
+    # These task parameters tell the nodes what the strategy expects of them: how many evaluate,
+    # whether a node provides the initial arrays, and which metric weights a reply.
     if 0 < evaluate < nodes:
         fields[f"task:parameters:{EVALUATING_NODES}"] = str(evaluate)
     if settings.node_initializes:

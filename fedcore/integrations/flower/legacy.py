@@ -83,6 +83,8 @@ def run_legacy_strategy(
     for node_id in run.node_ids:
         manager.register(_NodeProxy(run, node_id))
 
+    # Tell the caller's thread about the strategy, and wait until it lets the app continue. If the
+    # strategy has no initial parameters, those of a node are used.
     parameters = strategy.initialize_parameters(client_manager=manager)
     settings: dict[str, Any] = {"node_initializes": parameters is None}
     if type(manager) is not SimpleClientManager:

@@ -177,7 +177,8 @@ class FlowerNode:
     ) -> Message:
         """Unpack a message of a request, and return the ClientApp's reply to it."""
         category, _, _ = packed["type"].partition(".")  # a type may be ``train.custom``
-        if category != method:  # a site approves methods
+        # A site approves methods by name, so a message must not reach another handler of the app.
+        if category != method:
             raise DeclinedError(f"{method}() does not take a message of this type")
         content = unpack_records(packed["content"], work.extra, weights)
         return self._call(packed["type"], content, packed["group"])
@@ -207,7 +208,8 @@ class FlowerNode:
         reply = self._app(Message(content=content, metadata=metadata), context)
         if not isinstance(reply, Message):
             raise TaskSetupError(f"the ClientApp returned a {type(reply).__name__}, not a Message")
-        # An app that has never had state leaves none, but one that has emptied it must say so.
+        # Store the app's state. An empty one is stored only if the client had state before, which
+        # it must replace.
         if context.state or client_state:
             packer = RecordPacker()
             packed = packer.pack(context.state)

@@ -76,6 +76,8 @@ def _encode(array: NDArray[Any]) -> Array:
 def _decode(array: Array) -> NDArray[Any] | None:
     """Return Flower's array as numpy's, or None if it is not an array of numbers."""
     with suppress(TypeError, ValueError, EOFError):
+        # If the data has the header that `_encode` writes, view it without a copy. Otherwise, let
+        # Flower decode it.
         if array.stype == _NUMPY and array.dtype in _DTYPES:
             header = _header(array.dtype, array.shape)
             if array.data.startswith(header):
@@ -157,6 +159,7 @@ def unpack_records(packed: list[Any], blobs: Weights, model: Weights) -> RecordD
     """
 
     def unpack(value: Any) -> Any:
+        """Return the value that a description stands for; `RecordPacker` lists the forms."""
         if isinstance(value, list):
             return [unpack(item) for item in value]
         if not isinstance(value, dict):

@@ -104,6 +104,7 @@ legacy_server = ServerApp(server_fn=_components)
 
 
 def _check(project: FlowerProject, strategy: type[StockFedAvg | AnyStrategy]) -> None:
+    """Run the test app with one of the adapters, and raise an error unless its result is right."""
     settings = ServerRun(project, {}, _NODES).begin()
     if not settings.is_stock:
         raise FlowerAppError(f"FedAvg was not recognized: {settings.each_reply_reason}")

@@ -89,6 +89,7 @@ class ServerRun:
         nodes: int,
         initial: Weights | None = None,
     ) -> None:
+        """End any earlier run, load the app, and create its thread, which `begin` starts."""
         if ServerRun.current is not None:
             ServerRun.current.abandon()
         ServerRun.current = self
@@ -172,7 +173,9 @@ class ServerRun:
         self._events.put(event)
         replies = self._replies.get()
         if replies is None:
-            self._replies.put(None)  # in case the app goes on
+            # None means that the run is abandoned. Put it back, so that an app that catches the
+            # exception and waits again is ended again.
+            self._replies.put(None)
             raise _Abandoned
         return replies
 
@@ -233,6 +236,7 @@ class ServerRun:
         """
         if self.is_in_strategy:  # an overriding method calls the inherited one
             return start(strategy, *arguments, **keywords)
+        # Read the arguments by name, however the app has passed them.
         call = inspect.signature(start).bind(strategy, *arguments, **keywords)
         call.apply_defaults()
         by_name = call.arguments | call.kwargs  # an overriding method may take ``**kwargs``
@@ -240,6 +244,8 @@ class ServerRun:
             self.refuse(f"{type(strategy).__name__}.start() needs the argument num_rounds")
         self.announce(strategy, by_name["num_rounds"], by_name.get("timeout"))
 
+        # Wrap the server's evaluation and the aggregation of the nodes' evaluations, to record
+        # their metrics.
         evaluate_fn = call.arguments.get("evaluate_fn")
         if evaluate_fn is not None:
             call.arguments["evaluate_fn"] = self._recording_server_evaluations(evaluate_fn)
@@ -264,6 +270,7 @@ class ServerRun:
     def _recording_server_evaluations(
         self, evaluate_fn: Callable[[int, ArrayRecord], Any]
     ) -> Callable[[int, ArrayRecord], Any]:
+        """Wrap the app's ``evaluate_fn``, so that its results are recorded for a restart."""
         rounds_before_restart = set(self.server_evaluations)
 
         def evaluate(server_round: int, arrays: ArrayRecord) -> Any:

@@ -34,10 +34,13 @@ def describe_strategy(strategy: Any, rounds: int, timeout: float | None) -> Serv
     kind = type(strategy)
     inner = getattr(strategy, "strategy", strategy)  # differential privacy wraps another strategy
     sampling = _read_sampling(inner)
+    # The app needs as many nodes as the largest of its minimums. A phase (training or evaluation)
+    # whose fraction is 0 is turned off, and does not count.
     minimums = [int(getattr(inner, name, 1)) for name in _MINIMUMS]
     minimums += [phase.minimum for phase in sampling.values() if phase.fraction]
     settings = ServerSettings(kind.__name__, rounds, timeout, min_nodes=max(minimums))
 
+    # A reason in ``each_reply_reason`` marks a strategy that FedCore's mean cannot replace.
     if not _is_unmodified_fedavg(strategy):
         reason = f"its strategy {kind.__name__} is not stock FedAvg"
         return replace(settings, each_reply_reason=reason)

@@ -68,6 +68,7 @@ class _ServerAppStrategy(Strategy):
             self.run.server_evaluations.update(evaluations)
             settings = self.run.begin()
             summary = settings.summarize(context.clients, needs_each_reply=self.needs_each_reply)
+            # The job recorded a summary of the settings when it was created from the app.
             if summary != context.parameters.get("settings"):
                 raise FlowerAppError(
                     "the job does not match the ServerApp's strategy, rounds or samples; create "
@@ -81,13 +82,14 @@ class _ServerAppStrategy(Strategy):
         event = self.run.advance(replies)
         will_evaluate = isinstance(event, Exchange) and event.method == "evaluate"
         self.context.metrics.clear()
-        # The server's metrics of a new model wait for those of the nodes, to be reported together.
+        # Between a training and its evaluation by the nodes, leave the metrics in the run. The
+        # server's metrics of the new model are then reported together with those of the nodes.
         if not (has_trained and will_evaluate):
             self.context.metrics.update(self.run.metrics)
             self.run.metrics.clear()
         return event
 
-    def _attach(self, answered_exchanges: int) -> bool:
+    def _adopt_current_run(self, answered_exchanges: int) -> bool:
         """Take over this process's run if it has got exactly that far; return whether it has."""
         run = ServerRun.current
         if run is None or run.answered_exchanges != answered_exchanges:
@@ -125,7 +127,7 @@ class StockFedAvg(_ServerAppStrategy):
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Ask for the app's next training or evaluation."""
-        self._catch_up(state)
+        self._replay_app_up_to(state)
         exchange = self._exchange
         # FedAvg sends the same to all nodes. Its arrays are the model, which they download anyway.
         packer = RecordPacker()
@@ -161,8 +163,9 @@ class StockFedAvg(_ServerAppStrategy):
 
     def update(self, state: Any, replies: Replies) -> Any:
         """Give the app the mean of the replies."""
-        self._catch_up(state)
-        # The quorum does not ensure this in a simulation, which goes on without rejected clients.
+        self._replay_app_up_to(state)
+        # Enforce the app's accept_failures=False. The job's quorum is not enough for that in a
+        # simulation, which goes on without rejected clients.
         asked = len(self._exchange.messages)
         if replies.count < asked and not self.run.settings.accepts_failures:
             raise FlowerAppError(
@@ -174,6 +177,8 @@ class StockFedAvg(_ServerAppStrategy):
         else:
             model = state["model"]
             samples = int(replies["samples"][0])
+        # A report is a number of samples and the metrics. The history keeps the reports, so that
+        # the app can be replayed after a restart.
         pooled_report = (samples, self._restore_names(replies.metrics))
         node_reports = self._node_reports(replies)
         event = self._answer(model, pooled_report, node_reports)
@@ -208,9 +213,9 @@ class StockFedAvg(_ServerAppStrategy):
             if metrics or method == "train"
         ]
 
-    def _catch_up(self, state: Any) -> None:
+    def _replay_app_up_to(self, state: Any) -> None:
         """Run the app again up to this state, unless this process already has it there."""
-        if self._attach(len(state["history"])):
+        if self._adopt_current_run(len(state["history"])):
             return
         self._begin(state["model"], state["tested"])
         for pooled_report, node_reports in state["history"]:
@@ -246,6 +251,7 @@ class StockFedAvg(_ServerAppStrategy):
             arguments = [results]
 
         def call_once_with_reports(*_: Any) -> Any:
+            """Put the app's function back, and call it with the reports instead."""
             setattr(strategy, name, function)
             try:
                 return function(*arguments)
@@ -320,7 +326,7 @@ class AnyStrategy(_ServerAppStrategy):
         return self._state(event)
 
     def _require_run(self, state: Any) -> None:
-        if not self._attach(state["exchanges"]):
+        if not self._adopt_current_run(state["exchanges"]):
             raise FlowerAppError(
                 "a Flower strategy other than stock FedAvg cannot resume after a restart; start a "
                 "new run"

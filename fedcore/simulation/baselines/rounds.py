@@ -55,12 +55,14 @@ class BaselineComparison(Feature):
         if self._configs:
             latest_round = max(self._configs, key=int)
             latest_config = self._configs[latest_round]
+        # There is nothing to note if the strategy has ended, or if its config is unchanged.
         if notes.done is not None or notes.config == latest_config:
             return
 
         next_round = (self.state.version or 0) + 1
         # Make a new dict, because a checkpoint may still refer to the old one.
         configs = self._configs | {str(next_round): notes.config}
+        # All configs must fit into one order. None records that they have become too long.
         total_chars = sum(len(config) + _MARKUP_CHARS for config in configs.values())
         self._configs = configs if total_chars <= _MAX_CONFIG_CHARS else None
 
@@ -83,7 +85,8 @@ class BaselineComparison(Feature):
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:  # noqa: ARG002 - the signature of the hook
         """Add the `BaselineOrder` to the ``finish`` order."""
-        # The initial model may already have reached the target, and is then the final one.
+        # The baselines start from the initial model. If the job ends in round 0, because that model
+        # has already reached the target, it is the model of this very order.
         start = order.base if order.round == 0 else self._start
         if order.kind is not TaskKind.FINISH or start is None or self._configs is None:
             return order

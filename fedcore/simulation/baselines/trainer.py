@@ -176,14 +176,16 @@ class BaselineTrainer:
         initial_states = {index: deepcopy(runner.state) for index, runner in runners.items()}
         for index in federated:
             runner = runners[index]
-            # Evaluating the previous client's model has replaced the state.
+            # Scoring the previous client's model has loaded that client's state into every runner,
+            # so restore this one's initial state.
             _load_state(runner, initial_states[index])
             model = self._train(runner, index, order, start, activity)
             state = deepcopy(runner.state)
             scores += self._cross_evaluate("alone", index, model, state, runners, order)
 
         # 3. Only a simulation has all data in one place. Its first process trains on all of it.
-        if self._welcome.client_sums is None or self._welcome.index > 0:
+        is_simulation = self._welcome.client_sums is not None
+        if not is_simulation or self._welcome.index > 0:
             return ""
         first, *others = runners
         if not hasattr(runners[first].task, "pool"):
@@ -259,7 +261,7 @@ class BaselineTrainer:
             round_order = TaskOrder(kind=TaskKind.TRAIN, round=number, work=work, seed=seed)
             round_activity = Activity(number, superseded=activity.superseded)
             runner.train(round_order, model, round_activity, request)
-            # Alone, every update counts.
+            # A client that trains alone has no coordinator that could reject its update.
             if runner.wants_accepted:
                 runner.accepted(number)
             activity.done = number / baseline.rounds
@@ -296,7 +298,8 @@ class BaselineTrainer:
                 score = _with_differences(score, federated, statistics.get(index, {}))
             scores.append(score)
 
-        if self._welcome.client_sums is not None and scores:
+        is_simulation = self._welcome.client_sums is not None
+        if is_simulation and scores:
             together = combine(metrics for metrics in evaluations if not metrics.is_empty)
             together = together._replace(metrics=together.pool().values)
             scores.append(_score(kind, trained_on, None, together))
@@ -325,6 +328,10 @@ def _score(
     evaluated_on: int | None,
     evaluation: ClientMetrics,
 ) -> ModelScore:
+    """Return the score of one model on one client's data.
+
+    ``trained_on`` and ``evaluated_on`` are indexes of clients, or None for all clients together.
+    """
     metrics = dict(list(evaluation.metrics.items())[:MAX_METRICS])
     # No table shows intervals for one client's model on another's data, and there can be a thousand
     # such scores.

@@ -7,6 +7,10 @@ memory, even layers with few channels fill the processor's vector registers. Poo
 functions keep that layout. Any other function gets a contiguous copy, because some, such as
 ``view``, require it, and ``batch_norm`` would lose precision
 (findings/torch-batchnorm-channels-last.sh).
+
+A *stack* is a tensor with the clients along its first axis. A *rule* computes one function for
+whole stacks. A tensor is *marked* if it derives from a convolution, and so may have its channels
+last.
 """
 
 from __future__ import annotations
@@ -72,8 +76,11 @@ class _Layout(TorchFunctionMode, ABC):
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
+        """Call a function of PyTorch, and mark its result if that may have its channels last."""
         kwargs = kwargs or {}
-        # Inference tensors have no version counter, which `LayoutTrial` needs for marked tensors.
+        # A function that needs the ordinary layout gets contiguous arguments. So does every
+        # function in inference mode, whose tensors lack the version counter that `LayoutTrial`
+        # needs.
         if func not in _ANY_LAYOUT or torch.is_inference_mode_enabled():
             args = self._replace_marked(args)
             kwargs = {name: self._replace_marked(value) for name, value in kwargs.items()}
@@ -247,6 +254,7 @@ def _conv2d(
     dilation: Any = 1,
     groups: int = 1,
 ) -> Tensor:
+    """Compute the clients' convolutions as the groups of a single one."""
     clients = len(images)
     if bias is not None:
         bias = bias.flatten()

@@ -68,6 +68,7 @@ class Network:
     """
 
     def __init__(self, module: nn.Module, signature: Hashable) -> None:
+        """Name the module's tensors, and make a copy of the module that shares them."""
         state = module.state_dict(keep_vars=True)
         if any(tensor.dtype in _HALF or tensor.is_complex() for tensor in state.values()):
             raise NotBatchableError("the module has half-precision or complex tensors")
@@ -84,7 +85,7 @@ class Network:
         self._original = self._copy(module)
         """A copy that never runs, from which `reset` makes the module that does."""
         self._module = self._original
-        self._slots: list[tuple[dict[str, Any], str, str]] = []
+        self._tensor_locations: list[tuple[dict[str, Any], str, str]] = []
         """Where the module keeps each tensor: a table, its key there, and its name."""
         self.reset()
 
@@ -98,12 +99,12 @@ class Network:
         """Undo what forward passes have done to the module."""
         self._module = self._copy(self._original)
         names = {id(tensor): name for name, tensor in self.tensors.items()}
-        self._slots = []
+        self._tensor_locations = []
         for layer in self._module.modules():
             for table in (vars(layer)["_parameters"], vars(layer)["_buffers"]):
                 for key, tensor in table.items():
                     if id(tensor) in names:
-                        self._slots.append((table, key, names[id(tensor)]))
+                        self._tensor_locations.append((table, key, names[id(tensor)]))
 
     def _copy(self, module: nn.Module) -> nn.Module:
         """Return a deep copy of a module that shares `tensors` with it."""
@@ -120,16 +121,17 @@ class Network:
         ``tensors`` have the names, shapes and dtypes of `tensors`.
         """
         try:
-            for table, key, name in self._slots:
+            # Put the client's tensors into the module for the duration of the forward pass.
+            for table, key, name in self._tensor_locations:
                 table[key] = tensors[name]
             loss = objective(self._module, batch).reshape(())
-            if any(table[key] is not tensors[name] for table, key, name in self._slots):
+            if any(table[key] is not tensors[name] for table, key, name in self._tensor_locations):
                 raise NotBatchableError(
                     "the module replaces a buffer instead of updating it in place"
                 )
             return loss
         finally:
-            for table, key, name in self._slots:
+            for table, key, name in self._tensor_locations:
                 table[key] = self.tensors[name]
 
     def trace(self, objective: Objective, tensors: Tensors, batch: Any) -> Trace:
@@ -174,6 +176,8 @@ class Network:
         on_cpu = all(values.is_cpu for values in stacks.values())
         needs_replay = bool(trace.dropouts) or trace.has_indexing
 
+        # vmap calls this function as if for one client. It cannot draw each client's own random
+        # numbers, so dropout uses masks that are drawn in advance.
         def client_loss(tensors: Tensors, batch: Any, masks: list[Tensor]) -> Tensor:
             faster_layers: AbstractContextManager[Any] = nullcontext()
             if on_cpu:
@@ -183,7 +187,8 @@ class Network:
                 return self.loss(objective, tensors | common, batch)
 
         masks = _draw_dropout_masks(trace, generators)
-        # vmap raises an error if PyTorch's generator is used, but does not know the other two.
+        # vmap raises an error if PyTorch's generator is used, but does not notice those of numpy
+        # and Python. So compare their states before and after.
         generators_before = python_generators()
         all_losses = torch.func.vmap(client_loss, randomness="error")
         losses: Tensor = all_losses(stacks, stack(batches), masks)
@@ -240,9 +245,12 @@ class _Tracing(TorchFunctionMode):
         self._trace = trace
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Call a function of PyTorch for the model, and note dropout and indexing in the trace."""
         kwargs = kwargs or {}
         if func in _DROPOUTS and kwargs["training"]:
-            # The mask is drawn in the order of the input's memory.
+            # Record a function that draws this call's mask, by applying the dropout to ones. The
+            # mask is drawn in the order of the input's memory, so keep the input's layout, in a
+            # meta tensor, which has no data.
             like = torch.empty_like(args[0], device="meta")
             device = args[0].device
             self._trace.dropouts.append(

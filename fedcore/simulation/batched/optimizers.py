@@ -72,6 +72,7 @@ class StackedSgd:
         if self.weight_decay:
             gradient = gradient.add(values, alpha=self.weight_decay)
         if self.momentum:
+            # The only tensor in the state is the velocity.
             velocity = state[0].mul_(self.momentum)
             # In PyTorch, the velocity starts as the first gradient, without dampening.
             gradient_weights = np.where(steps == 1, 1.0, 1.0 - self.dampening)
@@ -147,12 +148,13 @@ def create_optimizer(
     NotBatchableError
         The factory draws from a global generator, or freezes or hooks a parameter, which is undone.
     """
+    # Remember what the factory could change, to detect that and to undo it.
     before = [(tensor, tensor.requires_grad, set(_hooks(tensor))) for tensor in parameters.values()]
     python_state = python_generators()
     torch_state = torch.get_rng_state()
     optimizer = factory(parameters.values())
     if any(not tensor.requires_grad or _hooks(tensor) for tensor in parameters.values()):
-        # The client will train in turn, and call the factory again.
+        # Undo the factory's changes, because the client will train in turn and call it again.
         for tensor, requires_grad, earlier_hooks in before:
             tensor.requires_grad_(requires_grad)
             for key in _hooks(tensor).keys() - earlier_hooks:

@@ -158,6 +158,7 @@ class _Describer:
         self._item_count = 0
 
     def describe(self, value: Any) -> Hashable:
+        """Return the signature of any value: plain values directly, and others by their parts."""
         if isinstance(value, _VALUES):
             return type(value), value
         if isinstance(value, (float, complex, np.generic, slice)):
@@ -170,6 +171,7 @@ class _Describer:
             return type(value), keys, values, self._attributes(value)
         if isinstance(value, (Tensor, np.ndarray)):
             return self._constant(value)
+        # An object that occurs again is described by its number, which also ends cycles.
         if id(value) in self.seen:
             number, _ = self.seen[id(value)]
             return number
@@ -257,6 +259,8 @@ class _Describer:
         }
         parameters = attributes.pop("_parameters", {})
         buffers = attributes.pop("_buffers", {})
+        # The model's own weights differ between clients, so their values are left out. The tensors
+        # of any other module, such as the class weights of a loss, count by value.
         is_layer = id(module) in self._layer_ids
         describe = self._model_tensor if is_layer else self.describe
         tensors = tuple((name, describe(tensor)) for name, tensor in (parameters | buffers).items())

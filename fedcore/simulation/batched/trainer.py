@@ -2,6 +2,10 @@
 
 The batches depend only on the clients and on their order, never on free memory or on earlier
 rounds. So a rerun gives the same bytes.
+
+A client trains *in turn* if it trains alone, in the ordinary call of its task. Clients are of one
+*kind* if they have equal modules, losses, optimizers and settings, and so can share a batch. The
+*witness* of a kind is a client that trains in turn, to check that a batch computes the same.
 """
 
 from __future__ import annotations
@@ -74,13 +78,13 @@ class _WaitingClient(NamedTuple):
     """What the caller knows the client by."""
     task: TorchTask
     pending: PendingClient
-    reusing_optimizer: AbstractContextManager[None]
+    optimizer_context: AbstractContextManager[None]
     """Keeps training in turn from calling an optimizer factory that may have state a second
     time."""
 
     def take_turn(self) -> Iterator[Any]:
         """Yield the client to the caller, who calls its task's ``train`` before resuming."""
-        with self.reusing_optimizer:
+        with self.optimizer_context:
             yield self.handle
 
 
@@ -89,7 +93,7 @@ class BatchTrainer:
 
     Parameters
     ----------
-    fall_back : callable (reason, error or None)
+    report_unbatched : callable (reason, error or None)
         Called whenever clients have to train in turn. The reason contains no data, but the text of
         the error may.
 
@@ -99,12 +103,14 @@ class BatchTrainer:
         Time spent on training batches so far.
     """
 
-    def __init__(self, fall_back: Callable[[str, Exception | None], None]) -> None:
+    def __init__(self, report_unbatched: Callable[[str, Exception | None], None]) -> None:
         self.seconds = 0.0
-        self._fall_back = fall_back
-        self._by_task: WeakKeyDictionary[TorchTask, tuple[Network, bool]] = WeakKeyDictionary()
+        self._report_unbatched = report_unbatched
+        self._network_by_task: WeakKeyDictionary[TorchTask, tuple[Network, bool]] = (
+            WeakKeyDictionary()
+        )
         """Each task's network, and whether its own module was needed to find it."""
-        self._by_factory: OrderedDict[Hashable, Network] = OrderedDict()
+        self._network_by_factory: OrderedDict[Hashable, Network] = OrderedDict()
         self._networks: OrderedDict[Hashable, Network] = OrderedDict()
         self._traces: OrderedDict[Hashable, dict[Hashable, Trace]] = OrderedDict()
 
@@ -116,35 +122,45 @@ class BatchTrainer:
         That call returns at once if the client was trained in a batch. ``weights`` is the global
         model, with the names, shapes and dtypes that `TorchTask.train` takes.
 
+        Each item of ``clients`` is a handle, a task and its work. The handle is the caller's own
+        object for that client, and is what this method yields.
+
         Raises
         ------
         MemoryError
             A batch does not fit. Training it in turn instead would make the result depend on free
             memory.
         """
+        # Clients wait here, grouped by kind, until there are enough of them to train.
         waiting: dict[_Kind, list[_WaitingClient]] = {}
         waiting_count = 0
         waiting_bytes = 0
         factories: _OptimizerFactories = {}
         for handle, task, work in clients:
+            # A client that cannot be batched is yielded at once, and trains in turn.
             try:
                 recipe = _batchable_recipe(task)
-                kind, reusing_optimizer = self._classify(task, recipe, factories)
+                kind, optimizer_context = self._classify(task, recipe, factories)
             except Exception as error:  # noqa: BLE001 - if the task is at fault, it raises the error again in its turn
-                self._fall_back_after(error)
+                self._report_unbatched_by_error(error)
                 yield handle
                 continue
-            client = _WaitingClient(handle, task, PendingClient(recipe, work), reusing_optimizer)
+            client = _WaitingClient(handle, task, PendingClient(recipe, work), optimizer_context)
             waiting.setdefault(kind, []).append(client)
             waiting_count += 1
             waiting_bytes += (recipe.data_bytes or 0) + kind.modules.nbytes
+            # Waiting clients take memory, so train them as soon as they reach a limit.
             if waiting_count == _MAX_WAITING_CLIENTS or waiting_bytes >= _MAX_WAITING_BYTES:
+                # If a single client reaches the limit, no other can join it in a batch.
                 if waiting_count == 1:
-                    self._fall_back("a client's module and data are too large for a batch", None)
+                    self._report_unbatched(
+                        "a client's module and data are too large for a batch", None
+                    )
                 yield from self._train_waiting(waiting, weights)
                 waiting = {}
                 waiting_count = 0
                 waiting_bytes = 0
+        # Train the clients that are still waiting.
         yield from self._train_waiting(waiting, weights)
 
     def _train_waiting(
@@ -159,7 +175,7 @@ class BatchTrainer:
             # A client that is the only one of its kind trains in turn.
             other_kind = next((other for other in waiting if other is not kind), None)
             if other_kind is not None:
-                self._fall_back(f"their {_first_difference(kind, other_kind)} differ", None)
+                self._report_unbatched(f"their {_first_difference(kind, other_kind)} differ", None)
             yield from group[0].take_turn()
 
     def _train_group(
@@ -176,10 +192,12 @@ class BatchTrainer:
             pending = [client.pending for client in group]
             for results in self._train_batches(kind, recipe, witness, pending, weights):
                 for client, result in zip(group[trained:], results, strict=False):
+                    # With this attribute set, the task's ``train`` returns the batch's result
+                    # instead of training.
                     with replacing(client.task, "trained_ahead", result):
                         yield from client.take_turn()
                 trained += len(results)
-        # Those that no batch has trained.
+        # The clients that no batch has trained now train in turn.
         for client in group[trained:]:
             yield from client.take_turn()
 
@@ -188,10 +206,11 @@ class BatchTrainer:
         try:
             _check_no_global_hooks()
             _check_room_for_a_batch(kind.modules, recipe)
-            # If these functions turn out to keep state, the client's own are untouched.
+            # Use copies, so that the client's own functions are untouched if they turn out to keep
+            # state.
             forward, loss = isolated_copy((recipe.forward, recipe.loss))
         except Exception as error:  # noqa: BLE001 - as in `train`
-            self._fall_back_after(error)
+            self._report_unbatched_by_error(error)
             return None
         return recipe._replace(forward=forward, loss=loss)
 
@@ -211,12 +230,13 @@ class BatchTrainer:
             training = BatchTraining(kind.modules, dict(kind.optimizers), recipe, weights, traces)
             _verify(training, witness, kind, recipe)
 
-            # Use as few batches as the memory allows, of about the same size.
+            # Use as few batches as the memory allows, of about the same size. The first client is
+            # the largest, so its need for memory is an upper bound.
             most_samples = clients[0].recipe.samples
             client_bytes = training.client_bytes(witness.steps[0], most_samples)
             capacity = _memory_budget(recipe) // max(client_bytes, 1)
             if capacity < _MIN_BATCH_CLIENTS:
-                self._fall_back(_TOO_LARGE, None)
+                self._report_unbatched(_TOO_LARGE, None)
                 return
             batch_count = math.ceil(len(clients) / capacity)
             size = math.ceil(len(clients) / batch_count)
@@ -229,49 +249,61 @@ class BatchTrainer:
                 # A client without a result trains again in turn. Its NaN may not be its own: some
                 # kernels multiply the other clients' values by zero, which spreads one.
                 if None in results and not clients[0].work.superseded():
-                    self._fall_back("their results in a batch were not finite", None)
+                    self._report_unbatched("their results in a batch were not finite", None)
                 yield results
         except Exception as error:  # noqa: BLE001 - as in `train`
             kind.modules.reset()
-            self._fall_back_after(error)
+            self._report_unbatched_by_error(error)
 
-    def _fall_back_after(self, error: Exception) -> None:
+    def _report_unbatched_by_error(self, error: Exception) -> None:
         """Report an error as the reason for training in turn, or raise `MemoryError`."""
         if _is_out_of_memory(error):
             raise MemoryError(str(error)) from error
         if isinstance(error, NotBatchableError):
-            self._fall_back(str(error), None)
+            self._report_unbatched(str(error), None)
         else:
-            self._fall_back(_describe_vmap_error(error), error)
+            self._report_unbatched(_describe_vmap_error(error), error)
 
     def _classify(
         self, task: TorchTask, recipe: Recipe, factories: _OptimizerFactories
     ) -> tuple[_Kind, AbstractContextManager[None]]:
-        """Return a client's kind, and its `_WaitingClient.reusing_optimizer`."""
-        losses = loss_signature(recipe)
-        if task not in self._by_task:
-            self._by_task[task] = self._find_network(recipe)
-        network, needs_own_module = self._by_task[task]
+        """Return a client's kind, and the context manager in which its task must train.
 
-        # Only the very same factory is not called again in a round, and only if it has no state.
+        Finding the kind may create the client's optimizer. The context manager then makes the task
+        use that optimizer, instead of calling its factory a second time. ``factories`` caches the
+        settings of stateless optimizer factories for this round, and is updated here.
+        """
+        losses = loss_signature(recipe)
+        if task not in self._network_by_task:
+            self._network_by_task[task] = self._find_network(recipe)
+        network, needs_own_module = self._network_by_task[task]
+
+        # Find the optimizer's settings (``rules``). They come from the cache only if an earlier
+        # client had the very same factory object, in the same state. Otherwise, create an optimizer
+        # and read them from it.
         factory = recipe.optimizer_factory
         factory_signature = _signature_or_none(factory)
         earlier_factory, rules = factories.get((network, factory_signature), (None, ()))
-        reusing_optimizer: AbstractContextManager[None] = nullcontext()
+        optimizer_context: AbstractContextManager[None] = nullcontext()
         if factory is not earlier_factory:
             tensors = network.tensors
-            if needs_own_module:  # the factory may refer to it
+            # The factory may refer to the client's own module, so pass that module's parameters.
+            if needs_own_module:
                 tensors = recipe.module().state_dict(keep_vars=True)
             trainable = {name: tensors[name] for name in network.trainable}
             optimizer = create_optimizer(factory, trainable)
             rules = tuple(read_rules(optimizer, trainable).items())
+            # A factory whose signature the call has left unchanged is stateless, and can be cached.
+            # Any other must not be called twice, so the task gets this optimizer.
             if factory_signature is not None and _signature_or_none(factory) == factory_signature:
                 factories[network, factory_signature] = (factory, rules)
             else:
                 reuse = partial(move_optimizer, optimizer, trainable.values())
-                reusing_optimizer = replacing(task, "_make_optimizer", reuse)
+                optimizer_context = replacing(task, "_make_optimizer", reuse)
 
-        # In turn, the gradients of such parameters are never reset, and still take part in these.
+        # In ordinary training, the gradient of a trainable parameter that the optimizer leaves out
+        # is never reset, but still takes part in clipping and in the proximal term. A batch does
+        # not reproduce that.
         adjusts_gradients = recipe.clip_norm is not None or recipe.proximal_mu
         if adjusts_gradients and len(rules) < len(network.trainable):
             raise NotBatchableError("the optimizer leaves out parameters that are not frozen")
@@ -282,7 +314,7 @@ class BatchTrainer:
             recipe.device,
             recipe.shared,
         )
-        return _Kind(network, losses, rules, settings), reusing_optimizer
+        return _Kind(network, losses, rules, settings), optimizer_context
 
     def _find_network(self, recipe: Recipe) -> tuple[Network, bool]:
         """Return a client's network, and whether its own module was needed to find it."""
@@ -293,7 +325,9 @@ class BatchTrainer:
             factory_signature = _signature_or_none(recipe.module_factory)
         if factory_signature is None:
             return self._network(recipe), True
-        network = _cached(self._by_factory, factory_signature, partial(self._network, recipe))
+        network = _cached(
+            self._network_by_factory, factory_signature, partial(self._network, recipe)
+        )
         return network, False
 
     def _network(self, recipe: Recipe) -> Network:
@@ -323,11 +357,11 @@ def _train_witness(kind: _Kind, group: list[_WaitingClient]) -> Generator[Any, N
 
 def _choose_witness(largest_first: list[_WaitingClient]) -> int:
     """Return the position of the client to watch."""
-    # The largest client shows the most side effects.
+    # If the user's code runs between steps, the largest client shows the most side effects.
     for position, client in enumerate(largest_first):
         if has_code_between_steps(client.pending.recipe):
             return position
-    # If there can be none, a typical client costs less.
+    # Otherwise there are no side effects, and a client of median size takes less time.
     return len(largest_first) // 2
 
 

@@ -49,6 +49,7 @@ class _Progress:
     """A client's position in its batches."""
 
     def __init__(self, client: PendingClient) -> None:
+        """Plan the client's batches for this round, and load the first."""
         recipe = client.recipe
         work = client.work
         self.recipe = recipe
@@ -152,6 +153,7 @@ class BatchTraining:
         weights: Weights,
         traces: dict[Hashable, Trace],
     ) -> None:
+        """Convert the global model to tensors, and divide those into stacked and frozen ones."""
         self._network = network
         self._rules = rules
         self._recipe = recipe
@@ -176,7 +178,7 @@ class BatchTraining:
         self._is_contiguous = all(self._start[name].is_contiguous() for name in self._stacked)
         """Whether the rows of the stacks have the module's memory layout, on which dropout masks
         depend."""
-        self._changes = self._count_changes()
+        self._initial_frozen_writes = self._count_frozen_writes()
 
     def _check_global_model(self) -> None:
         """Raise `NotBatchableError` unless the global model has the module's shared tensors."""
@@ -200,6 +202,7 @@ class BatchTraining:
         )
         self._check_unchanged()
         stacked_gradients = _differentiate(losses, leaves)
+        # The batch has one client, so each stack has one row.
         gradients = {name: rows[0].to_dense() for name, rows in stacked_gradients.items()}
         return step.matches(losses.item(), gradients)
 
@@ -254,7 +257,7 @@ class BatchTraining:
 
     def _results(self, clients: Sequence[_Progress], stacks: _Stacks) -> list[TrainedAhead | None]:
         """Split the trained stacks into each client's result; None if that is not finite."""
-        # A sum is finite only if all its terms are.
+        # Add up each client's loss and parameters: that sum is finite only if all of them are.
         totals = stacks.loss_sums
         for name in self._trainable:
             totals = totals + stacks.tensors[name].reshape(len(clients), -1).sum(1)
@@ -270,22 +273,26 @@ class BatchTraining:
                 results.append(None)
                 continue
             shared = {key: values[row] for key, values in shared_arrays.items()}
-            # These are copied, because the client keeps them, and a view would keep the stack.
+            # Copy the personal tensors, because the client keeps them, and a view would keep the
+            # whole stack in memory.
             personal = {key: np.array(arrays[names[key]][row]) for key in client.recipe.personal}
             results.append(TrainedAhead(shared, personal, loss_sums[row] / client.samples_done))
         return results
 
     def _step(self, clients: list[_Progress], rows: list[int], stacks: _Stacks) -> None:
         """Train the clients in these rows of the stacks on their next batches."""
+        # ``read`` may return copies of the rows, so whatever changes is written back below.
         selection = _StackRows(rows, stacks.loss_sums.device)
         tensors = {name: selection.read(values) for name, values in stacks.tensors.items()}
         losses, gradients = self._gradients(clients, tensors)
         self._add_proximal_term(gradients, tensors)
         self._clip(gradients)
 
+        # Take the optimizer's step for each parameter, with each client's own learning rate.
         factors = np.array([client.learning_rate_factor() for client in clients], np.float64)
         for name, rule in self._rules.items():
-            if name not in gradients:  # as in PyTorch, not even weight decay applies
+            # As in PyTorch, a parameter without a gradient does not even get weight decay.
+            if name not in gradients:
                 continue
             steps = stacks.steps[name]
             steps[rows] += 1
@@ -294,6 +301,7 @@ class BatchTraining:
             selection.write(stacks.optimizer_state[name], state)
         selection.write(stacks.tensors.values(), tensors.values())
 
+        # Add the losses, weighted by the number of samples, and load the next batches.
         loss_sums = selection.read(stacks.loss_sums)
         loss_sums.add_(losses.float() * clients[0].count)  # their batches have the same size
         selection.write([stacks.loss_sums], [loss_sums])
@@ -358,12 +366,12 @@ class BatchTraining:
             self._traces[batch_shapes] = trace
         return self._traces[batch_shapes]
 
-    def _count_changes(self) -> int:
+    def _count_frozen_writes(self) -> int:
         return sum(tensor._version for tensor in self._frozen.values())  # noqa: SLF001 - counts the changes in place
 
     def _check_unchanged(self) -> None:
         self._network.check_unchanged()
-        if self._count_changes() != self._changes:
+        if self._count_frozen_writes() != self._initial_frozen_writes:
             raise NotBatchableError("the module changes a frozen parameter")
 
     def _to_tensor(self, key: str, array: Any) -> Tensor:

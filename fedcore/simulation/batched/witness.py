@@ -101,6 +101,7 @@ class Witness:
             if may_change and not self.has_changed:
                 self.has_changed = self._describe(module) != initial_signature
             step = None
+            # Record the last step, and also the first if the user's code runs between steps.
             if number == len(batches) or (may_change and number == 1):
                 step = self._begin_step(module, count, batch)
             loss = recipe.objective(module, batch)
@@ -118,8 +119,9 @@ class Witness:
                 for name, tensor in module.state_dict(keep_vars=True).items()
                 if not is_frozen(tensor)
             }
+            # The seed is a placeholder, because ``save`` stores the current states instead.
             generators = ClientGenerators(0, self._recipe.device)
-            generators.save()  # replaces the seed
+            generators.save()
             return Step(count, clone_batch(batch), tensors, generators, loss=0.0, gradients={})
         except Exception as error:  # noqa: BLE001 - must not end the client's own training
             self.error = error

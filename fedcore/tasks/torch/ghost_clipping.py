@@ -9,6 +9,10 @@ of an embedding has only the rows that the record uses.
 what its class and its hooks do. It cuts only the calls that it understands out of the graph. Every
 other use of a weight still gets its gradient from autograd.
 
+To *intercept* a call is to run it with its weight detached, and to record those two factors. A call
+has one outer product for each of its *positions*, such as the tokens of a text or the patches of an
+image. The position of a parameter, in contrast, is its index in the list of trainable parameters.
+
 References
 ----------
 Li, Tramer, Liang and Hashimoto, Large Language Models Can Be Strong Differentially Private
@@ -46,7 +50,7 @@ _MIN_NORM = 1e-140
 _EPSILON = 2.0**-52
 """A bound on the relative error of one rounding to float64."""
 _CONVOLUTION = ("input", "weight", "bias", "stride", "padding", "dilation", "groups")
-_ARGUMENTS: dict[Any, tuple[str, ...]] = {
+_LAYER_ARGUMENT_NAMES: dict[Any, tuple[str, ...]] = {
     functional.linear: ("input", "weight", "bias"),
     functional.embedding: (
         "input",
@@ -134,8 +138,9 @@ class OuterProducts:
         output_gram = self._outputs @ self._outputs.mT
         squares = (input_gram * output_gram).sum((1, 2))
 
-        # Each term passes through fewer roundings than this, and the absolute values of all terms
-        # add up to at most `uncancelled`.
+        # Add a bound on the rounding error, so that the norm is never too low. ``roundings`` bounds
+        # the operations that a term passes through, and the absolute values of all terms add up to
+        # at most `uncancelled`.
         roundings = self._inputs.shape[2] + self._outputs.shape[2] + positions**2
         return squares + roundings * _EPSILON * uncancelled, uncancelled
 
@@ -161,7 +166,8 @@ class SparseRows:
     """
 
     def __init__(self, ids: Tensor, outputs: Tensor, rows: int) -> None:
-        records, _positions, width = outputs.shape
+        """Add up each record's output gradients by the row of the embedding that they belong to."""
+        records, _, width = outputs.shape
         self._records = records
         self._table_shape = (rows, width)
         self._dtype = outputs.dtype
@@ -244,7 +250,7 @@ class LayerCalls(TorchFunctionMode):
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         super().__init__()
         self._shapes = [parameter.shape for parameter in parameters]
-        self._positions: dict[int, int] = {}
+        self._parameter_positions: dict[int, int] = {}
         """The positions of the parameters whose calls may be intercepted, by their ids."""
         self._needs_full_graph = False
         self._forget_calls()
@@ -265,20 +271,24 @@ class LayerCalls(TorchFunctionMode):
         ``parameters`` have the shapes of the module's, and ``zero`` is a scalar. Both must require
         gradients.
         """
-        self._positions = {id(parameter): index for index, parameter in enumerate(parameters)}
+        self._parameter_positions = {
+            id(parameter): index for index, parameter in enumerate(parameters)
+        }
         self._zero = zero
         self._level = _transform_level()
         with self:
             loss = compute_loss()
             if self._needs_full_graph:
                 # Run the model again, and intercept nothing.
-                self._positions = {}
+                self._parameter_positions = {}
                 self._forget_calls()
                 loss = compute_loss()
         if loss.dim():
             raise ValueError(f"the loss must be a scalar, but has the shape {list(loss.shape)}")
 
-        # What the loss does not depend on has the gradient None.
+        # Differentiate by the parameters, for their uses that were not intercepted, and by the
+        # probes: zeros that were added to each intercepted output, and so have its gradient. What
+        # the loss does not depend on gets None.
         gradients: Sequence[Tensor | None] = torch.autograd.grad(
             loss, [*parameters, *self._probes], allow_unused=True
         )
@@ -310,6 +320,8 @@ class LayerCalls(TorchFunctionMode):
                 factors = _product_factors(call, shape, inputs, outputs)
                 products.setdefault(call.weight_position, []).append(factors)
 
+        # Combine all uses of each parameter: ordinary ones, embedding lookups, and linear or
+        # convolutional layers.
         for position, shape in enumerate(self._shapes):
             parts: list[Gradients] = []
             if position in raw.others:
@@ -326,18 +338,28 @@ class LayerCalls(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        """Call a function of PyTorch for the model, and intercept it if it is that of a layer."""
+        """Call a function of PyTorch for the model, and intercept it if it is that of a layer.
+
+        PyTorch sends every call of the forward pass here. This also counts the layers' outputs in
+        ``activations``, and notes when `differentiate` must run the model again without
+        intercepting.
+        """
         kwargs = kwargs or {}
+        # Under vmap, an index that is out of range could select another record's row. So indexing
+        # functions are replaced with versions that raise an error; others stay as they are.
         checked_func = CHECKED_INDEXING.get(func, func)
-        if func not in _ARGUMENTS:
-            # A derivative within the loss, or a hook on a weight, would miss the weights that are
-            # detached.
-            hooks_weight = func is Tensor.register_hook and id(args[0]) in self._positions
+        # Any function but a linear, convolutional or embedding layer is simply called.
+        if func not in _LAYER_ARGUMENT_NAMES:
+            # If the model computes a derivative itself, or puts a hook on a weight, it needs the
+            # complete autograd graph, from which intercepted weights are missing.
+            hooks_weight = func is Tensor.register_hook and id(args[0]) in self._parameter_positions
             if func is torch.autograd.grad or hooks_weight:
                 self._needs_full_graph = True
             return checked_func(*args, **kwargs)
 
-        options = dict(zip(_ARGUMENTS[func], args, strict=False)) | kwargs
+        # Collect the layer's arguments by name, and separate the input and the weight from the
+        # other options.
+        options = dict(zip(_LAYER_ARGUMENT_NAMES[func], args, strict=False)) | kwargs
         inputs = options.pop("input")
         weight = options.pop("weight")
         if self._can_intercept(func, inputs, weight, options):
@@ -353,7 +375,7 @@ class LayerCalls(TorchFunctionMode):
         """Call a layer with its weight detached, and record the factors of its gradient."""
         # All records share this weight, so an index cannot reach another record's rows.
         output: Tensor = function(inputs, weight.detach(), **options)
-        self._calls.append(_Call(self._positions[id(weight)], function, options))
+        self._calls.append(_Call(self._parameter_positions[id(weight)], function, options))
 
         # Copy the input, because the model may overwrite it.
         dtype = inputs.dtype if function is functional.embedding else torch.float64
@@ -372,14 +394,14 @@ class LayerCalls(TorchFunctionMode):
         That depends on shapes and options, and never on values.
         """
         # The weight must be a trainable matrix itself, not something computed from one.
-        if id(weight) not in self._positions or weight.dim() < 2:
+        if id(weight) not in self._parameter_positions or weight.dim() < 2:
             return False
         if weight.numel() == 0 or inputs.numel() == 0:
             return False
         if not self._is_plain_autograd(weight.device):
             return False
 
-        # These options change the weight, or scale its gradient.
+        # An embedding is intercepted unless an option changes its weight or scales its gradient.
         if function is functional.embedding:
             return options.get("max_norm") is None and not options.get("scale_grad_by_freq")
         if not _is_plain_tensor(inputs):

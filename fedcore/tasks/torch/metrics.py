@@ -31,7 +31,7 @@ MetricsOption: TypeAlias = (
 )
 _Function: TypeAlias = Callable[[Any, Any], Any]
 
-_OF_SCORES = (
+_METRICS_OF_SCORES = (
     "accuracy",
     "precision",
     "recall",
@@ -46,7 +46,7 @@ _OF_SCORES = (
     "dice",
 )
 """The built-in metrics that take ``from_logits``."""
-_BUILT_IN = (*_OF_SCORES, "rmse", "r2", "perplexity")
+_BUILT_IN = (*_METRICS_OF_SCORES, "rmse", "r2", "perplexity")
 _TAKES_LOGITS = {
     functional.binary_cross_entropy_with_logits: True,
     nn.BCEWithLogitsLoss: True,
@@ -99,42 +99,44 @@ class BatchMetrics:
     """
 
     def __init__(self, option: Any, loss: _Function) -> None:
+        """Sort the metrics in ``option`` into the three forms."""
         self._loss = loss
         self._kind_of_loss = _kind_of(loss)
         self._ignored_label = _ignored_label(loss)
         self._is_default = option is None
-        self._function: _Function | None = option if _is_single_function(option) else None
+        self._single_function: _Function | None = option if _is_single_function(option) else None
 
         named = _name_metrics(option)
-        self._objects = {}
+        self._torchmetrics = {}
         self._additive = {}
         for name, metric in named.items():
             if _is_torchmetric(metric):
-                self._objects[name] = metric
+                self._torchmetrics[name] = metric
             elif metric != "loss":  # the loss is always computed
                 self._additive[name] = self._resolve(metric)
+        # `of_record` treats the built-in AUC specially, but not another metric of that name.
         auc = named["roc_auc"] if "roc_auc" in self._additive else None
         self._is_built_in_auc = auc in ("roc_auc", metrics.roc_auc)
 
     def compute(self, batches: Iterable[BatchOutput]) -> dict[str, Any]:
         """Return the metrics of all batches together."""
-        if self._function is not None:
+        if self._single_function is not None:
             outputs = [_copy_to_cpu(batch) for batch in batches]
             if not outputs:
                 return {}
-            return _read_function_result(self._function(*_join_batches(outputs)))
+            return _read_function_result(self._single_function(*_join_batches(outputs)))
 
         outputs = []
         sums = _RunningSums()
         for batch in batches:
             sums.add(self._of_batch(batch))
-            if self._objects:
+            if self._torchmetrics:
                 outputs.append(_copy_to_cpu(batch))
         results: dict[str, Any] = sums.totals()
         if outputs:
             output, target = _join_batches(outputs)
-            for name, metric in self._objects.items():
-                results[name] = _compute_object(metric, output, target)
+            for name, metric in self._torchmetrics.items():
+                results[name] = _compute_torchmetric(metric, output, target)
         return results
 
     def of_record(self, output: Any, target: Any) -> dict[str, Any]:
@@ -142,10 +144,10 @@ class BatchMetrics:
 
         For the built-in ``roc_auc``, return the record's label and logit instead.
         """
-        if self._function is None:
+        if self._single_function is None:
             results = self._of_batch(BatchOutput(1, output, target))
         else:
-            results = self._function(output, target)
+            results = self._single_function(output, target)
 
         values: dict[str, Any] = {}
         for name, result in results.items():
@@ -153,7 +155,8 @@ class BatchMetrics:
             if value is not None:
                 values[name] = value
 
-        # This name is reserved for a label and a logit, which only the built-in AUC has.
+        # The worker expects a label and a logit under the name ``roc_auc``. Only the built-in AUC
+        # can provide those, so drop any other value of that name.
         values.pop("roc_auc", None)
         if self._is_built_in_auc:
             scores, labels, from_logits = self._unpack(output, target)
@@ -167,6 +170,7 @@ class BatchMetrics:
         samples, output, target = batch
         labels = self._mark_ignored(target)
         statistics = {}
+        # If the task names no metrics, a classifier gets its accuracy.
         if self._is_default and isinstance(output, Tensor) and isinstance(labels, Tensor):
             correct = self._mark_correct(output, labels)
             if correct is not None:
@@ -221,7 +225,9 @@ class BatchMetrics:
         return partial(self._compute_built_in, metric)
 
     def _compute_built_in(self, name: str, output: Any, target: Any) -> Statistic:
+        """Return the statistic of the function ``name`` of `fedcore.metrics` for one batch."""
         scores, labels, from_logits = self._unpack(output, target)
+        # Perplexity needs one score vector for each label, with the classes on the last axis.
         if name == "perplexity":
             if isinstance(output, Mapping):
                 # In Hugging Face's causal language models, each position predicts the next label.
@@ -232,7 +238,7 @@ class BatchMetrics:
                 scores = scores.movedim(1, -1)
 
         function: Callable[..., Statistic] = getattr(metrics, name)
-        options = {"from_logits": from_logits} if name in _OF_SCORES else {}
+        options = {"from_logits": from_logits} if name in _METRICS_OF_SCORES else {}
         try:
             return function(labels, scores, **options)
         except metrics.MetricInputError as error:
@@ -393,7 +399,7 @@ def _unwrap_scalar(value: Any) -> Any:
     return value
 
 
-def _compute_object(metric: Any, output: Any, target: Any) -> Any:
+def _compute_torchmetric(metric: Any, output: Any, target: Any) -> Any:
     """Return the value of a torchmetrics object, or None if a class is absent.
 
     The object gets all outputs at once and in float64: it decides for each call whether to apply a

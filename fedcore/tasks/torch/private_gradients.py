@@ -99,6 +99,7 @@ class RecordGradients(nn.Module):
         load: Callable[[Any], Any],
         steps: PrivateSteps,
     ) -> None:
+        """Collect the trainable parameters. vmap stays off until `plan_microbatches` is called."""
         super().__init__()
         self.module = module
         self._loss = loss
@@ -127,10 +128,12 @@ class RecordGradients(nn.Module):
         """
         # In half precision, a record's rounding errors would depend too much on the other records.
         floats = [parameter for parameter in self.parameters() if parameter.is_floating_point()]
-        if any(parameter.element_size() < 4 for parameter in floats):
+        has_half_precision = any(parameter.element_size() < 4 for parameter in floats)
+        if has_half_precision:
             return 1
 
-        # Even if the trial fails: the first record must not choose the method for the others.
+        # Turn vmap on even if the trial below fails, because the first record must not decide how
+        # the other records are treated.
         self._uses_vmap = True
         trial = self._try_vmap(np.zeros(1, np.int64), records=None)
         if trial is None:
@@ -182,6 +185,8 @@ class RecordGradients(nn.Module):
 
         gradients = self._try_vmap(indices, records)
         if gradients is not None:
+            # Add the gradients. Records whose terms cancel too much are left out and returned, and
+            # are then computed one by one.
             too_inexact = self._add_clipped(sums, indices, gradients.by_parameter)
             for index in too_inexact.reshape(-1, 1):
                 self._add_without_vmap(sums, index, record=None)
@@ -206,7 +211,10 @@ class RecordGradients(nn.Module):
             self._add_clipped(sums, index, gradients)
 
     def _try_vmap(self, indices: NDArray[np.int64], records: Any) -> _MicrobatchGradients | None:
-        """Return the gradients of a microbatch, or None if loading it or vmap fails."""
+        """Return the gradients of a microbatch, or None if loading it or vmap fails.
+
+        If vmap refuses the model, the shapes of the records are noted, and not tried again.
+        """
         shapes = None
         try:
             if records is None:
@@ -227,7 +235,8 @@ class RecordGradients(nn.Module):
 
         Return the records that were left out because their terms cancel too much.
         """
-        # 1. Each record's norm across all parameters, and what it would be if no terms cancelled.
+        # 1. Compute each record's squared norm across all parameters (row 0), and what it would be
+        # if no terms cancelled (row 1).
         squares = sums[0].new_zeros(2, len(indices))
         for parameter_gradients in gradients.values():
             actual, uncancelled = parameter_gradients.squared_norms()
@@ -235,7 +244,9 @@ class RecordGradients(nn.Module):
             squares[1] += uncancelled
         norms, uncancelled_norms = squares.sqrt().cpu().numpy()
 
-        # 2. The factors that clip the gradients. A record that is left out or skipped gets 0.
+        # 2. Compute the factors that clip the gradients. If a record's terms are far larger than
+        # their sum, its rounding errors could exceed what the noise allows for, so it gets the
+        # factor 0.
         too_inexact = uncancelled_norms / self._max_cancellation > np.maximum(
             norms, self._steps.clip
         )

@@ -180,6 +180,7 @@ class PrivateTorchTask(TorchTask):
         """
         records = _RecordLoader(self._train_data.get(), self._collate, self._device)
         gradients = RecordGradients(module, partial(self._batch_loss, module), records.load, steps)
+        # A microbatch is the part of a batch whose gradients are computed together.
         if self._collate is None:
             with _unchanged(module, trainable=True):
                 microbatch_size = gradients.plan_microbatches()
@@ -187,7 +188,9 @@ class PrivateTorchTask(TorchTask):
             # A collate_fn may pad to the longest record, which lets one record change the others.
             microbatch_size = 1
 
-        # Each batch is sampled once but read twice: the loader runs ahead of the steps.
+        # Each batch is sampled once, as a list of microbatches, but read twice: by the loader,
+        # which runs ahead, and by the loop, which takes as many loaded microbatches as the batch
+        # has.
         batches, batches_to_load = tee(_split(indices, microbatch_size) for indices in steps)
         loaded = records.prefetch(chain.from_iterable(batches_to_load), self._loader_workers, seed)
         for microbatches in batches:

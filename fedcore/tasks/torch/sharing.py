@@ -65,9 +65,11 @@ class TensorSharing:
     def __init__(
         self, module: nn.Module, share: Share, *, frozen_parts_train: bool = False
     ) -> None:
+        """Sort the names of the tensors into ``sent``, ``personal`` and ``frozen``."""
         self._module = module
         self._share = share
         tensors = named_tensors(module)
+        # The fixed tensors are those that training is not expected to change.
         fixed: set[str] = set()
         if share != "all":
             fixed = _fixed_names(module, tensors, frozen_parts_train=frozen_parts_train)
@@ -146,6 +148,8 @@ class FrozenTensors:
                 changed.append(name)
                 continue
             tensor = tensors[name]
+            # The stamp is a cheap summary: the address, the number of writes, and a hash of a
+            # sample of the values. The whole tensor is hashed only if the stamp differs.
             stamp = _stamp(tensor)
             # A tensor that has been unfrozen is always read, whatever its stamp says.
             if stamp == self._stamps[name] and not tensor.requires_grad:
@@ -194,7 +198,8 @@ def _fixed_names(
         if isinstance(tensor, nn.Parameter):
             return not tensor.requires_grad
         is_in_frozen_part = name.startswith(frozen_prefixes)
-        # Computed by `state_dict`, such as the scales of a quantized weight.
+        # A tensor that is neither a parameter nor a buffer is computed by `state_dict`, such as the
+        # scales of a quantized weight.
         if id(tensor) not in layer_of_buffer:
             return is_in_frozen_part
         # Running statistics change in training mode, even if the layer is frozen.

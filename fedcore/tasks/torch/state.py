@@ -66,7 +66,8 @@ def from_state(module: nn.Module, names: Iterable[str] | None = None) -> Weights
     weights = _ModuleWeights({name: np.array(to_array(tensor)) for name, tensor in chosen.items()})
 
     roles = tensor_roles(chosen)
-    # A module without any trainable parameter is updated by hand, or is only frozen for the moment.
+    # If no parameter at all is trainable, the module is updated by hand or is frozen only for the
+    # moment. Its parameters may then change, so do not mark them as constants.
     if not any(tensor.requires_grad for tensor in tensors.values()):
         roles = {name: role for name, role in roles.items() if role != "constant"}
     weights.roles = roles

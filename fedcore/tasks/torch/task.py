@@ -224,6 +224,7 @@ class TorchTask:
         device: str | None = None,
         loader_workers: int = 0,
     ) -> None:
+        """Store the arguments. The module and the data are created when they are first needed."""
         torch.set_num_threads(_parse_thread_count(os.environ.get("FEDCORE_TORCH_THREADS", "1")))
         context = current_context()
         self._context = context
@@ -366,6 +367,8 @@ class TorchTask:
         """Return the settings that `train` would use now.
 
         Only the batched simulation needs them.
+
+        ``unbatchable`` names an option that rules out training in a batch, if there is one.
         """
         data = self._train_data.get()
         data_bytes = data.nbytes if self._is_sliced(data) else None
@@ -397,8 +400,10 @@ class TorchTask:
 
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         """Train a module into which ``weights`` have been loaded, for one round."""
-        # 1. Seed only now, because creating the module draws random numbers in the first round
-        # alone. A secret seed takes precedence, except in private training, which brings its own.
+        # 1. Seed the generators again. Creating the module draws random numbers in the first round
+        # only, which must not affect training. If the worker has a secret seed,
+        # `restore_secret_seed` applies it. Private training has put its own secret into
+        # ``work.seed``.
         has_secret_seed = work.private is None and restore_secret_seed()
         if not has_secret_seed:
             seed_generators(work.seed)
@@ -410,6 +415,7 @@ class TorchTask:
             for name, parameter in module.named_parameters()
             if parameter.requires_grad
         }
+        # FedProx pulls each parameter towards its anchor, which is its value in the global model.
         anchors = _proximal_anchors(module, masters, weights) if self._proximal_mu else []
         optimizer = self._make_optimizer(trainable.values())
         initial_groups = [dict(group) for group in optimizer.param_groups]
