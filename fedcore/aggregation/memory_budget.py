@@ -40,8 +40,8 @@ class MemoryBudget:
     """The memory for the sums of one round.
 
     On top of what the global model needs, one update may use an eighth of the memory of the 64-bit
-    sums. All updates together may use four times the memory of those sums, or 1 MiB if that is
-    more.
+    sums. All updates together may use four times the memory of those sums. Each of the two limits
+    is at least 1 MiB.
 
     Parameters
     ----------
@@ -94,15 +94,19 @@ class MemoryBudget:
 
         update_planes = self._extra_planes(_union(self._base_range, exponents))
         update_bytes = update_planes.sum() * _BLOCK_BYTES
-        if update_bytes <= self._update_limit and round_bytes <= self._round_limit:
+        if update_bytes > self._update_limit:
+            excess = _describe_excess(update_bytes, self._update_limit)
+        elif round_bytes > self._round_limit:
+            excess = _describe_excess(round_bytes, self._round_limit)
+            excess = f"together with the round's other updates, {excess}"
+        else:
             return None
 
         planes_by_tensor = [part.sum() for part in np.split(update_planes, self._tensor_ends[:-1])]
         worst_tensor = self._layout.tensors[int(np.argmax(planes_by_tensor))]
         return (
             "its values differ so much from the global model, most in tensor "
-            f"{worst_tensor.name!r}, that exact sums would need {update_bytes / 1e6:.0f} "
-            f"MB more; allowed: {self._update_limit / 1e6:.0f} MB. Has training diverged?"
+            f"{worst_tensor.name!r}, that {excess}. Has training diverged?"
         )
 
     def add(self, update: CheckedLayout) -> None:
@@ -126,6 +130,13 @@ class MemoryBudget:
     def _extra_planes(self, exponents: Exponents) -> Exponents:
         """Return how many planes each block needs beyond those that are free."""
         return np.maximum(_count_planes(exponents) - self._free_planes, 0)
+
+
+def _describe_excess(needed_bytes: int, limit_bytes: int) -> str:
+    return (
+        f"exact sums would need {needed_bytes / 1e6:.0f} MB more; "
+        f"allowed: {limit_bytes / 1e6:.0f} MB"
+    )
 
 
 def _count_planes(exponents: Exponents) -> Exponents:

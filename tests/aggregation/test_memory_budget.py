@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import pytest
 
@@ -78,3 +80,24 @@ def test_all_updates_together_are_limited(files, base):
             budget.add(moved)
             accepted += 1
     assert 0 < accepted < 20
+
+
+def test_refusal_quotes_the_limit_that_is_exceeded(files, base):
+    budget = MemoryBudget(base.checked)
+    assert "allowed: 1 MB" in budget.refusal(update(files, swollen()))
+
+    # Each of these updates is within the limit for one update, but together they are not.
+    for start in range(0, VALUES, VALUES // 20):
+        values = weights(1)
+        values[start : start + VALUES // 20] *= 1e36
+        moved = update(files, values)
+        assert MemoryBudget(base.checked).refusal(moved) is None
+        refusal = budget.refusal(moved)
+        if refusal is None:
+            budget.add(moved)
+        else:
+            break
+
+    needed, allowed = map(int, re.findall(r"(\d+) MB", refusal))
+    assert needed >= allowed == 6
+    assert "together with the round's other updates" in refusal
