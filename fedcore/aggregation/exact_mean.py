@@ -1,6 +1,7 @@
 """Exact weighted mean of updates that are stored in files.
 
-See `fedcore.aggregation` for the units: block, part, stripe and lane.
+A *block* is 64 consecutive values of a tensor, and a *part* is a run of blocks that is computed at
+once. A *stripe* is a run of parts of up to 1 MiB. A *lane* is the memory of one thread.
 
 For trained weights, the accumulators take 8 bytes per model value (about 24 for float64), plus 2 MB
 of scratch memory per lane, regardless of the number of updates. This memory is reused across
@@ -160,6 +161,7 @@ class ExactMean:
         *,
         only: Collection[int] | None = None,
     ) -> None:
+        """Split the selected tensors into parts, and group the parts into stripes."""
         self.updates: list[tuple[int, int]] = []
         """Index of the worker and samples of each update that was added."""
         self._base = base
@@ -203,6 +205,7 @@ class ExactMean:
         EOFError, OSError
             A file could not be read. The sums are then incomplete and can no longer be used.
         """
+        # Partial sums are added by this call. Only the single updates remain to be added below.
         updates = self._check_and_merge(updates)
 
         # Each lane adds all updates to its own share of the stripes.
@@ -324,6 +327,7 @@ class ExactMean:
         Each lane computes one stripe in one half of its memory. Meanwhile the caller consumes the
         previous stripes, which are in the other halves.
         """
+        # Until the last piece is done, only some of the sums include the updates in `last`.
         self._is_incomplete = bool(last)
         samples = self.samples + sum(update.samples for update in last)
 

@@ -9,6 +9,9 @@ to *planes*: plane p holds integers in units of 2**(32 p), only for the blocks t
 values have 53 significant bits, so their sums use planes only. A value's sum is the total of its
 accumulator and all planes.
 
+A *block* is 64 consecutive values. Its *load* is an upper bound on the magnitude of its sums, and
+it is *wide* if they do not fit in its accumulators. A *constant* is an infinity or NaN.
+
 References
 ----------
 Kulisch, Computer Arithmetic and Validity, 2nd edition 2013, chapter 8: exact sums in long
@@ -161,7 +164,9 @@ class ExactSum:
             return
 
         # 2. Overwrite the blocks that have planes with the quotients of their complete sums.
-        wide = np.flatnonzero(np.any([plane.slots >= 0 for plane in self._planes.values()], axis=0))
+        wide = np.flatnonzero(
+            np.any([plane.row_of_block >= 0 for plane in self._planes.values()], axis=0)
+        )
         for start in range(0, wide.size, _BLOCKS_AT_ONCE):
             blocks = wide[start : start + _BLOCKS_AT_ONCE]
             self._move_to_planes(blocks)
@@ -181,10 +186,10 @@ class ExactSum:
         blocks = [np.empty(0, np.int64)]
         digits = [np.empty((0, BLOCK_VALUES), np.int64)]
         for number, plane in sorted(self._planes.items()):
-            used_blocks = np.flatnonzero(plane.slots >= 0)
+            used_blocks = np.flatnonzero(plane.row_of_block >= 0)
             planes.append(np.full(used_blocks.size, number))
             blocks.append(used_blocks + first_block)
-            digits.append(plane.digits[plane.slots[used_blocks]])
+            digits.append(plane.digits[plane.row_of_block[used_blocks]])
 
         constants = np.empty(0, np.int64)
         if self.constants is not None:
@@ -210,7 +215,8 @@ class ExactSum:
 
     def _merge_integers(self, state: SumState) -> None:
         """Add the 64-bit accumulators of ``state`` to these."""
-        # 1. Agree on a unit for each block. A block of zeros puts no demand on it.
+        # 1. Rescale the accumulators to a unit that suits both summands. An incoming block of zeros
+        # gets `NO_EXPONENT`, so that it does not make the unit finer.
         largest = np.abs(state.integers.astype(np.float64)).max(axis=1)
         load = largest * np.ldexp(1.0, state.units)
         low = np.where(load == 0, NO_EXPONENT, state.units).astype(np.int16)
@@ -354,8 +360,8 @@ class ExactSum:
         highest_plane = max(self._planes) + 1
         digits = np.zeros((highest_plane + 1 - lowest_plane, blocks.size, BLOCK_VALUES), np.int64)
         for number, plane in self._planes.items():
-            slots = plane.slots[blocks]
-            digits[number - lowest_plane] = np.where((slots < 0)[:, None], 0, plane.digits[slots])
+            rows = plane.row_of_block[blocks]
+            digits[number - lowest_plane] = np.where((rows < 0)[:, None], 0, plane.digits[rows])
 
         # 2. Split it into sign and magnitude. After carrying, only the top digit can be negative.
         unpadded = digits[_PADDING_DIGITS:]
@@ -419,26 +425,26 @@ class _Plane:
     """
 
     def __init__(self, blocks: int) -> None:
-        self.slots = np.full(blocks, -1, np.int32)
+        self.row_of_block = np.full(blocks, -1, np.int32)
         """The row of ``digits`` for each block, or -1 if the block has none."""
         self.digits: Integers = np.empty((0, BLOCK_VALUES), np.int64)
 
     def add(self, blocks: NDArray[Any], digits: Integers) -> None:
         """Add digits of shape (blocks, 64), and append rows for the blocks that have none yet."""
-        new_blocks = blocks[self.slots[blocks] < 0]
+        new_blocks = blocks[self.row_of_block[blocks] < 0]
         if new_blocks.size:
-            rows = len(self.digits)
-            self.slots[new_blocks] = np.arange(rows, rows + new_blocks.size)
+            row_count = len(self.digits)
+            self.row_of_block[new_blocks] = np.arange(row_count, row_count + new_blocks.size)
             self.digits = np.concatenate(
                 [self.digits, np.zeros((new_blocks.size, BLOCK_VALUES), np.int64)]
             )
-        slots = self.slots[blocks]
-        first = slots[0]
+        rows = self.row_of_block[blocks]
+        first = rows[0]
         # The rows are often consecutive, and a slice is faster than an array of indices.
-        if np.array_equal(slots, np.arange(first, first + slots.size)):
-            self.digits[first : first + slots.size] += digits
+        if np.array_equal(rows, np.arange(first, first + rows.size)):
+            self.digits[first : first + rows.size] += digits
         else:
-            self.digits[slots] += digits
+            self.digits[rows] += digits
 
 
 def _split_blocks(raw: Raw) -> tuple[Raw, Raw]:

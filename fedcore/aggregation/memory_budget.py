@@ -2,6 +2,10 @@
 
 Values of very different magnitudes need wide accumulators, so a worker whose training has diverged
 could multiply their size. Its update is rejected instead.
+
+A *block* is 64 consecutive values of a tensor. Its *range* is the pair of exponents (low, high)
+between which all bits of its values lie. A block whose range is too wide for 64-bit sums needs
+*planes*: each is one more 64-bit integer per value (see `fedcore.aggregation.exact_sum`).
 """
 
 from __future__ import annotations
@@ -50,9 +54,11 @@ class MemoryBudget:
     """
 
     def __init__(self, base: CheckedLayout) -> None:
+        """Compute the planes that the global model needs, and the two limits on further ones."""
         self._layout = base.layout
-        exponents = self._join_exponents(base)
-        is_zero = exponents[1] == -NO_EXPONENT
+        exponents = self._block_ranges(base)
+        _, highs = exponents
+        is_zero = highs == -NO_EXPONENT
         self._base_range = np.where(is_zero, _DEFAULT_RANGE, exponents)
         self._round_range = self._base_range
         """The exponent range of each block in the global model and all accepted updates."""
@@ -64,34 +70,44 @@ class MemoryBudget:
             _DOUBLE_PLANES if tensor.dtype == "F64" else 0 for tensor in base.layout.tensors
         ]
         planes_by_block = np.repeat(np.array(planes_by_tensor, np.int16), block_counts)
-        self._free_planes = np.maximum(_count_planes(self._base_range), planes_by_block)
+        self._base_planes = np.maximum(_count_planes(self._base_range), planes_by_block)
 
-        self._accumulator_bytes = self._free_planes.size * _BLOCK_BYTES
+        self._accumulator_bytes = self._base_planes.size * _BLOCK_BYTES
         self._update_limit = max(_MIN_BYTES, int(self._accumulator_bytes * _SHARE_PER_UPDATE))
         self._round_limit = max(_MIN_BYTES, self._accumulator_bytes * _SHARE_PER_ROUND)
 
-        # So that `add` need not repeat the work of `refusal`.
+        # `refusal` stores its last update and the resulting ranges here, so that `add` can reuse
+        # them.
         self._last_checked: CheckedLayout | None = None
         self._range_with_last_checked = self._round_range
 
     def refusal(self, update: CheckedLayout) -> str | None:
-        """Return why an update does not fit in the budget, or None."""
-        exponents = self._join_exponents(update)
+        """Return why an update does not fit in the budget, or None.
+
+        The update is not counted against the budget until it is passed to `add`.
+        """
+        exponents = self._block_ranges(update)
         round_range = _union(self._round_range, exponents)
+
+        # Cache the ranges, so that `add` need not compute them again for this update.
         self._last_checked = update
         self._range_with_last_checked = round_range
 
-        # A shortcut for small models: it fits even if every block is as wide as the widest.
+        # A shortcut for small models: accept the update if the limit for one update would hold even
+        # if every block needed as many planes as the widest block.
         low, high = round_range
         widest_bits = int((high - low).max(initial=0)) + _SAMPLES_BITS
-        if ceil_div(widest_bits, PLANE_BITS) * self._accumulator_bytes <= self._update_limit:
+        worst_case_bytes = ceil_div(widest_bits, PLANE_BITS) * self._accumulator_bytes
+        if worst_case_bytes <= self._update_limit:
             return None
 
-        # If all updates together stay within the limit for one, then so does this one.
+        # A second shortcut: if this update and the accepted ones together stay within the limit for
+        # one update, both limits hold.
         round_bytes = self._extra_planes(round_range).sum() * _BLOCK_BYTES
         if round_bytes <= self._update_limit:
             return None
 
+        # Measure this update by itself, and check each of the two limits.
         update_planes = self._extra_planes(_union(self._base_range, exponents))
         update_bytes = update_planes.sum() * _BLOCK_BYTES
         if update_bytes > self._update_limit:
@@ -102,6 +118,7 @@ class MemoryBudget:
         else:
             return None
 
+        # The message names the tensor for which this update needs the most extra planes.
         planes_by_tensor = [part.sum() for part in np.split(update_planes, self._tensor_ends[:-1])]
         worst_tensor = self._layout.tensors[int(np.argmax(planes_by_tensor))]
         return (
@@ -114,10 +131,10 @@ class MemoryBudget:
         if update is self._last_checked:
             self._round_range = self._range_with_last_checked
         else:
-            self._round_range = _union(self._round_range, self._join_exponents(update))
+            self._round_range = _union(self._round_range, self._block_ranges(update))
         self._last_checked = None
 
-    def _join_exponents(self, checked: CheckedLayout) -> Exponents:
+    def _block_ranges(self, checked: CheckedLayout) -> Exponents:
         """Return the exponents of all blocks of a file, in the order of the global model."""
         indices = checked.layout.indices
         parts = [checked.exponents[indices[tensor.name]] for tensor in self._layout.tensors]
@@ -128,8 +145,8 @@ class MemoryBudget:
         return np.concatenate(parts, axis=1)
 
     def _extra_planes(self, exponents: Exponents) -> Exponents:
-        """Return how many planes each block needs beyond those that are free."""
-        return np.maximum(_count_planes(exponents) - self._free_planes, 0)
+        """Return how many planes each block needs beyond those of the global model."""
+        return np.maximum(_count_planes(exponents) - self._base_planes, 0)
 
 
 def _describe_excess(needed_bytes: int, limit_bytes: int) -> str:

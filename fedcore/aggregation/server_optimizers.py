@@ -209,6 +209,7 @@ class _OptimizerRound:
     def finish(
         self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()
     ) -> CheckedLayout:
+        """Add the last updates, and write the new model and the new state piece by piece."""
         assert write_state is not None, "the algorithm keeps a state"
         # This raises if there are no updates, so it must come before the headers are written.
         pieces = self._mean.pieces(*last)
@@ -220,7 +221,7 @@ class _OptimizerRound:
             # A tensor that is not trained has no state, and keeps the mean.
             state_index = state_layout.indices.get(layout.tensors[piece.index].name)
             if state_index is not None:
-                state_bits = self._take_step(piece, state_layout.tensors[state_index])
+                state_bits = self._step_in_place(piece, state_layout.tensors[state_index])
                 state_writer.append(state_index, state_bits)
                 del state_bits  # frees it before the next piece's is allocated
             model_writer.append(piece.index, piece.raw)
@@ -236,27 +237,33 @@ class _OptimizerRound:
                 tensors.append(Tensor(tensor.name, dtype, (tensor.values, self._moments), 0, 0))
         return Layout((), 0, 0).replaced(tensors)  # this computes the offsets and sizes
 
-    def _take_step(self, piece: MeanPiece, state_tensor: Tensor) -> NDArray[Any]:
-        """Replace the mean in a piece with the new weights, and return the bits of their state."""
+    def _step_in_place(self, piece: MeanPiece, state_tensor: Tensor) -> NDArray[Any]:
+        """Take the optimizer's step for one piece, and return the bits of its new state.
+
+        On entry, ``piece.raw`` holds the mean of the updates. It is overwritten with the new
+        weights.
+        """
         tensor = self._base.layout.tensors[piece.index]
         dtype = dtype_of(tensor)
         state_dtype = dtype_of(state_tensor)
 
-        # 1. Read the old weights, the mean and the state as float64.
+        # 1. Read the old weights, the mean and the state as float64. `doubles` returns a list,
+        # which has one array for a float dtype.
         base = dtype.doubles(self._base.copy_values(tensor, piece.start, piece.raw.size))[0]
         mean = dtype.doubles(piece.raw)[0]
         mean_is_finite = not dtype.not_finite(piece.raw).any()
-        state_bits = np.empty(piece.raw.size * self._moments, state_dtype.unsigned)
-        state = self._read_state(piece, state_tensor, state_bits)
+        state = self._read_state(piece, state_tensor)
 
         with np.errstate(all="ignore"):  # step 4 detects an overflow
             # 2. Take the step. Where the global model has an infinity or NaN, the mean is kept.
             gradient = np.where(np.isfinite(mean) & np.isfinite(base), mean - base, 0.0)
-            weights = np.where(
-                np.isfinite(base), base + self._step(gradient, state, self._settings), mean
-            )
-            # 3. Round the weights and the state to the dtypes in which they are stored.
+            change = self._step(gradient, state, self._settings)  # also updates `state` in place
+            weights = np.where(np.isfinite(base), base + change, mean)
+            del change  # frees it before the state is converted
+            # 3. Round the weights and the state to the dtypes in which they are stored. The state
+            # is transposed, because its file has the moments of each value side by side.
             dtype.store(weights, piece.raw)
+            state_bits = np.empty(state.size, state_dtype.unsigned)
             state_dtype.store(state.T.ravel(), state_bits)
 
         # 4. The step must not have created an infinity or NaN.
@@ -268,10 +275,8 @@ class _OptimizerRound:
             )
         return state_bits
 
-    def _read_state(
-        self, piece: MeanPiece, state_tensor: Tensor, buffer: NDArray[Any]
-    ) -> NDArray[np.float64]:
-        """Return the state of a piece, of shape (moments, values). ``buffer`` is scratch memory."""
+    def _read_state(self, piece: MeanPiece, state_tensor: Tensor) -> NDArray[np.float64]:
+        """Return the state of a piece, of shape (moments, values)."""
         if self._state is None:
             # In the first round, m is 0 and v is tau**2, as in Reddi et al.
             state = np.zeros((self._moments, piece.raw.size))
@@ -279,6 +284,7 @@ class _OptimizerRound:
             return state
         dtype = dtype_of(state_tensor)
         index = self._state.checked.layout.indices[state_tensor.name]
+        buffer = np.empty(piece.raw.size * self._moments, dtype.unsigned)
         bits = self._state.values(index, piece.start * self._moments * dtype.size, buffer)
         return dtype.doubles(bits)[0].reshape(-1, self._moments).T.copy()
 

@@ -142,6 +142,7 @@ class _TrimmedAccumulator:
         return self._pieces(self._draw_groups())
 
     def _pieces(self, groups: list[list[UpdateFile]]) -> Iterator[MeanPiece]:
+        """Yield the trimmed mean of the groups' means, for one piece of a tensor at a time."""
         for index, tensor in enumerate(self._base.layout.tensors):
             dtype = dtype_of(tensor)
             for start in range(0, tensor.values, _PIECE_VALUES):

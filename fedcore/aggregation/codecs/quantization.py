@@ -243,27 +243,27 @@ class Unpacker:
         self._kind = kind
         self._pending = bytearray()
         self._pieces = _pieces(base.layout, kind)
-        self._next = next(self._pieces, None)
-        self._has_header = False
+        self._next_piece = next(self._pieces, None)
+        self._has_yielded_header = False
 
     def feed(self, sent: memoryview) -> Iterator[memoryview]:
         """Yield the parts of the file that are complete with the next bytes."""
-        # The upload has no header, because it would equal that of the global model.
-        if not self._has_header:
-            self._has_header = True
+        # The upload has no header, so the first call yields that of the global model.
+        if not self._has_yielded_header:
+            self._has_yielded_header = True
             header = bytearray(self._base.layout.header_bytes)
             self._base.readinto_at(0, memoryview(header))
             yield memoryview(header)
 
         self._pending += sent
-        while self._next is not None:
-            piece = self._next
+        while self._next_piece is not None:
+            piece = self._next_piece
             size = piece.size(self._kind)
             if len(self._pending) < size:
                 return
             part = memoryview(bytes(self._pending[:size]))
             del self._pending[:size]
-            self._next = next(self._pieces, None)
+            self._next_piece = next(self._pieces, None)
             if piece.packed:
                 old = piece.read(self._base)
                 with np.errstate(all="ignore"):  # the validator rejects what is not finite
@@ -305,7 +305,7 @@ class StepRounder:
         self._header_left = self._layout.header_bytes
         self._pending = bytearray()
         self._pieces = _pieces(layout, kind)
-        self._next = next(self._pieces, None)
+        self._next_piece = next(self._pieces, None)
         write_step(memoryview(layout.encode()))
 
     def write(self, part: memoryview) -> None:
@@ -319,14 +319,14 @@ class StepRounder:
         # Skip the header, which the constructor has already written.
         self._pending += part[self._header_left :]
         self._header_left = max(self._header_left - part.nbytes, 0)
-        while self._next is not None:
-            size = self._next.count * self._next.dtype.size
+        while self._next_piece is not None:
+            size = self._next_piece.count * self._next_piece.dtype.size
             if len(self._pending) < size:
                 return
             values = memoryview(self._pending[:size])
             del self._pending[:size]
-            self._write_piece(self._next, values)
-            self._next = next(self._pieces, None)
+            self._write_piece(self._next_piece, values)
+            self._next_piece = next(self._pieces, None)
 
     def _write_piece(self, piece: _Piece, values: memoryview) -> None:
         """Write one piece to the delta and to the quantized model, given its unquantized bytes."""

@@ -261,6 +261,7 @@ def write_widened(source: StoredFile, write: Write) -> CheckedLayout:
         wide_dtype = dtype_of(widened_tensors[index])
         for start in range(0, tensor.values, _PIECE_VALUES):
             raw = np.empty(min(_PIECE_VALUES, tensor.values - start), dtype.unsigned)
+            # This fills the new array, or returns a view instead if the source is in memory.
             raw = source.values(index, start * dtype.size, raw)
             if tensor.dtype in _HALF_PRECISION:
                 values = dtype.doubles(raw)[0]

@@ -144,10 +144,8 @@ class RequestFile:
         buffer = bytearray(layout.file_bytes)
         buffer[: layout.header_bytes] = layout.encode()
         for tensor in layout.tensors:
-            if (
-                tensor.name not in model_layout.indices
-                or self.call.reply[tensor.name].reduce != "mean"
-            ):
+            is_averaged = self.call.reply[tensor.name].reduce == "mean"
+            if tensor.name not in model_layout.indices or not is_averaged:
                 continue
             source = model_layout.tensor(tensor.name)
             if source.dtype == tensor.dtype and source.shape == tensor.shape:

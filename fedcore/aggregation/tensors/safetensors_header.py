@@ -125,6 +125,7 @@ class Layout:
     # All workers send the same header; a strategy also has those of its request and state.
     @lru_cache(maxsize=4)
     def _parse(cls, raw: bytes) -> Layout:
+        """Implement `from_header` for hashable bytes, so that the result can be cached."""
         expected = PREFIX_BYTES
         if len(raw) >= PREFIX_BYTES:
             expected = header_size(raw)

@@ -82,12 +82,13 @@ class UpdateValidator:
         max_norm: float | None = None,
         any_values: bool = False,
     ) -> None:
+        """Set the limits, and start in the state of waiting for the header."""
         self._base = base
         # Concatenated values stay separate, so one worker's NaN harms no other.
         self._any_values = any_values or (base is not None and base.layout.any_length)
         self._size_bytes = size_bytes
         self._max_norm = None if base is None else max_norm
-        self._squares = 0.0
+        self._squared_norm = 0.0
         """The squared L2 norm of the delta so far."""
         # Parsed JSON takes about fifty times the memory of its text, so the header may not be much
         # longer than the global model's.
@@ -104,7 +105,7 @@ class UpdateValidator:
         self._exponents: tuple[Exponents, ...] = ()
         self._index = -1
         """Index of the tensor that is arriving."""
-        self._missing_bytes = 0
+        self._tensor_bytes_left = 0
         """Bytes of that tensor that have not arrived."""
         self._partial_value = bytearray()
         """First bytes of a value whose other bytes are in the next piece."""
@@ -139,7 +140,7 @@ class UpdateValidator:
             )
         if self._received != self._layout.file_bytes:
             return self._wrong_length(self._received, self._layout)
-        norm = math.sqrt(self._squares)
+        norm = math.sqrt(self._squared_norm)
         if self._max_norm is not None and norm > self._max_norm:
             return Rejected(
                 Rejection.NORM,
@@ -198,14 +199,16 @@ class UpdateValidator:
         assert self._layout is not None
         tensors = self._layout.tensors
         while len(view) and self._rejected is None:
-            if self._missing_bytes:
-                part = view[: self._missing_bytes]
+            if self._tensor_bytes_left:
+                part = view[: self._tensor_bytes_left]
                 view = view[len(part) :]
-                self._feed_tensor(part, offset=tensors[self._index].nbytes - self._missing_bytes)
-                self._missing_bytes -= len(part)
+                self._feed_tensor(
+                    part, offset=tensors[self._index].nbytes - self._tensor_bytes_left
+                )
+                self._tensor_bytes_left -= len(part)
             elif self._index + 1 < len(tensors):
                 self._index += 1
-                self._missing_bytes = tensors[self._index].nbytes
+                self._tensor_bytes_left = tensors[self._index].nbytes
             else:  # there are bytes after the last tensor
                 size_bytes = max(self._received, self._size_bytes or 0)
                 self._rejected = self._wrong_length(size_bytes, self._layout)
@@ -239,7 +242,8 @@ class UpdateValidator:
         """Check complete values of the current tensor, beginning at its flat index ``first``."""
         dtype = self._dtypes[self._index]
         raw = np.frombuffer(values, dtype.unsigned)
-        # One pass records the exponents for the sums, and finds all values below ``2**high``.
+        # `include` records the exponents of these values in `_exponents`, for the exact sums. It
+        # also returns them: every value is below ``2**high`` in magnitude.
         _, highs = dtype.include(raw, first, self._exponents[self._index])
         high = int(highs.max())
 
@@ -252,7 +256,8 @@ class UpdateValidator:
         has_non_finite = high == NO_EXPONENT
         if has_non_finite and not self._any_values:
             self._check_constants(raw, first)
-        # The first comparison is only a shortcut, since the limit is never below it.
+        # The limit is never below `MAX_GROWTH_BITS`, so comparing with that first usually saves
+        # computing the limit.
         elif high > MAX_GROWTH_BITS and high > self._find_max_exponent():
             power_of_ten = int((high - 1) * math.log10(2))
             problem = (
@@ -281,7 +286,7 @@ class UpdateValidator:
         dtype = self._dtypes[self._index]
         is_invalid = dtype.not_finite(raw)
         if self._base is not None:
-            # An update may keep those that the global model has at the same position.
+            # An update may have an infinity or NaN where the global model has the same bits.
             is_invalid &= raw != self._base.copy_values(self._tensor, first, raw.size)
         elif self._layout.roles is None:
             # Initial weights that declare no roles may have infinity anywhere, but not NaN.
@@ -302,7 +307,7 @@ class UpdateValidator:
         old = dtype.doubles(self._base.copy_values(self._tensor, first, raw.size))[0]
         with np.errstate(over="ignore", invalid="ignore"):
             delta = np.where(new == old, 0.0, new - old)  # equal infinities would differ by NaN
-            self._squares += float(delta @ delta)
+            self._squared_norm += float(delta @ delta)
 
     @property
     def _tensor(self) -> Tensor:

@@ -131,6 +131,8 @@ class WeightsFile:
         try:
             return function(self.tensors())
         finally:
+            # Restore the saved bytes. If the function has kept a tensor, leave the old buffer to
+            # it, and use a new one.
             self._buffer = self.take_buffer() or bytearray(len(saved))
             scratch.copy_into(self.body, saved)
 
@@ -207,6 +209,8 @@ class WeightsFile:
             Names or shapes differ from those of `tensors`, or the values cannot be converted to a
             dtype. Nothing was written.
         """
+        # If the task returns the views that `tensors` gave it, the values are already in the file.
+        # Either way, drop the references to those views, which have served their purpose.
         is_trained_in_place = self._are_lent_views(weights)
         self._lent = {}
         if is_trained_in_place:
