@@ -126,7 +126,7 @@ def _join_batches(batches: tuple[SampleTerms, ...]) -> SampleTerms:
 
 def _make_resampler(statistic: Statistic, terms: SampleTerms) -> Resampler:
     """Return the metric as a function of how often each sample is drawn."""
-    # The most common metrics have a shortcut.
+    # A mean needs no new statistic: the first column of the terms holds each sample's value.
     if statistic.kind in MEANS:
         return lambda draws: float(draws @ terms.values[:, 0]) / len(draws)
     kind = KINDS[statistic.kind]

@@ -299,18 +299,24 @@ def _count_rarer_label(entries: Entries, classes: int) -> float:
     return min(positives, negatives)
 
 
-def _recalibration_kind(*, with_slope: bool) -> StatisticKind:
+def _recalibration_kind(*, estimate_slope: bool) -> StatisticKind:
+    """Return the kind of statistic for the calibration slope, or else for the intercept.
+
+    Both have the same entries, to which a logistic regression is fitted. Its estimate is the value
+    of the metric, and its standard error gives the confidence interval.
+    """
+
     def fit(entries: Entries) -> recalibration.Recalibration:
         sums = np.array(read_reals(entries, recalibration.SIZE))
-        return recalibration.recalibrate(sums, with_slope=with_slope)
+        return recalibration.recalibrate(sums, estimate_slope=estimate_slope)
 
     def interval(entries: Entries, _classes: int) -> Uncertainty:
-        estimate, error = fit(entries)
-        return intervals.wald(estimate, error)
+        fitted = fit(entries)
+        return intervals.wald(fitted.estimate, fitted.error)
 
     return StatisticKind(
-        size=lambda _: recalibration.SIZE,
-        value=lambda entries, _: fit(entries).estimate,
+        size=lambda _classes: recalibration.SIZE,
+        value=lambda entries, _classes: fit(entries).estimate,
         is_real=True,
         support=_count_rarer_label,
         reveals_scores=True,
@@ -319,5 +325,5 @@ def _recalibration_kind(*, with_slope: bool) -> StatisticKind:
     )
 
 
-KINDS["calibration_intercept"] = _recalibration_kind(with_slope=False)
-KINDS["calibration_slope"] = _recalibration_kind(with_slope=True)
+KINDS["calibration_intercept"] = _recalibration_kind(estimate_slope=False)
+KINDS["calibration_slope"] = _recalibration_kind(estimate_slope=True)

@@ -267,7 +267,8 @@ def confusion_matrix(
 
 def _find_class_count(kind: str, decisions: LabelDecisions, num_classes: int | None) -> int:
     """Return the number of classes: that of the scores, else ``num_classes``, else 2."""
-    if num_classes is not None and decisions.classes not in {None, num_classes}:
+    has_both_counts = num_classes is not None and decisions.classes is not None
+    if has_both_counts and decisions.classes != num_classes:
         raise MetricInputError(
             f"{kind} got scores for {decisions.classes} classes, but num_classes={num_classes}"
         )

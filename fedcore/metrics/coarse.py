@@ -69,21 +69,39 @@ def coarsen(statistic: Statistic, bins: int) -> Statistic:
 
 
 def _plan_merging(statistic: Statistic, bins: int) -> _Merging:
-    # The calibration error: ten bins, five or one, so that coarser edges are among the finer ones.
+    """Return how to merge the fine bins of a histogram into at most ``bins`` coarse bins.
+
+    There are three kinds of histogram, each with its own fine bins.
+    """
+    # The calibration error has ten fine bins. They are merged into ten, five or one, so that the
+    # edges of each choice are among those of the finer choices.
     if statistic.kind == "calibration":
-        width = min(
-            width for width in (1, 2, CALIBRATION_BINS) if CALIBRATION_BINS // width <= bins
-        )
-        return _Merging(SUMS_PER_BIN, CALIBRATION_BINS, list(range(0, CALIBRATION_BINS, width)))
+        if bins >= CALIBRATION_BINS:
+            width = 1
+        elif bins >= CALIBRATION_BINS // 2:
+            width = 2
+        else:
+            width = CALIBRATION_BINS
+        starts = list(range(0, CALIBRATION_BINS, width))
+        return _Merging(entries_per_bin=SUMS_PER_BIN, fine_bins=CALIBRATION_BINS, starts=starts)
 
-    # The AUC and the average precision: negatives and positives in each bin.
+    # The other histograms count logits. Of these, only those of the AUC and the average precision
+    # have classes. Each of their bins has two entries: its negatives and its positives.
     edges = recalibration.coarse_edges(bins)
-    if statistic.classes:
+    is_ranking_histogram = statistic.classes > 0
+    if is_ranking_histogram:
         starts = find_score_bins(edges, statistic.classes).tolist()
-        return _Merging(2, score_bins(statistic.classes), [0, *starts])
+        return _Merging(
+            entries_per_bin=2, fine_bins=score_bins(statistic.classes), starts=[0, *starts]
+        )
 
-    # The calibration slope and intercept. The two sums after the histogram must stay where they
-    # are, so they count as one more bin, which is merged with no other.
+    # What remains is the histogram of the calibration slope or intercept. Two sums follow it and
+    # must stay where they are, so they count as one extra bin, which is merged with no other. The
+    # tolerance ensures that a coarse edge sorts after the fine edge that it equals.
     starts = np.searchsorted(recalibration.EDGES, edges + _EDGE_TOLERANCE).tolist()
     extra_bin = recalibration.BINS
-    return _Merging(recalibration.MOMENTS, extra_bin + 1, [0, *starts, extra_bin])
+    return _Merging(
+        entries_per_bin=recalibration.MOMENTS,
+        fine_bins=extra_bin + 1,
+        starts=[0, *starts, extra_bin],
+    )

@@ -131,9 +131,9 @@ class ClientMetrics(NamedTuple):
             value = statistic.value()
             if value is not None:
                 pooled[name] = value
-                bound_error = KINDS[statistic.kind].resolution
-                if bound_error is not None:
-                    resolution[name] = bound_error(statistic.entries, statistic.classes)
+                compute_error_bound = KINDS[statistic.kind].resolution
+                if compute_error_bound is not None:
+                    resolution[name] = compute_error_bound(statistic.entries, statistic.classes)
             detail = statistic.detail()
             if detail is not None:
                 details[name] = detail
@@ -190,7 +190,11 @@ def combine(parts: Iterable[ClientMetrics]) -> ClientMetrics:
 
 
 def _combine_statistics(parts: list[ClientMetrics], failed: set[str]) -> dict[str, str]:
-    """Add the statistics of each metric for which all its clients have sent one of one shape."""
+    """Add up the clients' statistics, and return the sum of each metric as text.
+
+    A metric is left out if it has failed, if a client has sent only its value, or if the shapes of
+    its statistics differ.
+    """
     texts_by_name = defaultdict(list)
     excluded = set(failed)
     for part in parts:

@@ -73,7 +73,7 @@ def sum_logits(labels: NDArray[np.int64], logits: NDArray[np.float64]) -> NDArra
     return np.append(np.column_stack(moments), [labels.sum(), labels @ logits])
 
 
-def recalibrate(sums: NDArray[np.float64], *, with_slope: bool) -> Recalibration:
+def recalibrate(sums: NDArray[np.float64], *, estimate_slope: bool) -> Recalibration:
     """Estimate the slope, or else the intercept at a slope of 1.
 
     ``sums`` is a result of `sum_logits`: float64 of shape (SIZE,). Raise `ArithmeticError` or
@@ -92,7 +92,7 @@ def recalibrate(sums: NDArray[np.float64], *, with_slope: bool) -> Recalibration
         skew = np.sqrt(upper_share / (1 - upper_share))
         logits = np.append(means - spreads * skew, means + spreads / skew)
         weights = np.append(counts * (1 - upper_share), counts * upper_share)
-        return _fit(logits, weights, sums[POSITIVES:], with_slope=with_slope)
+        return _fit(logits, weights, sums[POSITIVES:], estimate_slope=estimate_slope)
 
     # The distribution within the bins is unknown. Assume that it is symmetric, and see how much the
     # estimate moves if it is skewed outwards. Skew one tail at a time, since errors can cancel.
@@ -112,20 +112,20 @@ def _fit(
     weights: NDArray[np.float64],
     label_sums: NDArray[np.float64],
     *,
-    with_slope: bool,
+    estimate_slope: bool,
 ) -> Recalibration:
     """Maximize the likelihood by Newton's method, and return the slope or else the intercept.
 
     ``label_sums`` are the number of positives and the sum of their logits.
     """
-    if with_slope and np.ptp(logits) < _MIN_LOGIT_RANGE:
+    if estimate_slope and np.ptp(logits) < _MIN_LOGIT_RANGE:
         raise ArithmeticError("the logits hardly vary")
 
     # The design has a column of ones and, for a slope, one of the logits. Without a slope, the
     # logits are an offset, which fixes their coefficient at 1.
-    parameters = 2 if with_slope else 1
+    parameters = 2 if estimate_slope else 1
     design = np.vander(logits, parameters, increasing=True)
-    offset = 0.0 if with_slope else logits
+    offset = 0.0 if estimate_slope else logits
     observed = label_sums[:parameters]
 
     def log_likelihood(coefficients: NDArray[np.float64]) -> float:
