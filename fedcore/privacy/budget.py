@@ -119,6 +119,7 @@ class PrivacyBudget:
         rounded: Callable[[int], int],
         patients: NDArray[np.intp] | None,
     ) -> None:
+        """Derive the sampling rate, calibrate the noise, and read what the job has spent."""
         assert welcome.privacy is not None
         plan = welcome.privacy
         self._plan = plan
@@ -134,7 +135,7 @@ class PrivacyBudget:
         # Use the published count, because epsilon reveals the sampling rate.
         reported = rounded(self.samples)
         self._batch_size = min(batch_size, reported, _MAX_BATCH_SIZE)
-        self._rate = self._batch_size / reported
+        self._sampling_rate = self._batch_size / reported
         self._path = _find_ledger(options)
 
         # Set a share of the budget aside for the metrics.
@@ -144,10 +145,11 @@ class PrivacyBudget:
             noise_for_whole_budget = calibrate_noise(1.0, 1, plan.epsilon, plan.delta)
             self._metrics_noise = noise_for_whole_budget / math.sqrt(_METRICS_SHARE)
 
-        # Choose the noise with which the rest lasts for all rounds of all workers on this ledger.
+        # Choose the noise with which the rest of the budget lasts for all rounds. `slots` is the
+        # number of the job's workers that share this ledger.
         steps = options.slots * plan.rounds * self._count_steps(plan.epochs)
         reserve = self._remaining_reserve([])
-        self._noise = calibrate_noise(self._rate, steps, plan.epsilon, plan.delta, reserve)
+        self._noise = calibrate_noise(self._sampling_rate, steps, plan.epsilon, plan.delta, reserve)
 
         with open_ledger(self._path) as ledger:
             self.epsilon = self._charged_to_job(ledger.charges)
@@ -170,17 +172,20 @@ class PrivacyBudget:
             The ledger cannot be used.
         """
         steps = self._count_steps(min(epochs, self._plan.epochs))
-        entry = self._entry(
-            round_number, sampling_rate=self._rate, noise_multiplier=self._noise, steps=steps
+        entry = self._make_charge(
+            round_number,
+            sampling_rate=self._sampling_rate,
+            noise_multiplier=self._noise,
+            steps=steps,
         )
         with open_ledger(self._path) as ledger:
-            if not self._admit(ledger.charges, entry):
+            if not self._try_to_spend(ledger.charges, entry):
                 return None
             ledger.charge(entry)
         return PrivateSteps(
             self._records,
             self._batch_size,
-            self._rate,
+            self._sampling_rate,
             steps,
             self._plan.clip,
             self._noise,
@@ -213,14 +218,15 @@ class PrivacyBudget:
             evaluations = self._list_evaluations(ledger.charges)
             last_version = max((charge.round for charge in evaluations), default=0)
             rounds = min(version - last_version, plan.rounds)
-            # No new reserve has accrued. Fresh noise would let the coordinator average it out.
+            # This version is not newer than the last evaluated one, so no reserve has accrued.
+            # Repeat the earlier answer, because the coordinator could average fresh noise out.
             if rounds < 1:
                 return _recall_metrics(evaluations, version, model)
 
             noise = self._metrics_noise * math.sqrt(self._options.slots * plan.rounds / rounds)
             bounds = {metric.name: (metric.min, metric.max) for metric in plan.metrics}
             metrics = noisy_metrics(values, patients, bounds, noise)
-            entry = self._entry(
+            entry = self._make_charge(
                 version,
                 sampling_rate=1.0,
                 noise_multiplier=noise,
@@ -228,7 +234,7 @@ class PrivacyBudget:
                 model=model,
                 metrics=metrics,
             )
-            if not self._admit(ledger.charges, entry):
+            if not self._try_to_spend(ledger.charges, entry):
                 return {}
             ledger.charge(entry)
         self._warn_of_missing(values, metrics)
@@ -256,7 +262,7 @@ class PrivacyBudget:
                 why = "too few validation records have it for this much noise"
             log_event("metric_dropped", at="warning", name=name, message=why)
 
-    def _entry(self, round_number: int, **more: Any) -> Charge:
+    def _make_charge(self, round_number: int, **more: Any) -> Charge:
         return Charge(
             at=datetime.now(UTC),
             job=self._job,
@@ -267,7 +273,7 @@ class PrivacyBudget:
             **more,
         )
 
-    def _admit(self, charges: list[Charge], entry: Charge) -> bool:
+    def _try_to_spend(self, charges: list[Charge], entry: Charge) -> bool:
         """Return whether one more charge fits into the job's budget and the ceiling.
 
         If so, count it in `epsilon`.
@@ -285,7 +291,7 @@ class PrivacyBudget:
         return True
 
     def _count_steps(self, epochs: float) -> int:
-        return max(1, math.ceil(epochs / self._rate - _STEPS_TOLERANCE))
+        return max(1, math.ceil(epochs / self._sampling_rate - _STEPS_TOLERANCE))
 
     def _remaining_reserve(self, charges: list[Charge]) -> tuple[GaussianSteps, ...]:
         """Return what is left of the reserve for metrics, as the one step that would spend it."""

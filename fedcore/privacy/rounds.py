@@ -75,8 +75,8 @@ class PrivateRounds(Feature):
         spent = {index for index in declines if index < trainers}
         if not spent:
             return None
-        able = set(range(trainers)) - spent - self._find_lost_for_good(current)
-        if self._protocol.count_usable(able) >= state.required:
+        with_budget = set(range(trainers)) - spent - self._find_lost_for_good(current)
+        if self._protocol.count_usable(with_budget) >= state.required:
             return None
 
         names = first_names([state.members.names[index] for index in sorted(spent)], _MAX_NAMES)

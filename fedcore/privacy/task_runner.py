@@ -151,6 +151,7 @@ class PrivateTaskRunner(TaskRunner):
         return as_evaluation(self.abilities.eval_samples, metrics)
 
     def _evaluate_records(self, weights: Weights, version: int) -> dict[str, NDArray[np.float64]]:
+        """Return the task's metrics for each validation record, without noise."""
         with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
             results = self._task.evaluate_records(weights)  # type: ignore[attr-defined]  # checked when the task was created
             values = {str(name): np.asarray(array, np.float64) for name, array in results.items()}

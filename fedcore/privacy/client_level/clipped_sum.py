@@ -109,6 +109,7 @@ class ClippedSum:
         return WeightsFile.encode({_NAME: self._total}).body
 
     def _add(self, update: UpdateFile) -> None:
+        """Clip the delta of one update, and add it to the total."""
         update.check_layout(self._base.layout)
 
         # 1. Measure the norm. The update is read twice, which avoids a float64 copy of all of it.

@@ -75,6 +75,7 @@ class Curator:
     """
 
     def __init__(self, spec: Spec, ledger: Path, job: str, run_id: str, version: int) -> None:
+        """Read the run's ledger, choose the noise multiplier, and compute what is spent."""
         assert spec.client_privacy is not None
         self.privacy = spec.client_privacy
         self._path = ledger
@@ -96,12 +97,13 @@ class Curator:
             )
 
         rate = self._expected / self._clients
+        # A run that has been charged before keeps the noise multiplier of its first round.
         if charges:
             noise = charges[0].noise_multiplier
         else:
             noise = calibrate_noise(rate, spec.rounds, self.privacy.epsilon, self.privacy.delta)
         self._step = GaussianSteps(sampling_rate=rate, noise_multiplier=noise, steps=1)
-        self._account(charges)
+        self._update_epsilons(charges)
         log_event(
             "aggregating_private",
             ledger=str(ledger),
@@ -158,10 +160,10 @@ class Curator:
                 unit="client",
             )
             ledger.charge(charge)
-        self._account(ledger.charges)
+        self._update_epsilons(ledger.charges)
         return self._step.noise_multiplier, divisor
 
-    def _account(self, charges: list[Charge]) -> None:
+    def _update_epsilons(self, charges: list[Charge]) -> None:
         self.epsilon = compute_epsilon(charges, self.privacy.delta)
         self.next_epsilon = compute_epsilon([*charges, self._step], self.privacy.delta)
 
@@ -193,6 +195,7 @@ class NoisyMean(ClippedSum):
         return self._pieces(noise_multiplier, divisor)
 
     def _pieces(self, noise_multiplier: float, divisor: int) -> Iterator[MeanPiece]:
+        """Yield the global model, with the noisy sum over ``divisor`` added to trained tensors."""
         layout = self._base.layout
         position = 0  # in the sum, which has only the trained tensors
         for index, tensor in enumerate(layout.tensors):

@@ -88,6 +88,7 @@ class SecureAggregationClient(Protection):
     def __init__(
         self, options: WorkerOptions, welcome: Welcome, state_dir: Path, code: str = ""
     ) -> None:
+        """Check the job's terms, and load this worker's key, state and history of sums."""
         assert welcome.masking is not None
         assert welcome.encoding is not None
         _check_terms(options, welcome.masking)
@@ -101,7 +102,9 @@ class SecureAggregationClient(Protection):
         self._code = code
         self._approved_rollback = options.approve_rollback if options.has_demands else None
         """The value of ``--approve-rollback``; None if the worker follows any rollback."""
-        self._coarse = options.dataset is not None and options.dataset.disclosure != "detailed"
+        self._needs_coarse_bins = (
+            options.dataset is not None and options.dataset.disclosure != "detailed"
+        )
         """Whether the site allows only coarse histograms."""
 
         # What the worker knows about the current order, and about earlier ones.
@@ -113,9 +116,9 @@ class SecureAggregationClient(Protection):
         statistic."""
         self._eval_samples = 0
         self._has_trained = False
-        self._counted: set[int] = set()
+        self._last_sum_members: set[int] = set()
         """The members whose updates were in the last sum."""
-        self._other_code: set[tuple[int, str]] = set()
+        self._logged_code_differences: set[tuple[int, str]] = set()
         """Index and checksum of the members whose differing code has been logged."""
 
         # What outlives the process.
@@ -130,7 +133,7 @@ class SecureAggregationClient(Protection):
             raise WorkerExitError.invalid(str(error)) from error
         self._history = _open_history(options, welcome, folder)
 
-        trust = _decide_trust(options, welcome, roster, coarse=self._coarse)
+        trust = _decide_trust(options, welcome, roster, coarse=self._needs_coarse_bins)
         self._colluding = trust.colluding
         self._member = Member(welcome.index, key, trust, state, self._save, self._history)
         _log_trust(trust, has_roster=roster is not None)
@@ -154,12 +157,14 @@ class SecureAggregationClient(Protection):
 
         assert order.work is not None, "it has been checked"
         self._has_trained = True
+        # If this worker has uploaded an update of this model before, use the same epochs again.
         self._trained_epochs = self._history.epochs(self._model_sha256) or order.work.epochs
         work = order.work.model_copy(update={"epochs": self._trained_epochs})
         seed = task_seed(self._job_seed, self._index, order.round)
         return order.model_copy(update={"work": work, "seed": seed})
 
     def _check_order(self, order: TaskOrder, model: memoryview | None) -> None:
+        """Raise `ProtocolViolationError` if following the order could expose an update."""
         # Initial weights are not masked, and ``initial_weights`` could now return a trained model.
         if model is None and self._has_trained:
             raise ProtocolViolationError(
@@ -187,7 +192,8 @@ class SecureAggregationClient(Protection):
         rollbacks = order.rollbacks or 0
         if not self._member.needs_rollback(self._run, number, rollbacks):
             return
-        if self._approved_rollback not in {None, rollback_approval(rollbacks, number)}:
+        needs_approval = self._approved_rollback is not None
+        if needs_approval and self._approved_rollback != rollback_approval(rollbacks, number):
             raise WorkerExitError(needs_rollback(rollbacks, number))
         self._member.roll_back(self._run, number, rollbacks)
         log_event("rolled_back", at="warning", round=number)
@@ -195,12 +201,19 @@ class SecureAggregationClient(Protection):
     # -- after the task has run --------------------------------------------------------------------
 
     def seal(self, order: TaskOrder, contribution: Contribution) -> Contribution:
-        """Hold the update back, if there is one, and offer new keys for it instead."""
+        """Replace the result of training or evaluation with an offer of new keys.
+
+        An update stays in this object until the coordinator asks for it under its masks. An
+        evaluation has no update, so its keys will mask only metrics.
+        """
         self._follow_rollback(order)
         context = SumContext(
             run=self._run, round=_round_of_sum(order), base=self._model_sha256, terms=self._terms
         )
+
+        # Discard the metrics of the previous keys. `take_metrics` stores those for the new keys.
         self._metrics = {}
+        # Store the update for the upload step. The result is None for an evaluation.
         update = self._hold_back(order, contribution)
         entropy = os.urandom(_ENTROPY_BYTES)
         with _exit_on_violation():
@@ -210,11 +223,13 @@ class SecureAggregationClient(Protection):
                 offer = self._member.offer(
                     context, entropy, update.exponents, is_empty=update.is_empty
                 )
+
+        # Tell the coordinator if this worker joins a sum of updates only with certain members.
         members = () if update is None else self._member.required_members(context)
         answer = SumAnswer(
             offer=offer.model_copy(update={"code": self._code}),
             members=members,
-            coarse=self._coarse or None,
+            coarse=self._needs_coarse_bins or None,  # a message has True or None, never False
         )
         return Contribution(contribution.report.model_copy(update={"sum": answer}))
 
@@ -265,12 +280,12 @@ class SecureAggregationClient(Protection):
 
     def _answer_step(self, order: SumOrder) -> SumAnswer:
         """Answer any step but the upload."""
-        # The keys were lost with an earlier process.
+        # A worker that has restarted without its state has no keys, and cannot take part.
         if not self._member.has_keys:
             return SumAnswer(unable=True)
         with _exit_on_violation():
             if order.counted:
-                self._warn_of_difference(order)
+                self._track_sum_members(order)
             if order.step is SumStep.SHARE:
                 return self._share(order)
             if order.step is SumStep.AGREE:
@@ -312,7 +327,7 @@ class SecureAggregationClient(Protection):
     def _mask_update(self, order: SumOrder, round_number: int, base_id: str) -> Contribution:
         """Return the held update under its masks, or the reason why it cannot be sent."""
         held = self._held
-        # The update was lost with an earlier process.
+        # The update is held only in memory, so a worker that has restarted no longer has it.
         if held is None or held.round != round_number or held.base_id != base_id:
             return Contribution(UpdateReport(base=base_id, sum=SumAnswer(unable=True)))
 
@@ -326,7 +341,8 @@ class SecureAggregationClient(Protection):
             }
             return Contribution(UpdateReport(base=base_id, sum=SumAnswer(complaints=complaints)))
 
-        # From now on this model is trained for these epochs. Fixed epochs need no record.
+        # If the job allows a range of epochs, record those that were used, so that `begin` uses the
+        # same number whenever this global model is trained again.
         if self._min_epochs < self._max_epochs:
             self._history.add_epochs(self._model_sha256, self._trained_epochs)
         answer = SumAnswer(cohort=self._member.cohort.digest, exponents=exponents)
@@ -355,17 +371,20 @@ class SecureAggregationClient(Protection):
             for member in cohort.members
             if member.code not in {"", self._code}
         }
-        unreported = differing - self._other_code
+        unreported = differing - self._logged_code_differences
         if unreported:
-            self._other_code |= unreported
+            self._logged_code_differences |= unreported
             workers = ",".join(str(index) for index, _ in sorted(unreported))
             log_event("code_differs", at="warning", workers=workers, own=self._code)
 
-    def _warn_of_difference(self, order: SumOrder) -> None:
-        """Log a warning if subtracting the previous sum from this one leaks members' updates."""
-        previous = self._counted
-        self._counted = set(order.counted)
-        differing = previous ^ self._counted
+    def _track_sum_members(self, order: SumOrder) -> None:
+        """Remember the members of this sum, and compare them with those of the previous sum.
+
+        Log a warning if subtracting one sum from the other would reveal members' updates.
+        """
+        previous = self._last_sum_members
+        self._last_sum_members = set(order.counted)
+        differing = previous ^ self._last_sum_members
         # An update is hidden only among two members that do not collude with the coordinator.
         needed_to_hide = self._colluding + 2
         if previous and 0 < len(differing) < needed_to_hide:

@@ -163,6 +163,7 @@ class UploadFormat:
     """
 
     def __init__(self, layout: Layout, encoding: FixedPointEncoding) -> None:
+        """Decide for each tensor whether it is scaled or exact, and place it in the upload."""
         self.sections: list[UploadSection] = []
         self.words = 0
         self.size_bytes = 0
@@ -272,7 +273,7 @@ class EncodedUpdate(SealedUpdate):
             return kernels.summed_terms(new)
         dtype = dtype_of(section.tensor)
         weight = 1 if update.base.layout.is_summed(section.tensor) else update.samples
-        if section.scale is None:
+        if section.scale is None:  # the tensor is exact
             return _exact_words(dtype, new, weight, section.digits)
         old = update.base.view(section.tensor, start, count)
         return _scaled_words(dtype, old, new, weight, exponents[section.scale], section.width)

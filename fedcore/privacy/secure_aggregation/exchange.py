@@ -163,6 +163,7 @@ class MaskedExchange(WorkerExchange):
                 self._save(current)
                 # If the uploads have used up the time, the members need more to unmask the sum.
                 if self._state.is_overdue(now):
+                    # This restarts the round's deadline.
                     self._state.armed_at = now
             case SumProgress.CANNOT_BE_OPENED:
                 self._fail(current)
@@ -175,8 +176,8 @@ class MaskedExchange(WorkerExchange):
         state = self._state
         masked = self.sum
 
-        # Less work would not shorten an upload, so without graceSeconds, live members have until
-        # the deadline.
+        # The grace period starts once a quorum has uploaded, but only if the job sets graceSeconds.
+        # Otherwise, live members have until the deadline to upload.
         grace_seconds = state.spec.quorum.grace_seconds
         is_uploading = masked.step is SumStep.UPLOAD
         has_quorum = is_uploading and masked.are_enough(set(masked.uploaded), state.required)
@@ -194,6 +195,8 @@ class MaskedExchange(WorkerExchange):
         # Members may have signed a stored sum, and sign no other in this round, so keep waiting.
         if masked.counted:
             return SumProgress.WAITS
+
+        # No sum is stored yet, so give up on the members that have not answered, and start over.
         masked.unable += masked.missing
         return SumProgress.NEEDS_NEW_KEYS
 
@@ -203,7 +206,7 @@ class MaskedExchange(WorkerExchange):
         Workers that have already trained send them at once.
         """
         state = self._state
-        _take_metrics(current, self.sum)
+        _store_metrics_in_round(current, self.sum)
         current.begin_again()
         # Count the failure against those that caused it, or one member could repeat this forever.
         lost = self.sum.missing - state.members.live_indexes()
@@ -217,8 +220,8 @@ class MaskedExchange(WorkerExchange):
         """Freeze the list of included updates, record their events, and have the sum stored."""
         masked = self.sum
         masked.freeze()
-        _take_metrics(current, masked)
-        masked.statistics.clear()
+        _store_metrics_in_round(current, masked)
+        masked.statistics.clear()  # they are large, and the round now has their unmasked sums
         if len(masked.counted) < len(current.counted):
             self._outcome = Outcome.QUORUM
         current.counted = list(masked.counted)
@@ -272,7 +275,7 @@ class MaskedExchange(WorkerExchange):
         return _as_evaluations(self.sum, failures)
 
 
-def _take_metrics(current: Round, masked: SecureSum) -> None:
+def _store_metrics_in_round(current: Round, masked: SecureSum) -> None:
     """Store the unmasked metrics of training and evaluation in the round."""
     _take_training_metrics(current, masked)
     if not current.evaluate_base:

@@ -1,4 +1,10 @@
-"""Add up masked updates at the coordinator, and compute their mean once the sums are unmasked."""
+"""Add up masked updates at the coordinator, and compute their mean once the sums are unmasked.
+
+An upload is a sequence of integer *words*, with one *section* for each tensor. A tensor is either
+*exact* (``section.scale`` is None), and each weighted value takes several 32-bit digits, or
+*scaled*, and each weighted delta is rounded to one word. See
+`fedcore.privacy.secure_aggregation.encoding`.
+"""
 
 from __future__ import annotations
 
@@ -109,6 +115,7 @@ class MaskedMean:
         groups: Iterable[WorkerGroup],
         workspace: Workspace,
     ) -> None:
+        """Lay out the upload, and reserve memory for the sum of each group."""
         self.updates: list[tuple[int, int]] = []
         self.imprecise: set[str] = set()
         self._base = base
@@ -141,6 +148,7 @@ class MaskedMean:
         self._worker_names |= {update.index: update.worker for update in updates}
 
     def _add(self, uploads: Sequence[_Upload]) -> None:
+        """Add the words of each upload to the sum of its group, on the workspace's threads."""
         # The memory may hold the sums of an earlier round, so clear it when it is first used.
         for upload in uploads:
             if upload.group not in self._sums:
@@ -286,7 +294,10 @@ class MaskedMean:
         ]
 
     def _pieces(self, groups: Sequence[int]) -> Iterator[MeanPiece]:
-        """Return the pieces of the mean over these groups. A tensor takes one of three ways."""
+        """Return the pieces of the mean over these groups.
+
+        Each tensor is computed by one of three methods, whose results are then merged.
+        """
         # 1. Sums of int64 can often be read off directly.
         integer_sums = self._integer_sums(groups)
 
@@ -306,7 +317,8 @@ class MaskedMean:
         # 3. The scaled tensors are sums of deltas, whose mean is added to the global model.
         scaled_pieces = self._scaled_pieces(groups, exact_mean.samples)
 
-        # Each way yields its tensors in the order of the global model.
+        # Each of the three yields its tensors in the order of the global model, which the merge
+        # keeps.
         return heapq.merge(
             exact_mean.pieces(), integer_sums.values(), scaled_pieces, key=lambda piece: piece.index
         )

@@ -1,6 +1,11 @@
 """A worker's side of secure aggregation.
 
 It verifies everything that a malicious coordinator could falsify.
+
+A *member* is a worker that takes part in a sum, and the *cohort* is the list of members with their
+keys. Each worker belongs to an *organization*, whose key signs for it. The *roster* lists that key
+for each worker index, or *slot*. The *organizer* is the party that runs the job. The roster marks
+its slots with `ORGANIZER` instead of a key.
 """
 
 from __future__ import annotations
@@ -358,7 +363,7 @@ class Member:
                 continue
             is_score_histogram = is_histogram(name) and not isinstance(metric, tuple)
             needs_coarse_bins = is_score_histogram and self._trust.coarse
-            if needs_coarse_bins and not self._is_coarse(name, members, binning):
+            if needs_coarse_bins and not self._are_bins_justified(name, members, binning):
                 continue
             masked[name] = self._mask_metric(name, metric, members, binning)
             joined_sums[history_name] = members
@@ -397,7 +402,7 @@ class Member:
             return hide_metric(value, weight, added, subtracted)
         return hide_statistic(metric, added, subtracted)
 
-    def _is_coarse(self, name: str, holders: Sequence[int], binning: Binning) -> bool:
+    def _are_bins_justified(self, name: str, holders: Sequence[int], binning: Binning) -> bool:
         """Return whether the sites' counts justify a histogram's bins.
 
         Each site checks only its own count. The masks depend on all counts, so they cancel only if
@@ -516,7 +521,8 @@ class Member:
             for member in cohort.members
             if is_signed(member.signer, signatures.get(member.index, ""), text)
         ]
-        # Otherwise the coordinator could collect both secrets of a member with different lists.
+        # Without enough signatures of one list, the coordinator could show different lists to
+        # different members, and so collect shares of both secrets of a member.
         if len(signers) < cohort.threshold:
             raise ProtocolViolationError(
                 Violation.UNSIGNED_SUM,
@@ -548,8 +554,8 @@ class Member:
         self, counted: Collection[int], encrypted_shares: Mapping[int, str]
     ) -> dict[int, str]:
         """Return the one share of each member that the list ``counted`` allows, in hex."""
-        # Check and sign the list first. The others may have reached the threshold before this
-        # worker was asked to.
+        # `agree` checks the list and records it as signed. This worker may not have done that yet,
+        # because the other members' signatures can reach the threshold without its own.
         self.agree(counted)
 
         pair_share = self._split_secret(_PAIR)[self._index]
@@ -617,7 +623,8 @@ class Member:
     def _check_own_entry(self, cohort: SumCohort) -> None:
         """Require this worker's latest keys, and the sum that they were made for."""
         entry = cohort.by_index.get(self._index)
-        # The checksum of the code is not part of the offer that this class makes.
+        # The client adds the checksum of the task's code to an offer afterwards, so the comparison
+        # ignores that field.
         if entry is None or entry.model_copy(update={"code": ""}) != self._latest_offer():
             raise ProtocolViolationError(
                 Violation.OLD_COHORT, "the list does not contain the latest keys of this worker"
@@ -632,17 +639,27 @@ class Member:
             )
 
     def _check_identities(self, cohort: SumCohort) -> None:
-        """Require that each member's keys come from its organization, not from the coordinator."""
+        """Require that each member's keys come from its organization, not from the coordinator.
+
+        ``member.signer`` is the public key of the organization that the member claims to belong to.
+        """
         roster = self._trust.roster
         for member in cohort.members:
-            # A slot of the organizer may have any key.
-            if roster is not None and roster.get(member.index) not in {member.signer, ORGANIZER}:
-                raise ProtocolViolationError(
-                    Violation.UNKNOWN_KEY,
-                    f"the roster has a different key for worker-{member.index}, or none",
-                )
+            # 1. If there is a roster, it must list this signer for the member's index. The workers
+            # of the party that runs the job are listed as `ORGANIZER`, and may have any signer.
+            if roster is not None:
+                listed_key = roster.get(member.index)
+                is_organizer = listed_key == ORGANIZER
+                if not is_organizer and listed_key != member.signer:
+                    raise ProtocolViolationError(
+                        Violation.UNKNOWN_KEY,
+                        f"the roster has a different key for worker-{member.index}, or none",
+                    )
+
+            # 2. The signer must have signed the member's keys for this sum. This worker's own entry
+            # is skipped, because `_check_own_entry` has compared it, including its signature.
             if member is cohort.by_index[self._index]:
-                continue  # `_check_own_entry` has compared this entry, including its signature
+                continue
             if not is_signed(member.signer, member.signature, member.text(cohort.context)):
                 raise ProtocolViolationError(
                     Violation.UNKNOWN_KEY,

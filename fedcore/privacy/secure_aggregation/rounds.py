@@ -136,7 +136,7 @@ class SecureRounds(RoundProtocol):
     def sample(self, current: Round, now: float) -> list[Worker]:
         """Sample whole groups: enough to fill the sample size, and more if a quorum needs them."""
         state = self.state
-        if not current.participants:  # the round has just opened
+        if not current.participants:  # the round has just opened, so forget the previous one
             self._offers = {}
             self._blocked_by = ""
         if not state.samples_workers:
@@ -145,6 +145,7 @@ class SecureRounds(RoundProtocol):
         # After a restart, wait for the original groups instead of adding others.
         is_rejoining = now < state.rejoin_until
         sampled: list[Worker] = []
+        # `slots` counts all workers of the groups so far, and `usable` those that can be in a sum.
         slots = 0
         usable = 0
         for group in self._groups:
@@ -274,7 +275,8 @@ class SecureRounds(RoundProtocol):
         """Accept an upload only if the sum is waiting for it, and no offer from a disruptor."""
         if kind is None or isinstance(kind, UploadedUpdate):
             return self._judge_upload(worker, kind)
-        # This worker has repeatedly made a sum fail.
+        # The report is not an upload. Refuse it if its worker has made this round's sum fail too
+        # often.
         assert self.state.round is not None
         participant = self.state.round.participants.get(worker.index)
         if participant is not None and participant.answered is Answered.EXHAUSTED:
@@ -282,6 +284,7 @@ class SecureRounds(RoundProtocol):
         return None
 
     def _judge_upload(self, worker: Worker, update: UploadedUpdate | None) -> Result:
+        """Accept an upload only from a member whose masked update the sum is waiting for."""
         masked = self.sum
         if masked is None or masked.step is not SumStep.UPLOAD:
             return Result.STALE

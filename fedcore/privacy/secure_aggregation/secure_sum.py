@@ -121,7 +121,8 @@ class GroupSum:
         """Return the sum of a group, given the offers of exactly its members."""
         members = tuple(answer.offer for answer in offers.values() if answer.offer is not None)
 
-        # How many members it takes to unmask the sum.
+        # Find the threshold: the number of members that must cooperate to unmask the sum. If a
+        # member insists on certain other members, all of them are needed.
         needs_all = any(answer.members for answer in offers.values())
         if needs_all:
             threshold = len(members)
@@ -302,8 +303,9 @@ class SecureSum:
             )
 
         counted = part.among(self.counted)
-        # A member needs its shares to mask its update, and to reveal them. If nobody has dropped
-        # out, it reveals them along with its signature.
+        # Send the member the encrypted shares that are addressed to it. It needs them in UPLOAD to
+        # mask its update, and in OPEN to reveal them. In AGREE it needs them only if nobody has
+        # dropped out, because it then reveals them along with its signature.
         encrypted_shares = {}
         if step is not SumStep.AGREE or len(counted) == len(part.cohort.members):
             encrypted_shares = self._encrypted_shares_for(part, index)
@@ -366,7 +368,7 @@ class SecureSum:
         if encrypted_shares.keys() != part.cohort.by_index.keys() - {index}:
             self.unable.append(index)
             return
-        # With a wrong signature, they may merely have been damaged in transit.
+        # If the signature is wrong, the shares may have been damaged in transit, so ask again.
         signer = part.cohort.by_index[index].signer
         text = part.cohort.shares_text(index, encrypted_shares)
         if not is_signed(signer, answer.shares_signature, text):
@@ -407,7 +409,7 @@ class SecureSum:
         return max(counts, key=lambda exponents: counts[exponents], default=())
 
     @property
-    def _dissenters(self) -> set[int]:
+    def _members_with_other_exponents(self) -> set[int]:
         """Members whose masks cannot cancel, because they have used other exponents.
 
         Members that follow the protocol never do.
@@ -430,7 +432,7 @@ class SecureSum:
         excused = {
             index for index, accused in self.complaints.items() if blamed.issuperset(accused)
         }
-        return blamed | self._dissenters | (set(self.unable) - excused)
+        return blamed | self._members_with_other_exponents | (set(self.unable) - excused)
 
     def reject_upload(self, index: int) -> bool:
         """Stop waiting for a member whose update is invalid, and return whether it was awaited."""
@@ -518,12 +520,13 @@ class SecureSum:
     def _upload_progress(
         self, live: Collection[int], required: int, *, in_time: bool
     ) -> SumProgress:
+        """Implement `progress` for the step UPLOAD."""
         expected = self.missing.intersection(live)
         waits_for_more = bool(expected) and in_time
         if self.are_enough(set(self.uploaded), required):
             if waits_for_more:
                 return SumProgress.WAITS
-            if self._dissenters:
+            if self._members_with_other_exponents:
                 return SumProgress.NEEDS_NEW_KEYS
             return SumProgress.IS_COMPLETE
 
@@ -536,6 +539,7 @@ class SecureSum:
         return SumProgress.NEEDS_NEW_KEYS
 
     def _unmasking_progress(self, *, in_time: bool) -> SumProgress:
+        """Implement `progress` for the steps AGREE and OPEN."""
         if self._can_open(self.shares):
             # If a revealed share is wrong, those of further members can make up for it.
             has_closed_group = len(self.opened) < len(self.parts)
