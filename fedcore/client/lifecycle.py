@@ -156,7 +156,8 @@ class Client:
         reply to fill in.
         """
         codec_state = self._restore(order)
-        # The task overwrites the global model.
+        # The task overwrites the global model in `file`, so keep a copy if clipping or encoding
+        # needs the original.
         base = scratch_copy(file.body) if self._upload.needs_base else memoryview(b"")
         base_model = ModelBytes(file.layout, base)
 
@@ -176,7 +177,7 @@ class Client:
             rejection = {"rejection": encoded.reason, "detail": encoded.detail[:MAX_REASON_CHARS]}
             return Contribution(report.model_copy(update=rejection))
 
-        # The snapshot must be on disk before the update can count.
+        # Save the client's state before the update is sent, because the update may count at once.
         report = self._save_state(order, update.state, report)
         if isinstance(encoded, SealedUpdate):
             return Contribution(report, sealed=encoded, weights=file.body)

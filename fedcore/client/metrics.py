@@ -36,13 +36,15 @@ def read_evaluation(
         if _is_name(str(name)) and statistic.is_valid
     }
     independent = independent and getattr(evaluated, "independent", True)
+    # With dependent samples, the count is 0, so any statistic with observations is dependent.
     independent_samples = evaluated.samples if independent else 0
     for name, statistic in statistics.items():
         if _has_more_observations(statistic, independent_samples):
             statistics[name] = replace(statistic, dependent=True)
+    # Pass the statistics to `keeping_samples`, if a caller has activated it.
     keep_evaluation(client, statistics)
 
-    # What is no valid statistic is read as a plain number, and may count as failed.
+    # Every entry that is not a valid statistic is read as a plain number, and may count as failed.
     candidates = {**evaluated.metrics, **all_statistics}
     plain = {name: value for name, value in candidates.items() if str(name) not in statistics}
     result = _read_values(int(evaluated.samples), plain)

@@ -184,6 +184,7 @@ class WorkerOptions(ProcessOptions):
 
     @model_validator(mode="after")
     def _site_is_complete(self) -> Self:
+        """Require a site's three options together, and refuse options that do not fit them."""
         flags = {
             "--site": self.site,
             "--site-key": self.site_key,
@@ -194,7 +195,8 @@ class WorkerOptions(ProcessOptions):
             raise ValueError(
                 f"{' and '.join(missing)} missing: a site with its own key needs {', '.join(flags)}"
             )
-        if self.site and (self.token_file is not None or self.index is None or self.attempt != 1):
+        has_other_identity = self.token_file is not None or self.attempt != 1
+        if self.site and (has_other_identity or self.index is None):
             raise ValueError(
                 "--site needs --index, and cannot be used with --token-file, which the site's key "
                 "replaces, or with --attempt"

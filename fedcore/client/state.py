@@ -72,7 +72,8 @@ class StateStore:
             for tensor in layout.tensors:
                 yield from in_pieces(_bytes_of(tensors[tensor.name]))
 
-        # The first pass hashes the file with a checksum of zero, and the second one writes it.
+        # The file contains its own checksum as a tensor. The first pass over `parts` hashes the
+        # file while that tensor is zero and fills it in; the second pass writes the file.
         checksum.data[:] = _hash(parts())
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomically(self._path(round_number, pending=True), parts(), mode=0o600)
@@ -113,7 +114,8 @@ class StateStore:
         self, snapshots: list[ClientSnapshot], counted: int, *, has_state: bool
     ) -> None:
         """Raise `WeightsFormatError` if round ``counted`` has lost its state, but not all have."""
-        # A pending snapshot of a later round has never counted, so it is no evidence.
+        # List the rounds whose state is stored here. A pending snapshot of a round after `counted`
+        # is left out, because its update was never aggregated.
         rounds = [
             snapshot.round
             for snapshot in snapshots

@@ -84,7 +84,7 @@ def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
     def read() -> str:
         if options.state_dir is None:
             return _secret_of_process()
-        # One for all clients of a simulation, whose seeds differ by their indexes.
+        # All clients of a simulation share this secret; their seeds differ by their indexes.
         path = options.state_dir.absolute() / ".seed"
         try:
             return read_or_create_key(path)

@@ -106,6 +106,7 @@ class TaskRunner:
         *,
         is_baseline: bool = False,
     ) -> None:
+        """Create the user's task, check that it fits the job, and determine its `abilities`."""
         self._slow = options.slow
         self._model_file = options.model_file
         self._parameters = welcome.parameters
@@ -161,6 +162,7 @@ class TaskRunner:
     def _make_context(
         self, welcome: Welcome, options: WorkerOptions, state_dir: Path, *, is_baseline: bool
     ) -> Context:
+        """Return the context that is passed to the user's task when it is created."""
         if self._trains:
             private = welcome.privacy is not None
         else:
@@ -182,6 +184,7 @@ class TaskRunner:
         )
 
     def _read_profile(self) -> TaskProfile:
+        """Ask the task for its sample counts, its fingerprint and its private batch size."""
         task = self._task
         samples = task.samples() if self._trains else 0
         eval_samples = task.eval_samples() if hasattr(task, "eval_samples") else 0
@@ -231,6 +234,7 @@ class TaskRunner:
         """
         assert welcome.privacy is None, "a private job needs PrivateTaskRunner"
         demand = "trains only with differential privacy; set spec.privacy"
+        # The job is not private, so neither the task nor the worker may insist on privacy.
         if profile.private_batch_size:
             raise WorkerExitError.invalid(f"this task {demand}")
         if options.epsilon_ceiling is not None:
@@ -379,7 +383,8 @@ class TaskRunner:
         slowdown.wait()
         seconds = time.monotonic() - began
 
-        # A task that was superseded may return anything.
+        # Write the trained weights to the file, unless the task was superseded: it may then have
+        # returned anything.
         if not activity.superseded.is_set():
             with self._user_code(action):
                 file.overwrite(trained.weights, method=method)
@@ -396,6 +401,8 @@ class TaskRunner:
         else:
             weights, _ = request.arguments()
             evaluated = evaluate(weights)
+        # Undo the evaluation's changes to the state. The task holds this dict, so it is refilled in
+        # place.
         self.state.clear()
         self.state.update(state)
         return evaluated

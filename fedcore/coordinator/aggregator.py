@@ -111,6 +111,7 @@ class Aggregator:
         held: HeldSums | None = None,
         begin_mean: Callable[..., Mean] | None = None,
     ) -> None:
+        """Create the aggregator's thread, and a pool of "lanes": threads that share a reduction."""
         self._encoding = spec.encoding
         self._groups = spec.groups
         self._download = spec.download_compression
@@ -215,11 +216,13 @@ class Aggregator:
         if plan.budget is not None:
             plan.budget.add(upload.checked)
 
-        # Small updates wait for each other. Masked ones cannot: `hold` needs their complete sum.
+        # Small updates stay queued until together they are worth a handoff to the thread. Masked
+        # (additive) updates are added at once, because `hold` needs their complete sum.
         queued_bytes = upload.size_bytes * len(self._queue)
         if queued_bytes < _WORTH_A_THREAD_BYTES and not plan.codec.additive:
             return
-        # A task that is running drains this update too, and one that has failed keeps its error.
+        # Start a task to drain the queue, unless one is running, which will take this update too,
+        # or one has failed, whose error `finish` has to raise.
         if self._adding is None or (self._adding.done() and self._adding.exception() is None):
             self._adding = asyncio.get_running_loop().create_task(self._drain_queue())
 
@@ -253,10 +256,12 @@ class Aggregator:
             return file
         assert self._stored is not None
         body = update.upload.file.map()
+        # This clips `body` in place, and returns the norm from before the clipping.
         norm = clip_update(ModelBytes(file.checked.layout, body), _map(self._stored), clip_norm)
         if norm <= clip_norm:
             return file
-        # Exact sums need the exponents of the new values.
+        # Clipping has changed the values, so scan the file again: exact sums need the exponents of
+        # the new values.
         checked = check_file(file.readinto_at, body.nbytes, any_values=True)
         assert isinstance(checked, CheckedLayout)
         return replace(file, checked=checked)
@@ -342,7 +347,8 @@ class Aggregator:
         precision_lost = None
         if masked is not None:
             precision_lost = self._unmask(version, masked)
-        # Store the event with the checkpoint, so that it is logged even after a crash.
+        # Add the event to the round's closing events in the checkpoint ("closed"), so that it is
+        # logged even after a crash.
         if precision_lost is not None:
             stored_event = [precision_lost.event, precision_lost.fields()]
             state = {**state, "closed": [stored_event, *state["closed"]]}

@@ -174,6 +174,7 @@ class Api:
     async def _answer_worker(
         self, method: str, session: str, arguments: list[Any], waiting: Waiting
     ) -> Any:
+        """Carry out a call of a registered worker, and return its result."""
         match method, arguments:
             case "fedcore.next_task", [int() | float() as wait]:
                 return await self._ask(
@@ -229,7 +230,7 @@ class Api:
         try:
             if self._token_key:
                 hello = _with_proven_identity(hello, identity)
-            # A site's token is valid only once.
+            # Mark a site's token as used, because it is valid only once.
             if self._challenger is not None and hello.token.startswith(SITE):
                 self._challenger.accept(hello.token)
             session = secrets.token_urlsafe(24)
@@ -238,14 +239,16 @@ class Api:
             )
         except RpcFaultError as fault:
             self._record_refused_registration(hello, identity, fault)
-            # Different versions may be the cause, but a stranger must not learn ours.
+            # Different versions of FedCore may be the cause of a bad request. Mention them, but
+            # only to a trusted worker: a stranger must not learn the coordinator's version.
             is_trusted = identity is not None or not self._token_key
             if fault.code == FaultCode.BAD_REQUEST and is_trusted:
                 note = _version_note(hello)
                 if note:
                     raise RpcFaultError(fault.code, f"{fault.message} ({note})") from None
             raise
-        # The new session may have replaced one whose upload still waits for its report.
+        # Drop the pending uploads whose session is no longer valid: the new session may have
+        # replaced one whose upload still waits for its report.
         self._runtime.uploads.keep(self.authenticate)
         return welcome | {"resumable_uploads": True}
 
@@ -393,7 +396,8 @@ class Api:
         """Return the upload that a request continues, or None if it begins a new one."""
         partial_uploads = self._runtime.partial_uploads
         paused = partial_uploads.find(identity.worker, identity.round, identity.digest)
-        # Same digest, but another base, size or encoding.
+        # The paused upload has the same digest, but another base, size or encoding, so it cannot be
+        # continued.
         if paused is not None and paused.identity != identity:
             partial_uploads.drop(identity.worker)
             paused = None
@@ -434,6 +438,7 @@ class Api:
             file = runtime.spool.take(reply_format.decoded_bytes(size_bytes))
         except OSError as error:
             return _spool_full(error)
+        # Only an upload with a digest can be resumed.
         resumable_as = identity if identity.digest else None
         return IncomingUpload(
             session,
@@ -565,7 +570,7 @@ class Api:
         self, report: UpdateReport, upload: Upload | None, round_number: int
     ) -> tuple[Rejection | None, str]:
         """Return the check that a report and its upload fail, and the details; or None and ""."""
-        # The worker has found a problem itself.
+        # The update has already failed a check at the worker.
         if report.rejection is not None:
             return report.rejection, report.detail
         # An evaluation, for example, has no upload.
@@ -584,6 +589,7 @@ class Api:
             detail = f"{report.samples} samples; allowed: {clients} to {max_samples}"
             return Rejection.SAMPLES, detail
 
+        # Refuse an update that would make the round's sum exceed its memory budget.
         budget = self._runtime.aggregator.plan.budget
         excess = None if budget is None else budget.refusal(upload.checked)
         if excess is not None:
@@ -630,7 +636,7 @@ class Api:
         """Admit, receive and accept the weights of a call, like those of an upload."""
         incoming = await self.admit_upload(session, round_number, base, len(body))
         if isinstance(incoming, UploadRefusal):
-            # A call reports an unknown session as a fault.
+            # In an XML-RPC call, an unknown session is a fault, which `_require_session` raises.
             if incoming.status == HTTPStatus.UNAUTHORIZED:
                 self._require_session(session)
             return incoming.status, incoming.reply
@@ -643,7 +649,8 @@ class Api:
         try:
             await asyncio.shield(writing)
         except asyncio.CancelledError:
-            # The client has gone, but the thread still writes to the file.
+            # The client has disconnected, but the thread still writes to the file, so the upload
+            # can be discarded only afterwards.
             writing.add_done_callback(discard_when_written)
             raise
         except BodyRefusedError:

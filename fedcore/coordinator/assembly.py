@@ -105,7 +105,8 @@ def _select_features(
     if spec.evaluation.baselines:
         features.append(BaselineComparison(state))
 
-    # A simulation checks the samples and states of its clients in the workers.
+    # Only a job with real clients needs the checks of samples and client states here. A simulation
+    # makes them in its workers, and has a curator if it has client-level privacy.
     if spec.simulation is None:
         features += [SampleLimits(state), ClientStates(state)]
         if weights_by_samples(spec):

@@ -44,12 +44,14 @@ class Attachments:
         # The steps of a masked sum need no model.
         if base is None or task.kind is TaskKind.SUM:
             return _NOTHING
-        # The worker has not asked for the model, or has it already.
+        # The worker has not asked for the model, or has cached this version (`kept`) already.
         if not request.model or request.kept == base.version:
             return _NOTHING
+        # A long list of simulated clients leaves no room for a model in the response.
         if len(task.clients) + len(task.evaluators or "") > _MAX_CLIENTS_CHARS:
             return _NOTHING
 
+        # The cache holds the files of one model only, so a new model empties it.
         if (base.version, base.id) != self._model:
             self._model = (base.version, base.id)
             self._files = {}

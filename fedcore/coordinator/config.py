@@ -107,6 +107,7 @@ class CoordinatorOptions(ProcessOptions):
 
     @model_validator(mode="after")
     def _require_authentication(self) -> Self:
+        """Require tokens and TLS if other machines can reach the port."""
         if self.insecure or is_loopback(self.host):
             return self
         missing = []

@@ -38,6 +38,7 @@ def has_only_to_deliver(job: FederatedJob, options: CoordinatorOptions) -> bool:
         return False
     if admitted.isdisjoint(_awaited_sites(options.run_dir)):
         return False
+    # `check_same_run` reports a complete run by raising `RunCompleteError`.
     try:
         check_same_run(job, options.run_dir)
     except RunCompleteError:

@@ -93,6 +93,7 @@ def _coordinate(coordinator: Coordinator) -> int:
 
 
 def _refusal_for(error: Exception) -> _Refusal:
+    """Return the message, reason and exit code for an error that has stopped the coordinator."""
     match error:
         case InvalidJobError():
             return _Refusal("\n".join(str(problem) for problem in error.problems))
@@ -103,7 +104,8 @@ def _refusal_for(error: Exception) -> _Refusal:
         case PrefixInUseError():
             return _Refusal(str(error), PREFIX_IN_USE)
         case SupersededError():
-            # Another coordinator has taken over the run. A restart would take it back.
+            # Another coordinator has taken over the run. The default exit code prevents a restart,
+            # which would take the run back.
             return _Refusal(str(error), "Superseded")
         case _:
             return _Refusal(str(error))

@@ -100,6 +100,7 @@ class RunOpener:
         storage: RunStorage,
         view: OptionalView,
     ) -> None:
+        """Keep the arguments; the run itself is not opened yet."""
         self._options = options
         self._run_dir = options.run_dir
         self._input = job_input
@@ -123,24 +124,28 @@ class RunOpener:
         """
         run_dir = self._run_dir
         termination_file = self._storage.termination_file
-        # Only a supervisor is told an end again. A user who starts the job means to continue it.
+        # Only a supervisor, which passes a termination file, is told again that the run has ended.
+        # A user who starts the job again means to continue it.
         end = None if termination_file is None else read_end(run_dir)
         if termination_file is None or end is None:
             self._require_match(check_same_run)
             return None
 
-        # The supervisor has not asked to continue, so it has missed the end.
+        # If the run has already served all of the supervisor's requests to continue, the supervisor
+        # has merely missed the end, so the end is repeated.
         self._require_match(check_same_job)
         if self._continuations <= count_continuations(run_dir):
             return repeat_end(end, run_dir, termination_file)
 
+        # The supervisor asks to continue the run. Check whether this job can do that.
         try:
             check_same_run(self._job, run_dir)
         except RunMismatchError as error:
             obstacle = self._storage.describe(error)
         else:
             return None
-        # The run cannot continue. Other code must not take the credit for its result.
+        # The run cannot continue, so its earlier end is repeated. That is refused if the job's code
+        # has changed, because the old result would pass for that of the new code.
         if self._input.code != RunState.of(read_events(run_dir / EVENTS)).code:
             raise StartupError(f"the job's code would not run, because {obstacle}")
         return repeat_end(end, run_dir, termination_file, f"cannot continue: {obstacle}")
@@ -158,7 +163,8 @@ class RunOpener:
         end = read_end(self._run_dir)
         event_log = EventLog(self._run_dir, self._options.events_fd)
 
-        # An earlier model is no substitute for the final one.
+        # If the log knows a later model than the newest intact checkpoint, the final model is lost,
+        # and an earlier model is no substitute for it.
         recovery = recover(RunState.of(event_log.past()), versions.damage, final, sums=None)
         losses = [event.problem for event in recovery.events if isinstance(event, RolledBack)]
         if losses or final is None or end is None:
@@ -299,6 +305,7 @@ class RunOpener:
             event_log.append(
                 CodeChanged(round=next_round, code=self._input.code, previous=past.code)
             )
+        # Log the job's size if the log has none yet, or if the spec has changed it.
         if past.size is None or engine.size != past.size.model_dump(include=set(engine.size)):
             event_log.append(SpecChanged(**engine.size))
 
@@ -341,6 +348,7 @@ class RunOpener:
         curator: Curator | None = None,
         aggregator: Callable[..., Aggregator] = Aggregator,
     ) -> Runtime:
+        """Create the runtime around an engine, with the spool and result writer of this run."""
         begin_mean = None if curator is None else curator.begin_mean
         runtime = Runtime(
             engine,

@@ -139,6 +139,8 @@ class ReplyPlanner:
     def plan(self, stored: StoredVersion) -> ReplyPlan:
         """Return the plan of the round that starts from this global model."""
         request = self._read_request(stored)
+        # Replies are checked against a base: the global model, or, for a strategy's request, the
+        # blank reply that the workers fill in.
         if request is None:
             base = BaseVersion(stored.checked, open_reader(stored.path))
         else:
@@ -175,6 +177,7 @@ class ReplyPlanner:
         return formats
 
     def _format(self, base: BaseVersion, codec: Codec) -> ReplyFormat:
+        """Return the format of replies in this codec, with the size limit that follows from it."""
         if codec is not PLAIN:
             size_bytes = codec.size(base.layout)
             source = "the job's encoding"

@@ -59,7 +59,8 @@ class ResultWriter:
         )
         self._write_files(summary)
 
-        # The trackers hear of the end only once, even if the files are updated later.
+        # Replace the trackers by an empty set, so that they are notified only once, even if this
+        # method is called again to update the files.
         trackers = self._trackers
         self._trackers = Trackers()
         trackers.on_run_end(summary.to_json())
@@ -116,7 +117,8 @@ def _termination_message(end: JobEnd, summary: RunSummary, model: Path) -> dict[
     with suppress(OSError):
         message["sha256"] = hash_file(model)
 
-    # Metric names can be long, and the operator would take truncated JSON for a crash.
+    # If the message is too long, keep only the main metric and shorten the text. Otherwise the JSON
+    # would be truncated, which the operator would take for a crash.
     if len(json.dumps(message)) > _TERMINATION_BYTES:
         message["metrics"] = {name: metrics[name] for name in metrics if name == main_metric}
         message["message"] = end.message[:_SHORT_MESSAGE_CHARS]

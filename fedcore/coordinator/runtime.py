@@ -112,6 +112,7 @@ class Runtime:
         aggregator: Callable[..., Aggregator] = Aggregator,
         commit_end: Callable[[], asyncio.Future[None] | None] = lambda: None,
     ) -> None:
+        """Create the aggregator and the stores of uploads. Needs a running event loop."""
         self.engine = engine
         self.event_log = event_log
         self.uid = uid
@@ -140,6 +141,7 @@ class Runtime:
         self._tasks: set[asyncio.Task[None]] = set()
         self._opened_at: dict[int, datetime] = {}
         """When the last round was opened, by its number."""
+        # After a restart, take that time from the log. Each event replaces the one before it.
         for event in event_log.past(RoundOpened):
             if isinstance(event, RoundOpened):
                 self._opened_at = {event.round: event.time}
@@ -185,7 +187,7 @@ class Runtime:
         self._calls[ticket] = call
         try:
             self.handle(make_input(ticket))
-            # A broken engine will never answer.
+            # After a bug has ended the job (`_broken`), the engine will never answer.
             if self._broken and not call.done():
                 call.set_result(msg.Fault(FaultCode.FINISHED, str(EndReason.INTERNAL_ERROR)))
             if not call.done():
@@ -249,6 +251,7 @@ class Runtime:
                 self._apply(effect)
             except Exception as error:  # noqa: BLE001 - as in `handle`
                 self._break(error)
+        # Schedule one `_follow_up` for all inputs in this iteration of the event loop.
         if self._scheduled_follow_up is None:
             self._scheduled_follow_up = asyncio.get_running_loop().call_soon(self._follow_up)
 
@@ -269,6 +272,7 @@ class Runtime:
             self._break(error)
 
     def _apply(self, effect: msg.Effect) -> None:
+        """Carry out one effect of the engine."""
         match effect:
             case msg.Answer(ticket, reply):
                 call = self._calls.pop(ticket, None)
@@ -277,7 +281,7 @@ class Runtime:
             case Event():
                 self._record(effect)
             case msg.JobEnd():
-                self.partial_uploads.drop_older(math.inf)
+                self.partial_uploads.drop_older(math.inf)  # those of all rounds
                 self.write_result(effect)
             case msg.Shutdown():
                 self._finish()
@@ -285,6 +289,7 @@ class Runtime:
                 self._apply_to_aggregator(effect)
 
     def _apply_to_aggregator(self, effect: msg.Effect) -> None:
+        """Carry out an effect that concerns the uploads, their sum or the next checkpoint."""
         match effect:
             case msg.Merge(upload_id, worker, samples, index):
                 upload = self.uploads.take(upload_id)
@@ -404,11 +409,12 @@ class Runtime:
         }
 
     def _on_committed(self, result: CheckpointResult) -> None:
+        """Drop obsolete uploads, log the aggregation's findings, and report the checkpoint."""
         stored = result.stored
         next_round = stored.version + 1
         self.uploads.drop_older(next_round)
         self.partial_uploads.drop_older(next_round)
-        # The end of the job must remain the last of its events.
+        # Log these events only while the job runs, because its end must remain its last event.
         if self.engine.end is None:
             for compared in result.compared:
                 self._record(UpdateCompared(round=stored.version, **compared._asdict()))

@@ -78,6 +78,7 @@ class Coordinator:
         certificate: ServerCertificate | None = None,
         make_view: MakeView | None = None,
     ) -> None:
+        """Read the job file, the token key and the trackers that the options name."""
         self._options = options
         self._make_sites = make_sites
         self._certificate = certificate
@@ -97,7 +98,8 @@ class Coordinator:
         """Serve the job, and return its exit code; None if it was interrupted before its end."""
         job_input = self._job_file.current
         url = job_input.job.spec.coordinator.checkpoint.url
-        # Only a supervisor asks for the progress while the bucket cannot be reached.
+        # A job with a UID has a supervisor, which asks for the progress even while the bucket
+        # cannot be reached. `wait_for_bucket` answers it in the meantime.
         if job_input.uid and url is not None:
             from fedcore.coordinator.storage.bucket_wait import wait_for_bucket  # needs an extra
 
@@ -124,6 +126,7 @@ class Coordinator:
         return await self._open_and_serve(opener.open)
 
     async def _open_and_serve(self, open_run: Callable[[Trackers], OpenedRun]) -> int | None:
+        """Open the run and serve it. Return the exit code, or None if the job has not ended."""
         self._stopped = self._watch_signals()
         with self._writing_run_directory():
             name_process(self._options.run_dir)
@@ -164,7 +167,8 @@ class Coordinator:
                 self._announce(opened.resumed, server, monitor)
 
             self._runtime.start(opened.resumed, opened.initial)
-            # The engine knows only the job so far, and not the instructions of the supervisor.
+            # The engine was built from the job alone. Pass it the supervisor's instructions as
+            # changes from a job file that has none.
             job_input = self._job_file.current
             self._apply_changes(JobInput(job_input.job), job_input)
             watcher = asyncio.create_task(self._watch_files(server))
@@ -185,6 +189,7 @@ class Coordinator:
     # -- listening ---------------------------------------------------------------------------------
 
     def _make_worker_server(self) -> HttpServer:
+        """Create the service for sites, and return the server for calls and transfers."""
         options = self._options
         self._sites = self._make_sites(
             self._runtime,
@@ -245,6 +250,7 @@ class Coordinator:
 
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop)
+        # The lifeline is a pipe from the parent process, which closes when the parent ends.
         lifeline = self._options.lifeline_fd
         if lifeline is not None:
             loop.add_reader(lifeline, read_lifeline, lifeline)

@@ -132,6 +132,7 @@ class StrategyProcess:
         raise ConnectionAbortedError
 
     def _spawn(self) -> socket.socket:
+        """Start ``fedcore strategy`` as a child process, and return a socket connected to it."""
         parent_end, child_end = socket.socketpair()
         with child_end:
             command = [
@@ -248,6 +249,7 @@ class StrategyAggregator(Aggregator):
         """Write the reducer's result to memory, and commit what the strategy makes of it."""
         assert self._stored is not None
         plan = self.plan
+        # `_aggregate` is a buffer that every round reuses. `_append` fills it from its start.
         self._aggregate.seek(0)
         if plan.concatenates:
             # Nothing is added up, so the blank reply stands in for the aggregate.
@@ -296,8 +298,9 @@ class StrategyAggregator(Aggregator):
         # Write the results before the checkpoint: after it, a restart does not repeat the step.
         self._write_results(answer.results)
 
-        # The first model and a renewed request have no base for a delta, and the result of Done is
-        # not rounded: workers download these in full.
+        # If the job compresses downloads, the model is rounded so that it can be sent as a delta.
+        # The first model and a renewed request have no base for a delta, and a strategy's final
+        # result (`done`) stays exact: workers download these in full.
         has_base = version > 0 and not order.renews_request
         is_rounded = self._download is not None and has_base and answer.notes.done is None
 
@@ -340,6 +343,7 @@ class StrategyAggregator(Aggregator):
         if self._encoding is None:
             return
         sections = UploadFormat(request.reply_layout, self._encoding).sections
+        # Find the summed tensors that would be rounded: those whose section has a scale.
         rounded_names = []
         for section in sections:
             is_summed = request.call.reply[section.tensor.name].reduce == "sum"
@@ -348,6 +352,8 @@ class StrategyAggregator(Aggregator):
         if not rounded_names:
             return
 
+        # For the error message, compute the bytes needed to send all floating-point tensors
+        # exactly.
         needed_bytes = 0
         for section in sections:
             dtype = dtype_of(section.tensor)
@@ -375,8 +381,8 @@ def _parse_answer(header: Mapping[str, Any], files: Sequence[bytearray]) -> _Ste
     model = memoryview(model_bytes)
     request = RequestFile.read(WeightsFile(model_bytes))
 
-    # Replies to a request are added to its blank reply, so only a plain model is the base of a sum,
-    # for which its values have to be scanned.
+    # The updates of a plain model are added to that model, so its values have to be scanned. The
+    # replies to a request are added to a blank reply instead, so a request needs no scan.
     if request is None:
         checked = check_file(memory_reader(model), model.nbytes, any_values=True)
     else:

@@ -57,6 +57,7 @@ class Dispatcher:
         checkpoint: Callable[[int], dict[str, Any]],
         now: float,
     ) -> None:
+        """Create the parts that run the stages. The protocol also acts as the last feature."""
         self._state = state
         self._now = now
         self._stopped_sessions: set[str] = set()
@@ -129,7 +130,8 @@ class Dispatcher:
         state = self._state
         self._now = now
 
-        # The input comes before any deadline that has passed while it was waiting.
+        # Apply the consequences of the input first, so that a deadline that passed while the input
+        # was queued does not make its worker late.
         self._propagate_change(now)
         self.sessions.lose_silent(now)
         self._answer_expired_polls(now)
@@ -141,6 +143,7 @@ class Dispatcher:
             self._propagate_change(now)
         self._shut_down_if_due(now)
 
+        # Hand the collected effects to the caller, and start a new list for the next input.
         effects = state.effects
         state.effects = []
         return effects
@@ -183,7 +186,8 @@ class Dispatcher:
         waits += self.final.return_deadlines()
         if state.open_round is not None and state.open_round.grace_at is not None:
             waits.append(state.open_round.grace_at)
-        # These times stay set after they have passed, and must not cause a tick again.
+        # The times in `waits` stay set after they have passed, so only future ones may cause a
+        # tick.
         return deadlines + [until for until in waits if until > self._now]
 
     def _propagate_change(self, now: float) -> None:
@@ -203,6 +207,7 @@ class Dispatcher:
                 polls.take(session, PollKind.HEARTBEAT)
                 state.answer(call.ticket, SUPERSEDED)
 
+        # Send orders to the workers that are waiting for a task.
         for worker in state.members.live():
             self._serve(worker, now)
 
@@ -218,8 +223,8 @@ class Dispatcher:
         state = self._state
         if state.stage is Stage.ENDED:
             return
-        # Offer a delta only for a model that this process aggregated: a crash may have damaged
-        # earlier deltas.
+        # Offer a delta (the difference from the previous model) only if this process has closed the
+        # round itself: a crash may have damaged the deltas of earlier processes.
         delta = None if state.closed is None else state.spec.download_compression
         state.model = GlobalModel(
             committed.version, committed.base, committed.size_bytes, committed.sha256, delta
@@ -242,6 +247,7 @@ class Dispatcher:
     # -- orders and heartbeats ---------------------------------------------------------------------
 
     def _request_task(self, request: msg.RequestTask, now: float) -> None:
+        """Hold a worker's request for a task as a long poll, and answer it if there is an order."""
         state = self._state
         if state.members.retired(request.session) is not None:
             state.answer(request.ticket, RETIRE)
@@ -282,7 +288,8 @@ class Dispatcher:
         call = self.sessions.polls.get(worker.session, PollKind.TASK)
         if call is None:
             return
-        # Do not attach `finish` to the response to an evaluation. If that response were lost, the
+        # `with_answer` means that the worker has asked for a task in the same request as its
+        # report. Do not attach a `finish` order to that response: if the response were lost, the
         # worker would resend its evaluation, which would pass for the answer to `finish`.
         if call.with_answer and state.stage is Stage.FINISHING and worker.index in self.final.owing:
             order = WAIT
@@ -326,6 +333,7 @@ class Dispatcher:
         return order
 
     def _heartbeat(self, heartbeat: msg.Heartbeat, now: float) -> None:
+        """Note a worker's progress, and tell the worker at once if its task is no longer needed."""
         state = self._state
         if state.members.retired(heartbeat.session) is not None:
             state.answer(heartbeat.ticket, SUPERSEDED)
@@ -356,6 +364,8 @@ class Dispatcher:
             return True
         if not worker.trains and self.evaluators.expects(worker, round_number):
             return True
+        # No training round needs the task. Mark it as superseded, so that its round trip is
+        # recorded when the worker asks for its next task.
         if self._state.stage in {Stage.CLOSING, Stage.BETWEEN, Stage.OPEN}:
             self._state.trips.supersede(worker, round_number)
         return self.final.is_for(round_number) and self.final.expects(worker)

@@ -191,7 +191,8 @@ class Engine:
             return [self.end, msg.Shutdown()]
         if self._is_trained:
             self._begin_final(TaskKind.EVALUATE, now)
-        # An outdated request has to be replaced first, which `_begin_next` does.
+        # With a global model from before the restart, the next round can start at once. The
+        # exception is a strategy's request made by older code, which `_begin_next` replaces first.
         elif self.version is not None and not self.state.is_request_outdated:
             has_resumed = self.dispatcher.protocol.resume(now)
             if not has_resumed:
@@ -239,7 +240,8 @@ class Engine:
             self._begin_final(TaskKind.EVALUATE, now)
             return
 
-        # Training has succeeded, so the job's limits can shorten these stages but not fail it.
+        # The final stages come after successful training, so the job's limits can shorten them but
+        # cannot fail the job.
         if self.stage in FINAL_STAGES:
             hurry = self._told_to_end or self._is_out_of_time(now)
             is_over = self.dispatcher.final.advance(now, hurry=hurry)
@@ -259,18 +261,22 @@ class Engine:
     def _begin_next(self, now: float) -> None:
         """Begin whatever produces the next global model, or wait for the workers to do so."""
         state = self.state
+        # There is no global model yet. If the weights come from a file, a worker only has to
+        # describe their tensors, and the job can also start without that description.
         if self.version is None:
             from_file = bool(self.spec.task.initial_weights)
             is_optional = from_file or not state.needs_initial_weights
             self.dispatcher.initialization.begin(now, layout_only=from_file, optional=is_optional)
         elif state.is_request_outdated:
+            # The strategy's code has changed since it made the current request, so the strategy has
+            # to make the request again.
             state.is_request_outdated = False
             state.enter(Stage.CLOSING)
             state.emit(msg.RenewRequest(self._checkpoint(self.version)))
         elif self.members.live_count >= self.required:
             self._open_round(now)
         elif state.armed_at is None:
-            # The round cannot open yet, but its deadline starts to run.
+            # Too few workers are live to open the round, but its deadline starts to run.
             state.armed_at = now
         elif state.is_overdue(now):
             state.miss_deadline(self.version + 1, accepted=0, now=now)
@@ -337,6 +343,8 @@ class Engine:
             if not evaluation.clients:
                 self._record_site_evaluation(index, evaluation)
 
+        # The evaluators (workers that do not train) supply the test metrics, and the other workers
+        # supply the validation metrics.
         tests = {}
         validations = {}
         for index, evaluation in final.evaluations.items():
@@ -344,6 +352,7 @@ class Engine:
                 tests[index] = evaluation
             else:
                 validations[index] = evaluation
+        # Add the metrics that the round protocol has aggregated over several workers.
         validations |= final.combined
 
         has_new_server_metrics = bool(state.server_metrics) and state.metrics_version != version
@@ -352,6 +361,7 @@ class Engine:
             state.record(summarize_evaluation(state, features, version, validations, tests))
 
     def _record_site_evaluation(self, index: int, evaluation: ClientMetrics) -> None:
+        """Record the metrics that one worker has reported for the final model."""
         state = self.state
         is_evaluator = state.is_evaluator(index)
         is_noisy = state.has_noisy_metrics and not is_evaluator
@@ -464,6 +474,7 @@ class Engine:
         retained: set[int] = set()
         for feature in self.dispatcher.features:
             entries = feature.save()
+            # Several features may name versions to retain, so these lists are merged into one.
             retained.update(entries.pop(RETAINED, ()))
             feature_entries |= entries
 
@@ -525,8 +536,8 @@ class Engine:
         for feature in self.dispatcher.features:
             feature.restore(saved.model_extra or {})
         for event in evaluations:
-            # Ignore the final evaluation of a run that is being extended, and evaluations of a
-            # model that a new request may change.
+            # If training goes on, skip a final evaluation, because rounds have been added since.
+            # Also skip the evaluations of a model that the strategy's renewed request may change.
             if (event.final or state.is_request_outdated) and not self._is_trained:
                 continue
             note_evaluation(state, self.dispatcher.features, event)

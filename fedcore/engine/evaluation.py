@@ -78,7 +78,8 @@ def summarize_evaluation(
     """
     names = _MetricNames(has_evaluators=bool(state.spec.workers.evaluators))
 
-    # 1. Pool each side, in the order of the indexes, so that the result is reproducible.
+    # 1. Pool the validations and the tests separately, each in the order of the workers' indexes,
+    #    so that the result is reproducible.
     validation = combine(validations[index] for index in sorted(validations))
     test = combine(tests[index] for index in sorted(tests))
     validated = validation.pool()
@@ -126,6 +127,7 @@ def summarize_evaluation(
         details=names.merge(validated.details, tested.details) or None,
         resolution=names.merge(validated.resolution, tested.resolution) or None,
     )
+    # Remember the evaluation in the state, and let the features add to the event.
     return note_evaluation(state, features, event)
 
 
@@ -146,7 +148,8 @@ def _find_single_site_metrics(spec: Spec, evaluations: Mapping[int, ClientMetric
     if len(spec.workers.sites) <= 1:
         return []
     site_at = sites_by_slot(spec)
-    # The organizer's own workers count as the reporter None.
+    # Collect the sites that report each metric. None stands for the workers that belong to no site,
+    # because the job's organizer runs them.
     reporters: dict[str, set[str | None]] = defaultdict(set)
     for index, evaluation in evaluations.items():
         site = site_at[index].name if index in site_at else None

@@ -78,7 +78,7 @@ class Evaluators:
             return INVALID_METRICS
         evaluation = evaluation_of(state.spec, worker, content)
         if evaluation is not None and not isinstance(submission.kind, DeclinedTask):
-            # An evaluator has no simulated clients, whatever it says.
+            # An evaluator has no simulated clients, so any count of clients in its report is reset.
             state.round.tests[worker.index] = evaluation._replace(clients=0)
         return SubmitReply(result=str(Result.ACCEPTED))
 

@@ -47,6 +47,7 @@ class FinalTasks:
         protocol: RoundProtocol,
         features: Sequence[Feature],
     ) -> None:
+        """Start without a task; `begin` resets the answers for each of the two stages."""
         self._state = state
         self._sessions = sessions
         self._protocol = protocol
@@ -152,7 +153,8 @@ class FinalTasks:
         """Accept a worker's answer to a final task, and return the reply."""
         state = self._state
         content = submission.content
-        # Once the exchange has begun, nobody else can join it.
+        # An answer is accepted only for the current model, and only until the exchange that sums
+        # the deferred metrics has begun.
         is_open = self.is_for(state.current_round, content.base) and state.exchange is None
         if not is_open or not self.expects(worker):
             return NO_LONGER_NEEDED
@@ -201,11 +203,13 @@ class FinalTasks:
             return -math.inf
 
         worker = self._state.members.at(index)
+        # A worker that is still loading its data is awaited until it would count as lost.
         loaded_by = -math.inf
         if worker is not None and worker.preparing:
             loaded_by = worker.silent_at
 
-        # Every worker should get the final model, and a stalled one is known to be restarting.
+        # Also allow time for a restart in two cases: every worker should get the final model, and a
+        # stalled worker is known to be restarting.
         departure = self._sessions.departures.get(index)
         has_stalled = departure is not None and departure.cause == DepartureCause.STALLED
         if self._kind is TaskKind.FINISH or has_stalled:
@@ -238,7 +242,8 @@ class FinalTasks:
             self._record_unfinished(now)
             return True
 
-        # Deferred metrics are collected in an exchange, for which the stage begins again.
+        # Workers that have deferred their metrics have sent offers instead. The protocol sums those
+        # metrics in an exchange, for which the stage restarts with a new deadline.
         if self._offers:
             state.exchange = self._protocol.combine_evaluations(self._offers)
             self._offers = {}

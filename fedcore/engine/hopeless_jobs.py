@@ -23,7 +23,8 @@ def note_departure(state: SharedState, worker: Worker, departure: Departure) -> 
     # Never give up on a site: its operator may repair it at any time.
     if worker.index in state.spec.workers.site_slots:
         return
-    # Without details, there is nothing to compare or to tell the user.
+    # `lines` is the worker's description of its failure. Without it, there is nothing to compare
+    # with other failures or to tell the user.
     if not departure.lines:
         return
     if departure.cause == DepartureCause.INVALID:
@@ -73,6 +74,8 @@ def check_given_up(state: SharedState, protocol: RoundProtocol) -> EndRequest | 
     if protocol.count_usable(remaining) >= state.required:
         return None
 
+    # The message names what is lacking: either the protocol's own condition, or simply enough
+    # workers.
     if len(remaining) >= state.required:
         requirement = protocol.describe_requirement()
     else:

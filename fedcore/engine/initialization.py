@@ -77,6 +77,7 @@ class Initialization:
         if self._chosen not in candidates:
             self._chosen = _next_in_turn(candidates, after=timed_out)
             if self._chosen is not None:
+                # Have the dispatcher send the order to the newly chosen worker.
                 state.changed = True
 
     def _should_start_without_upload(self, capable: list[int]) -> bool:

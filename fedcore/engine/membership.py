@@ -207,6 +207,8 @@ class Members:
             return refusal
 
         worker = self._make_worker(hello, index, session, now)
+        # Remove the earlier registration at this index. If it came from another process, remember
+        # its session, so that the process learns that it has been replaced.
         predecessor = self._by_index.get(index)
         previous_session = ""
         if predecessor is not None:
@@ -218,6 +220,7 @@ class Members:
         return Registration(worker, previous_session)
 
     def _make_worker(self, hello: Hello, index: int, session: str, now: float) -> Worker:
+        """Create the record of a worker from its registration. It does not count as live yet."""
         trains = index < self.replicas - self.evaluators
         samples = hello.samples
         kinds = hello.tasks
@@ -265,6 +268,7 @@ class Members:
         last_name = self.names.get(index, worker.name)
         if last_attempt is not None and last_name != worker.name:
             self.displaced.setdefault(index, {})[last_name] = last_attempt
+        # The worker has this index now, so its own name no longer counts as displaced.
         if index in self.displaced:
             self.displaced[index].pop(worker.name, None)
 
@@ -342,7 +346,8 @@ class Members:
         """Refuse a worker that has been replaced, or whose attempt is already running."""
         holder = self._by_index.get(index)
 
-        # A worker without an index may take over that of a lost one, whatever their attempts.
+        # A worker that asks for no particular index may take over the index of a lost worker with
+        # another name, whatever their attempt numbers.
         is_holder_lost = holder is not None and not holder.live and holder.name != hello.name
         if hello.index is None and is_holder_lost:
             return None

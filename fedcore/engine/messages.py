@@ -144,6 +144,7 @@ class SubmitUpdate:
 
         ``rejection`` and ``detail`` describe a check that the update has failed at the coordinator.
         """
+        # A check that failed at the worker takes precedence over one at the coordinator.
         failed_check = None
         if report.rejection is not None:
             failed_check = FailedCheck(report.rejection, report.detail, at_worker=True)

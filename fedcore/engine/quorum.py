@@ -43,6 +43,7 @@ def closing_outcome(
     is_grace_over = current.grace_at is not None and now >= current.grace_at
     for worker in live:
         participant = current.participants.get(worker.index)
+        # Only a participant that is waited for and has not answered can keep the round open.
         if participant is None or participant.answered is not None or not participant.waited_for:
             continue
         if not is_grace_over:

@@ -64,6 +64,8 @@ ReportKind: TypeAlias = (
 
 def parse_kind(report: UpdateReport) -> ReportKind:
     """Return the kind of a report. If it has the members of several kinds, the first one wins."""
+    # `sum` has the worker's part in secure aggregation. Without an offer or an upload, it answers a
+    # step of an exchange that is already under way.
     if report.sum is not None and report.sum.offer is None and not report.upload:
         return ExchangeStep(report.sum)
     decline = Decline.of(report)

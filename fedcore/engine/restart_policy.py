@@ -106,6 +106,8 @@ def after_end(
     if cause is Cause.FAILED and record.restarts >= policy.max_restarts:
         return GaveUp(record, cause)
 
+    # The streak counts the attempts that have ended in quick succession, and sets the backoff. An
+    # attempt that has run for long enough begins a new streak.
     was_stable = started_at is not None and ended_at - started_at >= policy.stable_seconds
     streak = 1 if was_stable else record.streak + 1
     if cause is Cause.DISRUPTED and streak <= FREE_DISRUPTIONS:

@@ -42,6 +42,7 @@ class Sessions:
     """The sessions of the workers, and their long polls."""
 
     def __init__(self, state: SharedState, features: Sequence[Feature]) -> None:
+        """Start without sessions or long polls."""
         self._state = state
         self._features = features
         self._timeouts: list[tuple[float, str]] = []
@@ -75,7 +76,9 @@ class Sessions:
             return registration
         worker = registration.worker
 
-        # 2. Clean up after the processes that it replaces or outvotes.
+        # 2. End the session that this worker replaces, and remove the workers whose model
+        #    fingerprint has now lost the vote. If the worker was restarted after a stall, record
+        #    the stall.
         if registration.previous_session:
             self._release(registration.previous_session)
         if worker.fingerprint:
@@ -84,7 +87,7 @@ class Sessions:
             detail = f"{hello.stalled}, and is being restarted"
             self._note_left(worker, Departure.with_detail(DepartureCause.STALLED, detail), now)
 
-        # 3. It takes part once it has loaded its data.
+        # 3. The worker takes part once it has loaded its data.
         if not worker.preparing:
             self._activate(worker)
             self._rejoin_round(worker, has_stalled=bool(hello.stalled))
@@ -119,13 +122,15 @@ class Sessions:
             return
         participant = state.round.participants[worker.index]
 
-        # A site may have been repaired, and the deadline may be days away.
+        # Give a site that has used up its tries another one if the round cannot do without it: the
+        # site may have been repaired, and the round's deadline may be days away.
         is_site = worker.index in state.spec.workers.site_slots
         is_needed = state.round_open and state.members.live_count <= state.required
         if participant.answered is Answered.EXHAUSTED and is_site and is_needed:
             participant.ask_again()
 
-        # A new process begins the task from the start, so it would hold up the others.
+        # The round does not wait for a new process, which begins the task from the start and would
+        # hold up the others.
         if has_stalled or worker.registration_kind != "reconnect":
             participant.waited_for = False
 
@@ -149,6 +154,7 @@ class Sessions:
             if ticket is not None:
                 state.answer(ticket, worker)
             return None
+        # Record the sign of life, which also revives a worker that was lost.
         was_lost = state.members.hear(worker, now)
         if was_lost:
             self._note_live(worker, "reconnect")

@@ -83,6 +83,7 @@ class Startup:
         if not self._is_ready:
             self._quorum_since = None
             return
+        # The wait for the remaining workers is measured from the moment of the quorum.
         if self._quorum_since is None:
             self._quorum_since = now
 

@@ -100,6 +100,7 @@ class SharedState:
     """
 
     def __init__(self, spec: Spec, run_id: str, now: float) -> None:
+        """Create the state of a job that is starting, without workers or a global model."""
         self.spec = spec
         self.run_id = run_id
         self.stage = Stage.STARTING
@@ -143,8 +144,7 @@ class SharedState:
         self.failures = Failures()
         self.trips = RoundTripTimer()
         self.quorum = QuorumMet()
-        self.rejoin_until = now
-        """After a restart, workers do not count as lost until this time."""
+        self.rejoin_until = now  # after a restart, workers do not count as lost until this time
         self.armed_at: float | None = None
         """When the time limit of the current stage started; None if it has none."""
         self.time_limit: int | None = None
@@ -348,7 +348,8 @@ class SharedState:
         if round_number == 0:
             return None
 
-        # After a rejection the worker may send a correction, so its round trip goes on.
+        # An accepted or stale update ends the worker's round trip. A rejected one does not, because
+        # the worker may send a correction.
         trip_seconds = None
         if result in {Result.ACCEPTED, Result.STALE}:
             trip_seconds = self.trips.complete(worker, round_number, arrived)

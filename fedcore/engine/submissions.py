@@ -50,6 +50,7 @@ class Submissions:
         evaluators: Evaluators,
         final: FinalTasks,
     ) -> None:
+        """Keep the stages to which reports are handed."""
         self._state = state
         self._protocol = protocol
         self._features = features
@@ -88,7 +89,8 @@ class Submissions:
         if not worker.trains:
             return self._submit_from_evaluator(worker, submission)
 
-        # This comes first, so that no feature or event sees what the protocol removes.
+        # The protocol first removes from the report what must not be seen, so that no feature or
+        # event gets it.
         submission = self._protocol.screen(worker, submission)
         for feature in self._features:
             feature.on_report(worker, submission.round, submission.content)
@@ -138,7 +140,7 @@ class Submissions:
         kind = submission.kind
         content = submission.content
 
-        # 1. Is it still needed?
+        # 1. Turn away an answer that is stale or a duplicate.
         verdict = self._judge(worker, submission.round, content.base, kind)
         if verdict is not Result.ACCEPTED:
             self.discard_upload(submission)
@@ -146,7 +148,7 @@ class Submissions:
                 self._state.record_submission(worker, submission, verdict, now)
             return SubmitReply(result=str(verdict), reason=self._training.explain(worker, verdict))
 
-        # 2. Has the worker done the task?
+        # 2. Let a worker decline its task.
         if isinstance(kind, DeclinedTask):
             self.discard_upload(submission)
             if self._state.stage is Stage.INIT:
@@ -155,7 +157,7 @@ class Submissions:
                 self._training.decline(worker, kind.decline)
             return SubmitReply(result=str(Result.ACCEPTED), reason="declined")
 
-        # 3. Is the result valid?
+        # 3. Reject an invalid result.
         failed_check = submission.failed_check or self._check_content(worker, submission)
         if failed_check is not None:
             self.discard_upload(submission)
@@ -165,7 +167,7 @@ class Submissions:
             reason = f"{failed_check.reason}: {failed_check.detail}".rstrip(": ")
             return SubmitReply(result=str(Result.REJECTED), reason=reason)
 
-        # 4. It counts.
+        # 4. Accept the result, as the initial weights or as an update of the round.
         if self._state.stage is Stage.INIT:
             assert isinstance(kind, UploadedUpdate)
             self._initialization.adopt(kind.upload)

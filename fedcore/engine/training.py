@@ -64,6 +64,7 @@ class TrainingRounds:
         evaluators: Evaluators,
         checkpoint: Callable[[int], dict[str, Any]],
     ) -> None:
+        """Start without a round, and without measurements of the workers' paces."""
         self._state = state
         self._protocol = protocol
         self._features = features
@@ -99,6 +100,7 @@ class TrainingRounds:
             self._evaluators.begin()
 
         sampled = self._protocol.sample(current, now)
+        # The cohort summarizes the speeds of the sampled workers, for assigning their epochs.
         cohort = self._cohort(worker.index for worker in sampled)
         for worker in sampled:
             self._join(worker, cohort, waited_for=True)
@@ -161,7 +163,8 @@ class TrainingRounds:
         current = self._round
         if TaskKind.TRAIN not in worker.kinds:
             return None
-        # Unless the round samples its workers, any of them may still join.
+        # A round that samples its workers is closed to the others. In any other round,
+        # `_participant` adds a worker that is not a participant yet.
         if state.samples_workers and worker.index not in current.participants:
             return None
         participant = self._participant(worker, now)
@@ -264,7 +267,8 @@ class TrainingRounds:
         state = self._state
         content = submission.content
         arrived = now if submission.received_at is None else submission.received_at
-        # In an exchange, the round has already counted the worker.
+        # During an exchange, the round has already counted the worker, so the upload goes only to
+        # the exchange.
         if state.exchange is not None:
             state.exchange.accept(worker, submission, arrived)
             return
@@ -299,6 +303,7 @@ class TrainingRounds:
         current = self._round
         participant = current.participants.get(worker.index)
         if participant is None:
+            # Add the worker only to record its refusal; it needs no statistics for its epochs.
             participant = self._join(worker, wl.Cohort(None), waited_for=False)
         participant.answered = Answered.DECLINED
         participant.decline = decline
@@ -382,11 +387,13 @@ class TrainingRounds:
             if outcome is not None:
                 return outcome
         else:
-            # The round may have had a quorum before the required number was raised.
+            # Cancel any grace period: the round may have had a quorum before the required number
+            # was raised.
             current.quorum_at = None
             current.grace_at = None
 
-        # A missed deadline does not end the round. Those that have failed in it may try again.
+        # A missed deadline does not end the round. Participants that have failed in the round may
+        # try again.
         if state.is_overdue(now):
             current.deadlines_missed += 1
             state.miss_deadline(current.number, usable, now)
@@ -419,7 +426,8 @@ class TrainingRounds:
         grace = grace_seconds(state.spec.quorum, current.quorum_at - current.opened_at)
         current.grace_at = min(current.quorum_at + grace, state.deadline or now)
 
-        # A long grace lasts until the deadline, and a job that sets graceSeconds has none.
+        # Workers that cannot be given less work get a long grace, which lasts until the round's
+        # deadline. A job that sets graceSeconds allows no long grace.
         is_overdue = state.is_overdue(now)
         allows_long_grace = state.spec.quorum.grace_seconds is None and not is_overdue
         outcome = closing_outcome(
@@ -428,7 +436,8 @@ class TrainingRounds:
         if outcome is None or now < self._evaluators.awaited_until:
             return None
 
-        # A hung worker must not make every round last until its deadline.
+        # Mark the workers that have not answered by the deadline as unresponsive, so that a hung
+        # worker does not make every round last until its deadline.
         if is_overdue:
             for index, participant in self._live_participants().items():
                 if participant.answered is None:
@@ -440,7 +449,8 @@ class TrainingRounds:
         state = self._state
         current = self._round
 
-        # 1. The evaluation of the base may show that training should have stopped there.
+        # 1. Pool the evaluations of the model from which the round started. That sets
+        #    `early_success` if training should have stopped at that model.
         evaluations = self._evaluate_base()
         if state.early_success is not None:
             state.effects += evaluations
@@ -520,10 +530,12 @@ class TrainingRounds:
         workload = self._state.spec.workload
         for index, participant in self._live_participants().items():
             pace = self._pace(index)
-            # An update after the usual grace period earns no more work: it would miss a round.
+            # A timely update may earn the worker more work. An update after the usual grace period
+            # does not, because with more work the worker would miss a round.
             if participant.answered is Answered.ACCEPTED and not participant.is_late:
                 self.paces[index] = wl.after_timely_round(workload, pace, participant.epochs)
-            # A worker that was not waited for had less time, so it need not be slow.
+            # A worker that has not answered counts as slow, but only if the round has waited for
+            # it. Any other worker had less time.
             elif participant.answered is None and participant.waited_for:
                 elapsed = None if participant.sent_at is None else now - participant.sent_at
                 self.paces[index] = wl.after_late_round(

@@ -47,6 +47,7 @@ def make_welcome(
         steps=bool(spec.download_compression) or None,
         methods=methods,
     )
+    # An evaluator gets none of the terms for training.
     if evaluator is not None:
         is_private = spec.privacy_plan is not None
         evaluation = {"evaluator": evaluator, "trained_privately": is_private or None}

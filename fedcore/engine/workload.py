@@ -161,7 +161,8 @@ def after_late_round(
     training_seconds = max(elapsed - (pace.transfer_seconds or 0.0), 0.0)
     # Without a usable report of its progress, assume that the worker had almost finished.
     epochs_done = epochs * done if done >= MIN_DONE else epochs
-    # The estimate is a lower bound, so it can only make the worker slower.
+    # The task has not finished, so the estimate is only a lower bound. It may therefore raise the
+    # known seconds per epoch, but never lower them.
     epoch_seconds = max(training_seconds / epochs_done, pace.epoch_seconds or 0.0)
     return _with_averages(slower, epoch_seconds=epoch_seconds)
 

@@ -38,6 +38,7 @@ class RequestBody:
     """
 
     def __init__(self, request: web.BaseRequest) -> None:
+        """Check the request's headers; nothing of the body is read yet."""
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
             raise HttpError(
                 415,
@@ -128,6 +129,7 @@ class RequestBody:
                 chunk, _ = await self._request.content.readchunk()
         except (OSError, RuntimeError) as error:
             # aiohttp raises RuntimeError if the connection closed before the route began.
+            # The "salvaged" bytes are those that had arrived unread when the connection was lost.
             if self._connection.is_lost:
                 return self._connection.take_salvaged()
             if isinstance(error, TimeoutError):

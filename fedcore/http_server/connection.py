@@ -131,6 +131,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
     """
 
     def __init__(self, context: ServerContext, sock: socket.socket, address: str) -> None:
+        """Set up aiohttp's protocol for an accepted socket. Nothing is read until `serve`."""
         limits = context.limits
         super().__init__(
             context.http,
@@ -278,7 +279,8 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
 
     def _end_request(self, request: web.BaseRequest) -> None:
         """Go back to waiting, after the response to a request has been sent."""
-        # A pipelined request may have begun already.
+        # Do nothing if this request is no longer the current one: a pipelined request may have
+        # begun already.
         if self._exchange is None or self._exchange.request is not request:
             return
         self._exchange = None
@@ -292,6 +294,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
             # aiohttp now discards the rest of the body. Closing at once would reset the connection,
             # and lose the response.
             readable_bytes = self.limits.linger_bytes
+        # `allow_reading` adds to the allowance, so this sets the allowance to `readable_bytes`.
         self.allow_reading(readable_bytes - self._readable_bytes)
         if self.is_authenticated:
             self._deadline.start(self.limits.idle_seconds, self.abort)

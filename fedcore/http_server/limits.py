@@ -97,7 +97,8 @@ def raise_file_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return
-    # macOS reports no hard limit, but may refuse more than its OPEN_MAX.
+    # Try the higher target first. macOS reports no hard limit, but may refuse more than its
+    # OPEN_MAX, which is the second target.
     for target in (_MAX_DESCRIPTORS, _MACOS_MAX_DESCRIPTORS):
         limit = target if hard == resource.RLIM_INFINITY else min(target, hard)
         if soft >= limit:

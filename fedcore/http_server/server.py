@@ -82,6 +82,7 @@ class HttpServer:
         headers: Mapping[str, str] | None = None,
         on_refusal: Callable[[str], object] | None = None,
     ) -> None:
+        """Build the aiohttp application from the routes. Nothing listens until `start`."""
         self.host = host
         self.port = port
         self.tls = tls
@@ -98,6 +99,8 @@ class HttpServer:
 
         application = web.Application(middlewares=[self._handle_request, *middlewares])
         application.on_response_prepare.append(self._finish_headers)
+        # Postpone "100 Continue" until a route reads the body, so that the route can refuse the
+        # request before the client sends the body.
         for route in routes:
             with_late_continue = web.route(
                 route.method, route.path, route.handler, expect_handler=_postpone_continue
@@ -176,7 +179,8 @@ class HttpServer:
                 if error.errno not in _NO_DESCRIPTORS:
                     raise
                 self._wait_for_room()
-                # Closing a file also frees a descriptor, but nothing would report that.
+                # The process is out of descriptors. Also retry after a delay, because closing a
+                # file frees a descriptor too, and nothing would report that.
                 asyncio.get_running_loop().call_later(_RETRY_ACCEPT_SECONDS, self._start_accepting)
                 return
             self._add_connection(sock, address)
@@ -231,7 +235,8 @@ class HttpServer:
             _check_framing(request)
             return await handler(request)
         except web.HTTPException as error:
-            # One that a route has raised, such as a redirect, is its response.
+            # An exception that a route has raised, such as a redirect, is that route's response.
+            # Only the router's own exception (no such path or method) becomes a refusal.
             if error is not request.match_info.http_exception:
                 raise
             refusal = _routing_refusal(request, error)

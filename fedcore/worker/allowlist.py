@@ -85,6 +85,7 @@ def only(message: _Message, fields: Collection[str]) -> _Message:
 
 def without_free_text(report: UpdateReport) -> UpdateReport:
     """Return a report whose free text is replaced by fixed sentences."""
+    # `declined` is the reason for declining the task. Only an empty or fixed reason stays as it is.
     if is_permanently_declined(report):
         declined = REDACTED_PERMANENT_DECLINE
     elif report.declined in {"", BUDGET_SPENT, PublicCause.POLICY}:

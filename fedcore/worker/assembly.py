@@ -46,9 +46,12 @@ class WorkerAssembly:
 
 def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
     """Return the worker's own options, and those of the job as far as the welcome shows them."""
+    # `methods` lists the task's methods that a strategy calls; it is None without a strategy.
     has_other_methods = welcome.methods not in (None, ["train"])
     # A worker that only evaluates has no update to clip.
     clips_by_itself = options.clip_norm is not None and welcome.evaluator is None
+    # The limit for an update's norm comes with the terms of secure aggregation (`encoding`) or of a
+    # simulation (`client_sums`).
     limits = welcome.encoding or welcome.client_sums
     in_effect = {
         conflicts.SECURE_AGGREGATION: welcome.masking is not None,
@@ -80,6 +83,7 @@ def refuse_conflicts(options: Sequence[Option]) -> None:
 
 def check_welcome(welcome: Welcome, options: WorkerOptions) -> None:
     """Raise `WorkerExitError` if this worker cannot take part in a job with these terms."""
+    # With --secure-aggregation, the worker refuses a job that does not mask the updates.
     if options.secure_aggregation:
         demand_masks(welcome)
     # Masks are added to encoded updates, so neither works without the other.
@@ -113,6 +117,7 @@ def assemble(
 ) -> WorkerAssembly:
     """Create the task and the other parts for a job whose terms have passed `check_welcome`."""
     upload = UploadSettings.of_job(welcome, options.clip_norm, gate.weight)
+    # Only a simulation has terms for summing the updates of several clients.
     if welcome.client_sums is not None:
         return _assemble_simulation(create_task, welcome, options, upload)
 

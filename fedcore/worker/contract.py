@@ -24,7 +24,8 @@ def find_breach(first: Welcome, later: Welcome, advice: str = "") -> ExitStatus 
         changed.append("rounds")
     if not changed:
         return None
-    # That is no fault of the coordinator: another job is served at the same address.
+    # If the run's ID differs too, the coordinator has not broken its terms: another run is being
+    # served at the same address.
     if later.run_id != first.run_id:
         return OTHER_RUN
     specifics = ", ".join(changed) + advice
@@ -59,10 +60,9 @@ def keep_contract(state_dir: Path, welcome: Welcome, *, has_demands: bool) -> No
     try:
         if path.exists():
             first = Welcome.model_validate_json(path.read_bytes())
-            is_binding = first.run_id == welcome.run_id or (
-                has_demands and first.masking is not None
-            )
-            if is_binding:
+            is_same_run = first.run_id == welcome.run_id
+            binds_later_runs = has_demands and first.masking is not None
+            if is_same_run or binds_later_runs:
                 _refuse_breach(first, welcome)
         path.parent.mkdir(mode=0o700, exist_ok=True)
         without_secret = welcome.model_copy(update={"session": ""})

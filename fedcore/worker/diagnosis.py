@@ -35,8 +35,8 @@ def diagnose(
     for origin in chain:
         if isinstance(origin, OSError) and origin.errno in NO_SPACE:
             return _blame_full_disk(status, origin)
-    # A cause that was set where the error occurred stands. Only a lack of samples may have a deeper
-    # one, such as a wrong data path.
+    # Keep a cause that was set where the error occurred. The exception is a lack of samples, which
+    # may have a deeper cause, such as a wrong data path.
     if status.cause not in {None, PublicCause.NO_DATA}:
         return status
     cause = _find_cause(chain, options, loading=loading)
@@ -67,10 +67,12 @@ def _blame_full_disk(status: ExitStatus, error: OSError) -> ExitStatus:
 def _find_cause(
     chain: list[BaseException], options: WorkerOptions, *, loading: bool
 ) -> PublicCause | None:
+    """Return the local cause that a chain of exceptions points to, or None."""
     os_errors = [error for error in chain if isinstance(error, OSError)]
     if any(isinstance(error, EntrypointError) for error in chain):
         return PublicCause.IMPORT
-    # Without an error of the system, it is the budget that does not fit, and not the ledger's file.
+    # An `AccountingError` points to the privacy ledger's file only if an `OSError` comes with it.
+    # On its own, it means that the privacy budget does not fit.
     if os_errors and any(isinstance(error, AccountingError) for error in chain):
         return PublicCause.LEDGER
     if _concerns(os_errors, options.state_dir) or _concerns(os_errors, options.site_dir):

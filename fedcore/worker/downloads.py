@@ -35,9 +35,11 @@ class ModelDownloader:
         ``buffer`` is reused if it has the right size. Raises like `download` and
         `Session.download`.
         """
+        # Build the model from the cached one if possible; otherwise download all of it.
         file = self._derive(base, buffer)
         if file is None:
             file = self.download(base, buffer)
+        # If the job sends deltas ("steps"), cache a copy to which the next delta can be added.
         if self._session.welcome.steps:
             self._cached = (base, scratch_copy(memoryview(file)))
             self._session.cached_version = base.version
@@ -87,7 +89,8 @@ class ModelDownloader:
         header_bytes = header_size(previous[:PREFIX_BYTES])
         layout = Layout.from_header(bytes(previous[:header_bytes]))
         delta_bytes = base.bytes - saved_bytes(layout, base.step)
-        # A strategy's result need not have the same tensors as the previous version.
+        # The size was computed from the previous version's tensors. An impossible size means that
+        # the new version has other tensors, as a strategy's result may.
         if delta_bytes <= 0:
             return None
 

@@ -26,7 +26,7 @@ def import_entrypoint(options: WorkerOptions) -> Callable[[Context], Task]:
     """
     try:
         if is_script(options.entrypoint):
-            # Other workers start faster without it.
+            # Import this only here, so that workers without a script start faster.
             from fedcore.integrations.scripts.task import load_script
 
             return load_script(options.entrypoint, options.job_dir)

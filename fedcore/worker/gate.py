@@ -93,7 +93,8 @@ class Gate:
         """Return the report to send. With secure aggregation, its metrics go under the masks."""
         report = answer.report
         if self._options.has_demands:
-            # Free text may quote the data, so it goes to the worker's own log instead.
+            # This worker distrusts the coordinator. Free text may quote the data, so it goes to the
+            # worker's own log instead.
             if report.detail:
                 log_event(
                     "update_invalid", at="warning", reason=report.rejection, detail=report.detail
@@ -103,11 +104,13 @@ class Gate:
         if not self._protection.hides_metrics:
             return report
 
+        # Secure aggregation removes the metrics, to send them masked. Of the remaining fields, only
+        # those on the allowlist are sent.
         report = self._protection.take_metrics(report)
         if report.sum is not None:
             sum_answer = allowlist.only(report.sum, allowlist.SUM_ANSWER)
             report = report.model_copy(update={"sum": sum_answer})
-        # The detail is empty by now, unless the worker trusts the coordinator.
+        # "detail" may pass, because it was emptied above if the worker distrusts the coordinator.
         return allowlist.only(report, allowlist.MASKED_REPORT | {"detail"})
 
     def clear_exit(self, status: ExitStatus) -> str:

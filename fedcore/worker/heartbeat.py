@@ -36,6 +36,7 @@ class HeartbeatThread:
     """Sends heartbeats during each `activity`."""
 
     def __init__(self, session: Session) -> None:
+        """Start the thread, which sleeps until there is an activity."""
         self._session = session
         self._changed = threading.Condition()
         self._activity: Activity | None = None
@@ -93,6 +94,7 @@ class HeartbeatThread:
         self._thread.join(_FIRST_SECONDS)
 
     def _run(self) -> None:
+        """Send the heartbeats of one activity after the other, until `close` is called."""
         while (activity := self._wait_until_due()) is not None:
             try:
                 self._send_heartbeats(activity)
@@ -101,7 +103,8 @@ class HeartbeatThread:
                 log_event("task_abandoned", reason=str(error.status.reason))
                 activity.superseded.set()
                 if error.status.reason is ExitReason.UNREACHABLE:
-                    # A proxy may have accepted an update and never respond.
+                    # Close the session to end the main thread's request: a proxy may have accepted
+                    # an update and never respond.
                     self._session.close(str(error.__cause__))
                 activity.ended.wait()
             except Exception as error:  # noqa: BLE001 - the thread must survive a bug, or the worker would be considered lost
@@ -115,7 +118,8 @@ class HeartbeatThread:
             while not self._closed:
                 now = time.monotonic()
                 if now < self._due_at:
-                    # Even if this activity ends first, the next one need not wake the thread.
+                    # Sleep for at most `_FIRST_SECONDS`. If this activity ends meanwhile, the
+                    # thread then wakes by itself in time for the next activity's first heartbeat.
                     self._wakes_at = min(self._due_at, now + _FIRST_SECONDS)
                     self._changed.wait(self._wakes_at - now)
                 elif self._activity is None:
@@ -135,7 +139,8 @@ class HeartbeatThread:
         """Send one heartbeat, and return the seconds from its start to the next one."""
         interval = self._session.welcome.heartbeat_seconds
         try:
-            # There is no progress to report, so only show that the worker is alive.
+            # Work outside of a round, or superseded work, has no progress to report, so only show
+            # that the worker is alive.
             if activity.round is None or activity.superseded.is_set():
                 self._session.ping()
                 return interval

@@ -42,9 +42,10 @@ def _work(
     options: WorkerOptions,
     timer: StallTimer,
 ) -> int:
+    """Set up the worker's process, run the worker until it ends, and return the exit code."""
     signals = SignalHandler(options.drain_seconds)
     signals.install(options.lifeline_fd)
-    # NumPy reads the limit when it is imported.
+    # Limit the threads before the imports below, because NumPy reads the limit when it is imported.
     limit_threads(os.environ)
     with importing():
         from fedcore.tasks.progress import on_progress
@@ -66,6 +67,7 @@ def _work(
         ready.remove()
         write_termination(options.termination_file, DRAIN_OVERDUE)
 
+    # `give_up` runs if the worker has not stopped in time after a signal.
     signals.on_overdue(give_up)
     status = worker.run()
     ready.remove()

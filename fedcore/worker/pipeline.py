@@ -81,6 +81,7 @@ class OrderPipeline:
         observer: Observer,
         stopping: Event,
     ) -> None:
+        """Keep the worker's parts, and start without any remembered answer."""
         self._client = assembly.client
         self._protection = assembly.protection
         self._baselines = assembly.baselines
@@ -141,6 +142,7 @@ class OrderPipeline:
 
             # 3. Admit: the gate and then the protection may refuse the order, or change it.
             admitted, answer = self._gate.admit(order, _body_of(model), request)
+            # The gate returns an answer if it has stored one for the same order earlier.
             if answer is not None:
                 answer = self._reuse_stored(admitted, answer, model, request)
                 is_new = False
@@ -159,7 +161,8 @@ class OrderPipeline:
         if order.kind in _KINDS_WITH_WEIGHTS and not answer.report.declined:
             self._last_update = _AnsweredOrder(order, answer)
         # A new session means that the coordinator was restarted. It will repeat the order when it
-        # is ready for the answer. Only an evaluation is not kept until then.
+        # is ready, and then gets the remembered answer. An evaluation is not remembered, so it is
+        # sent now.
         if self._session.id != session_id and order.kind is not TaskKind.EVALUATE:
             return
 
@@ -265,6 +268,7 @@ class OrderPipeline:
         activity: Activity,
     ) -> Contribution | None:
         """Let the client carry out an order. Return None if its work was cut short."""
+        # Only the order to create the initial weights comes without a model.
         if model is None:
             return self._client.initialize(order)
         if order.kind is TaskKind.TRAIN:
@@ -277,6 +281,10 @@ class OrderPipeline:
     def _train(
         self, order: TaskOrder, model: WeightsFile, request: RequestFile | None, activity: Activity
     ) -> Contribution | None:
+        """Train, or answer a strategy's request, and count the outcome in the metrics.
+
+        Return None if the work was superseded, or if a signal has stopped it.
+        """
         # The round may have ended during the download.
         if activity.superseded.is_set():
             return None
@@ -328,7 +336,8 @@ class OrderPipeline:
             answer = self._gate.settle(order, answer)
             self._last_finish = _AnsweredOrder(order, answer)
             return answer
-        # Superseded work may be incomplete. But a refusal always counts, as a failed request.
+        # Superseded work may be incomplete, so the gate does not record it. A refusal is always
+        # recorded, because it counts as a failed request.
         if activity.superseded.is_set() and not answer.report.declined:
             return answer
         return self._gate.settle(order, answer)
@@ -357,7 +366,8 @@ class OrderPipeline:
         reply, upload_seconds = self._session.send(order, answer, self._heartbeat.activity(None))
         if not _is_update(order, answer):
             return
-        # It would be rejected again, but a newly trained update may not be.
+        # Forget a rejected update, so that a repeated order is trained anew: the same update would
+        # be rejected again.
         if reply.result == Result.REJECTED:
             self._last_update = None
             self._protection.forget()

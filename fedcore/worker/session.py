@@ -124,6 +124,7 @@ class Session:
         client: Transport | None = None,
         prove_site: SiteProof | None = None,
     ) -> None:
+        """Set up the transport and the policy for retries. Nothing is sent yet."""
         self._prove_site = prove_site
         self._observer = observer or Observer()
         self._options = options
@@ -196,6 +197,7 @@ class Session:
 
     def next_task(self) -> TaskOrder:
         """Return the next task; wait for one up to a heartbeat interval."""
+        # Forget the model that came with the previous task.
         self._attached = {}
         # The response to the last report may have brought the task, and its model.
         reply = self._last_replies.pop(self.id, None)
@@ -210,6 +212,7 @@ class Session:
         order = self._call(
             TaskOrder, "fedcore.next_task", wait, wait_seconds=wait, interruptible=True
         )
+        # If the coordinator has answered early without a task, pause to avoid a tight loop.
         if order.kind is TaskKind.WAIT:
             self._stopping.wait(_MIN_POLL_SECONDS - (time.monotonic() - began))
         return order
@@ -302,8 +305,9 @@ class Session:
         )
 
         def attempt() -> UploadReply | None:
-            # The coordinator may have refused the last request before it ended, which some proxies
-            # do not report, so check.
+            # After an interruption, ask with a heartbeat whether the round is still open. The
+            # coordinator may have refused the upload before its end, which some proxies do not
+            # report.
             if upload.interrupted and self.heartbeat(round_number, 1.0, wait=False).superseded:
                 return UploadReply(
                     result=Result.STALE, reason="the round was closed during the upload"
@@ -390,6 +394,7 @@ class Session:
     # -- registration ------------------------------------------------------------------------------
 
     def _register(self, stalled: str = "") -> Welcome:
+        """Register with retries, check the terms in the welcome, and make it the current one."""
         hello = self._gate.clear_hello(self._hello(stalled))
 
         def attempt() -> Welcome:
@@ -438,6 +443,7 @@ class Session:
             raise WorkerExitError.invalid(message) from error
 
     def _hello(self, stalled: str) -> Hello:
+        """Build the registration message from the worker's options and abilities."""
         options = self._options
         token = self._read_token()
         # A worker keeps the index that the coordinator has assigned to it.
@@ -523,6 +529,7 @@ class Session:
         try:
             answer = attempt()
         except TransientError as error:
+            # The coordinator itself has responded, rather than a proxy, so it is still reachable.
             if error.answered:
                 self._answered_at = time.monotonic()
             self._observer.request_ended(method, "retry")

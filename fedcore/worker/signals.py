@@ -83,6 +83,10 @@ class SignalHandler:
             action()
 
     def _watch(self, signal_pipe: int, lifeline: int | None) -> None:
+        """Wait for a signal, ask the worker to stop, and end the process if that takes too long.
+
+        If the parent process ends, end this one at once.
+        """
         pipes = SignalPipes(signal_pipe, lifeline)
         deadline: float | None = None
         while True:

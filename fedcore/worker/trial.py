@@ -166,6 +166,7 @@ def train_briefly(
     ``epochs`` is the job's setting. Raise `TrialFailedError` if the task declines, or fails on
     a record.
     """
+    # Choose the smallest amount of training, in epochs, that the task can do.
     if not runner.abilities.whole_epochs:
         amount = _ONE_BATCH
     elif epochs % 1:

@@ -46,7 +46,7 @@ def run_watched(options: WorkerOptions, work: Callable[[WorkerOptions, StallTime
 
     Return its exit code, in both processes.
     """
-    # The state has to outlive a child.
+    # The task's state has to survive the restart of a child, so the parent provides a folder.
     if options.state_dir is None:
         options = _with_temporary_state(options)
     stalls_file = None
@@ -78,6 +78,7 @@ class _Watchdog:
     """The parent of one worker process at a time."""
 
     def __init__(self, options: WorkerOptions, timer: StallTimer) -> None:
+        """Route this process's signals into a pipe, from which `watch` reads them."""
         self._options = options
         self._timer = timer
         self._child = 0
@@ -89,6 +90,7 @@ class _Watchdog:
         self._signals, self._wakeup = os.pipe()
         os.set_blocking(self._wakeup, False)
         signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
+        # The handlers do nothing, but only a signal with a handler is written to the pipe.
         for number in _HANDLED:
             signal.signal(number, lambda _number, _frame: None)
 
@@ -115,7 +117,7 @@ class _Watchdog:
         # orphaned child.
         if sys.platform == "linux":
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-        # The parent may have died before that.
+        # The parent may have died before the kernel got that request.
         if os.getppid() != parent:
             os._exit(EXIT_KILLED)
         faulthandler.register(_TRACEBACK, file=2)
@@ -128,13 +130,15 @@ class _Watchdog:
         """
         pipes = SignalPipes(self._signals, self._options.lifeline_fd)
         checked_at = time.monotonic()
+        # The description of the child's stall; empty as long as it has not stalled.
         stall = ""
         while (code := self._reap()) is None:
             stop_signals = pipes.wait(MAX_STEP_SECONDS / 2)
             if pipes.parent_has_ended:
                 return self._abort()
             for number in stop_signals:
-                # A second signal means that the user will not wait.
+                # `_kill_at` is set by the first signal. A second one means that the user will not
+                # wait.
                 if self._kill_at is not None:
                     return self._abort()
                 self._ask_to_stop(number)
@@ -151,6 +155,8 @@ class _Watchdog:
                     self._kill_stalled(stall)
             checked_at = now
 
+        # The child has ended. It is restarted only if it had stalled and no signal has asked the
+        # worker to stop.
         os.close(self._lifeline)
         if not stall:
             return code

@@ -87,6 +87,7 @@ class WorkerLoop:
         heartbeat: Callable[[Session], HeartbeatThread] = HeartbeatThread,
         timer: StallTimer | None = None,
     ) -> None:
+        """Create the gate, the session and the heartbeat thread. The task is created by `run`."""
         self._extensions = extensions or WorkerExtensions()
         self._site = self._extensions.site_parts_for(options)
         self._timer = timer or StallTimer()
@@ -143,7 +144,9 @@ class WorkerLoop:
         self._session.leave(ExitStatus(ExitReason.LEFT, "drain overdue"))
 
     def _work(self) -> NoReturn:
-        # Mistakes in the options are found before anything is sent.
+        """Join the job and carry out its orders. Every way to end raises an exception."""
+        # Tune the memory allocator. Then load the certificates and the task's code, so that
+        # mistakes in the options are found before anything is sent.
         keep_freed_memory()
         self._session.load_certificates()
         self._gate.check_code()
@@ -219,10 +222,11 @@ class WorkerLoop:
             self._gate.check_run(self._session.welcome)
             pipeline.carry_out(order)
         except SessionLostError:
-            # Ask for the next task with the lost session: a worker that was scaled away is then
-            # told to stop.
+            # Do not renew the session yet. The next request for a task uses the lost session, so
+            # that a worker that was scaled away is told to stop instead of registering again.
             return
         except ModelGoneError:
+            # Pause for a random time, so that the workers do not all ask again at once.
             self._stopping.wait(SystemRandom().uniform(0, _MODEL_GONE_SECONDS))
         except WeightsFormatError as error:
             raise WorkerExitError(ExitStatus(ExitReason.CRASHED, str(error))) from error

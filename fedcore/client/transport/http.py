@@ -141,6 +141,7 @@ class HttpClient:
     def __init__(
         self, url: str, ca_file: Path | None = None, observer: Observer | None = None
     ) -> None:
+        """Choose the proxy and the certificates to trust. Connections are opened on first use."""
         self._observer = observer or Observer()
         self._url = urlsplit(url)
         self._proxy = find_proxy(url)
@@ -252,6 +253,8 @@ class HttpClient:
                 f"{expected}"
             )
         try:
+            # `take` reads the next piece into the buffer, and returns a false value at the body's
+            # end.
             while into.received < into.size and into.take(response):
                 pass
             response.read()  # marks the response as done, so that the connection can be used again
@@ -318,6 +321,7 @@ class HttpClient:
             **headers,
         }
         path = uploads_path(round_number, digest)
+        # After any part but the last, the coordinator confirms this offset instead of replying.
         pause_at = part.stop if part.stop < body.nbytes else None
         content = body[part.start : part.stop]
         return self._transfer("PATCH", path, content, session, headers, pause_at)
@@ -367,7 +371,8 @@ class HttpClient:
         }
 
         def may_resend() -> bool:
-            # The coordinator may have stored some bytes, so the caller has to ask for the offset.
+            # A resumable request that has sent bytes is not simply repeated. The coordinator may
+            # have stored some of them, so the caller has to ask for the offset.
             return not (resumable and body.sent)
 
         def send(connection: http.client.HTTPConnection) -> None:
@@ -375,6 +380,7 @@ class HttpClient:
             for name, value in all_headers.items():
                 connection.putheader(name, value)
             connection.endheaders()
+            # Count from the start, because `_exchange` may call this again on a new connection.
             body.sent = 0
             _send_body(connection, body)
             # A proxy may have buffered the whole body and be forwarding it more slowly.
@@ -464,6 +470,8 @@ class HttpClient:
         before: http.client.HTTPConnection | None = getattr(self._local, "connection", None)
         if before is not None and before.sock is not None:
             return before
+        # The connection is closed or missing. A closed one can reconnect if its TLS context is
+        # still the current one.
         context = None if self._trust is None else self._trust.context()
         if before is not None and context is self._local.context:
             return before
@@ -497,6 +505,7 @@ class HttpClient:
         return self._url.path.rstrip("/") + path
 
     def _read(self, response: http.client.HTTPResponse, max_bytes: int = MAX_ANSWER_BYTES) -> bytes:
+        """Return the whole body of a response. On failure, close the connection and raise."""
         try:
             body = response.read(max_bytes + 1)
             if len(body) > max_bytes:
@@ -556,6 +565,7 @@ def _status_error(
 
     A proxy that cannot reach the coordinator responds in its own format.
     """
+    # A body that is neither an upload reply nor XML-RPC is foreign: it comes from a proxy.
     foreign = _parse_reply(body) is None and b"<methodResponse>" not in body
     if foreign:
         server = response.headers.get("Server", "a proxy")
@@ -644,7 +654,7 @@ def _open_connection(
 ) -> http.client.HTTPConnection:
     """Return a connection, over TLS if there is a context; it connects when it is first used."""
     connection: http.client.HTTPConnection
-    # Otherwise http.client takes the end of an IPv6 address for the port.
+    # Always pass a port, or http.client takes the end of an IPv6 address for the port.
     if not port:
         port = http.client.HTTP_PORT if context is None else http.client.HTTPS_PORT
     address = (host, port) if proxy is None else (proxy.host, proxy.port)

@@ -87,6 +87,7 @@ class OutgoingUpload:
         headers: Mapping[str, str],
         limit: BodyLimit | None,
     ) -> None:
+        """Prepare an upload from offset 0. Without a ``limit``, it cannot be resumed."""
         self._client = client
         self._round = round_number
         self._base_id = base_id
@@ -127,6 +128,7 @@ class OutgoingUpload:
         """
         offset = self._offset
         self._offset = None  # it stays unknown if the request fails
+        # There is no limit object if the coordinator does not support resumable uploads.
         if self._limit is None:
             return self._send_plain()
         try:
@@ -134,6 +136,7 @@ class OutgoingUpload:
                 return self._resume(self._limit)
             return self._send_from(offset, self._limit)
         except HttpStatusError as error:
+            # Only a refusal by a proxy ("foreign") can be worked around.
             if not error.foreign:
                 raise
             # The proxy may allow PUT, but not HEAD or PATCH. Then only the whole body can pass.
@@ -165,7 +168,8 @@ class OutgoingUpload:
             reply = self._send_part(range(offset, offset + size))
         except TransientError as error:
             self._sent += error.sent_bytes
-            # The link has broken in the middle of the request.
+            # The link has broken in the middle of the request. Remember how many bytes passed since
+            # the previous break (the "stretch"), to choose the size of the next parts.
             if error.sent_bytes and not error.answered:
                 self._last_stretch = self._stretch + error.sent_bytes
                 self._stretch = 0
@@ -174,6 +178,7 @@ class OutgoingUpload:
             self._sent += error.sent_bytes
             if not _is_too_large(error):
                 raise
+            # A proxy has refused this size. Lower the limit, and give up if it cannot go lower.
             if not limit.lower(size):
                 raise self._blocked(error) from error
             log_event("upload_in_parts", refused_bytes=size, part_bytes=limit.max_bytes)
@@ -221,7 +226,7 @@ class OutgoingUpload:
             if self._limit is None:
                 alternative = "update the coordinator, which cannot take uploads in parts"
                 raise self._blocked(error, alternative) from error
-            # The next attempt sends parts.
+            # Lower the limit if that is possible, so that the next attempt sends parts.
             if self._limit.lower(self._body.nbytes):
                 raise TransientError(str(error)) from error
             raise self._blocked(error) from error

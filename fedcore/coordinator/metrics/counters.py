@@ -175,6 +175,7 @@ class MetricsState:
         return added
 
     def _receive_update(self, event: UpdateReceived) -> list[Increment]:
+        """Note a received update in the state, and return the increments for its result."""
         result = event.result
         added = [Increment(m.UPDATES, (result,))]
         if result in _TIMED and event.round_trip_s is not None:

@@ -84,6 +84,7 @@ class MetricsPage:
             body = await asyncio.to_thread(gzip.compress, body, _GZIP_LEVEL)
             headers["Content-Encoding"] = "gzip"
         response = await send_response(request, body, content_type, headers=headers)
+        # Report the scrape, because a job that has ended waits until its final values are fetched.
         if request.method == "GET":  # a HEAD has fetched no values
             spare_seconds = seconds_to_spare(request.headers, time.monotonic() - began)
             scrapes.answered(final=is_final, spare_seconds=spare_seconds)
@@ -121,6 +122,7 @@ class MetricsPage:
 
         readings, counts = read_workers(engine, history, runtime.now(), time.time())
         yield from counts
+        # Choose the workers that get their own series. The choice is kept for a round.
         selected = self._selection.among(spec.metrics.per_worker, readings, history.closes)
         yield from worker_series(readings, selected)
 

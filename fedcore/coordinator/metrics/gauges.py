@@ -120,6 +120,7 @@ def _privacy(engine: Engine) -> Iterator[Series]:
 
 
 def _state(engine: Engine, history: MetricsState) -> Iterator[Series]:
+    """Yield the gauges for the job's phase, times and rounds."""
     spec = engine.spec
     end_reason = None if engine.end is None else engine.end.reason
     round_opened_at = history.round_opened_at if engine.round_open else 0.0
@@ -213,6 +214,7 @@ def read_workers(
     workers = [worker for worker in engine.members.registered() if not worker.preparing]
     readings: dict[str, WorkerReading] = {}
     for worker in workers:
+        # A worker that was lost long ago no longer has a series.
         if not worker.live and now >= worker.silent_at + KEPT_SECONDS:
             continue
         # A name has one series. If several workers have had it, a live one wins.
@@ -223,8 +225,10 @@ def read_workers(
 
 
 def _count_states(engine: Engine, workers: Sequence[Worker]) -> list[Series]:
+    """Return the numbers of lost, training and idle workers, without the evaluators."""
     training = _training(engine)
     evaluators = range(engine.spec.workers.trainers, engine.spec.workers.replicas)
+    # The metric's only label is the state. Each of its values gets a series, even if that is 0.
     counts = dict.fromkeys(m.WORKERS.labels[0].values, 0)
     for worker in workers:
         if worker.index in evaluators:  # alerts compare these counts with the quorum

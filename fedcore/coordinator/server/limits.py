@@ -95,6 +95,7 @@ class FairSemaphore:
             self._give_back(worker)
 
     async def _wait(self, worker: str) -> None:
+        """Queue a worker's request until `_give_back` grants it a slot, or raise `HttpError`."""
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         queue = self._waiting.setdefault(worker, deque())
         if len(queue) >= _WAITING_PER_WORKER:
@@ -104,7 +105,8 @@ class FairSemaphore:
             async with asyncio.timeout(self._queue_seconds):
                 await turn
         except BaseException as error:
-            # The slot may have been granted in the same moment.
+            # The wait has timed out or was cancelled. If the slot was granted in the same moment,
+            # release it; otherwise leave the queue.
             if turn.done() and not turn.cancelled():
                 self._give_back(worker)
             else:

@@ -134,6 +134,7 @@ class TransferEndpoint:
             next_reply = await self._app.next_task(
                 caller.session, next_request, caller.connection.watched
             )
+            # Add the next task, and any attached model, to the reply to the upload.
             reply = reply.model_copy(update=vars(next_reply))
         content_type = _BINARY if reply.attached else _JSON
         return await send_response(request, reply.to_body(), content_type, status=status)
@@ -194,6 +195,7 @@ class TransferEndpoint:
                 # This upload may itself have been replaced while it waited.
                 if self._uploading.get(worker) is not caller.connection:
                     raise IncompleteBodyError("the worker has started a newer upload")
+                # This event lets `_find_offset` wait until the request has ended.
                 self._receiving[worker] = asyncio.Event()
                 try:
                     yield

@@ -67,8 +67,8 @@ class RpcEndpoint:
         Every refusal gets a fault as its body, which is all that XML-RPC clients understand.
         """
         try:
-            # Hold the slots until the response has been sent: a thousand responses with weights
-            # would take gigabytes.
+            # Calls with weights take one of a limited number of slots. Hold any slot until the
+            # response has been sent: a thousand responses with weights would take gigabytes.
             async with AsyncExitStack() as slots:
                 return await self._answer(request, slots)
         except HttpError as refusal:
@@ -129,7 +129,8 @@ class RpcEndpoint:
         needs_slot = body.length > limits.rpc_bytes
         try:
             while body.remaining:
-                # 2. Otherwise it has to be within the first bytes of the body.
+                # 2. Without a valid credential so far, read only the first bytes of the body, which
+                #    have to contain one.
                 if has_credential:
                     connection.authenticate()
                     parser.feed(bytes(await body.read(limits.early_bytes)))
@@ -212,7 +213,8 @@ class RpcEndpoint:
         if problem:
             raise RpcFaultError(FaultCode.BAD_REQUEST, problem)
 
-        # A response with weights takes several times their size in memory.
+        # A response with weights takes several times their size in memory, so wait for one of the
+        # slots that limit the number of such responses.
         if call.method == "fedcore.weights":
             session = params[0]
             await slots.enter_async_context(self._answers.taken(self._app.authenticate(session)))
@@ -243,7 +245,8 @@ class RpcEndpoint:
         if call.method == _REGISTER:
             return self._with_token(params, bearer, connection)
 
-        # A session in the header becomes the first parameter, unless it is there already.
+        # A session in the header (`bearer`) becomes the first parameter, unless the parameters
+        # begin with it already.
         if bearer and params[:1] != [bearer]:
             params = [bearer, *params]
         if not params or not isinstance(params[0], str):

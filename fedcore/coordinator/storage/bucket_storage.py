@@ -44,6 +44,7 @@ class BucketStorage(RunStorage):
     """A run in a bucket, with the run directory as its working copy. Needs a running event loop."""
 
     def __init__(self, url: str, options: CoordinatorOptions, job_input: JobInput) -> None:
+        """Prepare the working copy. Only a job with a supervisor has a ``job_input.uid``."""
         # The termination message tells the supervisor that the job has ended, so it is held back
         # until the results are in the bucket.
         self._held_back = options.run_dir / ".termination.json"
@@ -69,6 +70,8 @@ class BucketStorage(RunStorage):
             self._copy.take_over(self._input.job, self._attempt, self._code)
         manifest = self._copy.manifest
         uid = self._input.uid
+        # The UID identifies the supervisor's job. The same job keeps the stored count of requests
+        # to continue the run, and a new job on an existing run adds one.
         if uid == manifest.uid:
             self.earlier_continuations = manifest.earlier_continuations
         elif uid and manifest.run_id:  # creating the job again is a request to continue its run
@@ -99,7 +102,8 @@ class BucketStorage(RunStorage):
 
     def commit_end(self) -> asyncio.Future[None]:
         """Commit the whole run directory, and then publish the results."""
-        # A process that repeats an earlier end can publish only what it has restored.
+        # A process that has not started the run only repeats an earlier end. If the results are
+        # still unpublished, it has to publish the restored files, so none of them may be damaged.
         publishes_restored_run = not self._started and not self._copy.manifest.published
         if publishes_restored_run and self._copy.damaged:
             raise BucketError(
@@ -110,7 +114,7 @@ class BucketStorage(RunStorage):
 
         async def end() -> None:
             with suppress(BucketError):  # `watch` reports the failure
-                # Nothing to commit if this process only repeats an earlier end.
+                # Commit if this process has run the job, or if the results are still unpublished.
                 if self._started or not self._copy.manifest.published:
                     await asyncio.to_thread(self._commit_all)
                 committed.set_result(None)

@@ -69,6 +69,7 @@ def _contact(bucket: Bucket) -> str:
 
 
 def _report(problem: str, options: CoordinatorOptions, job_input: JobInput) -> Progress:
+    """Return the progress of a job that cannot start, because its bucket is unreachable."""
     return Progress(
         schema=1,
         uid=job_input.uid,

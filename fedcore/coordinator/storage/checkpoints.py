@@ -104,6 +104,7 @@ class CheckpointStore:
     """
 
     def __init__(self, folder: Path, keep: int) -> None:
+        """Create the folder. Existing checkpoints are read only by `newest`."""
         self._folder = folder
         self._keep = keep
         self._syncing = ThreadPoolExecutor(3, thread_name_prefix="sync")
@@ -200,9 +201,11 @@ class CheckpointStore:
         for number, _ in self.damage:
             (self._folder / _DAMAGED).mkdir(exist_ok=True)
             self._checksums.pop(str(number), None)
-            # Move the JSON file first, so that a crash leaves none without its weights.
+            # Sorting by suffix puts the JSON file first, so that a crash leaves no JSON file
+            # without its weights.
             paths = sorted(self._folder.glob(f"{number:06d}.*"), key=lambda path: path.suffix)
-            # The link of a newer version is removed by `_clean_up`.
+            # A version up to the newest intact one may also have a link in `retained`, which is
+            # moved too. For a later version, `_clean_up` removes that link.
             if number <= self._newest:
                 paths.append(self._retained_path(number))
             for path in paths:
@@ -251,6 +254,7 @@ class CheckpointStore:
         state: Mapping[str, Any],
         sync_also: Sequence[Callable[[], None]],
     ) -> StoredVersion:
+        """Do the work of `commit`, which cleans up if this fails."""
         # 1. Link the versions that this checkpoint retains, before any of them is pruned.
         retained = set(state.get("retained", ()))
         if self._link_retained(version, retained):
@@ -299,8 +303,9 @@ class CheckpointStore:
         """Write and sync the files of a version under their temporary names."""
         model = _SyncedFile(self._part_path(version, ".safetensors"), self._syncing)
         optimizer = _SyncedFile(self._part_path(version, ".optimizer"), self._syncing)
-        # Create the weights before the JSON file, which alone would look half renamed. The
-        # optimizer's file is created only if the algorithm writes to it.
+        # Create the weights before the JSON file: a temporary JSON file on its own would look like
+        # a commit whose renames were interrupted. The optimizer's file is created only if the
+        # algorithm writes to it.
         model.create()
         with (
             closing(model),

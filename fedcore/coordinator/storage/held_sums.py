@@ -70,6 +70,7 @@ class HeldSums:
             # The sum predates the last rollback, so it belongs to another global model.
             if fields.get("rollbacks", 0) != rollbacks:
                 return None
+            # The state's entry "words" is the checksum of the file with the sum.
             if fields["words"] == checksum_file(self.words):
                 return HeldSum.model_validate_json(json.dumps(fields))
         except (FileNotFoundError, ValueError, KeyError, TypeError):

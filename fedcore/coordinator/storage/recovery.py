@@ -69,7 +69,8 @@ def recover(
     version = None if resumed is None else resumed.version
     rollbacks = len(past.rollbacks)
 
-    # 1. Whatever is lost after the checkpoint rolls the run back. That includes a masked sum.
+    # 1. Find what is lost after the checkpoint: later checkpoints, or the masked sum of the next
+    #    round. Any such loss rolls the run back.
     losses = _lost_checkpoints(past, damage, version)
     held = None
     if not losses and version is not None and sums is not None:
@@ -88,8 +89,9 @@ def recover(
         events.append(RolledBack(version=version, problem="; ".join(losses)))
         rollbacks += 1
 
-    # 3. An evaluation by a process before the one that wrote the checkpoint is about another global
-    #    model, which the checkpoint has replaced.
+    # 3. Keep the evaluations of the checkpoint's model. `resume` numbers the coordinator's
+    #    processes. An evaluation by a process before the one that wrote the checkpoint is about an
+    #    older model with the same version, which the checkpoint has replaced.
     state = {} if resumed is None else resumed.state
     written_in_resume = state.get("resume", 0)
     evaluations = [
@@ -98,7 +100,8 @@ def recover(
         if evaluation.version == version and evaluation.resume >= written_in_resume
     ]
 
-    # 4. New code makes its own initial weights, or its own request.
+    # 4. If the job's code has changed, the new code has to create the initial weights again if no
+    #    round has closed yet, and to repeat a strategy's pending request.
     has_code_changed = state.get("code") != code
     has_request = NOTES in state and state[NOTES]["done"] is None
     return Recovery(
@@ -133,7 +136,8 @@ def _read_usable_sum(
     held = sums.read(round_number, len(past.rollbacks))
     if held is None:
         return None
-    # The workers were told that it had not counted, and have discarded their state.
+    # When the run stopped early, the workers were told that this round had not counted, and have
+    # discarded their state from it.
     if past.stopped_early:
         raise ValueError(
             f"the sum of round {round_number} was discarded when the run stopped early"
@@ -159,7 +163,8 @@ def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
     opened_at = None
     logged: set[tuple[object, ...]] = set()
     last_time = None if log.last is None else log.last.time
-    # An event is identified by its name, and its round or version.
+    # Collect the events that are logged already, each identified by its name, round and version.
+    # Start again whenever the checkpoint's round is opened.
     for event in log.past(RoundOpened, RoundClosed, VersionEvaluated):
         if isinstance(event, RoundOpened) and event.round == resumed.version:
             opened_at = event.time
@@ -169,6 +174,7 @@ def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
             version = getattr(event, "version", None)
             logged.add((event.event, round_number, version))
 
+    # "closed" has the events of the round that produced the checkpoint.
     for name, fields in resumed.state.get("closed", []):
         if (name, fields.get("round"), fields.get("version")) in logged:
             continue

@@ -147,6 +147,7 @@ class IncomingUpload:
         sum64: str = "",
         identity: UploadIdentity | None = None,
     ) -> None:
+        """Prepare the decoder and the checks. With an ``identity``, the upload is resumable."""
         self.session = session
         self.round = round_number
         self.file = file
@@ -250,6 +251,7 @@ class Spool:
 
     def _take_memory(self, size_bytes: int) -> SpoolMemory | None:
         """Return a buffer for a body of this size, or None if the budget does not allow one."""
+        # Reuse the smallest free buffer that is large enough, and write it from its start.
         capacities = [capacity for capacity in self._free_memory if capacity >= size_bytes]
         if capacities:
             memory = self._pop_memory(min(capacities))

@@ -83,6 +83,7 @@ class ModelSelection(Feature):
 
         value = event.metrics.get(selection.metric or "")
         coverage = self._coverage(event)
+        # A value from much less data than an earlier evaluation had is not comparable.
         is_ignored = value is not None and self._is_narrower(coverage, selection.widest_coverage)
         if is_ignored:
             value = None
@@ -92,6 +93,8 @@ class ModelSelection(Feature):
         has_result = value is not None or selection.metric in failed_metrics
         if has_result and event.version > selection.last_version:
             selection.last_version = event.version
+            # Count the evaluation as one without improvement. `_compare` resets the count if the
+            # metric has improved enough.
             selection.stalled += 1
             if value is not None:
                 self._compare(event.version, value, coverage)
@@ -158,7 +161,8 @@ class ModelSelection(Feature):
         selection = self.selection
         selection.widest_coverage = max(selection.widest_coverage, coverage, key=self._size)
 
-        # A best value from much less data is no yardstick for this one.
+        # If the best value so far came from much less data than the new value, the two are not
+        # comparable, so the best value is forgotten.
         if self._is_narrower(selection.best_coverage, coverage):
             selection.best_value = None
             selection.reference = None
@@ -168,7 +172,8 @@ class ModelSelection(Feature):
             selection.best_value = value
             selection.best_coverage = coverage
 
-        # Any improvement makes a best model, but only a large enough one renews the patience.
+        # Any improvement makes a best model, but only one of more than `min_delta` resets the count
+        # for patience. `reference` is the value at the last such reset.
         min_delta = self.state.spec.evaluation.min_delta or 0.0
         if selection.reference is None or self._gain(value, selection.reference) > min_delta:
             selection.reference = value

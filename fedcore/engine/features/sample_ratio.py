@@ -73,7 +73,8 @@ class SampleRatio(Feature):
         undeclared = self._find_undeclared(index)
         if not undeclared:
             return refuse(_describe_excess("this worker", hello.samples))
-        # Waiting would be a deadlock: those workers can report a count only if rounds take place.
+        # Some workers learn their sample count only by training. Waiting for their counts would be
+        # a deadlock, because no round might take place, so this worker is admitted.
         if self._awaits_late_counts:
             return hello
         names = first_names(undeclared, _MAX_NAMES)
@@ -111,10 +112,14 @@ class SampleRatio(Feature):
         if not self._counted_late:
             return None
         samples = {index: current.results[index].samples for index in current.counted}
+        # `_counted_late` has the workers whose count was unknown when they registered. Their
+        # updates now supply their claims.
         for index in self._counted_late & samples.keys():
             self._claims[index] = max(samples[index], self._claims.get(index, 0))
 
         suspect = _largest(samples)
+        # The job goes on if the largest count is in proportion, or if some workers have not
+        # declared their counts yet.
         if not self._is_excessive(suspect, samples[suspect]) or self._find_undeclared(suspect):
             return None
         message = _describe_excess(self.state.display_name(suspect), samples[suspect])

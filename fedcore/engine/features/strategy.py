@@ -63,7 +63,8 @@ class StrategyRounds(Feature):
         self._notes = notes
         state.is_model = notes.evaluate
         state.server_metrics = notes.metrics
-        # The rest is about the next round, which an outdated request will not get.
+        # The remaining notes describe the next round. If the request is outdated, they are skipped,
+        # because the strategy will replace the request before that round opens.
         if state.is_request_outdated:
             return
 
@@ -96,6 +97,7 @@ class StrategyRounds(Feature):
         """Fail the job if so many workers have refused the request that it cannot be answered."""
         state = self.state
         refusals = self._find_refusals(current)
+        # If the request needs particular workers, none may refuse. Otherwise a quorum suffices.
         tolerated = 0
         if state.needed is None:
             tolerated = state.spec.workers.trainers - state.required
@@ -156,6 +158,7 @@ class StrategyRounds(Feature):
             counts = {str(index): current.results[index].samples for index in current.counted}
         else:
             counts = {_ALL_CLIENTS: current.samples}
+        # The first round that calls this method stores its counts for the later ones.
         first_counts = self._samples.setdefault(method, counts)
 
         for key, samples in counts.items():
@@ -176,7 +179,7 @@ class StrategyRounds(Feature):
         needed = state.needed or ()
         live = state.members.live_indexes()
         missing = [index for index in needed if index not in live]
-        # If all of them are live, name those that have not answered.
+        # If all needed workers are live, name those whose reply has not been counted.
         if not missing:
             counted = () if state.open_round is None else state.open_round.counted
             missing = [index for index in needed if index not in counted]
