@@ -786,6 +786,8 @@ def parse_event(line: bytes | str | Mapping[str, Any]) -> Event | None:
             return _LOG_EVENT.validate_json(line)
         return _LOG_EVENT.validate_python(line)
     except ValidationError as error:
+        # The type of the first error shows whether the line is no known event at all, or a known
+        # event with a wrong field.
         if error.errors()[0]["type"] in _NOT_AN_EVENT:
             return None
         raise

@@ -47,7 +47,7 @@ def split_groups(
 
     groups = []
     for start in range(0, workers, sample_size):
-        # Deal the sample to its groups like a deck of cards.
+        # Take the next sample, and assign its workers round-robin to as few groups as possible.
         sample = sorted(order[start : start + sample_size])
         group_count = math.ceil(len(sample) / MAX_GROUP_SIZE)
         groups += [sample[first::group_count] for first in range(group_count)]
@@ -81,14 +81,16 @@ class SumMembers(NamedTuple):
 def decide_members(
     setting: str | None, sites: Mapping[int, str], workers: int, per_round: int | None
 ) -> SumMembers:
-    """Decide the members of a site's sums from its ``members`` setting.
+    """Decide whether a site joins only sums of all sites, and whether this job allows that.
 
-    The policy, the approval and the worker all use this. ``sites`` maps worker indexes to their
-    sites, and is empty without a roster.
+    The site's policy, its approval and its worker all use this function. ``setting`` is the site's
+    ``members`` setting, or None for the default. ``sites`` maps worker indexes to their sites, and
+    is empty if the job does not list its sites.
     """
     if setting:
         needs_everyone = setting == "all"
     else:
+        # By default, all sites are required if the job is known to have only a few.
         needs_everyone = 0 < len(set(sites.values())) <= FEW_SITES
     if not needs_everyone:
         return SumMembers(everyone=False)
@@ -112,7 +114,7 @@ def _obstacle_to_full_sums(
     if per_round is not None and per_round < workers:
         return f"each round adds up only {per_round} of {workers} workers (quorum.workersPerRound)"
 
-    # Without a roster, each worker may be a site of its own.
+    # If the job does not list its sites, assume that each worker is a separate site.
     if not sites:
         sites = {index: str(index) for index in range(workers)}
     for group in split_groups(workers):
@@ -137,10 +139,12 @@ def unmasking_threshold(workers: int, organisations: Iterable[str], colluding: i
     organisations : iterable of str
         The organization of each member.
     colluding : int
-        Number of organizations that may collude with the coordinator. The largest ones are assumed
-        to.
+        Number of organizations that may collude with the coordinator. In the worst case, they are
+        those with the most members.
     """
     colluding_members = sum(slots for _, slots in Counter(organisations).most_common(colluding))
+    # Two sets of t members overlap in at least 2t - workers members. Return the smallest t for
+    # which that overlap is larger than the number of colluding members.
     return (workers + colluding_members) // 2 + 1
 
 
@@ -172,11 +176,13 @@ class WorkerGroup:
         """
         demands = demands or {}
         present = [index for index in self.organisations if index in indexes]
+        # The empty tuple stands for a worker without a demand.
         demand_of = {index: demands.get(index) or () for index in present}
 
         # One possible sum consists of the workers that demand nothing.
         candidates = [[index for index in present if not demand_of[index]]]
-        # A demanded sum is possible if all its members are present, and none demands another.
+        # A demanded sum is possible if each of its members is present, and demands either nothing
+        # or this same sum. For an absent member, `get` returns None, which is neither.
         for demand in sorted(set(demand_of.values()) - {()}):
             all_agree = all(demand_of.get(index) in {(), demand} for index in demand)
             if all_agree:

@@ -277,7 +277,8 @@ def _feed_first_base64(document: _Document, body: bytes) -> int:
 
     document.feed(body[:start])
     is_decoded = document.reader.take_base64(memoryview(body)[start:end])
-    # If not, for example because it has line breaks, Expat reads it like any other text.
+    # If the value was decoded, continue after it. Otherwise, for example if it has line breaks,
+    # continue at its start, so that Expat reads it like any other text.
     return end if is_decoded else start
 
 
@@ -388,6 +389,7 @@ class _Element:
     )
 
     def __init__(self, tag: str) -> None:
+        """Start an empty element. A struct, an array's data and base64 get a container to fill."""
         self.tag = tag
         self.last_child = ""  # its tag
         self.text: list[str] = []  # for base64, only the characters that are not decoded yet
@@ -446,6 +448,7 @@ class _DocumentReader:
                 "send weights as base64 or as an upload, not as lists"
             )
         parent = self._open[-1]
+        # Which tags may come next depends on the parent's tag and on its previous child.
         if tag not in _ALLOWED_CHILDREN.get((parent.tag, parent.last_child), ()):
             raise InvalidXmlError(f"unexpected <{tag[:40]}> inside <{parent.tag or 'document'}>")
         if len(self._open) > _MAX_DEPTH:
@@ -454,6 +457,7 @@ class _DocumentReader:
             raise InvalidXmlError("a value has both text and a type")
 
         parent.last_child = tag
+        # The parent without a tag stands for the document itself.
         if not parent.tag:
             self.root = tag
         self._open.append(_Element(tag))
@@ -461,7 +465,7 @@ class _DocumentReader:
     def data(self, text: str) -> None:
         """Add a piece of text to the innermost open element."""
         element = self._open[-1]
-        if element.decoded is not None:
+        if element.decoded is not None:  # only a <base64> element has this buffer
             _decode_base64(element, text)
             return
         # A <value> holds either text or an element with a type. Between elements, only whitespace
@@ -561,7 +565,7 @@ def _parse_scalar(element: _Element) -> object:
     text = "".join(element.text)
     if element.tag == "string":
         return text
-    if element.decoded is not None:
+    if element.decoded is not None:  # only a <base64> element has this buffer
         if text:
             raise InvalidXmlError("base64 ends within a group of four characters")
         return bytes(element.decoded)
@@ -571,7 +575,8 @@ def _parse_scalar(element: _Element) -> object:
             raise InvalidXmlError("a boolean must be 0 or 1")
         return text == "1"
 
-    # float() alone would also accept texts such as "1_0" and "nan".
+    # The remaining types are numbers. Check the syntax first, because float() would also accept
+    # texts such as "1_0" and "nan".
     number = float(text) if _DOUBLE.fullmatch(text) else None
     if number is None or not math.isfinite(number):
         raise InvalidXmlError(f"<{element.tag}> must be a finite number")

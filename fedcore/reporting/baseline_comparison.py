@@ -36,10 +36,11 @@ class SiteComparison(BaseModel):
     """Why the site's own model is missing, if it is."""
 
     def tables(self) -> list[Table]:
-        """Return the comparison of each metric."""
+        """Return the tables that compare the models on this site's data."""
         # Slow to import, and needed only once.
         from fedcore.reporting.results_by_site import comparison_tables
 
+        # Express the scores as events, so that the tables of a run's report can be reused.
         events = [
             SiteEvaluated(
                 version=self.rounds,
@@ -60,13 +61,14 @@ class SiteComparison(BaseModel):
         return missing + ([] if self.scores else ["This site has no validation data."])
 
     def write(self, state_dir: Path) -> None:
-        """Write the file and the page.
+        """Write the comparison as a JSON file, and as an HTML page next to it.
 
-        An error is only logged, because the job's result does not depend on it.
+        An error is only logged, because the job's result does not depend on these files.
         """
         from fedcore.reporting.html_page import Page, render
 
         path = state_dir / COMPARISON
+        page_path = path.with_suffix(".html")
         try:
             write_atomically(path, self.model_dump_json(indent=1), mode=0o600)
             page = Page(
@@ -75,11 +77,11 @@ class SiteComparison(BaseModel):
                 notes=self.notes,
                 lead=self.tables(),
             )
-            write_atomically(path := path.with_suffix(".html"), render(page), mode=0o600)
+            write_atomically(page_path, render(page), mode=0o600)
         except OSError as error:
             log_event("comparison_not_written", at="warning", error=str(error))
         else:
-            log_event("compared", report=str(path))
+            log_event("compared", report=str(page_path))
 
 
 def write_comparison(

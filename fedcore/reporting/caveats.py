@@ -53,6 +53,7 @@ def describe_note(site: str, note: str) -> str:
 
 
 def _about_workers(summary: RunSummary) -> Iterator[str]:
+    """Warn of workers that never took part, could not finish, or lost their client state."""
     if summary.workers_left_out and summary.rounds_completed:
         workers = first_names(summary.workers_left_out, _MAX_NAMES)
         rounds = count(summary.rounds_completed, "round")
@@ -83,12 +84,14 @@ def _about_sites(summary: RunSummary) -> Iterator[str]:
 
 
 def _about_missing_metrics(summary: RunSummary, omitted_metrics: Collection[str]) -> Iterator[str]:
+    """Warn of metrics that have no value, or that could not be compared between rounds."""
     if summary.main_metric and summary.best is None:
         reported = sorted(summary.metrics or summary.initial_metrics or ["none"])
         yield (
             f"no evaluation had {summary.main_metric} (evaluation.metric), so there is no best "
             f"model; reported: {first_names(reported, _MAX_METRICS)}"
         )
+    # The job has evaluators, so its final metrics should include some from the test set.
     if summary.evaluators and summary.metrics is not None:
         names = [*summary.metrics, *omitted_metrics]
         if not any(name.startswith(TEST_PREFIX) for name in names):
@@ -114,6 +117,7 @@ def _about_missing_metrics(summary: RunSummary, omitted_metrics: Collection[str]
 
 
 def _about_inexact_metrics(summary: RunSummary) -> Iterator[str]:
+    """Warn of metrics that binning has made imprecise, or that cover only part of the data."""
     if not summary.metrics:
         return
     for name, error in summary.metrics_resolution.items():

@@ -106,6 +106,8 @@ def read_settings(paths: Sequence[Path]) -> list[ComparedSetting]:
     for name, path in zip(_unique_names(paths), paths, strict=True):
         job = _flatten(_read_job(path / JOB))
         run = ComparedRun(name, path, read_summary(path), read_history(path), job)
+        # Add the run to the first setting from which it differs only in its seed, or else start a
+        # new setting.
         for setting in settings:
             if all(_is_another_seed(run, member) for member in setting.runs):
                 setting.runs.append(run)
@@ -129,7 +131,7 @@ def _is_another_seed(run: ComparedRun, other: ComparedRun) -> bool:
 
 
 def figures(run: ComparedRun) -> dict[str, Any]:
-    """Return the values to compare, None if unknown.
+    """Return a run's key figures by name. A figure that is unknown is None.
 
     The keys are public: new ones may be added, but existing ones never change.
     """
@@ -196,6 +198,7 @@ def results(run: ComparedRun) -> dict[str, float]:
     values[f"best {history.main_metric}"] = history.best_value
     values[_TO_TARGET] = run.summary.target_round
     values["epsilon"] = run.summary.epsilon
+    # Each training metric is represented by its value in the last round that has one.
     for name in main_first(history.trained, None):
         by_round = history.trained[name]
         if by_round:
@@ -355,7 +358,8 @@ def _result_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
     """Return a row for each of the `results`, with a cell for each setting."""
     columns = [_collect(setting.shown, results) for setting in settings]
     for setting, column in zip(settings, columns, strict=True):
-        # If no run has reached the job's target, the empty list becomes "not reached".
+        # If the job has a target that no run has reached, give it an empty list of values, which is
+        # shown as "not reached" below.
         if setting.shown and setting.job.get("spec.evaluation.target") is not None:
             column.setdefault(_TO_TARGET, [])
     rows = []
@@ -384,7 +388,8 @@ def _figure_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
         for setting, all_values, shown_values in zip(
             settings, of_all_runs, of_shown_runs, strict=True
         ):
-            # Words describe all runs, so that failures are seen. Numbers leave those out.
+            # The textual figures describe all runs, so that failed runs are visible. The numeric
+            # figures are means over the shown runs, which exclude the failed runs of a group.
             if key in {"job", "phase", "reason"}:
                 is_counted = key == "phase" and len(setting.runs) > 1
                 cells.append(_format_words(all_values[key], counted=is_counted))
@@ -418,7 +423,10 @@ def _format_words(words: Sequence[str], *, counted: bool) -> str:
 def compare_page(
     settings: Sequence[ComparedSetting], pictures: Mapping[str, Mapping[str, bytes]]
 ) -> Page:
-    """Return the comparison as a page."""
+    """Return the comparison as a page.
+
+    ``pictures`` maps the name of each plot to its content in each image format.
+    """
     runs = sum(len(setting.runs) for setting in settings)
     return Page(
         title=f"{runs} runs",

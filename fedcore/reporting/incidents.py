@@ -67,6 +67,7 @@ def describe_incident(event: Event) -> tuple[str, str] | None:
 
 
 def _about_the_run(event: Event) -> tuple[str, str] | None:
+    """Return the kind and the text of an incident about the run as a whole, or else None."""
     match event:
         case CoordinatorResumed():
             text = f"the coordinator was restarted after round {event.version}"
@@ -92,6 +93,7 @@ def _about_the_run(event: Event) -> tuple[str, str] | None:
 
 
 def _about_a_worker(event: Event) -> tuple[str, str] | None:
+    """Return the kind and the text of an incident about one worker, or else None."""
     match event:
         case WorkerRegistered(kind="restart"):
             return "worker_restarted", f"{event.worker} was restarted (attempt {event.attempt})"
@@ -115,6 +117,7 @@ def _about_a_worker(event: Event) -> tuple[str, str] | None:
 
 
 def _about_a_round(event: Event) -> tuple[str, str] | None:
+    """Return the kind and the text of an incident about a round, or else None."""
     match event:
         case SumBlocked():
             return "sum_blocked", event.reason

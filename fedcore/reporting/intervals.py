@@ -45,6 +45,7 @@ def describe_intervals(intervals: Iterable[tuple[str, Uncertainty | None]]) -> s
         if isinstance(interval, ConfidenceInterval):
             names_by_method.setdefault(interval.method, []).append(name)
         else:
+            # In place of an interval, there is either the reason why it is missing, or None.
             names_by_reason.setdefault(interval or NoInterval.ONLY_VALUE, []).append(name)
     sentences = []
     if names_by_method:

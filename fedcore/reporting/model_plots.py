@@ -91,6 +91,7 @@ def model_plots(history: RunHistory, taken: Collection[str] = ()) -> dict[str, M
     ]
     plots: dict[str, ModelPlot] = {}
     for label, plot in candidates:
+        # Derive a file name from the label, and append underscores until it is unique.
         name = re.sub(r"[^a-z0-9]+", "_", label.lower())
         name = name[:_MAX_FILE_NAME].strip("_") or "metric"
         while name in plots or name in taken:
@@ -103,7 +104,7 @@ def _learning_curves(history: RunHistory) -> Iterator[tuple[str, LearningCurve]]
     """Yield a plot for each metric, with its lines from validation, the test set and training."""
     if not history.rounds:
         return
-    # All three are keyed by the plot's title: the metric's name without a prefix.
+    # These three dictionaries are keyed by the plot's title: the metric's name without a prefix.
     lines: dict[str, dict[str, Mapping[int, float]]] = {}
     bands: dict[str, dict[str, dict[int, ConfidenceInterval]]] = {}
     sources: dict[str, list[str]] = {}
@@ -123,6 +124,7 @@ def _learning_curves(history: RunHistory) -> Iterator[tuple[str, LearningCurve]]
         band = _confidence_band(history, name)
         if band:
             bands.setdefault(title, {})[label] = band
+    # A training metric is a further line in the plot with the same title, or gets its own plot.
     for name in main_first(history.trained, None):
         lines.setdefault(name, {})["training"] = history.trained[name]
         sources.setdefault(name, []).append("as reported by the workers during training")
@@ -180,7 +182,10 @@ def _value_in_parentheses(event: VersionEvaluated, metric: str) -> str:
 
 
 def _site_gains(history: RunHistory) -> Iterator[tuple[str, SiteGains]]:
-    """Yield the plot that compares the models at each site, unless there are none or too many."""
+    """Yield the plot that compares the models at each site.
+
+    There is no plot if no site has values of at least two models, or if too many sites do.
+    """
     results = site_results(history)
     if results.metric is None:
         return

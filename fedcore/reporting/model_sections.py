@@ -52,7 +52,8 @@ def model_sections(
         else:
             model_pictures.append(embedded)
 
-    # A job that only evaluates has a table of its own.
+    # A job without rounds only evaluates a model, and has a validation table instead of the usual
+    # results by site.
     validation = None if history.rounds else validation_table(history.sites)
     site_tables = [validation] if validation else site_results(history).tables()
     return [
@@ -90,7 +91,8 @@ def _headlines(summary: RunSummary, history: RunHistory) -> list[Headline]:
     metrics = history.measured[last]
     main = history.main_metric or ""
     if not history.rounds and f"{TEST_PREFIX}roc_auc" in metrics:
-        # A validation selects no model, and this is its usual result.
+        # A job without rounds only validates a model. It selects no best model by a main metric, so
+        # the AUC, the usual result of a validation, comes first.
         main = f"{TEST_PREFIX}roc_auc"
     when = f", round {last}" if history.rounds else ""
     headlines = [
@@ -98,6 +100,7 @@ def _headlines(summary: RunSummary, history: RunHistory) -> list[Headline]:
         for name in main_first(metrics, main)
     ]
 
+    # If an earlier round was the best, its value follows directly after the last value.
     best = history.best_round
     if best is not None and best != last and main in history.measured.get(best, {}):
         remark = f"{history.describe_source(main)}, round {best}"
@@ -203,7 +206,8 @@ def _notes_on_sources(history: RunHistory) -> Iterator[str]:
 
 def describe_missing_baselines(history: RunHistory) -> list[str]:
     """Say which baselines are missing, grouped by reason."""
-    # A baseline may have arrived after all. If not, its latest reason counts.
+    # A baseline that was reported as missing may have arrived later, and is then skipped. If a
+    # baseline was reported several times, the latest reason counts.
     arrived = {(result.model, result.trained_on) for result in history.sites}
     reasons = {
         (missing.model, missing.site): missing.reason
@@ -213,6 +217,7 @@ def describe_missing_baselines(history: RunHistory) -> list[str]:
     sites_by_cause: dict[tuple[str, str], list[str]] = {}
     for (model, site), reason in reasons.items():
         sites = sites_by_cause.setdefault((model, reason), [])
+        # The pooled baseline belongs to no site, so its list of sites stays empty.
         if site:
             sites.append(site)
     notes = []

@@ -258,7 +258,8 @@ class _ComparedSender:
 
 def _compared_senders(history: RunHistory) -> list[_ComparedSender]:
     """Return the workers or groups whose updates have a norm, largest norm first."""
-    # All members of a group have the same values in a round, which must count only once.
+    # With secure aggregation, all members of a group have the same values in a round. Keying by
+    # group and round keeps only one copy of them.
     by_name_and_round: dict[str, dict[int, UpdateCompared]] = {}
     for entry in history.all_entries():
         event = entry.compared
@@ -286,6 +287,8 @@ def _compared_updates(history: RunHistory) -> Table:
             f" Of {len(senders)} workers, those with the largest norms and the lowest cosines are "
             f"shown. See {EVENTS} for all workers."
         )
+        # The senders are sorted by norm. Fill half of the table with the largest norms, and the
+        # other half with the lowest cosines among the remaining senders.
         half = _MAX_WORKERS // 2
         rest_by_cosine = sorted(senders[half:], key=lambda sender: median(sender.cosines or [0.0]))
         senders = senders[:half] + rest_by_cosine[:half]

@@ -95,11 +95,13 @@ class SiteResults:
         mode: str | None,
         min_samples: int = MIN_SAMPLES,
     ) -> None:
+        """Index the results, and determine the metrics, sites and models that the tables show."""
         self._events: dict[_Key, SiteEvaluated] = {
             (event.model, event.trained_on, event.site): event for event in events
         }
         self._min_samples = min_samples
 
+        # Choose the metric by which models are compared, and note which direction is better.
         names: set[str] = set()
         for event in self._events.values():
             names.update(event.metrics)
@@ -121,6 +123,7 @@ class SiteResults:
             model for model in ("alone", "federated", "pooled") if model in models
         ]
 
+        # Every model other than the federated one is a baseline.
         baseline_sites = {event.site for event in events if event.model != "federated"}
         self._compared_sites: list[str | None] = [
             site for site in self.sites if site in baseline_sites
@@ -196,7 +199,8 @@ class SiteResults:
         if metric not in self._modes:  # it is unknown which direction is better
             return _MISSING
 
-        # The site has sent the interval of federated minus alone.
+        # A site sends the confidence interval of the difference, federated minus alone. The row for
+        # all sites together (`site` is None) has no interval.
         interval: Uncertainty | None = NoInterval.MEAN_OF_SITES
         if site is not None:
             differences = self._events[_key_at_site("alone", site)].differences or {}
@@ -206,7 +210,8 @@ class SiteResults:
         else:
             gain = alone - federated
             if isinstance(interval, ConfidenceInterval):
-                # Negation would turn a limit of 0 into -0.
+                # Lower is better, so the interval changes its sign too. Subtracting from 0 avoids
+                # the -0 that negating a limit of 0 would give.
                 interval = transform(interval, lambda difference: 0 - difference)
         sign = "+" if gain > 0 else ""
         return sign + formatter.text(f"gain in {metric}", gain, interval)
@@ -263,8 +268,12 @@ class SiteResults:
         return formatter.text(metric, self._compared_value(column, site, metric), interval)
 
     def _by_site(self) -> Table | None:
-        """Return the table of all metrics of the global model at each site, if it adds anything."""
-        # The sites of the comparison come first, and all sites together at the latest last.
+        """Return the table of all metrics of the global model at each site.
+
+        Return None if there are no such results, or if the comparison already shows them all.
+        """
+        # List the compared sites, then the other sites, then None, which stands for all sites
+        # together. `dict.fromkeys` removes duplicates and keeps the first occurrence.
         candidates = dict.fromkeys([*self._compared_sites, *self.sites[:_MAX_SITES], None])
         sites = [site for site in candidates if _key_at_site("federated", site) in self._events]
         if not sites:
@@ -300,12 +309,17 @@ class SiteResults:
         return name
 
     def _matrix(self) -> Table | None:
-        """Return the table of every model on every site, if a site's model was tried elsewhere."""
+        """Return the table of every model's result on every site's data.
+
+        Return None unless a model that one site trained alone was evaluated on other data than that
+        site's own.
+        """
         has_crossed_sites = any(
             event.trained_on not in {None, event.site} for event in self._events.values()
         )
         if self.metric is None or not has_crossed_sites:
             return None
+        # Each row is a model, with the site that has trained it alone, or else None.
         models: list[tuple[str, str | None]] = []
         models += [("alone", trainer) for trainer in self.trainers[:_MAX_SITES]]
         models += [(model, None) for model in self.models if model != "alone"]
@@ -344,9 +358,11 @@ def site_results(history: RunHistory) -> SiteResults:
 def with_global_result(
     events: Sequence[SiteEvaluated], final: VersionEvaluated | None
 ) -> list[SiteEvaluated]:
-    """Add the final evaluation as the global model's result on all sites together.
+    """Return the events, plus the final evaluation as the global model's result on all sites.
 
-    It is only added if a baseline has such a result for as many samples.
+    The result on all sites together is an event whose ``site`` is None. It is added only if a
+    baseline has such a result for the same version and number of samples, so that the two can be
+    compared.
     """
     if final is None:
         return list(events)
@@ -356,7 +372,7 @@ def with_global_result(
     )
     if not is_comparable:
         return list(events)
-    # The test set is not the data of these sites.
+    # Leave out the metrics of the test set, which is not part of the sites' validation data.
     metrics = {
         name: value
         for name, value in final.metrics.items()

@@ -211,6 +211,7 @@ class RunHistoryBuilder:
     """Builds a history from events."""
 
     def __init__(self) -> None:
+        """Start with an empty history. Most attributes become fields of `RunHistory`."""
         self._state = RunState()
         self._names = SiteNames()
         self._tables = Tables()
@@ -228,11 +229,13 @@ class RunHistoryBuilder:
 
     def feed(self, event: Event) -> None:
         """Add the next event."""
-        # The start of a process that continues the run is neither an incident nor a restart.
+        # When a run is continued, its processes start again, and those starts must not be listed as
+        # incidents. This has to be asked before the state has seen the event.
         is_continuing = self._state.is_continuing(event)
         self._state.feed(event)
         event = self._names.apply(event)
-        self._rows += (row.values for row in self._tables.feed(event) if row.table == "rounds")
+        completed_rows = self._tables.feed(event)
+        self._rows += (row.values for row in completed_rows if row.table == "rounds")
         if not is_continuing:
             self._note_incident(event)
         match event:
@@ -265,6 +268,7 @@ class RunHistoryBuilder:
         """Return the history so far."""
         incomplete_rows = [row.values for row in self._tables.incomplete()]
         rows = with_all_columns(self._rows + incomplete_rows)
+        # In a round that has not ended, an update that has not arrived is pending, not missing.
         self._mark_pending({row["round"] for row in rows if row["outcome"] is None})
         workers = sorted(self._entries, key=natural_order)
         state = self._state

@@ -91,7 +91,8 @@ def parse_table(path: Path, content: bytes) -> Table | None:
     lines = (line for line in csv.reader(file) if line)
     try:
         head = next(lines, [])
-        rows = list(islice(lines, _MAX_ROWS + 1))  # one more shows that there are too many
+        # Read one row beyond the limit, to detect a table that is too long.
+        rows = list(islice(lines, _MAX_ROWS + 1))
     except csv.Error:
         return None
     if not rows or len(rows) > _MAX_ROWS or len(head) > _MAX_COLUMNS:

@@ -55,6 +55,7 @@ def classify_metric(
     """
     if server and name in server:
         return MetricSource.STRATEGY
+    # A metric that is known not to be pooled is the mean of the sites' own values.
     is_mean = pooled is not None and name not in pooled
     if is_test_metric(name, evaluators):
         if is_mean and evaluators > 1:
@@ -77,6 +78,7 @@ def metric_source(
     See `classify_metric` for the other parameters.
     """
     source = classify_metric(name, pooled, evaluators, server)
+    # Only the workers that train add noise, so metrics of the strategy or the test set have none.
     is_of_trainers = source is not MetricSource.STRATEGY and not is_test_metric(name, evaluators)
     if is_of_trainers and noisy and name in noisy:
         return f"{source} with noise"

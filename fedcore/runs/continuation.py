@@ -129,8 +129,11 @@ def check_same_run(job: FederatedJob, path: Path) -> None:
 
 
 def _check_trains_further(before: Spec, spec: Spec, end: RunFinished, path: Path) -> None:
-    """Raise `RunCompleteError` unless ``spec`` lifts the limit at which a successful run ended."""
-    # The noise was calibrated for the planned rounds.
+    """Raise `RunCompleteError` unless ``spec`` lets a run that has succeeded train further.
+
+    ``before`` is the spec with which the run in ``path`` has reached its ``end``.
+    """
+    # A private run cannot be extended, because its noise was calibrated for the planned rounds.
     if spec.privacy is not None:
         raise RunCompleteError(
             path, "a run that has used the privacy budget that was planned for it"
@@ -141,7 +144,7 @@ def _check_trains_further(before: Spec, spec: Spec, end: RunFinished, path: Path
         raise RunCompleteError(path, "a run that its strategy has completed")
 
     if end.reason in EARLY_STOPS:
-        # With the same rule, the run would stop again at once.
+        # The settings of the rule that stopped the run must change, or it would stop again at once.
         rule_fields = EARLY_STOPS[end.reason]
         get_rule = attrgetter(*rule_fields)
         if get_rule(spec.evaluation) == get_rule(before.evaluation):
@@ -178,6 +181,8 @@ def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
     try:
         before = load_job(path / JOB)
     except InvalidJobError as error:
+        # If another version of FedCore wrote the run, that is the likely cause, so name the
+        # version.
         state = _read_latest_state(path)
         if state and state["fedcore"] != build_version():
             raise RunUnreadableError(path, str(error), writer=state["fedcore"]) from error
@@ -233,18 +238,18 @@ def _without_time_limits(spec: Spec, part: str) -> object:
 
 
 def reopen_run(run_dir: Path, continuations: int = 0) -> None:
-    """Replace the end of a run by ``run_continued``, so that it looks like an interrupted one.
+    """Replace the end of a run by ``run_continued``, so that it looks like an interrupted run.
 
-    The caller holds its lock.
-
-    A run without an end is left as it is, unless ``continuations`` is a new request; see
-    `count_continuations`.
+    The caller holds the directory's lock. ``continuations`` is the number of times that the user
+    has asked to continue the job. A run without an end is left as it is, unless that number is
+    higher than the one in its log.
     """
     end = read_end(run_dir)
     carried_out = count_continuations(run_dir)
     if end is None and continuations <= carried_out:
         return
-    # Sites compare the number of the coordinator's start, so it must not go back.
+    # `resume` numbers the starts of the coordinator. Sites compare this number, so it must not
+    # decrease when the end of the log is cut off.
     resume = max((event.resume for event in read_events(run_dir / EVENTS)), default=0)
     (run_dir / SUMMARY).unlink(missing_ok=True)
 
@@ -253,6 +258,7 @@ def reopen_run(run_dir: Path, continuations: int = 0) -> None:
     with os.fdopen(descriptor, "rb+") as file:
         last, end_offset = _find_end(file)
         continued = _continuation_event(end, last, resume, max(continuations, carried_out))
+        # Cut the log off where its end event begins, and write the new event there.
         file.seek(end_offset)
         file.truncate()
         file.write(continued.to_line())
@@ -277,7 +283,10 @@ def _find_end(log: BinaryIO) -> tuple[Event | None, int]:
 def _continuation_event(
     end: RunFinished | None, last: Event | None, resume: int, continuations: int
 ) -> RunContinued:
-    """Return the event that follows ``last``, with what must be remembered of the removed end."""
+    """Return the ``run_continued`` event that replaces the run's ``end`` and follows ``last``.
+
+    It keeps the reason, the message and the byte totals of the end, which is removed from the log.
+    """
     now = current_time()
     fields: dict[str, Any] = {"seq": 0}
     if last is not None:
@@ -286,8 +295,8 @@ def _continuation_event(
     if end is not None:
         fields["reason"] = end.reason
         fields["message"] = end.message
-        # The totals count from the start of one process, so they would be wrong for a later one
-        # that only delivered the model.
+        # Each coordinator process counts bytes from 0. Keep the totals only if the last process
+        # wrote the end, and not if a later process was started just to deliver the model.
         if end.resume == resume:
             fields["bytes_sent"] = end.bytes_sent
             fields["bytes_received"] = end.bytes_received

@@ -238,6 +238,7 @@ class _Round:
             trips = sorted(seconds for seconds, _worker in self.round_trips)
             values["round_trip_p50_s"] = quantile(trips, 0.5)
             values["round_trip_p95_s"] = quantile(trips, 0.95)
+            # Each round trip is a pair of its seconds and its worker.
             values["round_trip_max_s"], values["slowest_worker"] = max(self.round_trips)
         if self.epochs:
             values["epochs_min"] = min(self.epochs.values())
@@ -249,7 +250,8 @@ class _Round:
 
         train_metrics = None
         if self.closed is not None:
-            # The round's own account replaces what was counted from single events.
+            # The numbers in the `RoundClosed` event replace those that were counted from other
+            # events.
             if self.closed.participants is not None:
                 values["participants"] = self.closed.participants
             values.update(
@@ -348,7 +350,10 @@ class Tables:
             self._rounds[event.version].metrics = event.metrics
 
     def _open_round(self, event: RoundOpened) -> list[TableRow]:
-        """Start or restart a round. Rows are only returned if the previous one lacks its end."""
+        """Start a round, or start it again, and return the rows of rounds.csv that this completes.
+
+        Rows are completed here only if the log lacks the end of the previous round.
+        """
         if event.round in self._rounds:
             self._rounds[event.round].reopen(event)
             return []
@@ -358,14 +363,15 @@ class Tables:
         self._rounds[event.round] = current
         self._latest = current
         if previous is None:
+            # What happened before the first round is counted in the first round.
             current.counts = self._before_first.counts
             current.add_bytes(self._before_first.bytes_sent, self._before_first.bytes_received)
             return []
         previous.next_opened_at = current.opened_at
         if previous.outcome is not None:
             return []
-        # The coordinator was killed after writing the checkpoint and before logging the end of the
-        # round.
+        # The previous round has no outcome: the coordinator was killed after writing the checkpoint
+        # and before logging the end of the round. Infer the outcome from the number of updates.
         had_all_updates = previous.accepted == previous.participants
         previous.outcome = Outcome.FULL if had_all_updates else Outcome.QUORUM
         return self._take_rows_before(previous.number)
@@ -374,12 +380,14 @@ class Tables:
         """Count an update in its round, and return its row of updates.csv."""
         if event.result is Result.ACCEPTED:
             current = self._rounds.get(event.round)
-            # A restarted coordinator collects the updates of a round again.
+            # Count the update only if the coordinator process that last opened the round received
+            # it, because a restarted coordinator collects the updates of a round again.
             if current is not None and event.resume == current.resume:
                 current.accept(event)
         else:
             self._current.counts[_COUNTED[event.result]] += 1
-        # A rejected update must not use up the limited columns.
+        # Add a column for each new metric. The number of columns is limited, so the metrics of a
+        # rejected update get none.
         if event.result is not Result.REJECTED:
             self._update_columns.add(event.metrics, main=self._main_metric)
             self._update_columns.add(event.train_metrics or (), training=True)

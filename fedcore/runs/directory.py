@@ -80,9 +80,10 @@ def open_run_directory(
     base: Path,
     restore: Callable[[Path], None] = lambda _path: None,
 ) -> RunDirectory:
-    """Lock the run directory ``requested``, or a new one in ``base``.
+    """Lock the run directory ``requested``, or a new one in ``base``, and prepare it for the job.
 
-    ``restore`` may replace its content before it is checked.
+    ``restore`` is called with the locked directory, and may replace its content before that is
+    checked against the job.
 
     Raises
     ------
@@ -103,6 +104,7 @@ def open_run_directory(
             attempts = _read_attempts(path)
             write_atomically(path / JOB, dump_job(job))
             name_process(path, RUNNER_LOCK)
+            # All steps have succeeded, so cancel the cleanup and keep the lock.
             on_failure.pop_all()
     except (RunDirectoryLockedError, RunMismatchError) as error:
         raise RunDirectoryError(str(error)) from None

@@ -60,10 +60,11 @@ class EventLog:
     """
 
     def __init__(self, run_dir: Path, mirror: int | None = None) -> None:
+        """Open the log for appending, and rebuild the tables from its past events."""
         self._path = run_dir / EVENTS
         self._mirror = mirror
-        self._unmirrored = b""
-        self._unfollowed: list[Event] = []
+        self._lines_to_mirror = b""
+        self._events_to_follow: list[Event] = []
         self._clock_offset: float | None = None
         self.watcher: Callable[[Event], None] | None = None
         self.on_round: Callable[[Mapping[str, Any]], None] | None = None
@@ -74,6 +75,8 @@ class EventLog:
         """The last event of earlier coordinators."""
         self.resume = 0
         self._seq = 0
+        # `TableFiles` reads all past events here. As it does, `_replay` sets `last`, `resume` and
+        # `_seq` from them, so that the log is read only once.
         self._tables = TableFiles(run_dir, self._replay())
 
     def _replay(self) -> Iterator[Event]:
@@ -114,7 +117,7 @@ class EventLog:
             The run directory cannot be written.
         """
         if time is None:
-            time = self._read_clock()
+            time = self._read_clock()  # first appends a ClockJumped event, if the clock has jumped
         if resume is None:
             resume = self.resume
         event = event.model_copy(update={"time": time, "seq": self._seq, "resume": resume})
@@ -125,18 +128,22 @@ class EventLog:
         is_routine = isinstance(event, TaskSent) or (
             isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED
         )
-        self._unfollowed.append(event)
-        if not (more and is_routine):
+        # Pass the event to the tables and the watchers, unless it may wait for the rest of its
+        # batch.
+        self._events_to_follow.append(event)
+        may_wait = more and is_routine
+        if not may_wait:
             self.follow()
 
-        # Pipe writes up to this size are atomic.
-        if len(self._unmirrored) + len(line) > select.PIPE_BUF:
+        # Queue the line for the mirror. Only writes of up to PIPE_BUF bytes to a pipe are atomic,
+        # so flush the queue first if the line would make it longer than that.
+        if len(self._lines_to_mirror) + len(line) > select.PIPE_BUF:
             self.mirror()
-        self._unmirrored += line
+        self._lines_to_mirror += line
         if not more:
             self.mirror()
 
-        if not (is_routine or isinstance(event, _NOT_LOGGED)):
+        if not is_routine and not isinstance(event, _NOT_LOGGED):
             _log_to_stderr(event)
         return event
 
@@ -148,8 +155,8 @@ class EventLog:
         OSError
             A table cannot be written.
         """
-        events = self._unfollowed
-        self._unfollowed = []
+        events = self._events_to_follow
+        self._events_to_follow = []
         rows = self._tables.feed(*events)
         if self.watcher is not None:
             for event in events:
@@ -206,8 +213,8 @@ class EventLog:
 
     def mirror(self) -> None:
         """Flush the pending lines to the mirror."""
-        lines = self._unmirrored
-        self._unmirrored = b""
+        lines = self._lines_to_mirror
+        self._lines_to_mirror = b""
         if self._mirror is None or not lines:
             return
         try:

@@ -46,11 +46,12 @@ def read_events(
 
     A missing file has no events.
 
-    With ``kinds``, only those are read, which is much faster. ``size_bytes`` limits the reading to
-    the start of the file.
+    With ``kinds``, only events of those classes are read, which is much faster. With
+    ``size_bytes``, only that many bytes at the start of the file are read.
     """
-    # Searching a line for the names is much cheaper than parsing it. Without kinds, the pattern is
-    # empty and matches every line.
+    # Skip lines that do not contain the name of a requested kind, which is much cheaper than
+    # parsing them. The name is the default of the class's field `event`. Without kinds, the pattern
+    # is empty and matches every line.
     quoted_names = [f'"{kind.model_fields["event"].default}"' for kind in kinds]
     name_pattern = re.compile("|".join(quoted_names).encode())
     accepted_kinds = kinds or (Event,)

@@ -47,6 +47,7 @@ class EventTail:
             self._offset = 0
             self._last_line = b""
 
+        # Consume only complete lines. An incomplete line is read again by the next call.
         complete_bytes = added.rfind(b"\n") + 1
         lines = added[:complete_bytes].splitlines(keepends=True)
         self._offset += complete_bytes
@@ -67,6 +68,8 @@ class EventTail:
         OSError
             The file cannot be written.
         """
+        # Reading advances `_offset` to the end of the last complete line. The events are not
+        # needed.
         self.read()
         with self._path.open("ab", buffering=0) as file:
             file.truncate(self._offset)  # removes an incomplete line

@@ -65,7 +65,10 @@ class Traffic:
         self._process_received = 0
 
     def add(self, event: RoundOpened | RunContinued | RunFinished) -> tuple[int | None, int | None]:
-        """Return the bytes sent and received since the previous event; None if it lacks a total."""
+        """Add an event's totals, and return the bytes sent and received since the previous event.
+
+        A value is None if the event lacks that total.
+        """
         if event.resume != self._resume:  # a new process counts from 0
             self._resume = event.resume
             self._process_sent = 0
@@ -238,7 +241,7 @@ class RunState:
 
     def feed(self, event: Event) -> None:
         """Update the state with the next event."""
-        # These two compare the event with the previous one.
+        # These two calls compare the event with `last`, so they come before `last` is replaced.
         self._keep_time(event)
         self._count_restarts(event)
         self.last = event
@@ -263,6 +266,7 @@ class RunState:
                 self._feed_flaws(event)
 
     def _feed_lifecycle(self, event: Event) -> None:
+        """Handle the events that start, change or end the run. Others are ignored."""
         match event:
             case RunStarted():
                 self.started = self.started or event
@@ -307,10 +311,15 @@ class RunState:
                 self.imprecise.update(event.tensors)
 
     def _count_restarts(self, event: Event) -> None:
-        """Count the starts of processes that an event reveals, as restarts or as continuations."""
+        """Count the starts of coordinator and worker processes that an event reveals.
+
+        When a run is continued, the first start of each process is expected, and is counted
+        separately. Every other repeated start is a restart.
+        """
         if self.finished is not None:  # later coordinators only deliver the model
             return
 
+        # `resume` goes up by one with each start of the coordinator.
         previous_resume = 0 if self.last is None else self.last.resume
         coordinator_starts = event.resume - previous_resume
         if coordinator_starts > 0:
@@ -325,7 +334,9 @@ class RunState:
             self._stopped = set(self.attempts)
             self._is_coordinator_stopped = self.last is not None
         elif isinstance(event, WorkerRegistered):
-            if event.worker in self._stopped:  # on a cluster, a continuation skips attempt numbers
+            # This is the worker's first start since the continuation. Its attempt number is
+            # ignored, because on a cluster, a continuation skips some numbers.
+            if event.worker in self._stopped:
                 self._returned_workers += 1
                 self._stopped.remove(event.worker)
             else:
@@ -333,7 +344,12 @@ class RunState:
                 self.worker_restarts += max(event.attempt - previous_attempt, 0)
 
     def _keep_time(self, event: Event) -> None:
-        """Advance the active time to an event, and add up the time that does not count."""
+        """Advance the run's two time counters to an event.
+
+        The active seconds are those in which a coordinator was running, and count toward the time
+        limits. The skipped seconds are clock jumps and pauses before a continuation, which are not
+        part of the run's duration.
+        """
         jump = event.seconds if isinstance(event, ClockJumped) else 0.0
         self._skipped_seconds += jump
         # The time between two coordinator processes is not active.
@@ -388,6 +404,7 @@ class RunState:
             self._accepted.add(event.worker)
 
     def _close_round(self, event: RoundClosed) -> None:
+        """Record the end of a round. Only a round that was not aborted counts as completed."""
         self.epsilon = event.epsilon
         self.workers_with_state = event.workers_with_state or 0
         # Simulated clients have no events of their own.
@@ -399,11 +416,13 @@ class RunState:
 
         self.with_quorum[event.round] = event.accepted >= event.required
         if len(self.with_quorum) < event.round:
-            # The log lacks rounds, because files were lost or restored.
+            # The log lacks earlier rounds, because files were lost or restored. Assume that those
+            # rounds had their quorum.
             self.with_quorum = dict.fromkeys(range(1, event.round), True) | self.with_quorum
         self.contributors |= self._accepted
         if self.evaluated is not None and self.evaluated.final:
-            # The run was continued, and model selection forgets its former final evaluation.
+            # A round after a final evaluation means that the run was continued. That evaluation is
+            # no longer a candidate for the best model.
             self._select_from(self.selectable.keys() - {self.evaluated.version})
 
     def _count_updates(self, result: str, number: int | None) -> None:
@@ -416,7 +435,8 @@ class RunState:
         self.checkpointed = event.version
         self.stopped_early = False
         self._opened = None
-        # Without any checkpoint, even the initial model is gone.
+        # A version of None means that no checkpoint was left. Then -1 also drops version 0, the
+        # initial model.
         newest = -1 if event.version is None else event.version
         self.with_quorum = {
             number: is_met for number, is_met in self.with_quorum.items() if number <= newest

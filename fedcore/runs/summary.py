@@ -299,7 +299,12 @@ def _add_model_selection(summary: RunSummary, state: RunState, last: VersionEval
 def _compare_coverage(
     state: RunState, best: VersionEvaluated, metric: str
 ) -> dict[str, tuple[int, int]]:
-    """Return `BestModel.coverage`, which is empty if no evaluation covers more than the best."""
+    """Compare how much data the best model's evaluation covers with the widest evaluation.
+
+    The result maps ``samples``, and possibly ``clients`` or ``workers``, to a pair of counts: that
+    of the best evaluation and that of the widest. It is empty if no evaluation covers more samples
+    than the best.
+    """
     widest = max(
         state.selectable.values(), key=lambda event: _covered_samples(state, event, metric)
     )
@@ -388,11 +393,11 @@ def _add_sites(summary: RunSummary, state: RunState) -> None:
     # The evaluators have the highest indexes.
     first_evaluator = state.declared_trainers
     evaluators = map(worker_name, range(first_evaluator, first_evaluator + state.evaluators))
-    names = state.site_names
-    validating = [names[worker] for worker in evaluators if worker in names]
+    site_by_worker = state.site_names
+    validating = [site_by_worker[worker] for worker in evaluators if worker in site_by_worker]
     if validating:
         summary.validation_sites = validating
-    training = [site for site in names.values() if site not in validating]
+    training = [site for site in site_by_worker.values() if site not in validating]
     if training:
         summary.sites = training
 
@@ -400,6 +405,7 @@ def _add_sites(summary: RunSummary, state: RunState) -> None:
     if notes:
         summary.site_notes = notes
 
+    # Sites that were away when the run ended may have received the final model since.
     away_at_end = None if state.finished is None else state.finished.undelivered
     undelivered = [site for site in away_at_end or () if site not in state.delivered]
     if undelivered:

@@ -107,7 +107,8 @@ def _cel_is_used(spec_model: type[BaseModel], option: Option) -> str:
     if option is SECURE_AGGREGATION:
         return SECURE_CEL
 
-    # CEL fails on a missing field, so test each optional section on the way, and the field itself.
+    # Walk along the option's path. CEL fails on a missing field, so require with `has` that each
+    # optional section on the way exists, and the final field too.
     conditions = []
     path = "self"
     model: Any = spec_model
@@ -117,11 +118,13 @@ def _cel_is_used(spec_model: type[BaseModel], option: Option) -> str:
         is_last = path == f"self.{option.path}"
         if field.default is None or is_last:
             conditions.append(f"has({path})")
-        # An optional section is annotated as `Section | None`.
+        # Descend into the model of this field. An optional section is annotated as `Section |
+        # None`, so its model is the first alternative.
         alternatives = get_args(field.annotation)
         model = alternatives[0] if alternatives else field.annotation
 
-    # The field has one of the option's values, or else any value but its default.
+    # `field` is now the final field. The option is used if that field has one of the values that
+    # the option lists or, if it lists none, any value but the default.
     if option.values:
         conditions.append(f"{path} in {list(option.values)}")
     elif field.default == ():

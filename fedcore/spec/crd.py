@@ -36,8 +36,8 @@ _COPIED_KEYWORDS = (
 )
 """Keywords that are copied from JSON schema, in the order of the output. Others are translated or
 left out."""
-_RULES = "x-kubernetes-validations"
-_KEYS = "x-kubernetes-list-map-keys"
+_RULES_KEYWORD = "x-kubernetes-validations"
+_LIST_KEYS_KEYWORD = "x-kubernetes-list-map-keys"
 
 
 def structural(model: type[BaseModel], *, defaults: bool) -> Schema:
@@ -71,12 +71,15 @@ class _Translator:
         if "const" in source:
             result["type"] = "string"
             result["enum"] = [source["const"]]
-        # A default of None means that the API server leaves the field unset.
+        # Keep the default if defaults are requested. A default of None is dropped, so that the API
+        # server leaves the field unset.
         if self._with_defaults and schema.get("default") is not None:
             result["default"] = _without_nulls(result["default"])
         else:
             result.pop("default", None)
 
+        # Translate the nested schemas: the fields of a model, the values of a mapping, or the items
+        # of a list.
         if "properties" in source:
             self._add_properties(source, result)
         elif source.get("type") == "object":
@@ -84,7 +87,8 @@ class _Translator:
         if source.get("type") == "array":
             result["items"] = self.translate(source["items"])
             result["x-kubernetes-list-type"] = _list_type(source)
-        return result | {key: source[key] for key in (_KEYS, _RULES) if key in source}
+        extensions = (_LIST_KEYS_KEYWORD, _RULES_KEYWORD)
+        return result | {key: source[key] for key in extensions if key in source}
 
     def _add_properties(self, source: Schema, result: Schema) -> None:
         """Add the fields of a model."""
@@ -127,7 +131,7 @@ class _Translator:
 
 
 def _list_type(array: Schema) -> str:
-    if _KEYS in array:
+    if _LIST_KEYS_KEYWORD in array:
         return "map"
     if array.get("uniqueItems"):
         return "set"
@@ -210,6 +214,7 @@ def _definition(
     subresources: dict[str, Any],
     schema: Schema,
 ) -> dict[str, Any]:
+    """Return the manifest of a CustomResourceDefinition with one version, which has this schema."""
     return {
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
@@ -267,13 +272,14 @@ _CrdDumper.add_representer(list, _represent_list)
 
 
 def _schema(resource: type[BaseModel], spec: type[BaseModel], status: type[BaseModel]) -> Schema:
+    """Return the OpenAPI schema of a whole resource, from the models of it and of its two parts."""
     root = structural(resource, defaults=True)
     return {
         "description": root["description"],
         "type": "object",
         "required": ["spec"],
         "properties": {
-            # The API server requires exactly this for these three.
+            # The API server requires exactly these schemas for apiVersion, kind and metadata.
             "apiVersion": {"type": "string"},
             "kind": {"type": "string"},
             "metadata": {"type": "object"},
@@ -374,7 +380,7 @@ def _describe_default(field: Schema) -> str:
 
 def _rule_messages(schema: Schema, path: str) -> Iterator[tuple[str, str]]:
     """Yield the path and the message of each CEL rule, at any depth. The root's path is empty."""
-    for cel_rule in schema.get(_RULES, []):
+    for cel_rule in schema.get(_RULES_KEYWORD, []):
         yield path, cel_rule["message"]
     for name, field in schema.get("properties", {}).items():
         field_path = f"{path}.{name}" if path else name

@@ -92,8 +92,8 @@ class FederatedSite(Model):
 def admitted(site: Site, registered: Mapping[str, SiteSpec], now: datetime) -> Site:
     """Return a job's site with the key and the suspension that its FederatedSite gives it.
 
-    ``registered`` holds the FederatedSites of the job's namespace, by name. They override a key in
-    the job, because fewer people may change them.
+    ``registered`` holds the FederatedSites of the job's namespace, by name. The key of a
+    FederatedSite overrides a key in the job, because fewer people may edit FederatedSites.
     """
     registration = registered.get(site.name)
     if registration is None:

@@ -80,6 +80,8 @@ def change_rules() -> Iterator[dict[str, str]]:
             f"{path} is immutable once the job has started, until it ends",
         )
 
+    # Each condition below says when a change is allowed, and its message says what is refused
+    # otherwise. `oldSelf` is the job before the change, and `self` the job after it.
     same_replicas = "self.spec.workers.replicas == oldSelf.spec.workers.replicas"
     is_secure = SECURE_CEL.replace("self.", "self.spec.")
     yield _once_started(

@@ -42,6 +42,7 @@ def format_indexes(indexes: Iterable[int]) -> str:
     >>> format_indexes({0, 1, 2, 3, 7})
     '0-3,7'
     """
+    # Collect runs of consecutive indexes: each index extends the last run or starts a new one.
     runs: list[range] = []
     for index in sorted(set(indexes)):
         if runs and runs[-1].stop == index:

@@ -45,6 +45,7 @@ def main_first(names: Collection[str], main: str | None) -> list[str]:
     The main metric comes first, then accuracy, loss, and the others alphabetically. Those of the
     test set come last.
     """
+    # False sorts before True, so `name != main` puts the main metric first, and so on.
     return sorted(
         names,
         key=lambda name: (

@@ -94,7 +94,11 @@ _ModelT = TypeVar("_ModelT", bound=BaseModel)
 
 
 def _add_spec_rules(schema: dict[str, Any], model: type[BaseModel]) -> None:
-    """Add the CEL rules across the sections of the spec to its JSON schema."""
+    """Add the CEL rules across the sections of the spec to its JSON schema.
+
+    Each rule is a condition that a valid spec meets, and the message for a spec that does not. Most
+    have the form ``the rule does not apply || its requirement holds``.
+    """
     schema |= rules(
         rule(
             f"{_ONLY_EVALUATES} || has(self.rounds) || has(self.task.analysis)",
@@ -310,7 +314,8 @@ class Spec(Model):
             entrypoint=self.task.worker_entrypoint,
             min_epochs=min_epochs,
             max_epochs=workload.longest,
-            # Two honest organizations must remain, to hide each other's updates.
+            # Besides the colluding organizations, a sum needs two honest ones, which hide each
+            # other's updates.
             minimum_cohort=max(secure.minimum_cohort, secure.colluding + 2),
             colluding=secure.colluding,
             per_round=self.quorum.workers_per_round,
@@ -384,6 +389,7 @@ class Spec(Model):
                 "to train, raise replicas, which includes them",
             )
 
+        # Report each training setting that differs from its default, by its path in the job file.
         defaults = Spec.model_construct(task=self.task, workers=self.workers)
         unused_paths = []
         for field in _TRAINING_FIELDS:
@@ -416,7 +422,9 @@ class Spec(Model):
         analysis = BUILT_IN_ANALYSES[self.task.analysis]
         strategy = self.strategy or StrategySpec()
 
-        # The values of the analysis are accepted, because a job that was written out has them.
+        # The user must not choose another entrypoint or other methods. Besides the defaults, the
+        # analysis's own values are accepted, because a job that FedCore has written to a file has
+        # them.
         has_other_entrypoint = strategy.entrypoint not in {"", analysis.strategy}
         has_other_methods = strategy.methods not in {StrategySpec().methods, analysis.methods}
         if has_other_entrypoint or has_other_methods:
@@ -468,12 +476,14 @@ class Spec(Model):
         if "upload" not in self.transport.model_fields_set:
             sections["transport"] = _replace(self.transport, upload="fixed40")
 
-        # Much smaller updates would not hide a large one. An analysis always reads all rows.
+        # Every worker trains at least half of the epochs, because much smaller updates would not
+        # hide a large one in the sum. An analysis always reads all rows, so it runs all epochs.
         workload = self.workload
         if "min_epochs" not in workload.model_fields_set:
             least = workload.epochs if self.task.analysis else workload.epochs / 2
             sections["workload"] = _replace(workload, min_epochs=max(workload.min_epochs, least))
 
+        # The quorum must be large enough to unmask the sums.
         if "percent" not in self.quorum.model_fields_set:
             percent = max(self.quorum.percent, self._percent_to_unmask())
             sections["quorum"] = _replace(self.quorum, percent=percent)
@@ -493,10 +503,13 @@ class Spec(Model):
 
     @model_validator(mode="after")
     def _check_options_combine(self) -> Self:
+        """Refuse options that conflict, and a ``maxNorm`` that clipped updates could exceed."""
         conflict = find_conflict(options_of(self))
         if conflict is not None:
             raise broken_rule(conflict.option.path, conflict.message)
 
+        # Compression rounds an update after it was clipped, which can raise its norm above
+        # `clipNorm`. So `maxNorm` needs a margin.
         clip_norm = self.aggregation.clip_norm
         max_norm = self.aggregation.max_norm
         if self.compression is None or clip_norm is None or max_norm is None:
@@ -511,14 +524,16 @@ class Spec(Model):
 
     @model_validator(mode="after")
     def _check_sums_can_be_unmasked(self) -> Self:
+        """Check that the workers, the sampling and the quorum suffice for secure aggregation."""
         if self.masking is None:
             return self
         trainers = self.workers.trainers
         sampled = sample_size(self.quorum, trainers)
         is_sampling = sampled < trainers
-        groups = self._worst_groups
+        groups = self._worst_groups  # those of the round that needs the most members
 
-        # Workers that drop out are replaced by a whole second sample.
+        # If too many sampled workers drop out, a whole second sample replaces them, so the job
+        # needs enough workers for two samples.
         if is_sampling and trainers < 2 * sampled:
             raise broken_rule(
                 "quorum.workersPerRound",
@@ -559,6 +574,7 @@ class Spec(Model):
 
     @model_validator(mode="after")
     def _check_simulation(self) -> Self:
+        """Check that there are enough simulated clients for the workers, and few for baselines."""
         if self.simulation is None:
             return self
         # Each worker needs a client to train.
@@ -610,6 +626,7 @@ class Spec(Model):
 
     @model_validator(mode="after")
     def _check_quorum(self) -> Self:
+        """Check that a round can reach its quorum, and that the quorum suffices for aggregation."""
         if self.only_evaluates:
             return self
         trainers = self.workers.trainers

@@ -107,20 +107,25 @@ class _ProjectWalker(NamedTuple):
         """
         real_folder = folder.resolve()
         is_root = not ancestors
-        # Skip a loop of links, and a folder that cannot be entered, such as lost+found.
-        if real_folder in ancestors or not (is_root or os.access(folder, os.X_OK)):
+        # Stop at a symbolic link that leads back to an enclosing folder.
+        if real_folder in ancestors:
+            return
+        # Skip a subfolder that cannot be entered, such as lost+found.
+        if not is_root and not os.access(folder, os.X_OK):
             return
         with os.scandir(folder) as scan:
             entries = list(scan)
         names = {entry.name for entry in entries}
 
-        # What a subfolder contains may show that it is not part of the project.
+        # A subfolder that is a virtual environment is skipped entirely. A subfolder that is a run
+        # directory is treated as ignored.
         if not is_root and _is_environment(folder, names):
             return
         if not is_root and names & _RUN_MARKERS:
             is_ignored = True
         if is_ignored and not self.with_ignored_code:
             return
+        # This folder's ignore files apply to everything in and below it.
         if not is_ignored:
             rules += _rules_in(folder, names)
 

@@ -107,7 +107,8 @@ def note_read(buffer: object, size_bytes: int) -> None:
             return
     buffer.unreleased_bytes += size_bytes
     if buffer.unreleased_bytes > _RESIDENT_BYTES:
-        buffer.unreleased_bytes = size_bytes  # these are about to be read
+        # Release all pages. The count restarts with the bytes that the caller is about to read.
+        buffer.unreleased_bytes = size_bytes
         buffer.madvise(mmap.MADV_DONTNEED)
 
 

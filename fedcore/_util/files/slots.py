@@ -36,6 +36,7 @@ class TwoSlotFile:
     """
 
     def __init__(self, path: Path) -> None:
+        """Read both files (the slots), and take the line with the higher sequence number."""
         self._paths = [path.with_name(f"{path.name}.{slot}") for slot in range(2)]
         self._sizes = [0, 0]
         """Lengths of the files, once this object has created them."""
@@ -43,10 +44,11 @@ class TwoSlotFile:
         """Sequence number of the latest line. Even numbers go to the first file."""
         self.line: bytes | None = None
 
+        # Each intact file gives a pair of its sequence number and its line.
         entries = [entry for entry in map(_read_slot, self._paths) if entry is not None]
         if entries:
             self._number, self.line = max(entries)
-            # Its writer may have died before syncing it.
+            # Sync the file with that line, because its writer may have died before syncing it.
             with self._paths[self._number % 2].open("rb") as file:
                 sync_file(file.fileno())
             sync_directory(path.parent)

@@ -88,15 +88,18 @@ def run(command: Command, path: list[str], user_modules: set[str]) -> None:
             os.set_inheritable(descriptor, True)
         os.execve(sys.executable, command.argv, environment)  # noqa: S606 - no shell is needed
 
-    # Otherwise, look like one.
+    # Otherwise, give this fork the arguments, path and environment of a new interpreter.
     sys.argv = ["fedcore", *command.arguments]
     sys.path = path
-    # Before the environment changes: setproctitle finds its memory by the first variable.
+    # Set the title before the environment changes, because setproctitle locates the memory that it
+    # overwrites by means of the first environment variable.
     setproctitle(" ".join(sys.argv))
     os.environ.clear()
     os.environ.update(environment)
-    # The platform's default, for a task's data loaders.
+    # Restore the platform's default start method, which a task's data loaders expect.
     multiprocessing.set_start_method(None, force=True)
+    # The server has registered `os._exit` to skip the cleanup at its exit. A command needs that
+    # cleanup.
     atexit.unregister(os._exit)
     try:
         importlib.import_module(command.module).main()

@@ -51,7 +51,8 @@ def restrict_writes(folders: Iterable[Path]) -> None:
     OSError
         The system has no Landlock, or a folder does not exist.
     """
-    # A ruleset denies the rights that it names. The kernel refuses rights that it does not know.
+    # A ruleset denies the rights that it names, except where a rule allows them. Name all rights to
+    # write that this kernel's version of Landlock knows, because it refuses unknown ones.
     version = landlock_version()
     rights = sum(bits for since, bits in _RIGHTS_BY_VERSION.items() if since <= version)
     attributes = struct.pack("=Q", rights)
@@ -59,7 +60,7 @@ def restrict_writes(folders: Iterable[Path]) -> None:
     try:
         for folder in folders:
             _allow_below(folder, rights, ruleset)
-        # Without this promise, only a privileged process may restrict itself.
+        # An unprivileged process may restrict itself only after it has given up gaining privileges.
         _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
         _call("syscall", _RESTRICT_SELF, ruleset, 0)
     finally:

@@ -172,6 +172,7 @@ def build(catalogue: Iterable[MetricDefinition], registry: CollectorRegistry) ->
 def _collector(
     metric: MetricDefinition, registry: CollectorRegistry
 ) -> Counter | Gauge | Histogram:
+    """Create and register the Prometheus collector for a metric's definition."""
     collector: Counter | Gauge | Histogram
     match metric.kind:
         case Kind.COUNTER:
@@ -186,7 +187,8 @@ def _collector(
                 registry=registry,
                 buckets=metric.buckets,
             )
-    # Create the series that exist from the start, with the value 0.
+    # Create a series with the value 0 for each combination of the label values that are known from
+    # the start. Calling `labels` creates the series.
     if metric.labels:
         for values in product(*(label.from_start for label in metric.labels)):
             collector.labels(*values)

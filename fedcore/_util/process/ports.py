@@ -51,7 +51,8 @@ def reserve(requested: int | None, usual: int) -> Reserved:
     reserved = None
     if requested is None:
         reserved = _try_to_reserve(usual)
-    # A port that the system offers may be claimed by a run whose coordinator is not listening.
+    # Ask the system for free ports until one can be reserved. A port that looks free may be
+    # reserved by another run whose coordinator is not listening at the moment.
     while reserved is None:
         with socket.socket() as probe:
             probe.bind((LOOPBACK, 0))

@@ -158,7 +158,8 @@ def is_renewal_due(certificate: bytes, authorities: bytes, now: datetime) -> boo
     expiry = current.not_valid_after_utc
     lifetime = expiry - current.not_valid_before_utc
     is_half_over = now > expiry - lifetime / 2
-    # A certificate never outlives its authority.
+    # A new certificate comes from the first authority and cannot outlive it, so renewing helps only
+    # if that authority expires later than the current certificate.
     can_be_extended = expiry < issuers[0].not_valid_after_utc
     return is_half_over and can_be_extended
 
@@ -226,6 +227,7 @@ def _builder(
     now: datetime,
     valid: timedelta,
 ) -> x509.CertificateBuilder:
+    """Return a certificate builder with the fields that authorities and servers have in common."""
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -262,7 +262,8 @@ class Challenger:
             return None
         for site in sites:
             if site.name == proof.site and proof.worker_index in site.slots and not site.suspended:
-                # A higher attempt would replace a worker that is connected.
+                # Only attempt 1 is accepted. A higher attempt would replace a connected worker, so
+                # anyone with a copy of the key could lock out its owner.
                 if proof.attempt == 1 and self._is_valid(proof, site.public_key):
                     return Identity(proof.worker_index, proof.attempt)
                 return None

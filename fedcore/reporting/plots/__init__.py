@@ -59,17 +59,18 @@ def draw_compared(histories: Mapping[str, Sequence[RunHistory]]) -> dict[str, di
     ``histories`` has the runs of each setting, by its name.
     """
     all_runs = list(chain.from_iterable(histories.values()))
+    # Plot the metrics of all runs, starting with the first main metric that any run names.
     main = next((run.main_metric for run in all_runs if run.main_metric), None)
     names = set(chain.from_iterable(run.metric_names for run in all_runs))
     metrics = main_first(names, main)[:_MAX_COMPARED_METRICS]
 
-    in_time = {}
+    curves_over_time = {}
     durations = {}
-    trips = {}
+    round_trips = {}
     for setting, runs in histories.items():
-        in_time[setting] = [_curve_in_time(run, main or "") for run in runs]
+        curves_over_time[setting] = [_curve_in_time(run, main or "") for run in runs]
         durations[setting] = [_round_durations(run) for run in runs]
-        trips[setting] = list(chain.from_iterable(run.trips() for run in runs))
+        round_trips[setting] = list(chain.from_iterable(run.trips() for run in runs))
 
     with style.styled():
         figures = {}
@@ -81,12 +82,12 @@ def draw_compared(histories: Mapping[str, Sequence[RunHistory]]) -> dict[str, di
                 curves, style.literal(metric), "completed rounds", ""
             )
         figures["in_time"] = comparison.lines(
-            in_time, style.literal(f"{main} over time"), "seconds since the start", ""
+            curves_over_time, style.literal(f"{main} over time"), "seconds since the start", ""
         )
         figures["round_duration"] = comparison.lines(
             durations, "Rounds", "round", "seconds", from_zero=True
         )
-        figures["round_trip"] = comparison.spreads(trips, "Round trips", "seconds")
+        figures["round_trip"] = comparison.spreads(round_trips, "Round trips", "seconds")
         return {name: picture(figure) for name, figure in figures.items() if figure is not None}
 
 

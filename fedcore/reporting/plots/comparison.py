@@ -27,15 +27,19 @@ def lines(
     *,
     from_zero: bool = False,
 ) -> Figure | None:
-    """Draw a line for each run, in the style of its setting, or return None if there is no data."""
-    if not any(any(runs) for runs in curves.values()):
+    """Draw a line for each run, in the style of its setting, or return None if there is no data.
+
+    ``curves`` maps the name of each setting to the curves of its runs. A curve maps x to y.
+    """
+    has_points = any(any(runs) for runs in curves.values())
+    if not has_points:
         return None
     figure, axes = style.titled_axes(title, 3.6 + _legend_inches(curves))
     for position, runs in enumerate(curves.values()):
         color, dash, marker = style.SERIES[position % len(style.SERIES)]
         if any(len(points) > style.FEW_ROUNDS for points in runs):
             marker = ""
-        # The setting's entry in the legend.
+        # An empty line gives the setting one entry in the legend, however many runs it has.
         axes.plot([], [], color=color, linestyle=dash, marker=marker, label=str(position))
         for points in runs:
             axes.plot(

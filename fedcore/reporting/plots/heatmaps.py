@@ -91,15 +91,20 @@ def stragglers(workers: Sequence[WorkerTotals]) -> list[WorkerTotals]:
 
 
 def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
-    """Draw a quantity's band over all workers, and below it the cells of the shown workers."""
-    numbers = sorted(set().union(*history.entries.values()))
-    everyone = list(history.entries)
-    values = _values(history, everyone, numbers, quantity.value)
-    if not numbers or np.isnan(values).all():
-        return None
-    if not quantity.marks_stragglers and np.nanmin(values) == np.nanmax(values):
-        return _draw_constant(values, numbers, quantity)
+    """Draw a heatmap of a quantity by worker and round, or return None if there is no data.
 
+    Above the heatmap's cells is the band: a plot of the quantity's spread over all workers.
+    """
+    round_numbers = sorted(set().union(*history.entries.values()))
+    everyone = list(history.entries)
+    values = _values(history, everyone, round_numbers, quantity.value)
+    if not round_numbers or np.isnan(values).all():
+        return None
+    # If all values are equal and there are no stragglers to mark, a heatmap would show nothing.
+    if not quantity.marks_stragglers and np.nanmin(values) == np.nanmax(values):
+        return _draw_constant(values, round_numbers, quantity)
+
+    # Choose the workers to show, and make the figure tall enough for their rows.
     worst_first = history.worker_totals()
     shown = everyone
     if len(everyone) > _ALL_WORKERS:
@@ -111,10 +116,10 @@ def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
     is_logarithmic = isinstance(norm, LogNorm)
 
     band.set_title(quantity.title)
-    band_values = _values(history, everyone, numbers, quantity.band_value)
-    _draw_band(band, band_values, numbers, quantity, logarithmic=is_logarithmic)
+    band_values = _values(history, everyone, round_numbers, quantity.band_value)
+    _draw_band(band, band_values, round_numbers, quantity, logarithmic=is_logarithmic)
 
-    image = _draw_cells(cells, history, shown, numbers, quantity, norm)
+    image = _draw_cells(cells, history, shown, round_numbers, quantity, norm)
     font_size = 8.5 if len(shown) <= 24 else 7.5
     cells.set_yticks(range(len(shown)), shown, fontsize=font_size)
     if len(shown) < len(everyone):
@@ -123,7 +128,7 @@ def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
     color_bar.set_label(quantity.unit)
     if is_logarithmic:
         _plain_axis(color_bar.ax.yaxis)
-    style.limit_rounds(cells, numbers)
+    style.limit_rounds(cells, round_numbers)
     if quantity.marks_stragglers:
         _name_stragglers(cells, [totals.worker for totals in stragglers(worst_first)])
     return figure
@@ -152,12 +157,12 @@ def _draw_constant(
 def _values(
     history: RunHistory,
     workers: Sequence[str],
-    numbers: Sequence[int],
+    round_numbers: Sequence[int],
     get_value: Callable[[WorkerRound], float | None],
 ) -> npt.NDArray[np.float64]:
     """Return a float array of shape (workers, rounds), with NaN for missing values."""
-    column_of = {number: column for column, number in enumerate(numbers)}
-    values = np.full((len(workers), len(numbers)), np.nan)
+    column_of = {number: column for column, number in enumerate(round_numbers)}
+    values = np.full((len(workers), len(round_numbers)), np.nan)
     for row, worker in enumerate(workers):
         for number, entry in history.entries[worker].items():
             value = get_value(entry)
@@ -181,14 +186,15 @@ def _norm(values: npt.NDArray[np.float64]) -> Normalize:
 def _draw_band(
     axes: Axes,
     values: npt.NDArray[np.float64],
-    numbers: Sequence[int],
+    round_numbers: Sequence[int],
     quantity: _Quantity,
     *,
     logarithmic: bool,
 ) -> None:
     """Draw the median, the range from p10 to p90, and the maximum over the workers, by round."""
+    # `values` has a row for each worker and a column for each round. Skip the empty columns.
     has_values = ~np.isnan(values).all(axis=0)
-    rounds = np.array(numbers)[has_values]
+    rounds = np.array(round_numbers)[has_values]
     values = values[:, has_values]
     low, middle, high = np.nanquantile(values, [0.1, 0.5, 0.9], axis=0)
     largest = np.nanmax(values, axis=0)
@@ -214,23 +220,29 @@ def _draw_cells(
     axes: Axes,
     history: RunHistory,
     shown: Sequence[str],
-    numbers: Sequence[int],
+    round_numbers: Sequence[int],
     quantity: _Quantity,
     norm: Normalize,
 ) -> mpl.cm.ScalarMappable:
-    """Draw the cells: colored by value, gray for a task with an unknown value, white for none."""
-    rounds_per_column = math.ceil(len(numbers) / _MAX_COLUMNS)
+    """Draw a cell for each shown worker and round, and return the image for the color bar.
+
+    A cell is colored by its value. It is gray if the worker had a task but the value is unknown,
+    and white if the worker had no task.
+    """
+    # In a long run, several rounds share a column, which shows their maximum.
+    rounds_per_column = math.ceil(len(round_numbers) / _MAX_COLUMNS)
 
     def cells_of(get_value: Callable[[WorkerRound], float | None]) -> npt.NDArray[np.float64]:
-        return _grouped(_values(history, shown, numbers, get_value), rounds_per_column)
+        return _grouped(_values(history, shown, round_numbers, get_value), rounds_per_column)
 
     values = cells_of(quantity.value)
     _, column_count = values.shape
-    left = numbers[0] - 0.5
+    left = round_numbers[0] - 0.5
     right = left + rounds_per_column * column_count
     extent = (left, right, len(shown) - 0.5, -0.5)
 
-    # NaN is transparent, so the gray layer shows wherever a task has no value.
+    # Paint the cells of all tasks gray, and then paint the values over them. NaN is transparent, so
+    # the gray remains wherever a task has no value.
     axes.imshow(
         cells_of(lambda _entry: 1.0),
         aspect="auto",
@@ -243,6 +255,7 @@ def _draw_cells(
         values, aspect="auto", interpolation="nearest", extent=extent, cmap="cividis_r", norm=norm
     )
 
+    # Put a marker on each cell whose update was late or missing.
     if quantity.marks_stragglers:
         is_crowded = column_count > 80 or len(shown) > 40
         marker_size = 3.0 if is_crowded else 5.0

@@ -82,7 +82,8 @@ def _curve(plot: ScoreDetail) -> Figure:
     axes.plot(x, y, color=style.BLUE, linewidth=line_width, clip_on=False)
     counts = plot.values.get("counts")
     if counts:
-        # In square points. Noise can make a count negative.
+        # The area of a dot, in square points, grows with its number of samples. Negative counts,
+        # which the noise of differential privacy can cause, are treated as 0.
         areas = 12 + 110 * np.clip(counts, 0, None) / max(*counts, 1)
         axes.scatter(
             x,

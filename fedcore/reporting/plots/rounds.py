@@ -74,6 +74,7 @@ def round_duration(history: RunHistory) -> Figure | None:
     kinds = [kind for kind in FAULTS if kind in occurred]
     lanes_inches = _LANE_INCHES * len(kinds)
     figure = style.figure(3.0 + lanes_inches)
+    # Each kind of fault that has occurred gets a lane: a row of markers above the bars.
     if kinds:
         lanes, axes = figure.subplots(2, 1, sharex=True, height_ratios=[lanes_inches, 2.4])
         _lanes(lanes, history, kinds)
@@ -82,7 +83,8 @@ def round_duration(history: RunHistory) -> Figure | None:
         axes = figure.subplots()
         axes.set_title("Rounds")
 
-    # A round's bar has the look of its outcome, and stands on the time lost to restarts.
+    # A round's bar is styled by the round's outcome. It is stacked on a bar for the round's outage,
+    # which is the time that was lost to restarts of the coordinator.
     numbers = [row["round"] for row in history.rounds]
     outages = [history.outages.get(number, 0.0) for number in numbers]
     for outcome, look in _OUTCOME_LOOKS.items():
@@ -121,8 +123,9 @@ def traffic(history: RunHistory) -> Figure | None:
         return None
     scale, unit = byte_unit(max([*sent.values(), *received.values()]))
     figure, axes = style.titled_axes("Transferred data", 3.0)
-    for position, (label, octets) in enumerate({"sent": sent, "received": received}.items()):
-        points = {number: value / scale for number, value in octets.items()}
+    curves = {"sent": sent, "received": received}
+    for position, (label, bytes_by_round) in enumerate(curves.items()):
+        points = {number: value / scale for number, value in bytes_by_round.items()}
         style.line(axes, points, style.SERIES[position], label)
     axes.set_ylim(0, None)
     axes.set_ylabel(f"{unit} per round")
@@ -147,7 +150,10 @@ def _steps(axes: Axes, numbers: Sequence[int], values: Sequence[float | None], *
 
 
 def _lanes(axes: Axes, history: RunHistory, kinds: Sequence[str]) -> None:
-    """Mark incidents by round, with a lane for each kind, and a number if there are several."""
+    """Draw a row of markers (a lane) for each kind of incident, at the rounds where it occurred.
+
+    If a round has several incidents of a kind, their number is written beside the marker.
+    """
     for lane, kind in enumerate(kinds):
         # Incidents before the first round are shown in round 1.
         counts = Counter(

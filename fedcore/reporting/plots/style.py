@@ -155,7 +155,10 @@ def columns(
     on: Sequence[float] | None = None,
     **look: Any,
 ) -> None:
-    """Draw a bar for each round, or an outline if there are many. ``on`` has the bars' bases."""
+    """Draw a bar for each round in ``numbers``, or one filled area if there are many rounds.
+
+    ``on`` has the heights at which the bars start, for stacking. ``look`` is passed to matplotlib.
+    """
     base = list(on) if on is not None else [0.0] * len(numbers)
     if len(numbers) <= FEW_ROUNDS:
         axes.bar(numbers, heights, bottom=base, width=0.72, linewidth=0, **look)

@@ -36,7 +36,7 @@ def make_view(
     Parameters
     ----------
     name, rounds, replicas, quorum, evaluators
-        Of the job.
+        The job's name and the settings of the same names in its spec.
     subtitle : str
         Text for the end of the live table's header, such as where the job runs.
     registered : WorkerState
@@ -46,7 +46,9 @@ def make_view(
         terminal.
     """
     notebook = in_notebook()
-    if verbose or log_format == "json" or not (notebook or can_draw()):
+    wants_lines = verbose or log_format == "json"
+    # A live table needs a notebook, or a terminal that can draw it.
+    if wants_lines or not (notebook or can_draw()):
         return nullcontext(
             PlainView(verbose=verbose, log_format=log_format, rounds=rounds, extras=extras or {})
         )

@@ -442,8 +442,8 @@ class Sentences:
     def paragraphs(self, **names: str) -> str:
         """Return a paragraph with the sentences, and another with the advice if there is any.
 
-        ``names`` fill the placeholders of the advice. Advice that is part of other advice is left
-        out.
+        ``names`` fill the placeholders of the advice. A piece of advice (an item of ``do``) is left
+        out if a longer piece contains its text.
         """
         state = " ".join(self.sentences)
         if not self.do:

@@ -85,6 +85,7 @@ def final_lines(
     if summary.phase == Phase.SUCCEEDED:
         lines += _result_tables(run_dir)
         lines += _comparison(summary)
+    # A job without rounds only evaluates a model.
     if summary.rounds_target == 0:
         lines += _validation(run_dir)
     lines += _sources(summary)
@@ -136,6 +137,7 @@ def _files(summary: RunSummary, page: Path | None) -> list[str]:
 
 
 def _best_model(summary: RunSummary) -> list[str]:
+    """Return the lines about the best model: its file, its value, and caveats about it."""
     if summary.best is None or summary.main_metric is None:
         return []
     run_dir = Path(summary.run_dir)
@@ -269,10 +271,10 @@ def _worker_warnings(logs: Path) -> list[str]:
             "test metrics are misleading"
         )
 
-    of_tasks = worker_logs.find_task_warnings(logs)
-    warnings += [f"{worker}: {printable(text)}" for worker, text in of_tasks[:_SEVERAL]]
-    if len(of_tasks) > _SEVERAL:
-        warnings.append(f"{len(of_tasks) - _SEVERAL} more are in {short(logs)}/")
+    task_warnings = worker_logs.find_task_warnings(logs)
+    warnings += [f"{worker}: {printable(text)}" for worker, text in task_warnings[:_SEVERAL]]
+    if len(task_warnings) > _SEVERAL:
+        warnings.append(f"{len(task_warnings) - _SEVERAL} more are in {short(logs)}/")
     return [f"  Warning {warning}" for warning in warnings]
 
 

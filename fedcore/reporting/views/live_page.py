@@ -61,10 +61,10 @@ if TYPE_CHECKING:
 
     from fedcore.engine.engine import Engine
 
-_PACE_SECONDS = 1.0
-_CACHE_SECONDS = 0.9 * _PACE_SECONDS
-"""A little shorter than the pace, so that a viewer that wakes on time gets new content."""
-_STILL_SECONDS = 5.0
+_SEND_INTERVAL_SECONDS = 1.0
+_CACHE_SECONDS = 0.9 * _SEND_INTERVAL_SECONDS
+"""A little shorter than that interval, so that a viewer that wakes on time gets new content."""
+_IDLE_PAUSE_SECONDS = 5.0
 """Pause between messages while nothing happens, so that an open page adds little load to an idle
 coordinator."""
 _PART_SECONDS = 0.5
@@ -92,6 +92,7 @@ class LivePage:
     """
 
     def __init__(self, engine: Engine, job: str, run_dir: Path, namespace: str = "") -> None:
+        """Start without any events, and read the page's HTML."""
         spec = engine.spec
         self._engine = engine
         self._job = job
@@ -103,8 +104,8 @@ class LivePage:
         self._names = SiteNames()
         self._evaluations: dict[int, Mapping[str, float]] = {}
         self._trained: dict[int, Mapping[str, float]] = {}
-        self._evaluated: VersionEvaluated | None = None
-        self._metrics: list[dict[str, Any]] = []
+        self._last_evaluation: VersionEvaluated | None = None
+        self._cached_charts: list[dict[str, Any]] = []
         """Derived lazily from the above when a viewer needs it; cleared when new data arrives."""
         self._sites: list[SiteEvaluated] = []
         self._rounds: deque[RoundClosed] = deque(maxlen=_SHOWN_ROUNDS)
@@ -112,10 +113,10 @@ class LivePage:
         self._started: datetime | None = None
         self._finished: RunFinished | None = None
         self._content: dict[str, Any] = {}
-        self._made_at = -math.inf
+        self._content_made_at = -math.inf
         self._viewers: set[asyncio.Future[None]] = set()
         """One future per viewer, resolved when the job ends."""
-        self._waiting: set[asyncio.Future[None]] = set()
+        self._event_waiters: set[asyncio.Future[None]] = set()
         """Futures that are resolved on the next event."""
         self._outcome_sent = asyncio.Event()
         """Set once a viewer has received the job's outcome."""
@@ -131,11 +132,14 @@ class LivePage:
         """Handle a job event or a notice from the supervisor."""
         self._state.feed(event)
         event = self._names.apply(event)
-        _resolve_all(self._waiting)
+        # Wake up the viewers that are waiting for a change.
+        _resolve_all(self._event_waiters)
+        # Sent tasks and accepted updates are by far the most common events, and need no further
+        # work.
         if isinstance(event, TaskSent) or (
             isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED
         ):
-            return  # by far the most common case
+            return
         match event:
             case RunStarted():
                 self._started = self._started or event.time
@@ -143,8 +147,8 @@ class LivePage:
                 self._close_round(event)
             case VersionEvaluated():
                 self._evaluations[event.version] = event.metrics
-                self._evaluated = event
-                self._metrics = []
+                self._last_evaluation = event
+                self._cached_charts = []  # `content` builds them again
             case SiteEvaluated():
                 self._sites.append(event)
             case RunFinished():
@@ -167,7 +171,7 @@ class LivePage:
             metrics.setdefault("loss", event.train_loss)
         if metrics:
             self._trained[event.round] = metrics
-            self._metrics = []
+            self._cached_charts = []
 
     async def page(self, _request: web.Request) -> web.Response:
         """Serve ``/``."""
@@ -188,9 +192,9 @@ class LivePage:
         return response
 
     async def changes(self) -> AsyncGenerator[bytes]:
-        """Yield the job's state, then its changes at most once a second.
+        """Yield server-sent events for one viewer: the whole content, then the parts that change.
 
-        The end of the job is sent immediately.
+        Changes are sent at most once a second, but the end of the job is sent immediately.
         """
         sent: dict[str, Any] = {}
         loop = asyncio.get_running_loop()
@@ -211,16 +215,18 @@ class LivePage:
                 sent = content
                 if has_ended:
                     self._outcome_sent.set()
-                    await loop.create_future()  # until the connection is closed
+                    # Nothing more will change. Wait on a future that is never resolved, until the
+                    # connection is closed.
+                    await loop.create_future()
 
                 # Wait for the next event, but not for long, because the page shows running times.
                 next_event = loop.create_future()
-                self._waiting.add(next_event)
-                await asyncio.wait([next_event], timeout=_STILL_SECONDS)
-                self._waiting.discard(next_event)
+                self._event_waiters.add(next_event)
+                await asyncio.wait([next_event], timeout=_IDLE_PAUSE_SECONDS)
+                self._event_waiters.discard(next_event)
 
-                # Keep to the pace, unless the job ends.
-                pause = max(self._made_at + _PACE_SECONDS - loop.time(), 0)
+                # Wait for the rest of the interval between two messages, unless the job ends first.
+                pause = max(self._content_made_at + _SEND_INTERVAL_SECONDS - loop.time(), 0)
                 await asyncio.wait([job_end], timeout=pause)
         finally:
             self._viewers.discard(job_end)
@@ -231,11 +237,11 @@ class LivePage:
         It is cached for a second, or until the job ends.
         """
         clock = asyncio.get_running_loop().time()
-        is_stale = clock >= self._made_at + _CACHE_SECONDS
+        is_stale = clock >= self._content_made_at + _CACHE_SECONDS
         lacks_end = self._finished is not None and not self._content.get("end")
         if is_stale or lacks_end:
             self._content = self.content(datetime.now(UTC), clock)
-            self._made_at = clock
+            self._content_made_at = clock
         return self._content
 
     async def part(self) -> None:
@@ -258,9 +264,10 @@ class LivePage:
         else:
             progress = []
             problems = state.site_notes()
-        if not self._metrics:
+        # The charts are cached, and the cache is cleared whenever new metrics arrive.
+        if not self._cached_charts:
             charts = [*self._evaluation_charts(), *self._training_charts()]
-            self._metrics = charts[:_SHOWN_METRICS]
+            self._cached_charts = charts[:_SHOWN_METRICS]
         completed_rounds = [event for event in self._rounds if event.outcome is not Outcome.ABORTED]
         shown = state.shown(_SHOWN_WORKERS, now)
         hidden = len(state.workers) - len(shown)
@@ -273,18 +280,19 @@ class LivePage:
             "progress": [text for text in progress if text],
             "end": self._end(),
             "problems": problems,
-            "metrics": self._metrics,
+            "metrics": self._cached_charts,
             "sites": self._comparison(),
             "rounds": [_round_row(event) for event in completed_rounds],
             "workers": [_worker_row(worker, now, state.completed) for worker in shown],
             "more": f"and {hidden} more" if hidden else "",
-            # A supervisor's notices come later than the coordinator's events.
+            # Sort by time, newest first, because a supervisor's notices can arrive out of order
+            # with the coordinator's events.
             "messages": sorted(self._messages, reverse=True),
         }
 
     def _evaluation_charts(self) -> Iterator[dict[str, Any]]:
         """Yield a chart for each metric of the last evaluation, the main metric first."""
-        event = self._evaluated
+        event = self._last_evaluation
         if event is None:
             return
         main = self._state.main_metric
@@ -313,7 +321,7 @@ class LivePage:
         """Return the first table of the results by site, once the job has ended."""
         if self._finished is None:
             return None
-        final = self._evaluated
+        final = self._last_evaluation
         results = with_global_result(self._sites, final)
         if final is None:
             tables = comparison_tables(results, None, None)
@@ -388,9 +396,9 @@ def _resolve_all(futures: set[asyncio.Future[None]]) -> None:
 def _chart(
     label: str, name: str, by_round: Mapping[int, Mapping[str, float]], note: str, best: int | None
 ) -> dict[str, Any]:
-    """Return the chart of a metric.
+    """Return the chart of the metric ``name``, with the title ``label``.
 
-    The point of the round ``best`` is marked, and kept when the others are thinned out.
+    A long curve is thinned out. The point of the round ``best`` is always kept, and is marked.
     """
     values = {
         number: metrics[name] for number, metrics in sorted(by_round.items()) if name in metrics

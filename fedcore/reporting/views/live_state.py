@@ -195,9 +195,9 @@ class LiveState:
     _openings: deque[RoundOpened] = field(
         default_factory=lambda: deque(maxlen=_REMEMBERED_ROUNDS + 1)
     )
-    _share: float = 0.0
+    _trained_fraction: float = 0.0
     """Fraction of the current round's simulated clients that have finished training."""
-    _first_pace: float | None = None
+    _extrapolated_round_seconds: float | None = None
     """Round duration in seconds, extrapolated from that fraction."""
     _participants: set[str] = field(default_factory=set)
     _counted: set[str] = field(default_factory=set)
@@ -237,6 +237,7 @@ class LiveState:
         """Update the state with the next event."""
         name = getattr(event, "worker", None)
         if name is None:
+            # The event is not about a worker. Each handler ignores the events of the other.
             self._feed_job(event)
             self._feed_round(event)
             return
@@ -296,8 +297,10 @@ class LiveState:
             case RoundDeadlineMissed():
                 self.deadlines_missed += 1
             case RoundProgressed() if self.opened is not None and event.done:
-                self._share = event.done
-                self._first_pace = (event.time - self.opened).total_seconds() / event.done
+                # `done` is the fraction of the round's simulated clients that have finished.
+                self._trained_fraction = event.done
+                elapsed_seconds = (event.time - self.opened).total_seconds()
+                self._extrapolated_round_seconds = elapsed_seconds / event.done
             case ProgressMade() if self.opened is not None:
                 self.accepted = event.accepted
             case RoundClosed():
@@ -343,7 +346,8 @@ class LiveState:
                 worker.change(self.registered, "")
             case WorkerLost():
                 worker.is_absent = True
-                if not worker.is_lost:  # otherwise its note already has the exact cause
+                # A worker that is already shown as lost keeps its note, which has the exact cause.
+                if not worker.is_lost:
                     worker.since = event.time
                     worker.change(WorkerState.LOST, f"silent for {event.silent_s:.0f} s")
             case WorkerLeft():
@@ -359,7 +363,7 @@ class LiveState:
         if self.opened is None:
             return float(self.completed)
         updates = min(self.accepted / self.required, 1.0) if self.required else 0.0
-        return self.completed + max(updates, self._share)
+        return self.completed + max(updates, self._trained_fraction)
 
     def progress(self, now: datetime) -> str:
         """Describe the progress of the current round, or what the job is doing between rounds."""
@@ -395,7 +399,7 @@ class LiveState:
     def problems(self, now: datetime, *, absent: bool = True) -> Iterator[str]:
         """Yield a sentence for each problem that blocks or slows down a running job.
 
-        Without ``absent``, there is none about missing workers.
+        If ``absent`` is false, missing workers are not reported.
         """
         warning = self.warning(now)
         if warning:
@@ -444,20 +448,23 @@ class LiveState:
 
         None until two rounds have completed or the first one reports its progress.
         """
-        pace = self._first_pace
+        seconds_per_round = self._extrapolated_round_seconds
         if len(self._openings) > 1:
             oldest = self._openings[0]
             newest = self._openings[-1]
-            # On a cluster, the start of some rounds is missed.
+            # Use the round numbers, because on a cluster, the view misses the opening of some
+            # rounds.
             rounds_between = max(newest.round - oldest.round, 1)
-            pace = (newest.time - oldest.time).total_seconds() / rounds_between
-        if pace is None or self.status == _ENDED:
+            seconds_per_round = (newest.time - oldest.time).total_seconds() / rounds_between
+        if seconds_per_round is None or self.status == _ENDED:
             return None
         rounds_left = self.rounds - self.round + 1  # including the current one
         spent_on_current = (now - self._openings[-1].time).total_seconds()
-        return max(rounds_left * pace - spent_on_current, 0.0)
+        return max(rounds_left * seconds_per_round - spent_on_current, 0.0)
 
     def _open_round(self, event: RoundOpened) -> None:
+        """Start showing a round, and reset everything that is counted per round."""
+        # A round that is opened again keeps its first opening for the estimate of the time left.
         if event.round != self.round:
             self._openings.append(event)
         self.round = event.round
@@ -465,10 +472,12 @@ class LiveState:
         self.required = event.required
         self.accepted = 0
         self.deadlines_missed = 0
-        self._share = 0.0
+        self._trained_fraction = 0.0
         self._participants = set()
         self._counted = set()
         self.status = ""
+        # The state IN means that a worker's update was counted, which applied to the previous
+        # round.
         for worker in self.workers.values():
             if worker.state is WorkerState.IN:
                 worker.state = WorkerState.IDLE
@@ -479,13 +488,16 @@ class LiveState:
         self.metrics_version = event.version
         self.best_version = event.best_version
 
-        # Keep the curve if only this evaluation lacks its metric.
+        # If the main metric has not changed but is missing from this evaluation, leave its curve as
+        # it is, instead of switching to another metric.
         has_same_main_metric = event.main_metric in {None, self.main_metric}
-        if self.main_values and has_same_main_metric and self.main_metric not in self.metrics:
+        lacks_main_metric = self.main_metric not in self.metrics
+        if self.main_values and has_same_main_metric and lacks_main_metric:
             return
         name = leading_metric(self.metrics, event.main_metric or self.main_metric)
         if name is None:
             return
+        # A different metric starts a new curve.
         if name != self.main_metric:
             self.main_metric = name
             self.main_values = {}
@@ -535,6 +547,7 @@ def _feed_process(event: Event, worker: WorkerStatus) -> None:
             worker.change(WorkerState.WAITING, note)
         case WorkerWaiting():
             worker.change(WorkerState.WAITING, f"{event.reason}: {event.message}")
+        # The exit of an earlier attempt is ignored once a later attempt has registered.
         case WorkerExited() if event.attempt >= worker.attempt:
             worker.since = event.time
             worker.change(WorkerState.EXITED, describe_exit(event))

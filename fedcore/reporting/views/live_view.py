@@ -104,7 +104,7 @@ class LiveView:
 
 
 def render(state: LiveState, header: str, now: datetime, width: int) -> RenderableType:
-    """Draw a state."""
+    """Draw the whole view: the header, the progress, the metrics, warnings and the workers."""
     lines: list[RenderableType] = [
         Text(header, style="bold", overflow="ellipsis", no_wrap=True),
         _progress(state, now, width),
@@ -163,11 +163,13 @@ def _workers(state: LiveState, now: datetime, width: int) -> RenderableType:
     longest_site = max((len(worker.site) for worker in shown), default=0)
     name_width = max(longest_site, _MIN_NAME_WIDTH)
     table = Table.grid(padding=(0, 2))
+    # Each column of workers takes two columns of the table.
     for _ in range(columns):
         table.add_column(no_wrap=True)
         table.add_column()
     for row in range(height):
         cells: list[Text] = []
+        # The columns are filled from top to bottom, so neighbors in a row are `height` apart.
         for worker in shown[row::height]:
             cells += _worker(worker, now, name_width)
         table.add_row(*cells)

@@ -52,7 +52,7 @@ _IMPORTANT = {
     "site_reported",
     "clients_unbatched",
 }
-_SHOWN = {
+_KEYS_BY_EVENT = {
     "run_started": ("job", "workers", "required", "rounds", "page"),
     "job_status": ("phase", "reason", "message"),
     "round_closed": (
@@ -72,7 +72,7 @@ _SHOWN = {
 """Fields that a text line shows; ``metrics`` stands for the first few of them by name. Other events
 show all."""
 _FEW = 6
-_HIDDEN = frozenset({"time", "seq", "resume", "event"})
+_HIDDEN_KEYS = frozenset({"time", "seq", "resume", "event"})
 
 
 class PlainView:
@@ -159,10 +159,11 @@ def line(event: Mapping[str, Any], rounds: int) -> str:
     kind = event["event"]
     local_time = datetime.fromisoformat(event["time"]).astimezone()
     parts = [f"{local_time:%H:%M:%S}", kind]
-    keys = _SHOWN.get(kind) or [key for key in event if key not in _HIDDEN]
+    # Some kinds of events have a fixed selection of keys. The others show nearly all their keys.
+    keys = _KEYS_BY_EVENT.get(kind) or [key for key in event if key not in _HIDDEN_KEYS]
     for key in keys:
         value = event.get(key)
-        if key == "metrics" and kind in _SHOWN:
+        if key == "metrics" and kind in _KEYS_BY_EVENT:
             parts += _metric_fields(value or {}, "")
             parts += _metric_fields(event.get("train_metrics") or {}, TRAIN_PREFIX)
         elif value in (None, "", [], {}):

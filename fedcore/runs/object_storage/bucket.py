@@ -132,13 +132,11 @@ class Bucket:
         self._retry(lambda: obstore.put(self._store, key, content, use_multipart=False))
 
     def replace(self, key: str, content: bytes | Path, tag: str | None) -> str | None:
-        """Write an object if it still has this ETag, or with None if it does not exist yet.
+        """Write an object if its ETag is still ``tag``. Return the new ETag, or None if refused.
 
-        Return the new ETag, or None if refused.
-
-        A refusal may also mean that an earlier try has succeeded and its response was lost. A file
-        of more than 5 GB is written unconditionally, because obstore has no conditional multipart
-        upload.
+        If ``tag`` is None, the object must not exist yet. A refusal may also mean that an earlier
+        try has succeeded and its response was lost. A file of more than 5 GB is written
+        unconditionally, because obstore has no conditional multipart upload.
         """
         store = self._store
         mode: PutMode = "create" if tag is None else {"e_tag": tag}
@@ -189,7 +187,8 @@ class Bucket:
                 "so two coordinators could overwrite each other's checkpoints; upgrade it, or "
                 "use another store"
             )
-        # The credentials work, so a later denial is most likely one that has just expired.
+        # The credentials have worked, so a later denial most likely means that they have just
+        # expired. From now on, retry denied requests like other transient errors.
         self._transient += _DENIED
 
     def _retry(self, request: Callable[[], Reply]) -> Reply:

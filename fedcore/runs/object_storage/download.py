@@ -99,6 +99,7 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
     OSError
         The directory cannot be written.
     """
+    # Remove the files that are generated from others, and those that the manifest does not list.
     generated = [run_dir / MODEL, run_dir / BEST_MODEL, *(run_dir / VERSIONS).glob("*.step")]
     unlisted = [run_dir / name for name in stored_files(run_dir) if name not in manifest.files]
     for path in generated + unlisted:
@@ -113,15 +114,15 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
     for name in damaged:
         if entry_of(name) in {SUMMARY, RESULTS}:
             (run_dir / name).unlink()
-    in_checkpoints = [url for name, url in damaged.items() if entry_of(name) == VERSIONS]
+    damaged_checkpoint_urls = [url for name, url in damaged.items() if entry_of(name) == VERSIONS]
 
     # No coordinator will generate the tables and models of a run that has ended.
-    if (run_dir / SUMMARY).exists() and not in_checkpoints:
+    if (run_dir / SUMMARY).exists() and not damaged_checkpoint_urls:
         rebuild_tables(run_dir)
         publish_newest_version(run_dir)
         summary = RunSummary.from_json(json.loads((run_dir / SUMMARY).read_bytes()))
         publish_best_version(run_dir, summary)
-    return in_checkpoints
+    return damaged_checkpoint_urls
 
 
 def _restore_files(bucket: Bucket, manifest: Manifest, run_dir: Path) -> dict[str, str]:
@@ -132,7 +133,9 @@ def _restore_files(bucket: Bucket, manifest: Manifest, run_dir: Path) -> dict[st
         path = run_dir / name
         if _is_up_to_date(path, parts, may_be_longer=name == LEDGER):
             pass
-        elif parts and parts in restored:  # a retained version has the parts of its checkpoint
+        # A file with the same parts has been restored already, so link to it. This is the case for
+        # a retained version and its checkpoint.
+        elif parts and parts in restored:
             path.parent.mkdir(exist_ok=True)
             link_or_copy(restored[parts], path)
         else:
@@ -178,7 +181,8 @@ def download_run(url: str, folder: Path, *, models: bool) -> Manifest:
         if not damaged:
             return manifest
 
-        # If the coordinator has committed in the meantime, it may have pruned the part: start over.
+        # A running coordinator may have deleted a part after replacing the manifest. If the
+        # manifest is unchanged, the damage is real. Otherwise, start over with the new manifest.
         latest, _ = Manifest.read(bucket)
         if latest.files == manifest.files:
             raise BucketError(f"{damaged[0]} is missing or damaged")
@@ -200,6 +204,8 @@ def _download_all(
 def _download_models(bucket: Bucket, manifest: Manifest, folder: Path) -> list[str]:
     """Add the latest and the best model to a copy of a run. Return the URLs of damaged parts."""
     summary = summarize(read_events(folder / EVENTS), run_dir=folder)
+    # Choose the files to download: the newest checkpoint, and the weights of the best round, which
+    # are either among the recent versions or among the retained ones.
     state_name = newest_checkpoint_state(manifest)
     weights_name = state_name.replace(".json", ".safetensors")
     names = {state_name, weights_name} & manifest.files.keys()
@@ -210,7 +216,8 @@ def _download_models(bucket: Bucket, manifest: Manifest, folder: Path) -> list[s
                 names.add(name)
                 break
 
-    # The models are published in a temporary run directory, so that the copy has no checkpoints.
+    # Download the checkpoints to a temporary run directory and generate the model files there. Only
+    # the model files are moved to the copy.
     with TemporaryDirectory(dir=folder) as temporary:
         checkpoints = Path(temporary)
         damaged = _download_all(bucket, manifest, names, checkpoints)

@@ -133,6 +133,7 @@ class WorkingCopy:
     """
 
     def __init__(self, bucket: Bucket, run_dir: Path) -> None:
+        """Start with an empty manifest. Nothing is read from the bucket until `take_over`."""
         self.bucket = bucket
         self.manifest = Manifest()
         """The last one that this process has committed."""
@@ -161,9 +162,11 @@ class WorkingCopy:
         """Become the only writer of the location, and make the run directory equal to the bucket.
 
         If the location is empty, the directory stays as it is, so the first commit moves a local
-        run to the bucket. If it belongs to another job, nothing is changed and its coordinator
-        keeps running. Nor does a pod that starts late, on a node that was cut off, take over from a
-        later ``attempt``; see `Manifest`.
+        run to the bucket. If the location belongs to another job, nothing is changed and that job's
+        coordinator keeps running.
+
+        On a cluster, ``attempt`` is the job's UID and the attempt of this coordinator. A pod
+        that starts late, on a node that was cut off, does not take over from a later attempt.
 
         A job on a cluster may continue its own run with other ``code``, but not the run of an
         earlier job. Nor may it take over an earlier job's run that has succeeded, unless it adds
@@ -194,13 +197,17 @@ class WorkingCopy:
                     "without writing to it"
                 )
 
-            # The checks are only repeated if the run, its job or its end has changed.
+            # Check that this job may continue the run, and repeat the check only if the run, its
+            # job file or its end has changed. The check takes time, in which the previous writer
+            # may commit, so the manifest is read again afterwards.
             run = (current.run_id, current.files.get(JOB), SUMMARY in current.files)
             if run != checked_run:
                 self._check_may_continue(job, attempt, code, current)
                 checked_run = run
-                continue  # that took time, in which the predecessor may have committed
+                continue
 
+            # Claim the location. The write is refused if the manifest has changed since it was
+            # read, and the loop then tries again.
             claimed = current.model_copy(
                 update={
                     "epoch": current.epoch + 1,
@@ -237,6 +244,8 @@ class WorkingCopy:
                 f"{code}); this job cannot continue it, so replace it with one that has another "
                 "prefix in spec.coordinator.checkpoint.url"
             )
+        # On a cluster, a job with another UID is a new job. It may take over the run only if it has
+        # rounds left to train.
         if attempt is not None:
             uid, _number = attempt
             if uid != current.uid:
@@ -285,7 +294,8 @@ class WorkingCopy:
             for name in needed & current.files.keys():
                 download_file(self.bucket, current.files[name], Path(folder, name))
             end = read_end(Path(folder))
-            # With another rule, it may stop again at once.
+            # A run that has stopped early may stop again at once, even if this job has another
+            # stopping rule.
             if end is not None and end.reason in EARLY_STOPS:
                 raise PrefixInUseError(
                     f"{url} contains a run of another job that has stopped early ({end.reason}); "
@@ -328,14 +338,19 @@ class WorkingCopy:
             pending = dict(uploads or {})
             checkpoint_uploads: dict[Fingerprint, FileUpload] = {}
             for name in stored_files(self._run_dir, scope):
+                # Only checkpoint files have an identity: they never change, so their fingerprint
+                # identifies their content.
                 identity = None
                 if entry_of(name) == VERSIONS:
                     identity = fingerprint(self._run_dir / name)
-                if identity in self._checkpoints:  # committed before, maybe under another name
+                # This checkpoint was committed before, maybe under another name, so reuse its
+                # parts.
+                if identity in self._checkpoints:
                     pending.setdefault(name, FileUpload(self._send, self._checkpoints[identity]))
                 elif identity in checkpoint_uploads:  # a hard link to a file of this commit
                     pending[name] = checkpoint_uploads[identity]
                 elif name not in pending:
+                    # A log that the caller has not listed is assumed to have only been appended to.
                     has_only_grown = name in LOGS and name not in entries
                     pending[name] = self._upload(name, has_only_grown=has_only_grown)
                 if identity is not None:
@@ -358,7 +373,11 @@ class WorkingCopy:
             self._pruning.submit(self._prune, before.keys - self.manifest.keys)
 
     def _upload(self, name: str, *, has_only_grown: bool) -> FileUpload:
-        """Start to upload a file, except for its beginning if that is already in the bucket."""
+        """Start to upload a file, reusing its leading parts that are already in the bucket.
+
+        ``has_only_grown`` says that the file was only appended to, so that all its committed parts
+        are reused without comparing them with the file.
+        """
         path = self._run_dir / name
         committed = self.manifest.files.get(name, ())
         with path.open("rb") as file:
@@ -366,17 +385,19 @@ class WorkingCopy:
             reused = list(committed if has_only_grown else leading_parts(path, committed))
             start = size_of(reused)
 
-            # A part ends with a line, so that its loss does not affect other lines.
+            # Upload a log only up to its last complete line, so that the loss of a part does not
+            # damage the lines of other parts.
             if name in LOGS:
                 file.seek(start)
                 added = file.read(end - start)
                 end = start + added.rfind(b"\n") + 1
 
-            # Merge short parts as a binary counter carries: a log of n commits has about log n
-            # parts, and is sent about log n times.
+            # The bytes from `start` to `end` will be sent. While the last reused part is small, and
+            # less than twice as long as these bytes, send it again together with them. This way, a
+            # log of n commits has about log n parts, and each byte is sent about log n times.
             while reused and start < end:
-                smallest_reused = min(2 * (end - start), PART_BYTES // 2)
-                if reused[-1].size_bytes >= smallest_reused:
+                min_reused_bytes = min(2 * (end - start), PART_BYTES // 2)
+                if reused[-1].size_bytes >= min_reused_bytes:
                     break
                 merged = reused.pop()
                 start -= merged.size_bytes
@@ -404,9 +425,12 @@ class WorkingCopy:
         for _ in range(_TRIES):
             tag = self.bucket.replace(MANIFEST, manifest.encode(), self._tag)
             if tag is None:
-                # A refusal may also be caused by a write of this process that only seemed to fail.
+                # The write was refused. Reading the manifest raises an error if another process has
+                # taken over. Otherwise, the cause is a write of this process that succeeded
+                # although it seemed to fail.
                 current, tag = self._read_own_manifest()
-                if current != manifest:  # it was an earlier write, so repeat this one on top of it
+                # If that was an earlier write, and not this one, try again with its ETag.
+                if current != manifest:
                     self._tag = tag
                     continue
             self.manifest = manifest
@@ -439,10 +463,12 @@ class WorkingCopy:
         names = [JOB, EVENTS, ROUNDS, UPDATES, *results, BEST_MODEL, MODEL, SUMMARY]
         remaining = [name for name in names if (self._run_dir / name).is_file()]
         with self._lock:
-            # Each pass copies files until one is refused. The last pass finds none remaining.
+            # Each pass copies files until the bucket refuses one. A final pass, in which no file
+            # remains, marks the manifest as published.
             for _ in range(_TRIES):
-                # The ETags are read before the manifest confirms the ownership, so they do not
-                # match anything that a successor publishes.
+                # Writing the manifest fails if a successor has taken over. The ETags are read
+                # before that write, so they cannot belong to a successor's files, and the
+                # conditional writes below never overwrite those.
                 tags = list(self._requests.map(self.bucket.tag, remaining))
                 self._write_manifest(published=not remaining)
                 if not remaining:

@@ -91,6 +91,7 @@ class _Delivery:
     """A tracker with its thread and queue."""
 
     def __init__(self, name: str, make: Maker, clock: Callable[[], float]) -> None:
+        """Prepare the queue and the thread. ``make`` creates the tracker later, in that thread."""
         self._name = name
         self._make = make
         self._clock = clock
@@ -167,6 +168,8 @@ class _Delivery:
             except BaseException as raised:  # noqa: BLE001 - a tracker must never affect the run
                 error = raised
             with self._changed:
+                # A call that took too long has already been counted as a failure while it was
+                # running.
                 was_counted = self._is_overdue
                 self._is_overdue = False
                 self._running_since = None
@@ -205,6 +208,7 @@ class _Delivery:
 
     def _count_failure(self, why: str) -> None:
         """Count a failure, and turn the tracker off after too many in a row."""
+        # The message is logged, so remove any credentials from it.
         why = _CREDENTIALS.sub("", why)
         self._errors += 1
         self._consecutive_failures += 1

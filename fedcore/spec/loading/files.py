@@ -94,11 +94,13 @@ def load_settings(path: Path, kind: type[Settings]) -> Settings:
         draft.problems += error.problems
     except ValidationError as error:
         for details in error.errors():
+            # pydantic adds the step "[key]" if the error is about a key of a mapping.
             field = tuple(step for step in details["loc"] if step != "[key]")
             draft.add(field, validation_message(details))
     else:
         if not draft.problems:
             return settings
+    # The exception is created only because it sorts the problems.
     in_file_order = InvalidJobError(draft.problems).problems
     raise ValueError("; ".join(map(str, in_file_order)))
 

@@ -57,12 +57,16 @@ def _parse_value(draft: Draft, text: str, path: FieldPath, source: str) -> Any:
 
 
 def _set_value(draft: Draft, path: FieldPath, value: Any) -> str | None:
-    """Set a value, creating mappings and lists on the way. Return what prevents that, or None."""
+    """Set the value at a path in the draft, creating missing mappings and lists on the way.
+
+    Return None on success, and otherwise the reason why the value cannot be set.
+    """
     if draft.data is None:
         draft.data = {}
     container: Any = draft.data
     for depth, step in enumerate(path):
-        # Make room for the step. A list can grow by one item.
+        # Make sure that the container has an entry for this step, which is None if it is new. A
+        # list can only grow by one item at its end.
         container_name = show_field(path[:depth]) or "the job"
         if isinstance(container, list):
             if not isinstance(step, int) or step > len(container):
@@ -76,7 +80,8 @@ def _set_value(draft: Draft, path: FieldPath, value: Any) -> str | None:
         else:
             return f"{container_name} is not a mapping"
 
-        # Put the value there, or the container that the next step needs.
+        # The last step gets the value. An earlier step that is still None gets the kind of
+        # container that the next step needs.
         if depth == len(path) - 1:
             container[step] = value
         elif container[step] is None:

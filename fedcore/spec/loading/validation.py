@@ -88,6 +88,7 @@ def _check_is_job(draft: Draft) -> None:
         shown = "a list" if isinstance(data, list) else show_value(data)
         raise invalid_file(draft.source, f"{shown} is not a job; {hint}", draft.location(()).line)
 
+    # Find the field to report. If both are wrong, only the kind is reported.
     is_other_kind = data.get("kind") != KIND
     is_other_version = data.get("apiVersion") != API_VERSION
     if is_other_kind:

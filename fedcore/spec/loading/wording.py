@@ -80,6 +80,7 @@ def _explain_value(error: ErrorDetails, expected: schema.Schema, text: str | Non
 
 
 def _describe_wrong_type(value: Any, expected: schema.Schema, text: str | None) -> str:
+    """Say what a value of the wrong type is instead. ``text`` is how it was written in the file."""
     if value is None:
         return "empty"
     if isinstance(value, dict):

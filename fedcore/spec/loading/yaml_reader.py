@@ -95,6 +95,8 @@ def compose(text: str, source: str) -> yaml.Node | None:
     if len(jobs) == 1:
         return jobs[0]
 
+    # There are several jobs or none. The error points to the second job, or else to the second
+    # document.
     if jobs:
         problem = f"{len(jobs)} of {len(documents)} documents are a {KIND}"
         second = jobs[1]
@@ -163,7 +165,10 @@ class NodeReader:
         self._value_count = 0
 
     def read(self, node: yaml.Node, path: FieldPath, name_node: yaml.Node | None = None) -> Any:
-        """Return the value of a node. Errors point to the line of the field's name, if it has one.
+        """Return the value of a node, and record in the draft where it was written.
+
+        ``name_node`` is the key under which a mapping holds the node. If it is given, errors point
+        to its line.
 
         Raises
         ------
@@ -173,7 +178,8 @@ class NodeReader:
         text = node.value if isinstance(node, yaml.ScalarNode) else None
         location = self._locate(name_node or node, text)
 
-        # An alias that contains itself is endless, which the length of the path reveals.
+        # Aliases can expand a small file to a huge number of values. An alias that contains itself
+        # expands without end, which shows as a path that is too long.
         self._value_count += 1
         if self._value_count > _MAX_VALUES or len(path) > 2 * _MAX_DEPTH:
             message = f"aliases (*name) expand to more than {_MAX_VALUES} values"
@@ -190,6 +196,7 @@ class NodeReader:
         return [self.read(item, (*path, position)) for position, item in enumerate(node.value)]
 
     def _read_mapping(self, node: yaml.MappingNode, path: FieldPath) -> dict[str, Any]:
+        """Return the values of a mapping by name. A repeated name is an error, and is skipped."""
         mapping: dict[str, Any] = {}
         for name_node, value_node in node.value:
             name = self._read_name(name_node, path)
@@ -199,7 +206,8 @@ class NodeReader:
             if name not in mapping:
                 mapping[name] = self.read(value_node, field, name_node)
                 continue
-            # The field is not marked as broken, so that its first value is still validated.
+            # The name is a duplicate. Append the problem directly, because `Draft.add` would mark
+            # the field as broken, and its first value should still be validated.
             location = self._locate(name_node)
             message = f"duplicate field, first on line {self._draft.locations[field].line}"
             self._draft.problems.append(

@@ -36,6 +36,8 @@ def dump_job(job: FederatedJob, *, defaults: bool = True) -> str:
         exclude_defaults=not defaults,
         exclude={"status"},
     )
+    # Remove the default of `tls` again. If the job sets nothing in `security`, remove that whole
+    # section.
     if defaults and "security" not in job.spec.model_fields_set:
         del data["spec"]["security"]
     elif defaults and "tls" not in job.spec.security.model_fields_set:

@@ -57,6 +57,7 @@ class Evaluation(Model):
 
     @model_validator(mode="after")
     def _check_fields(self) -> Self:
+        """Check that each field that is set also has the fields on which it depends."""
         if self.metric is None:
             for field in ("mode", "target", "patience"):
                 if getattr(self, field) is not None:

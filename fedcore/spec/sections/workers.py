@@ -278,11 +278,14 @@ class Workers(Model):
 
     @model_validator(mode="after")
     def _check_evaluators(self) -> Self:
+        """Check that the evaluators fit into the replicas, and that no site has both roles."""
         if self.evaluators > self.replicas:
             raise broken_rule(
                 "evaluators",
                 f"{self.evaluators} is above replicas ({self.replicas}), which includes them",
             )
+        # A slot is a worker's index. The trainers have the lowest indexes, and the evaluators the
+        # rest.
         evaluator_slots = range(self.trainers, self.replicas)
         for site in self.sites:
             trains = min(site.slots) < self.trainers
