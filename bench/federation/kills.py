@@ -23,7 +23,7 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from bench.federation.processes import HUB, LocalFederation, write_project
-from fedcore.federation.hub.snapshot import add_job
+from fedcore.federation.hub.add_job import add_job
 from fedcore.protocol.events import (
     CheckpointWritten,
     ModelDelivered,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore.analyses.statistics.releases import ReleaseLog
+from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.tables.categories import as_text
 from fedcore.tasks.errors import TaskSetupError
 

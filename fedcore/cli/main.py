@@ -1051,7 +1051,7 @@ def unpack(
     index: Annotated[str, typer.Option(help="URL of the package index.")] = "",
 ) -> None:
     """Prepare a job's project in a pod, then run a command."""
-    from fedcore.shipping.start import start
+    from fedcore.shipping.unpack import start
 
     start(command, parts, sha256, into, requirements=requirement or (), index=index)
 

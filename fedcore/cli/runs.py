@@ -22,6 +22,7 @@ from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, JOB, LOGS
 from fedcore.reporting.caveats import describe_caveats
+from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.explanations import ASK_SITES, WORKER_LOGS, Sentences, span
 from fedcore.reporting.views.final_message import (
     describe_best,
@@ -32,7 +33,6 @@ from fedcore.reporting.views.final_message import (
 )
 from fedcore.reporting.views.live_state import LiveState
 from fedcore.reporting.views.terminal import align, wrapped
-from fedcore.reporting.wording import describe_progress
 from fedcore.reporting.write_report import newest_run, read_summary
 from fedcore.runs.event_reader import read_events
 from fedcore.runs.locks import find_process

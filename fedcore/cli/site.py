@@ -486,7 +486,7 @@ def unit(
     It keeps the proxy, path and certificate settings of this shell. Any with a password go into a
     file in the state directory that only you can read.
     """
-    from fedcore.federation.site.unit import make_unit
+    from fedcore.federation.site.systemd_unit import make_unit
     from fedcore.supervision.processes import COMMAND
 
     with _reporting():
@@ -569,7 +569,7 @@ def _settings(
 def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
     """List the jobs that are offered to this site, and their states."""
     from fedcore._util.text import printable
-    from fedcore.federation.site.releases import pending_releases
+    from fedcore.federation.site.pending_releases import pending_releases
 
     with _steward(state_dir) as steward:
         site, problem = steward.site(), steward.store.find_write_problem()
@@ -868,7 +868,7 @@ def release(
     """
     from fedcore._util.text import printable
     from fedcore.cli.stats import describe
-    from fedcore.federation.site.releases import pending_releases
+    from fedcore.federation.site.pending_releases import pending_releases
 
     with _reporting():
         found = [

@@ -1,8 +1,8 @@
 """The coordinator process: everything with I/O around `fedcore.engine`.
 
 `main` is the entry point. `opening` builds the parts from the run directory, and `serving` runs
-them; `monitoring` has the routes for operators. Read `runtime` first: it feeds inputs to the engine
-and carries out the effects.
+them; `status_endpoint` has the routes for operators. Read `runtime` first: it feeds inputs to the
+engine and carries out the effects.
 
 A worker's request arrives through `server`, and `api` turns it into an input. `reply_plan` says how
 the replies of a round are checked and reduced, and `aggregator` computes each new global model.

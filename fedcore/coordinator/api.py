@@ -31,7 +31,7 @@ from fedcore.coordinator.server.application import (
     UploadRefusal,
 )
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload, UploadIdentity
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.protocol.auth.keys import SITE, Challenger
 from fedcore.protocol.auth.tokens import read_token
 from fedcore.protocol.causes import Departure

@@ -22,9 +22,9 @@ from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from fedcore.engine.checkpoint import EngineState
     from fedcore.engine.feature import Feature
     from fedcore.engine.round_protocol import RoundProtocol
+    from fedcore.engine.saved_state import EngineState
     from fedcore.privacy.client_level.curator import Curator
     from fedcore.privacy.secure_aggregation.exchange import HeldSum
     from fedcore.protocol.events import VersionEvaluated

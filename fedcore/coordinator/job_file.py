@@ -18,7 +18,7 @@ from pydantic import BaseModel, BeforeValidator, Field, ValidationError
 
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.process.log import log_event
-from fedcore.engine.messages import ChangeSpec, EndJob, GiveUpWorker, Input, ReviveWorker
+from fedcore.engine.inputs_and_effects import ChangeSpec, EndJob, GiveUpWorker, Input, ReviveWorker
 from fedcore.protocol.events import WorkerExited, WorkerGaveUp  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec import API_VERSION, KIND, FederatedJob

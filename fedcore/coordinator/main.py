@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore.coordinator.errors import StartupError, UnwritableError
+from fedcore.coordinator.input_files import read_certificate
 from fedcore.coordinator.serving import Coordinator
-from fedcore.coordinator.startup import read_certificate
 from fedcore.http_server.limits import raise_file_limit
 from fedcore.protocol.progress import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import PREFIX_IN_USE, EndReason
@@ -29,8 +29,8 @@ from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
     from fedcore.coordinator.config import CoordinatorOptions
-    from fedcore.coordinator.monitoring import MakeView
     from fedcore.coordinator.sites import MakeSiteService
+    from fedcore.coordinator.status_endpoint import MakeView
 
 
 EXIT_FAILED = 1

@@ -15,17 +15,17 @@ from fedcore._util.files.sync import write_atomically
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.assembly import build_engine
 from fedcore.coordinator.errors import StartupError, UnwritableError
+from fedcore.coordinator.input_files import open_curator, open_initial
 from fedcore.coordinator.metrics.counters import Counters
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
 from fedcore.coordinator.result import ResultWriter, repeat_end
 from fedcore.coordinator.runtime import Runtime
-from fedcore.coordinator.startup import open_curator, open_initial
 from fedcore.coordinator.storage.recovery import append_missing_events, recover
 from fedcore.coordinator.storage.run_storage import RunStorage
 from fedcore.coordinator.storage.spool import Spool
 from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
-from fedcore.engine.checkpoint import EngineState
-from fedcore.engine.messages import JobEnd
+from fedcore.engine.inputs_and_effects import JobEnd
+from fedcore.engine.saved_state import EngineState
 from fedcore.protocol.auth.tokens import read_or_create_key
 from fedcore.protocol.events import (
     CodeChanged,
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
-    from fedcore.coordinator.monitoring import OptionalView
+    from fedcore.coordinator.status_endpoint import OptionalView
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.recovery import Recovery

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.process.log import log_event
-from fedcore.engine.messages import JobEnd
+from fedcore.engine.inputs_and_effects import JobEnd
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
 from fedcore.runs.directory import write_json

@@ -18,10 +18,10 @@ from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.assembly import model_selection
 from fedcore.coordinator.errors import StrategyFailedError
-from fedcore.coordinator.startup import copy_with_layout, merge_layouts
+from fedcore.coordinator.input_files import copy_with_layout, merge_layouts
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.coordinator.strategy import StrategyAggregator
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
 from fedcore.protocol.events import (

@@ -4,8 +4,8 @@ The engine is a state machine without I/O, clock or randomness. It takes an inpu
 time, and returns effects that `fedcore.coordinator` carries out, so a whole job can be tested in
 one process.
 
-Read `messages` for the inputs and effects, `state` for the stages of a job, and then `engine`.
-Optional behavior plugs in through `feature`, `round_protocol` and `exchange`.
+Read `inputs_and_effects` for the inputs and effects, `state` for the stages of a job, and then
+`engine`. Optional behavior plugs in through `feature`, `round_protocol` and `exchange`.
 
 Three terms recur. An *order* is the message that gives a worker its next task, and a *report* is
 the worker's answer. The *base* of a round is the global model that its workers start from.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, assert_never
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.evaluators import Evaluators
 from fedcore.engine.feature import features_for
 from fedcore.engine.final_tasks import FinalTasks

@@ -14,14 +14,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedcore._util.text import count
-from fedcore.engine import messages as msg
-from fedcore.engine.checkpoint import EngineState
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.dispatcher import Dispatcher
 from fedcore.engine.evaluation import note_evaluation, summarize_evaluation
 from fedcore.engine.feature import RETAINED
 from fedcore.engine.membership import Members
 from fedcore.engine.missing import find_missing
 from fedcore.engine.quorum import QuorumMet
+from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage
 from fedcore.protocol.events import SiteEvaluated, SpecChanged
 from fedcore.protocol.messages import TaskKind

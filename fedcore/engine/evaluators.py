@@ -19,8 +19,8 @@ from fedcore.protocol.reasons import Result
 from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
+    from fedcore.engine.inputs_and_effects import SubmitUpdate
     from fedcore.engine.membership import Worker
-    from fedcore.engine.messages import SubmitUpdate
     from fedcore.engine.sessions import Sessions
     from fedcore.engine.state import SharedState
 

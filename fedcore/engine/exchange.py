@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from fedcore.engine.inputs_and_effects import SubmitUpdate
     from fedcore.engine.membership import Worker
-    from fedcore.engine.messages import SubmitUpdate
     from fedcore.engine.round import Round
     from fedcore.metrics.pooling import ClientMetrics
     from fedcore.protocol.messages import TaskOrder

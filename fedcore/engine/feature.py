@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore.engine.messages import Fault
+from fedcore.engine.inputs_and_effects import Fault
 from fedcore.protocol.messages import FaultCode
 
 if TYPE_CHECKING:

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
     from fedcore.engine.feature import Feature
+    from fedcore.engine.inputs_and_effects import SubmitUpdate
     from fedcore.engine.membership import Worker
-    from fedcore.engine.messages import SubmitUpdate
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.sessions import Sessions
     from fedcore.engine.state import SharedState

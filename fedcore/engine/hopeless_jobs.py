@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.failures import Failure
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.causes import DepartureCause

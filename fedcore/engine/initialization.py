@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.state import EndRequest, Stage
 from fedcore.protocol.messages import TaskKind, TaskOrder, WorkOrder
 from fedcore.protocol.reasons import EndReason

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
-from fedcore.engine.messages import Fault
+from fedcore.engine.inputs_and_effects import Fault
 from fedcore.protocol.messages import PROTOCOL, FaultCode, Hello, TaskKind
 
 if TYPE_CHECKING:

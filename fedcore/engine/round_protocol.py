@@ -7,7 +7,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.exchange import Conclusion
 from fedcore.engine.feature import Feature
 from fedcore.engine.report_kinds import UploadedUpdate, sum_answer_of

@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 from typing import TYPE_CHECKING
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.feature import features_for
 from fedcore.engine.long_polls import PollKind, Polls
 from fedcore.engine.membership import Worker

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.failures import Failures
 from fedcore.engine.membership import Members, silence_seconds
 from fedcore.engine.quorum import QuorumMet

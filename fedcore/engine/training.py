@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine import workload as wl
 from fedcore.engine.evaluation import evaluation_of, summarize_evaluation
 from fedcore.engine.exchange import WorkerExchange

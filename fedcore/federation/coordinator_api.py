@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.process.log import log_event, log_repeated
 from fedcore._util.text import one_line
 from fedcore.coordinator.api import parse_struct
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.federation.code_reports import CodeReports
 from fedcore.federation.final_model import FinalModel
 from fedcore.federation.offers import DELIVERING, Offer, SiteReport, sign_offers, sign_results

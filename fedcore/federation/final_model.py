@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel
 
-from fedcore.engine.checkpoint import EngineState
+from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import GlobalModel
 from fedcore.engine.welcome import make_welcome
 from fedcore.protocol.auth.keys import is_signed

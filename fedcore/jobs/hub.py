@@ -55,7 +55,7 @@ def submit(
     validators: Sequence[str],
 ) -> HubJob:
     """Queue a job, and say what its sites get. Raise ValueError if it cannot be submitted."""
-    from fedcore.federation.hub.snapshot import add_job
+    from fedcore.federation.hub.add_job import add_job
     from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
     from fedcore.shipping.errors import ProjectError
 

@@ -16,8 +16,8 @@ from fedcore.protocol.reasons import EndReason
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from fedcore.engine.inputs_and_effects import Fault
     from fedcore.engine.membership import Worker
-    from fedcore.engine.messages import Fault
     from fedcore.engine.round import Round
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState

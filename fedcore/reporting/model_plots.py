@@ -13,7 +13,7 @@ from fedcore._util.text import first_names, metric_value
 from fedcore.protocol.intervals import ConfidenceInterval
 from fedcore.reporting.intervals import limits
 from fedcore.reporting.results_by_site import COMPARISON_TITLE, site_results
-from fedcore.reporting.wording import is_test_metric
+from fedcore.reporting.shared_phrases import is_test_metric
 from fedcore.spec.main_metric import TEST_PREFIX, main_first
 
 if TYPE_CHECKING:

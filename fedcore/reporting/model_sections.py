@@ -11,8 +11,8 @@ from fedcore.reporting.html_page import Headline, Section, Table, picture
 from fedcore.reporting.intervals import describe_intervals, with_interval
 from fedcore.reporting.model_plots import ModelPlot, SiteGains
 from fedcore.reporting.results_by_site import site_results
+from fedcore.reporting.shared_phrases import MetricSource, classify_metric
 from fedcore.reporting.validation_table import validation_table
-from fedcore.reporting.wording import MetricSource, classify_metric
 from fedcore.spec.main_metric import TEST_PREFIX, main_first
 
 if TYPE_CHECKING:

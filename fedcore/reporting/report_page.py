@@ -18,7 +18,7 @@ from fedcore.reporting.html_page import Page, Section, Table, number, picture, s
 from fedcore.reporting.incidents import FAULTS
 from fedcore.reporting.model_plots import model_plots
 from fedcore.reporting.model_sections import model_sections
-from fedcore.reporting.wording import describe_phase, describe_progress
+from fedcore.reporting.shared_phrases import describe_phase, describe_progress
 from fedcore.runs.csv_tables import metric_columns
 
 if TYPE_CHECKING:

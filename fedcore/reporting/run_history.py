@@ -23,8 +23,8 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import Result
 from fedcore.reporting.incidents import Incident, describe_incident
+from fedcore.reporting.shared_phrases import metric_source
 from fedcore.reporting.site_names import SiteNames
-from fedcore.reporting.wording import metric_source
 from fedcore.runs.csv_tables import Tables, quantile, with_all_columns
 from fedcore.runs.state import RunState
 from fedcore.spec.main_metric import leading_metric, main_first

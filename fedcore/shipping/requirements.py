@@ -26,7 +26,7 @@ from fedcore.spec.sections.task import REQUIREMENT
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from fedcore.shipping.index import PackageIndex
+    from fedcore.shipping.package_index import PackageIndex
 
 _DISTRIBUTION = "fedcore-fl"
 _COMMENT = re.compile(r"(^|\s)#.*")

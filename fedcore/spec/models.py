@@ -35,15 +35,18 @@ from fedcore.spec.immutability import change_rules
 from fedcore.spec.main_metric import TEST_PREFIX
 from fedcore.spec.quorum import required, sample_size
 from fedcore.spec.rules import DEPENDENT_DEFAULT, broken_rule, broken_rules, root_rule, rule, rules
-from fedcore.spec.sections.aggregation import Aggregation, Transport
-from fedcore.spec.sections.coordinator import CoordinatorSpec, FailurePolicy, MetricsSpec
+from fedcore.spec.sections.aggregation import Aggregation
+from fedcore.spec.sections.coordinator import CoordinatorSpec
 from fedcore.spec.sections.evaluation import Evaluation
+from fedcore.spec.sections.failure_policy import FailurePolicy
+from fedcore.spec.sections.metrics import MetricsSpec
 from fedcore.spec.sections.privacy import Privacy
 from fedcore.spec.sections.quorum import Quorum
 from fedcore.spec.sections.security import Security
 from fedcore.spec.sections.simulation import Simulation
 from fedcore.spec.sections.study import Study
 from fedcore.spec.sections.task import ProjectSpec, StrategySpec, TaskSpec
+from fedcore.spec.sections.transport import Transport
 from fedcore.spec.sections.workers import Workers
 from fedcore.spec.sections.workload import Workload
 

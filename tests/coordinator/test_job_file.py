@@ -5,7 +5,7 @@ import json
 import pytest
 
 from fedcore.coordinator.job_file import JobInput, changes, read_job_input
-from fedcore.engine.messages import ChangeSpec, EndJob, GiveUpWorker, ReviveWorker
+from fedcore.engine.inputs_and_effects import ChangeSpec, EndJob, GiveUpWorker, ReviveWorker
 from fedcore.protocol.events import WorkerExited, WorkerGaveUp
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.loading import InvalidJobError

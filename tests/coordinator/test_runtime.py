@@ -14,7 +14,7 @@ from fedcore.coordinator.result import ResultWriter
 from fedcore.coordinator.runtime import Runtime
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.coordinator.storage.spool import Spool
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.features.model_selection import ModelSelection
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, SUMMARY

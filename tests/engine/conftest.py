@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from fedcore.coordinator.assembly import build_engine
-from fedcore.engine import messages as msg
-from fedcore.engine.checkpoint import EngineState
+from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.saved_state import EngineState
 from fedcore.engine.startup import MIN_START_WAIT_SECONDS
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.events import Event

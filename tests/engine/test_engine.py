@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from fedcore.engine import messages as msg
-from fedcore.engine.checkpoint import EngineState
+from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.saved_state import EngineState
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.messages import FaultCode, Hello, TaskKind, UpdateReport
 from fedcore.protocol.reasons import EndReason, Phase, Rejection

@@ -7,7 +7,7 @@ import random
 import pytest
 from pydantic import ValidationError
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import EndReason, Phase
 

@@ -3,7 +3,7 @@
 import pytest
 from pydantic import ValidationError
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.final_tasks import RETURN_SECONDS
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import EndReason

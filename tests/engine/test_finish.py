@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from fedcore.engine import messages as msg
-from fedcore.engine.checkpoint import EngineState
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.final_tasks import RETURN_SECONDS
+from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import Stage
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.messages import TaskKind

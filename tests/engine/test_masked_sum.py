@@ -9,8 +9,8 @@ import json
 import numpy as np
 import pytest
 
-from fedcore.engine import messages as msg
-from fedcore.engine.checkpoint import EngineState
+from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import Stage
 from fedcore.privacy.secure_aggregation.errors import InvalidSharesError
 from fedcore.privacy.secure_aggregation.exchange import HeldSum

@@ -2,8 +2,8 @@
 
 import pytest
 
-from fedcore.engine import messages as msg
-from fedcore.engine.checkpoint import EngineState
+from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.saved_state import EngineState
 from fedcore.privacy.rounds import PrivateRounds
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.messages import BUDGET_SPENT, UpdateReport

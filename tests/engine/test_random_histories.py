@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from fedcore.coordinator.assembly import build_engine
-from fedcore.engine import messages as msg
-from fedcore.engine.checkpoint import EngineState
+from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import Stage
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.events import (

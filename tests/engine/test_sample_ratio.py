@@ -6,7 +6,7 @@ from itertools import permutations
 
 import pytest
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EndReason
 

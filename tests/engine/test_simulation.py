@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.state import Stage
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.seeds import shuffled_indexes

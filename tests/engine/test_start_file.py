@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.protocol.messages import TaskKind
 
 

@@ -22,8 +22,8 @@ from fedcore.aggregation.tensors.model_file import (
 from fedcore.aggregation.tensors.validation import check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.assembly import build_engine
-from fedcore.engine import messages as msg
-from fedcore.engine.checkpoint import EngineState
+from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.saved_state import EngineState
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.client_level import curator as module
 from fedcore.privacy.client_level.clipped_sum import ClippedSum

@@ -37,12 +37,12 @@ from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.api import Api
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.errors import BodyRefusedError
+from fedcore.coordinator.input_files import read_trackers
 from fedcore.coordinator.job_file import read_job_input
-from fedcore.coordinator.monitoring import OptionalView
 from fedcore.coordinator.opening import RunOpener, make_storage
 from fedcore.coordinator.server.application import UploadHeaders, UploadRefusal
-from fedcore.coordinator.startup import read_trackers
-from fedcore.engine.messages import EndJob
+from fedcore.coordinator.status_endpoint import OptionalView
+from fedcore.engine.inputs_and_effects import EndJob
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.federation.site.approved_files import ApprovedFiles
 from fedcore.privacy import metrics

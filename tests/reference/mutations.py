@@ -31,7 +31,7 @@ MUTATIONS = {
     ),
     "a restarted task draws another data split": ("client/task_runner.py", ", seeding:", ":"),
     "a start file loses the roles of the task": (
-        "coordinator/startup.py",
+        "coordinator/input_files.py",
         "    if task.roles:",
         "    if False:",
     ),

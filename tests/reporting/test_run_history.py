@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedcore.reporting.plots.heatmaps import stragglers
+from fedcore.reporting.plots.worker_round_trips import stragglers
 from fedcore.reporting.run_history import RunHistoryBuilder, WorkerRound
 from support.events import make_event
 

@@ -14,11 +14,11 @@ need the extra ``tables``.
 - `site`: the methods that a site answers
 - `site_model`: the model on a site's rows
 - `likelihoods`: its arithmetic
-- `diagnostics`: the sums that a site gives after the fit
+- `sums_after_fit`: the sums that a site gives after the fit
 - `evaluation`: the task of a job that only evaluates
 - `analysis`: the first step of both strategies
 - `newton`: linear, logistic, Poisson and Cox regression
-- `results`: their standard errors, tests and files
+- `results_and_diagnostics`: their standard errors, tests and files
 - `kaplan_meier`: survival curves and the log-rank test
 - `plots`: the forest plot and the curves
 """

@@ -9,9 +9,9 @@ import numpy as np
 
 from fedcore._util.text import count, first_names
 from fedcore.analyses.regression.analysis import PooledAnalysis
-from fedcore.analyses.regression.diagnostics import blank_sums, plan_rounds
 from fedcore.analyses.regression.likelihoods import invert, unpack
-from fedcore.analyses.regression.results import FitResults
+from fedcore.analyses.regression.results_and_diagnostics import FitResults
+from fedcore.analyses.regression.sums_after_fit import blank_sums, plan_rounds
 from fedcore.strategy import StrategyError
 
 if TYPE_CHECKING:

@@ -10,13 +10,13 @@ import numpy as np
 
 from fedcore.analyses.categories import encode_categories
 from fedcore.analyses.regression.blocks import sum_powers
-from fedcore.analyses.regression.diagnostics import blank_sums, compute_sums
 from fedcore.analyses.regression.formula import CATEGORY_TABLE
 from fedcore.analyses.regression.likelihoods import pack
 from fedcore.analyses.regression.rows import TIME_TOLERANCE, CompleteRows
 from fedcore.analyses.regression.settings import read_settings
 from fedcore.analyses.regression.site_model import SiteModel
-from fedcore.analyses.statistics.releases import Release, ReleaseLog
+from fedcore.analyses.regression.sums_after_fit import blank_sums, compute_sums
+from fedcore.analyses.statistics.release_log import Release, ReleaseLog
 from fedcore.analyses.tables.categories import as_text
 from fedcore.tasks.client_methods import client_method
 from fedcore.tasks.errors import DeclinedError
@@ -171,7 +171,7 @@ class RegressionTask:
         largest value.
 
         If the request names ``diagnostics``, return those sums instead; see
-        `diagnostics.blank_sums`.
+        `sums_after_fit.blank_sums`.
         """
         rows, model = self._complete("fit"), self._site_model(work)
         if any(

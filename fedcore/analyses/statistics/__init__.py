@@ -7,6 +7,6 @@ The task itself is `fedcore.analyses.statistics.task`.
 - `schema`: pools the sites' statistics, from which every site gets the same encoding
 - `question`: the columns that a job asks for
 - `summary`: what a site reveals about them, after the rules of statistical disclosure control
-- `releases`: the summaries that a site has released; every one after the first needs approval
+- `release_log`: the summaries that a site has released; every one after the first needs approval
 - `sums`: a summary as arrays of a fixed shape, which secure aggregation adds up
 """

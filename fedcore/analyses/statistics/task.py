@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.analyses.statistics.grouping import find_members, summarize_groups
 from fedcore.analyses.statistics.question import read_grouping, read_question
-from fedcore.analyses.statistics.releases import Release, ReleaseLog
+from fedcore.analyses.statistics.release_log import Release, ReleaseLog
 from fedcore.analyses.statistics.summary import summarize
 from fedcore.analyses.statistics.sums import to_sums
 from fedcore.analyses.tables import read_table

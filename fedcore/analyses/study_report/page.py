@@ -16,9 +16,9 @@ from fedcore.reporting.intervals import limits, name_method
 from fedcore.reporting.model_plots import ScoreDetail, SiteGains, model_plots
 from fedcore.reporting.model_sections import describe_missing_baselines
 from fedcore.reporting.results_by_site import site_results
+from fedcore.reporting.shared_phrases import metric_source
 from fedcore.reporting.strategy_files import result_pictures, shown_tables
 from fedcore.reporting.validation_table import validation_table
-from fedcore.reporting.wording import metric_source
 from fedcore.reporting.write_report import can_draw
 from fedcore.spec.main_metric import main_first
 

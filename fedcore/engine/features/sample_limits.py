@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from fedcore.engine.feature import Feature, refuse
 
 if TYPE_CHECKING:
-    from fedcore.engine.messages import Fault
+    from fedcore.engine.inputs_and_effects import Fault
     from fedcore.protocol.messages import Hello
 
 

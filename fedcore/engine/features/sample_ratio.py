@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import first_names
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.engine.feature import Feature, refuse
-from fedcore.engine.messages import Fault
+from fedcore.engine.inputs_and_effects import Fault
 from fedcore.engine.slots import suspended_slots
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.capabilities import Capability

@@ -18,14 +18,14 @@ from fedcore._util.files.guarded_path import GuardedPath
 from fedcore.federation.console.access import POLICY, SANDBOX, results_key
 from fedcore.federation.console.code import list_code
 from fedcore.federation.console.datasets import read_usage
+from fedcore.federation.console.job_description import ALWAYS_LEAVES, LEVELS
 from fedcore.federation.console.receipt import ACTIONS, make_receipt, used_offers
 from fedcore.federation.console.rendering import render
 from fedcore.federation.console.request import JobRequest
 from fedcore.federation.console.results import read_results
-from fedcore.federation.console.wording import ALWAYS_LEAVES, LEVELS
+from fedcore.federation.site.pending_releases import PendingRelease, pending_releases
 from fedcore.federation.site.policy import read_policy
 from fedcore.federation.site.records import Decisions, SiteRecord
-from fedcore.federation.site.releases import PendingRelease, pending_releases
 from fedcore.federation.site.steward import MAX_MESSAGE_CHARS
 from fedcore.protocol.run_files import RESULTS
 from fedcore.shipping.archive import MAX_UNPACKED_BYTES

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.text import count, first_names, one_line
+from fedcore.federation.console.job_description import LEVELS, PlainTerms, describe_end
 from fedcore.federation.console.rendering import render, sentence, when
 from fedcore.federation.console.traffic import SiteTraffic
-from fedcore.federation.console.wording import LEVELS, PlainTerms, describe_end
 from fedcore.federation.site.gate.audit import read_audit
 from fedcore.federation.site.job_folder import RECEIPT
 from fedcore.federation.site.steward import Steward

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from fedcore.federation.console.wording import PlainTerms, Tag, describe_end
+from fedcore.federation.console.job_description import PlainTerms, Tag, describe_end
 from fedcore.federation.offers import DELIVERING, QUEUED
 from fedcore.federation.site.records import Sharing
 from fedcore.protocol.reasons import Phase

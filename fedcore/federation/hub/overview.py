@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import first_names
-from fedcore.federation.hub.scheduling import Readiness, Standing
+from fedcore.federation.hub.readiness import Readiness, Standing
 
 if TYPE_CHECKING:
     from fedcore.federation.hub.directory import Federation, ServerState

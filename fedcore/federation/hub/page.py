@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from fedcore.federation.hub.directory import ServerState
     from fedcore.federation.hub.jobs import HubJob
-    from fedcore.federation.hub.runner import HubRunner
+    from fedcore.federation.hub.scheduler import HubRunner
 
 _SHOWN_JOBS = 50
 _HEADERS = {

@@ -20,7 +20,7 @@ from fedcore.coordinator.server.tls import ServerCertificate
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.hub.page import HubPage, only_local
 from fedcore.federation.hub.proxy import open_session
-from fedcore.federation.hub.runner import HubRunner
+from fedcore.federation.hub.scheduler import HubRunner
 from fedcore.federation.hub.site_api import SitePort
 from fedcore.http_server.limits import raise_file_limit
 from fedcore.http_server.server import HttpServer

@@ -26,7 +26,7 @@ from fedcore.protocol.xmlrpc import encode_fault, encode_response, parse_call
 if TYPE_CHECKING:
     from aiohttp import ClientSession
 
-    from fedcore.federation.hub.runner import HubRunner, ServedJob
+    from fedcore.federation.hub.scheduler import HubRunner, ServedJob
     from fedcore.http_server.connection import ClientConnection
     from fedcore.protocol.xmlrpc import MethodCall
 

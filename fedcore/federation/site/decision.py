@@ -5,16 +5,11 @@ Nothing here reads the site's data.
 
 from __future__ import annotations
 
-import hashlib
-import json
-import math
 from collections import defaultdict
-from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from fedcore.federation.site.approved_files import describe_changes
-from fedcore.federation.site.policy import ApprovedTerms, WorkLimits
-from fedcore.federation.site.records import DataUse, Finding, Sharing
+from fedcore.federation.site.records import DataUse, Sharing
 from fedcore.spec.sections.task import MAX_PARAMETER_CHARS
 from fedcore.tasks.disclosure import ANALYSES, is_built_in
 from fedcore.tasks.project_lookup import has_entrypoint
@@ -22,8 +17,7 @@ from fedcore.tasks.project_lookup import has_entrypoint
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from fedcore._util.files.guarded_path import GuardedPath
-    from fedcore.federation.offers import CohortTerms, Offer
+    from fedcore.federation.offers import Offer
     from fedcore.federation.site.policy import Grant, Reveal, SitePolicy
     from fedcore.federation.site.records import (
         Approval,
@@ -31,7 +25,6 @@ if TYPE_CHECKING:
         Decisions,
         Entry,
         JobRecord,
-        PooledData,
         Step,
     )
 
@@ -40,8 +33,6 @@ _OFFERED_AGAIN = (
     "a job with this name was approved automatically before, and another run or other slots would "
     "get all answers again"
 )
-
-"""The beginning of `describe_withheld`."""
 
 
 class SiteDecision(NamedTuple):
@@ -233,97 +224,6 @@ def find_reveal(policy: SitePolicy, job: JobRecord, approval: Approval | None) -
     return policy.reveal.model_copy(update=job.sharing.over(chosen).model_dump(exclude_none=True))
 
 
-def describe_withheld(offer: Offer, reveal: Reveal) -> str:
-    """Return a sentence on what the organizer has asked for and will not get, or an
-    empty string.
-    """
-    withheld = [name for name in offer.metrics if name not in reveal.metrics]
-    effect = ""
-    if withheld and offer.cohort is not None:
-        effect = " With secure aggregation, that removes these metrics for all sites"
-        effect += (
-            "."
-            if offer.cohort.organizations <= 3
-            else ", unless enough others share them and accept sums without this site."
-        )
-    withheld += (
-        ["its comparison with training alone"]
-        if offer.has_baselines and not reveal.comparison
-        else []
-    )
-    if not withheld:
-        return ""
-    return f"This site will not share {', '.join(withheld)[:400]}.{effect}"
-
-
-def find_repeats(job: JobRecord, others: Iterable[JobRecord]) -> tuple[Finding, ...]:
-    """Warn about earlier jobs on the same data with other partners: the difference of two sums is
-    the share of those who differ.
-
-    Names, parameters and code are not compared, because changing them slightly would avoid the
-    warning.
-    """
-    if (own := job.contribution) is None or (job.offer.evaluate_only and not own.partners):
-        return ()
-    # Once the site has agreed to a job, the warning belongs to those that come later.
-    since = next((one.at for one in job.contributions if one.is_like(own)), math.inf)
-    if job.offer.evaluate_only:
-        since = job.approved_at or since
-    found: list[tuple[PooledData, str]] = []
-    for other in others:
-        for earlier in (
-            () if other.state == "ended" and other.started_at is None else other.contributions
-        ):
-            if other is job and set(earlier.partners) <= set(job.offer.partners):
-                continue
-            is_disjoint = (
-                earlier.columns is not None
-                and own.columns is not None
-                and set(earlier.columns).isdisjoint(own.columns)
-            )
-            if earlier.at < since and earlier.dataset == own.dataset and not is_disjoint:
-                found.append((earlier, other.offer.name))
-    by_similarity = sorted(found, key=lambda one: (one[0].columns == own.columns, -one[0].at))
-    names = {_compare_partners(earlier, own): name for earlier, name in by_similarity}
-    return tuple(
-        _describe_repeat(name, before, now)
-        for (before, now), name in names.items()
-        if before != now
-    )
-
-
-def _compare_partners(
-    earlier: PooledData, later: PooledData
-) -> tuple[frozenset[str], frozenset[str]]:
-    """Return the partners of both jobs.
-
-    A suspension is only the hub's claim, so it can add a difference but not remove one.
-    """
-    before, now = (frozenset(one.partners).difference(one.suspended) for one in (earlier, later))
-    return (
-        (before, now) if before != now else (frozenset(earlier.partners), frozenset(later.partners))
-    )
-
-
-def _describe_repeat(name: str, before: frozenset[str], now: frozenset[str]) -> Finding:
-    changes = " and ".join(
-        f"{word} {', '.join(sorted(sites))}"
-        for word, sites in (("without", before - now), ("with", now - before))
-        if sites
-    )
-    return Finding(
-        problem=(
-            f"This job uses the same data as the earlier job {name}, but {changes}. By comparing "
-            "the two results, the organizer may work out the figures of "
-            f"{', '.join(sorted(before ^ now))}."
-        ),
-        remedy=(
-            "Ask the organizer why the partners have changed, and approve only if those sites "
-            "agree."
-        ),
-    )
-
-
 def find_accepted_keys(histories: Iterable[Sequence[Entry]]) -> dict[str, str]:
     """Return the key that currently counts as checked for each partner, given the histories of one
     hub's jobs.
@@ -346,60 +246,3 @@ def find_accepted_keys(histories: Iterable[Sequence[Entry]]) -> dict[str, str]:
                 if (name, key) not in accepted_for_job[job]
             }
     return accepted
-
-
-def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: GuardedPath) -> SitePolicy:
-    """Return the policy for the workers of one job.
-
-    It allows exactly what was offered, so a coordinator cannot ask for more.
-
-    With secure aggregation it names a roster in ``folder``, which the caller has to write.
-    """
-    rule, offer, cohort = grant.rule, job.offer, job.offer.cohort
-    min_epochs = max(rule.limits.min_epochs, 0.0 if cohort is None else cohort.min_epochs)
-    exact = {
-        "name": offer.name,
-        "code_sha256": job.code_sha256,
-        "parameters": {name: (value,) for name, value in offer.parameters.items()},
-        "limits": WorkLimits(epochs=offer.epochs, min_epochs=min_epochs, rounds=offer.rounds),
-        "secure_aggregation": "required" if offer.masked else None,
-        "evaluate_only": offer.evaluate_only,
-        "dataset": grant.name,
-        "methods": {
-            name: limits
-            for name, limits in rule.methods.items()
-            if name in {"train", *offer.methods}
-        },
-        "approved": ApprovedTerms(
-            privacy=offer.privacy,
-            slots=max(len(set(offer.indexes)), 1),
-            replicas=offer.replicas,
-            settings=offer.settings,
-            from_hub=job.source == "hub",
-        ),
-    }
-    if cohort is not None:
-        roster = rule.roster or Path(str(roster_file(folder, cohort)))
-        exact |= {"roster": roster, "minimum_cohort": max(rule.minimum_cohort, cohort.smallest)}
-        exact |= {"members": "all"} if cohort.members(rule.members).everyone else {}
-    datasets = {grant.name: grant.dataset.model_copy(update={"allow": grant.disclosure.level})}
-    return policy.model_copy(
-        update={
-            "hubs": (),
-            "code_reviewers": (),
-            "max_jobs": None,
-            "datasets": datasets,
-            "jobs": (rule.model_copy(update=exact),),
-        }
-    )
-
-
-def roster_file(folder: GuardedPath, cohort: CohortTerms) -> GuardedPath:
-    """Return the roster's path.
-
-    It contains a hash of the keys, so that a change of partners also changes the policy.
-    """
-    return (
-        folder
-        / f"roster-{hashlib.sha256(json.dumps(cohort.roster).encode()).hexdigest()[:16]}.json"
-    )

@@ -16,7 +16,7 @@ from fedcore._util.files.fingerprint import strict_fingerprint
 from fedcore._util.files.sync import write_atomically
 from fedcore.federation.site.approved_files import read_approved_files
 from fedcore.federation.site.decision import find_source, names_entrypoint
-from fedcore.federation.site.gate.hub import POLL_SECONDS
+from fedcore.federation.site.gate.hub_watcher import POLL_SECONDS
 from fedcore.shipping.archive import read_archive
 from fedcore.shipping.errors import ProjectError
 

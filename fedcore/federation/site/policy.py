@@ -22,7 +22,7 @@ from fedcore._util.text import count
 from fedcore.client.exit_status import PublicCause
 from fedcore.client.options import check_public, check_url
 from fedcore.federation.offers import list_settings
-from fedcore.federation.site.people import has_one_row_per_person
+from fedcore.federation.site.rows_per_person import has_one_row_per_person
 from fedcore.protocol.disclosure import DATASET_NAME, Level
 from fedcore.protocol.messages import (
     DEFAULT_DELTA,

@@ -60,7 +60,7 @@ class TrialOutcome(_Record):
     metrics: tuple[str, ...] = ()
     """Names of the metrics that the task has reported."""
     releases: tuple[str, ...] = ()
-    """IDs of the releases that the job would make (`fedcore.analyses.statistics.releases`)."""
+    """IDs of the releases that the job would make (`fedcore.analyses.statistics.release_log`)."""
     risks: tuple[str, ...] = ()
     """How they differ from earlier releases by only a few people."""
     subject: str = ""

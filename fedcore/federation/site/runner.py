@@ -40,15 +40,11 @@ from fedcore.federation.site.decision import (
     admit,
     decide,
     describe_use,
-    describe_withheld,
     find_accepted_keys,
-    find_repeats,
     find_reveal,
     fixed_sharing,
     is_automatic,
     names_entrypoint,
-    narrow,
-    roster_file,
 )
 from fedcore.federation.site.gate.audit import (
     AUDIT,
@@ -57,7 +53,7 @@ from fedcore.federation.site.gate.audit import (
     read_audit,
     write_audit,
 )
-from fedcore.federation.site.gate.hub import POLL_SECONDS, HubWatcher, WantedFile
+from fedcore.federation.site.gate.hub_watcher import POLL_SECONDS, HubWatcher, WantedFile
 from fedcore.federation.site.job_code import JobCode
 from fedcore.federation.site.job_folder import (
     RECEIPT,
@@ -68,13 +64,15 @@ from fedcore.federation.site.job_folder import (
 )
 from fedcore.federation.site.launching import SiteProcesses
 from fedcore.federation.site.pauses import PauseReason
+from fedcore.federation.site.pending_releases import release_approved
 from fedcore.federation.site.policy import read_policy
 from fedcore.federation.site.records import Decisions, JobRecord, SiteRecord, SiteStore
-from fedcore.federation.site.releases import release_approved
 from fedcore.federation.site.same_code import find_difference, read_code
 from fedcore.federation.site.steward import MAX_MESSAGE_CHARS
+from fedcore.federation.site.steward_warnings import describe_withheld, find_repeats
 from fedcore.federation.site.terms import describe_terms
 from fedcore.federation.site.trials import TRIAL, Trials
+from fedcore.federation.site.worker_policy import narrow, roster_file
 from fedcore.protocol.auth.keys import public_text, read_site_key
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT, STATE

@@ -17,16 +17,16 @@ from fedcore._util.extras import EXTRAS
 from fedcore._util.text import count
 from fedcore.analyses.errors import DisclosureRiskError
 from fedcore.analyses.statistics.description import explain_others
-from fedcore.analyses.statistics.releases import ReleaseLog
+from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.statistics.summary import OTHERS
 from fedcore.analyses.tables import read_table
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.approved_files import read_approved_files, record_outputs
-from fedcore.federation.site.people import has_one_row_per_person
 from fedcore.federation.site.policy import read_policy
 from fedcore.federation.site.records import Finding, TrialOutcome
+from fedcore.federation.site.rows_per_person import has_one_row_per_person
 from fedcore.federation.site.trials import OFFER, OUTCOME, POLICY
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol.messages import TaskKind, TaskOrder, Welcome

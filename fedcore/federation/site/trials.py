@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
-from fedcore.federation.site.decision import narrow
 from fedcore.federation.site.records import Finding, TrialOutcome
+from fedcore.federation.site.worker_policy import narrow
 from fedcore.supervision.processes import last_line
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from fedcore.protocol.reasons import Result
 
 if TYPE_CHECKING:
     from fedcore.engine.exchange import Conclusion
+    from fedcore.engine.inputs_and_effects import SubmitUpdate
     from fedcore.engine.membership import Worker
-    from fedcore.engine.messages import SubmitUpdate
     from fedcore.engine.report_kinds import ReportKind
     from fedcore.engine.round import Round
     from fedcore.engine.state import EndRequest, SharedState

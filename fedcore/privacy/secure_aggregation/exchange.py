@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import BaseModel
 
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.exchange import Conclusion, WorkerExchange
 from fedcore.engine.report_kinds import ExchangeStep, UploadedUpdate
 from fedcore.engine.round import Round  # noqa: TC001 - pydantic reads the annotations

@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import first_names
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.feature import refuse
 from fedcore.engine.report_kinds import DeferredResult, UploadedUpdate, sum_answer_of
 from fedcore.engine.round import Answered

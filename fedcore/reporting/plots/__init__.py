@@ -10,7 +10,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from fedcore.reporting.model_plots import model_plots
-from fedcore.reporting.plots import comparison, heatmaps, rounds, style
+from fedcore.reporting.plots import comparison, rounds, style, worker_round_trips
 from fedcore.reporting.plots.model import draw_model
 from fedcore.spec.main_metric import main_first
 
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 __all__ = ["PLOTS", "draw", "draw_compared", "draw_models", "picture"]
 
 PLOTS: dict[str, Callable[[RunHistory], Figure | None]] = {
-    "round_trip": heatmaps.round_trip,
+    "round_trip": worker_round_trips.round_trip,
     "quorum": rounds.quorum,
     "round_duration": rounds.round_duration,
-    "epochs": heatmaps.epochs,
+    "epochs": worker_round_trips.epochs,
     "bytes": rounds.traffic,
 }
 """Plots of the operations by file name, in the order of the report. A plot without data is left

@@ -40,6 +40,7 @@ from fedcore.protocol.reasons import Outcome, Phase, Result
 from fedcore.protocol.run_files import REPORT
 from fedcore.reporting.incidents import describe_incident
 from fedcore.reporting.results_by_site import comparison_tables, with_global_result
+from fedcore.reporting.shared_phrases import MetricSource, classify_metric, metric_source
 from fedcore.reporting.site_names import SiteNames
 from fedcore.reporting.views.explanations import active_limit, span, startup_limit
 from fedcore.reporting.views.final_message import explain_end, headline, short
@@ -51,7 +52,6 @@ from fedcore.reporting.views.live_state import (
     describe_exit,
     describe_size,
 )
-from fedcore.reporting.wording import MetricSource, classify_metric, metric_source
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 from fedcore.version import build_version
 

@@ -2,8 +2,8 @@
 
 Read `files` first. A file is parsed into a `Draft` (`yaml_reader`), changed by `overrides`, and
 then validated (`validation`). Each error has file, line, field, what is wrong and what is allowed
-(`wording`). Lines come from the YAML nodes, field paths from pydantic, and allowed values from the
-models' JSON schema (`fedcore.spec.field_schema`).
+(`error_messages`). Lines come from the YAML nodes, field paths from pydantic, and allowed values
+from the models' JSON schema (`fedcore.spec.field_schema`).
 """
 
 from fedcore.spec.loading.draft import Draft

@@ -10,8 +10,8 @@ from pydantic import ValidationError
 from fedcore.spec import API_VERSION, KIND, FederatedJob
 from fedcore.spec import field_schema as schema
 from fedcore.spec.loading.draft import Draft, is_within
+from fedcore.spec.loading.error_messages import explain, show_value, suggest
 from fedcore.spec.loading.errors import InvalidJobError, Problem, invalid_file
-from fedcore.spec.loading.wording import explain, show_value, suggest
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails

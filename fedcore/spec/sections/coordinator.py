@@ -1,4 +1,4 @@
-"""``spec.coordinator`` with its checkpoints, ``spec.failurePolicy`` and ``spec.metrics``."""
+"""``spec.coordinator``: the coordinator's pod and checkpoints."""
 
 # ruff: noqa: TC001 - pydantic reads the annotations
 
@@ -108,20 +108,3 @@ class CoordinatorSpec(Model):
     checkpoint: CheckpointSpec = CheckpointSpec()
     """Storage of the run directory, with checkpoints and model. On Kubernetes, the default is the
     profile's bucket, or a volume."""
-
-
-class FailurePolicy(Model):
-    """How failed processes are restarted."""
-
-    restart_backoff_seconds: int = Field(10, ge=1, le=3600)
-    """Delay before the first restart. It doubles with each further failure, up to 300 s."""
-
-
-class MetricsSpec(Model):
-    """The coordinator's Prometheus metrics."""
-
-    per_worker: Literal["auto", "always", "never"] = "auto"
-    """Which workers have per-worker metrics. ``auto``: all in a job of up to 200 workers, otherwise
-    50 of them."""
-    linger_seconds: int = Field(45, ge=0, le=600)
-    """Time that the coordinator waits for a last scrape after the job has ended."""

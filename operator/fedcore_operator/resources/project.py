@@ -1,7 +1,7 @@
 """``spec.project``: the files and packages that ``kubectl fedjob submit`` ships to a job's
 containers.
 
-A container with the project starts with ``fedcore unpack`` (`fedcore.shipping.start`), which then
+A container with the project starts with ``fedcore unpack`` (`fedcore.shipping.unpack`), which then
 becomes its usual command.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import posixpath
 from typing import TYPE_CHECKING
 
-from fedcore.shipping.index import CREDENTIAL_VARIABLES
+from fedcore.shipping.package_index import CREDENTIAL_VARIABLES
 from fedcore_operator.resources.template_merge import strategic_merge
 
 if TYPE_CHECKING:

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from fedcore_operator.api.job import Job, StoredJob
-    from fedcore_operator.clients.credentials import OperatorCredentials
+    from fedcore_operator.clients.job_credentials import OperatorCredentials
     from fedcore_operator.clients.kubernetes_api import ApiResponse, KubernetesApi
     from fedcore_operator.controller.actions import Action
     from fedcore_operator.controller.events import KubeEvent

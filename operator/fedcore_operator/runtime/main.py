@@ -24,7 +24,7 @@ from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.options import InvalidOptionsError
 from fedcore.spec import KIND
 from fedcore_operator.api.settings import OperatorSettings
-from fedcore_operator.clients.credentials import (
+from fedcore_operator.clients.job_credentials import (
     create_hub_key,
     open_credentials,
     reload_credentials,
@@ -36,10 +36,10 @@ from fedcore_operator.metrics.counters import OperatorCounters
 from fedcore_operator.metrics.exposition import StateCollector, metrics_handler
 from fedcore_operator.resources.network_policy import name_server_peers
 from fedcore_operator.runtime.cache import JobCache, JobKey
-from fedcore_operator.runtime.check import CheckResult, check_installation
 from fedcore_operator.runtime.executor import Executor
 from fedcore_operator.runtime.gateway import run_hub
 from fedcore_operator.runtime.health import Health
+from fedcore_operator.runtime.installation_check import CheckResult, check_installation
 from fedcore_operator.runtime.leader_election import LeaderElector
 from fedcore_operator.runtime.logging import configure_logging
 from fedcore_operator.runtime.progress_poller import ProgressPoller
@@ -49,7 +49,7 @@ from fedcore_operator.runtime.watches import watch_handlers
 from fedcore_operator.runtime.work_queue import WorkQueue
 
 if TYPE_CHECKING:
-    from fedcore_operator.clients.credentials import OperatorCredentials
+    from fedcore_operator.clients.job_credentials import OperatorCredentials
     from fedcore_operator.clients.kubernetes_api import KubernetesApi
 
 EXIT_FAILED = 1

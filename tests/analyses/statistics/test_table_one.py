@@ -9,7 +9,7 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.statistics.releases import ReleaseLog
+from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.statistics.strategy import PooledStatistics
 from fedcore.analyses.statistics.task import task
 from fedcore.strategy import StrategyError, run_in_process

@@ -17,7 +17,7 @@ from fedcore.analyses.network import TableNetwork
 from fedcore.analyses.statistics import task as statistics
 from fedcore.analyses.statistics.summary import identify_people
 from fedcore.cli.main import app
-from fedcore.federation.site.people import has_one_row_per_person
+from fedcore.federation.site.rows_per_person import has_one_row_per_person
 from fedcore.strategy import run_in_process
 from fedcore.tasks import Context, DatasetRules, InvalidParameterError
 from fedcore.tasks.errors import TableError

@@ -19,7 +19,7 @@ from fedcore.coordinator.result import ResultWriter
 from fedcore.coordinator.runtime import Runtime
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.coordinator.storage.spool import Spool
-from fedcore.engine import messages as msg
+from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.state import GlobalModel
 from fedcore.privacy.rounds import PrivateRounds
 from fedcore.protocol.causes import Departure

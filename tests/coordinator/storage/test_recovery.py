@@ -12,7 +12,7 @@ import pytest
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.result import ResultWriter
-from fedcore.engine.messages import JobEnd
+from fedcore.engine.inputs_and_effects import JobEnd
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from fedcore.analyses.statistics.question import read_question
-from fedcore.analyses.statistics.releases import Release, ReleaseLog
+from fedcore.analyses.statistics.release_log import Release, ReleaseLog
 from fedcore.analyses.statistics.summary import summarize
 from fedcore.analyses.tables import read_table
 from fedcore.federation.console.request import JobRequest

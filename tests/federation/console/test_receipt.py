@@ -5,9 +5,9 @@ runs.
 import pytest
 
 from fedcore.federation.console.receipt import make_receipt
-from fedcore.federation.site.decision import describe_withheld
 from fedcore.federation.site.gate.audit import AUDIT
 from fedcore.federation.site.policy import Reveal
+from fedcore.federation.site.steward_warnings import describe_withheld
 from fedcore.metrics import mean, roc_auc
 from tests.federation.console.served import REQUEST
 

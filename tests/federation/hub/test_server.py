@@ -13,9 +13,9 @@ import pytest
 from bench.federation.processes import write_project
 from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
-from fedcore.federation.hub import runner as runner_module
+from fedcore.federation.hub import scheduler as runner_module
+from fedcore.federation.hub.add_job import add_job
 from fedcore.federation.hub.server import open_hub
-from fedcore.federation.hub.snapshot import add_job
 from fedcore.federation.offers import read_offers
 from fedcore.federation.site.identity import prove_identity
 from fedcore.federation.site.joining import join_federation

@@ -14,8 +14,8 @@ from safetensors.numpy import load_file, save_file
 
 from bench.federation.processes import HUB, STEWARD, LocalFederation, write_project
 from bench.resume import BreakingLink
+from fedcore.federation.hub.add_job import add_job
 from fedcore.federation.hub.jobs import list_jobs
-from fedcore.federation.hub.snapshot import add_job
 from support.coordinator import until
 
 PLAIN = {"security": {"secureAggregation": {"mode": "off"}}}

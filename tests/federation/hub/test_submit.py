@@ -8,7 +8,7 @@ import pytest
 from safetensors.numpy import save_file
 
 from bench.federation.processes import write_project
-from fedcore.coordinator.startup import StartupError, open_initial
+from fedcore.coordinator.input_files import StartupError, open_initial
 from fedcore.federation.hub.jobs import list_jobs
 from fedcore.shipping.archive import read_archive
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fedcore.federation.console.receipt import write_receipt
-from fedcore.federation.site.gate.hub import HubWatcher
+from fedcore.federation.site.gate.hub_watcher import HubWatcher
 from fedcore.federation.site.policy import HubAddress
 from fedcore.federation.site.runner import SiteRunner, SiteSettings
 from fedcore.federation.site.steward import Steward

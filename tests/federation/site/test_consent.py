@@ -14,11 +14,11 @@ import tarfile
 import pytest
 
 from fedcore.analyses.regression import task as regression_task
-from fedcore.analyses.statistics.releases import ReleaseLog
+from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
-from fedcore.federation.site.decision import describe_withheld
 from fedcore.federation.site.gate.audit import read_audit
 from fedcore.federation.site.policy import Reveal, read_policy
+from fedcore.federation.site.steward_warnings import describe_withheld
 from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
 from fedcore.shipping.archive import MAX_BYTES, MAX_UNPACKED_BYTES, pack_files
 from fedcore.supervision.supervisor import Exited

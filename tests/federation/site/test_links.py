@@ -11,8 +11,8 @@ import shutil
 
 import pytest
 
-from fedcore.federation.site.releases import pending_releases
-from fedcore.federation.site.unit import make_unit
+from fedcore.federation.site.pending_releases import pending_releases
+from fedcore.federation.site.systemd_unit import make_unit
 from fedcore.shipping.archive import pack_files
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.supervisor import Exited

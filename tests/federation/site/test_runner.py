@@ -7,10 +7,11 @@ import pytest
 
 from fedcore.engine.welcome import make_welcome
 from fedcore.federation.offers import CohortTerms, Offer, Partner
-from fedcore.federation.site.decision import SiteDecision, admit, decide, narrow
+from fedcore.federation.site.decision import SiteDecision, admit, decide
 from fedcore.federation.site.policy import HubAddress, SitePolicy
 from fedcore.federation.site.records import Approval, Decisions, JobRecord
 from fedcore.federation.site.terms import describe_terms
+from fedcore.federation.site.worker_policy import narrow
 from fedcore.spec import Spec
 
 CODE = "c" * 64

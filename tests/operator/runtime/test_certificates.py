@@ -14,7 +14,7 @@ from fedcore.protocol.auth.certificates import Pair, authority
 from fedcore.protocol.errors import RpcFaultError
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
-from fedcore_operator.clients.credentials import OperatorCredentials
+from fedcore_operator.clients.job_credentials import OperatorCredentials
 from support.coordinator import start_coordinator, stop_coordinator, until
 from support.kubelet_volume import write_volume
 from tests.operator.runtime.test_reconciler import CREDENTIALS, MemoryApi, reconcile

@@ -16,7 +16,7 @@ from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.conditions import ConditionType, condition, is_finished
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import ATTEMPT_LABEL, ROLE_LABEL
-from fedcore_operator.clients.credentials import OperatorCredentials
+from fedcore_operator.clients.job_credentials import OperatorCredentials
 from fedcore_operator.clients.kubernetes_api import ApiResponse
 from fedcore_operator.controller.actions import MAX_NEW_PODS
 from fedcore_operator.errors import ApiRequestError

@@ -3,12 +3,12 @@ guarantees, and what it cannot.
 
 - `gate`: admits each request of the coordinator, and clears each message of the worker; start here.
   It extends `fedcore.worker.gate`, and sends only the fields in `fedcore.worker.allowlist`
-- `requests`: counts the requests against the approval, and stores the latest answers
+- `request_record`: counts the requests against the approval, and stores the latest answers
 - `audit`: the audit log
-- `hub`: what ``fedcore site run`` itself tells a hub
+- `hub_watcher`: what ``fedcore site run`` itself tells a hub
 - `download`: how a worker asks for the final model after the end of a job
 - `worker_parts`: what ``fedcore worker`` passes to the worker of a site
 
-Only `hub`, `download` and `fedcore.worker.session`, which passes each message through the gate, may
-import the transport.
+Only `hub_watcher`, `download` and `fedcore.worker.session`, which passes each message through the
+gate, may import the transport.
 """

@@ -30,7 +30,7 @@ from fedcore.federation.site.gate.audit import (
     describe_bytes,
     write_audit,
 )
-from fedcore.federation.site.gate.requests import RequestRecord, Ticket
+from fedcore.federation.site.gate.request_record import RequestRecord, Ticket
 from fedcore.federation.site.policy import REFUSED, MethodLimits, read_policy
 from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.causes import is_permanently_declined

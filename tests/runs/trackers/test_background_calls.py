@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from fedcore.runs.trackers import RunInfo, Trackers
-from fedcore.runs.trackers.delivery import CALL_SECONDS, FAILURES, WAITING
+from fedcore.runs.trackers.background_calls import CALL_SECONDS, FAILURES, WAITING
 
 LIMIT_SECONDS = 30
 RUN = RunInfo("mnist", "r1", 0, {"rounds": 3}, run_dir=None)

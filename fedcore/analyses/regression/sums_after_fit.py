@@ -1,6 +1,6 @@
 """The sums that a site gives after the fit has converged.
 
-`results` turns their totals into standard errors and tests.
+`results_and_diagnostics` turns their totals into standard errors and tests.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.project import project_files
 from fedcore._util.files.sync import copy_atomically, sync_directory, write_atomically
 from fedcore.coordinator.errors import StartupError
-from fedcore.coordinator.startup import open_initial
+from fedcore.coordinator.input_files import open_initial
 from fedcore.coordinator.storage.spool import SpoolFile
 from fedcore.federation.hub.jobs import HubJob, HubJobRequest
 from fedcore.federation.hub.submission import assign_sites, check_code, check_for_sites, has_task

@@ -15,7 +15,7 @@ from fedcore.federation.site.records import SiteStore
 from fedcore.federation.site.steward import check_name
 
 if TYPE_CHECKING:
-    from fedcore.analyses.statistics.releases import Release, ReleaseLog
+    from fedcore.analyses.statistics.release_log import Release, ReleaseLog
     from fedcore.federation.site.records import Approval
 
 
@@ -64,7 +64,7 @@ def release_approved(state_dir: Path, approval: Approval) -> None:
     steward has not accepted.
     """
     # Slow to import, and many sites have no tables.
-    from fedcore.analyses.statistics.releases import ReleaseLog
+    from fedcore.analyses.statistics.release_log import ReleaseLog
 
     log = ReleaseLog(state_dir / "releases" / approval.dataset)
     with suppress(ValueError, OSError):  # `fedcore site release` explains it
@@ -83,7 +83,7 @@ def pending_releases(state_dir: Path) -> list[PendingRelease]:
     if not (state_dir / "releases").is_dir():
         return []
     # Slow to import, and many sites have no tables.
-    from fedcore.analyses.statistics.releases import ReleaseLog
+    from fedcore.analyses.statistics.release_log import ReleaseLog
 
     try:
         released = {log: log.released() for log in ReleaseLog.of_site(state_dir)}

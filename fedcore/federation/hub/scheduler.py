@@ -25,7 +25,7 @@ from fedcore.federation.code_reports import CodeReports
 from fedcore.federation.final_model import FinalModel
 from fedcore.federation.hub.directory import HubDirectory, HubSite, ServerState
 from fedcore.federation.hub.jobs import HubJobStatus, SiteAnswer, list_jobs
-from fedcore.federation.hub.scheduling import Readiness
+from fedcore.federation.hub.readiness import Readiness
 from fedcore.federation.offers import DELIVERING, MAX_JOBS, Offer
 from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_or_create_key

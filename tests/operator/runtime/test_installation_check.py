@@ -12,7 +12,7 @@ from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.clients.kubernetes_api import ApiResponse
 from fedcore_operator.resources.network_policy import dns_rule
 from fedcore_operator.resources.preflight import preflight_job, preflight_manifests
-from fedcore_operator.runtime.check import (
+from fedcore_operator.runtime.installation_check import (
     _results,
     check_installation,
     check_operator,
@@ -190,7 +190,7 @@ def check(monkeypatch):
     """Return a function that runs the test with pods in the given states, and returns the results
     about profiles.
     """
-    monkeypatch.setattr("fedcore_operator.runtime.check._POLL_SECONDS", 0)
+    monkeypatch.setattr("fedcore_operator.runtime.installation_check._POLL_SECONDS", 0)
 
     def run(**states):
         api, results = Api(**states), []

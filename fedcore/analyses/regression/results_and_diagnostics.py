@@ -11,9 +11,9 @@ import numpy as np
 
 from fedcore._util.text import count
 from fedcore.analyses.regression.analysis import as_csv
-from fedcore.analyses.regression.diagnostics import sandwich
 from fedcore.analyses.regression.likelihoods import unpack
 from fedcore.analyses.regression.plots import forest_plot
+from fedcore.analyses.regression.sums_after_fit import sandwich
 from fedcore.strategy import Done, StrategyError
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NoReturn
 from fedcore._util.text import first_names
 from fedcore.shipping.archive import unpack
 from fedcore.shipping.errors import InstallError, ProjectError
-from fedcore.shipping.index import PackageIndex, take_index
+from fedcore.shipping.package_index import PackageIndex, take_index
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -7,7 +7,7 @@ import pytest
 from cryptography import x509
 
 from fedcore.protocol.auth.certificates import Pair, authority, check_pair
-from fedcore_operator.clients.credentials import (
+from fedcore_operator.clients.job_credentials import (
     OperatorCredentials,
     open_credentials,
     reload_credentials,

@@ -5,8 +5,8 @@ import shutil
 import pytest
 
 from bench.federation.processes import write_project
-from fedcore.federation.hub.runner import BLOCKED_SECONDS, STALLED_SECONDS, HubRunner
-from fedcore.federation.hub.snapshot import add_job
+from fedcore.federation.hub.add_job import add_job
+from fedcore.federation.hub.scheduler import BLOCKED_SECONDS, STALLED_SECONDS, HubRunner
 from fedcore.federation.offers import SiteReport
 from support.coordinator import until
 

@@ -15,10 +15,10 @@ from sklearn.metrics import brier_score_loss, log_loss, roc_auc_score
 
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.analyses.regression import strategy
-from fedcore.analyses.regression.diagnostics import blank_sums, plan_rounds
 from fedcore.analyses.regression.evaluation import RegressionEvaluator
 from fedcore.analyses.regression.features import predict
 from fedcore.analyses.regression.site import RegressionTask
+from fedcore.analyses.regression.sums_after_fit import blank_sums, plan_rounds
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.protocol.messages import FixedPointEncoding
 from fedcore.strategy import StrategyError, run_in_process
@@ -235,7 +235,7 @@ def test_sites_with_policies_give_the_same_diagnostics(job, tmp_path):
 def test_diagnostics_that_need_several_rounds_are_the_same(monkeypatch):
     job = COX | {"standardErrors": "robust", "heterogeneity": "true"}
     together = fit(**job)
-    monkeypatch.setattr("fedcore.analyses.regression.diagnostics._MAX_VALUES", 0)
+    monkeypatch.setattr("fedcore.analyses.regression.sums_after_fit._MAX_VALUES", 0)
     apart = fit(**job)
     assert (apart.files, apart.rounds) == (together.files, together.rounds + 3)
 
