@@ -42,15 +42,14 @@ class _Settings(ProcessOptions):
     """Format of log lines."""
 
     @classmethod
-    def _problem(cls, item: Mapping[str, Any]) -> str:
-        if not item["loc"]:
-            return str(item["msg"])
-        name = cls.variable(str(item["loc"][0]))
-        return (
-            f"{name} is required"
-            if item["type"] == "missing"
-            else f"{name}: {item['msg']}, got {item['input']!r}"
-        )
+    def _describe(cls, details: Mapping[str, Any]) -> str:
+        """Name only the variable, because the operator has no flags."""
+        if not details["loc"]:
+            return str(details["msg"])
+        name = cls.variable(str(details["loc"][0]))
+        if details["type"] == "missing":
+            return f"{name} is required"
+        return f"{name}: {details['msg']}, got {details['input']!r}"
 
 
 class HubSettings(_Settings):
