@@ -105,7 +105,7 @@ def test_help_imports_nothing_heavy():
 @pytest.mark.slow
 def test_no_command_imports_the_kubernetes_client():
     code = (
-        "import sys; from fedcore.cli.fedjob import explain, kubectl, logs, watch; "
+        "import sys; from fedcore.jobs.kubernetes import explain, kubectl, logs, watch; "
         "print('kubernetes' in sys.modules)"
     )
     assert (

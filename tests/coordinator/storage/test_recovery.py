@@ -127,7 +127,7 @@ def test_a_damaged_masked_sum_is_not_unmasked(tmp_path):
     def fail(*_):
         raise OSError("the disk is full")
 
-    with patch.object(Aggregator, "_store", fail):
+    with patch.object(Aggregator, "_reduce_and_commit", fail):
         assert run(tmp_path / "parts", SECURE).summary["reason"] == "CheckpointFailed"
     flip(tmp_path / "parts/run/masked-sum/words")
     continued = run(tmp_path / "parts", SECURE)
