@@ -210,17 +210,16 @@ def write_termination(file: Path | None, status: ExitStatus, *, with_detail: boo
     }
     if status.cause is not None:
         fields["cause"] = status.cause.name
-    if status.specifics:
-        fields["specifics"] = _shorten(status.specifics)
     if status.deviated:
         fields["deviated"] = True
     if status.approval:
         fields["approval"] = status.approval
     if status.first_repeated_round is not None:
         fields["first_repeated_round"] = status.first_repeated_round
-    if status.end_reason:
+    if with_detail:
+        # Only a site reads these texts. In a pod, they could exceed the kubelet's limit.
+        fields["specifics"] = _shorten(status.specifics)
         fields["end_reason"] = _shorten(status.end_reason)
-    if with_detail and status.detail:
         fields["detail"] = status.detail[:_MAX_DETAIL_CHARS]
     with contextlib.suppress(OSError):  # the exit code must suffice
         file.write_text(json.dumps(fields) + "\n", encoding="utf-8")

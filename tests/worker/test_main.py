@@ -32,7 +32,6 @@ def test_stopped_worker_writes_the_termination_message(server, spawn, tmp_path):
         "schema": 1,
         "reason": "stopped",
         "message": "the job has ended: QuorumLost",
-        "end_reason": "QuorumLost",
     }
     assert not (tmp_path / "ready").exists()
     assert "worker_ended reason=stopped exit_code=3" in log

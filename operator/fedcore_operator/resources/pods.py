@@ -203,6 +203,8 @@ def worker_pod(
         "FEDCORE_ENTRYPOINT": job.spec.task.worker_entrypoint,
         "FEDCORE_TOKEN_FILE": f"{_JOIN_DIR}/token",
         "FEDCORE_READY_FILE": _READY_FILE,
+        # The kubelet publishes the termination message, and an exception may quote the data.
+        "FEDCORE_TERMINATION_DETAIL": "0",
         **({"FEDCORE_CA_FILE": f"{_CA_DIR}/ca.crt"} if tls else {}),
         **({} if path is None else {"FEDCORE_DATA": path}),
         # Without a claim the worker creates a temporary folder, and logs that it is lost with the

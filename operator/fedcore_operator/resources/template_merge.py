@@ -45,6 +45,7 @@ WORKER_ENV = (
     "FEDCORE_CA_FILE",
     "FEDCORE_READY_FILE",
     "FEDCORE_STATE_DIR",
+    "FEDCORE_TERMINATION_DETAIL",
 )
 """Environment variables that the operator sets on workers."""
 RESERVED_PATHS = ("/etc/fedcore", "/var/lib/fedcore", "/run/fedcore", "/srv/fedcore")

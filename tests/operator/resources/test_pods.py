@@ -206,6 +206,7 @@ def test_worker_pod():
         "FEDCORE_COORDINATOR": "https://mnist.ns.svc:8470",
         "FEDCORE_ENTRYPOINT": "my.task:make",
         "FEDCORE_READY_FILE": "/run/fedcore/ready",
+        "FEDCORE_TERMINATION_DETAIL": "0",
         "FEDCORE_CA_FILE": "/etc/fedcore/ca/ca.crt",
     }
     assert (container["image"], container["command"]) == ("worker:1", ["fedcore", "worker"])
