@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import os
 import sys
+from importlib import import_module
 from inspect import Parameter, Signature
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -112,6 +113,9 @@ def load_worker_extensions(options: WorkerOptions) -> WorkerExtensions:
 
     from fedcore.federation.site.gate.worker_parts import SITE_PARTS
 
+    if options.finish_only:
+        # Import it before the job's folder is on the path, where a file may hide a library.
+        import_module("fedcore.federation.site.gate.download")
     return WorkerExtensions(SITE_PARTS, write_comparison)
 
 

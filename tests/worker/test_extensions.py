@@ -1,5 +1,7 @@
 """A worker fails closed if it is not given the parts of its site."""
 
+import sys
+
 import pytest
 
 from fedcore.cli.process_command import load_worker_extensions
@@ -43,6 +45,13 @@ def test_a_sites_worker_refuses_to_start_without_the_sites_parts(
 def test_the_command_passes_the_sites_parts(tmp_path, make_options):
     options = make_options(tmp_path)
     assert load_worker_extensions(options).site_parts_for(options).create_policy_gate is PolicyGate
+
+
+def test_the_late_download_is_imported_before_the_code_of_the_job(tmp_path, monkeypatch):
+    download = "fedcore.federation.site.gate.download"
+    monkeypatch.delitem(sys.modules, download, raising=False)
+    load_worker_extensions(with_site_key(tmp_path).model_copy(update={"finish_only": True}))
+    assert download in sys.modules
 
 
 def test_rows_with_a_person_column_are_independent_only_if_the_site_says_so():
