@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
+
+from pydantic import BaseModel
 
 from fedcore._util.text import count, printable
 
@@ -19,8 +20,9 @@ if TYPE_CHECKING:
 _FILE = ".fedcore/rejections-{worker}.json"
 
 
-@dataclass(slots=True)
-class _Tally:
+class _Tally(BaseModel):
+    """The content of the file. A task can write there too, so it is validated."""
+
     rejections: int = 0
     first_client: int | None = None
     """The first client that was rejected."""
@@ -55,7 +57,7 @@ class RejectionRecorder:
         with suppress(OSError):
             self._file.parent.mkdir(parents=True, exist_ok=True)
             unfinished = self._file.with_suffix(".tmp")
-            unfinished.write_text(json.dumps(asdict(self._tally)), "ascii")
+            unfinished.write_text(json.dumps(self._tally.model_dump()), "ascii")
             unfinished.replace(self._file)
 
 
@@ -83,6 +85,6 @@ def describe_rejections(state_dir: Path) -> list[str]:
 
 def _read_tally(file: Path) -> _Tally:
     try:
-        return _Tally(**json.loads(file.read_bytes()))
-    except (OSError, ValueError, TypeError):
+        return _Tally.model_validate(json.loads(file.read_bytes()))
+    except (OSError, ValueError):
         return _Tally()

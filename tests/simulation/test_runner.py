@@ -136,6 +136,12 @@ def test_rejections_are_counted_and_logged(tmp_path, capfd, monkeypatch, log_for
     assert "6 rejections of simulated clients" in after_restart
 
 
+def test_a_damaged_tally_of_rejections_is_ignored(tmp_path):
+    (tmp_path / ".fedcore").mkdir()
+    (tmp_path / ".fedcore/rejections-0.json").write_text('{"rejections": "many"}')
+    assert describe_rejections(tmp_path) == []
+
+
 def test_a_metric_is_weighted_by_the_clients_that_report_it(tmp_path):
     class Evaluating(Simulated):
         def eval_samples(self):
