@@ -365,7 +365,7 @@ int64_t fedcore_narrow(const int64_t *restrict words, int64_t count, int64_t dig
     return refused;
 }
 
-/* Boosted trees (models/boosting).
+/* Boosted trees (analyses/boosting).
  *
  * Divide a node's rows by their values in a column: those that go left fill `sides` from its start, and the others from its end. Return how
  * many go left. */
