@@ -26,6 +26,8 @@ _MAX_DETAIL_CHARS = 2048
 _EXIT_QUORUM_FAILED = 3
 _RETIRED = "Retired"
 """The reason of an order to stop if the job continues with fewer workers."""
+CREATING_TASK = "creating the task"
+"""The `ExitStatus.action` of a task that has failed before its first order."""
 
 
 class ExitReason(StrEnum):
@@ -111,6 +113,10 @@ class ExitStatus:
     """For `PublicCause.ROLLBACK`: the first round that the coordinator wants to repeat."""
     end_reason: str = ""
     """For `ExitReason.STOPPED`: the reason or the phase with which the job has ended."""
+    action: str = ""
+    """For `after_failure`: what the task was doing, such as `CREATING_TASK`."""
+    failure: str = ""
+    """For `after_failure`: what went wrong, without the action."""
 
     @property
     def message_with_detail(self) -> str:
@@ -154,6 +160,12 @@ def after_stop(reason: str) -> ExitStatus:
     return ExitStatus(
         ExitReason.STOPPED, f"the job has ended: {reason}", quorum_failed, end_reason=str(reason)
     )
+
+
+def after_failure(reason: ExitReason, action: str, failure: str, detail: str) -> ExitStatus:
+    """Return the exit status for an action in which the user's code has failed."""
+    message = f"{action} failed: {failure}"
+    return ExitStatus(reason, message, detail=detail, action=action, failure=failure)
 
 
 def rollback_approval(rollbacks: int, first_round: int) -> str:

@@ -18,7 +18,13 @@ from fedcore.aggregation.tensors.request import RequestFile, model_file, model_t
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import EmptyClientError, WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
+from fedcore.client.exit_status import (
+    CREATING_TASK,
+    ExitReason,
+    ExitStatus,
+    PublicCause,
+    after_failure,
+)
 from fedcore.client.metrics import read_evaluation, read_training
 from fedcore.client.state_dir import seed_secret
 from fedcore.metrics.errors import MetricInputError
@@ -127,7 +133,7 @@ class TaskRunner:
         seeding = seeded(
             "create", self._job_seed, self._task_index, secret=self._secret, is_setup=True
         )
-        with self._user_code("creating the task"), creating_task(context), seeding:
+        with self._user_code(CREATING_TASK), creating_task(context), seeding:
             self._task = create_task(context)
             profile = self._read_profile()
 
@@ -486,15 +492,14 @@ class TaskRunner:
 
         log_failure("task_failed", error, doing=action)
         if isinstance(error, MetricInputError):
-            message = f"{action} failed: a metric got invalid input"
-            return ExitStatus(ExitReason.CRASHED, message, detail=str(error))
+            failure = "a metric got invalid input"
+            return after_failure(ExitReason.CRASHED, action, failure, str(error))
         if isinstance(error, TaskSetupError):
             # A task that refuses the job would refuse it again after a restart.
             is_refusal = isinstance(error, TaskRefusedError)
             reason = ExitReason.INVALID if is_refusal else ExitReason.CRASHED
-            return ExitStatus(reason, f"{action} failed: {error.message}", detail=error.detail)
-        message = f"{action} failed: {describe_error(error)}"
-        return ExitStatus(ExitReason.CRASHED, message, detail=str(error))
+            return after_failure(reason, action, error.message, error.detail)
+        return after_failure(ExitReason.CRASHED, action, describe_error(error), str(error))
 
     def _explain_parameter(self, error: InvalidParameterError) -> ExitStatus:
         message = describe_error(error)

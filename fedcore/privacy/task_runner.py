@@ -13,6 +13,7 @@ from xxhash import xxh3_128_digest
 
 from fedcore._util.process.log import log_failure
 from fedcore.client.errors import WorkerExitError
+from fedcore.client.exit_status import CREATING_TASK
 from fedcore.client.task_runner import TaskRunner, base_id, ordered_epochs
 from fedcore.privacy.budget import BudgetOptions, open_budget, public_count
 from fedcore.privacy.errors import AccountingError
@@ -64,7 +65,7 @@ class PrivateTaskRunner(TaskRunner):
         self._eval_records = max(profile.eval_samples, 0) if plan.metrics else 0
         self._eval_patients = None
         patients = None
-        with self._user_code("creating the task"):
+        with self._user_code(CREATING_TASK):
             if profile.samples_unknown or profile.eval_samples_unknown:
                 raise NotPrivateError(
                     "samples() and eval_samples() must return numbers, because the noise is "

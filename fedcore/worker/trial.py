@@ -187,7 +187,7 @@ def train_briefly(
     # A job would skip a record that fails, but a trial has to show the error.
     if isinstance(runner, PrivateTaskRunner) and runner.record_error is not None:
         error = runner.record_error
-        raise TrialFailedError(f"training failed: {describe_error(error)}: {error}")
+        raise TrialFailedError(f"training failed: {describe_error(error)}: {error}") from error
     seconds = time.monotonic() - began
 
     if request is not None and request.call.method != "train":

@@ -8,7 +8,6 @@ from __future__ import annotations
 import difflib
 import json
 import os
-import re
 import shlex
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -21,6 +20,7 @@ from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.statistics.summary import OTHERS
 from fedcore.analyses.tables import read_table
 from fedcore.client.errors import WorkerExitError
+from fedcore.client.exit_status import CREATING_TASK
 from fedcore.client.options import WorkerOptions
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.approved_files import read_approved_files, record_outputs
@@ -298,20 +298,13 @@ class _SiteTrial:
         chain = [error]
         while (origin := chain[-1].__cause__) is not None and origin not in chain:
             chain.append(origin)
-        if module := next(
-            (one.name for one in chain if isinstance(one, ModuleNotFoundError) and one.name), None
-        ):
-            return (
-                _lacks_packages(EXTRAS["tables"].split())
-                if self._grant.disclosure.is_built_in
-                else _lacks_module(module)
-            )
-        text = str(error)
-        if isinstance(error, WorkerExitError):
-            text = ": ".join(filter(None, (error.status.message, error.status.detail)))
-        text = text.removeprefix("creating the task failed: ")[:_MAX_PROBLEM_CHARS].rstrip(".")
-        if module := _module_missing_in_script(text):
-            return _lacks_module(module)
+        failed_imports = [cause for cause in chain if isinstance(cause, ModuleNotFoundError)]
+        if failed_imports:
+            if self._grant.disclosure.is_built_in:
+                return _lacks_packages(EXTRAS["tables"].split())
+            modules = (cause.name for cause in failed_imports if cause.name)
+            return _lacks_module(next(modules, "a module"))
+        text = _error_text(error)[:_MAX_PROBLEM_CHARS].rstrip(".")
         if unreadable := next((one for one in chain if isinstance(one, TableError)), None):
             remedy = (
                 "Ask your administrator to correct the export, or to declare its format with: "
@@ -370,13 +363,14 @@ def _lacks_packages(requirements: list[str]) -> Finding:
     )
 
 
-def _module_missing_in_script(text: str) -> str | None:
-    """Return the module that a script could not import, if that is what an error says."""
-    # A script runs in another process, from which only the text of Python's error arrives.
-    if "ModuleNotFoundError" not in text:
-        return None
-    match = re.search(r"No module named '([\w.]+)'", text)
-    return "a module" if match is None else match[1]
+def _error_text(error: BaseException) -> str:
+    """Return what the steward reads about an error, including details that may quote data."""
+    if not isinstance(error, WorkerExitError):
+        return str(error)
+    status = error.status
+    # A steward need not know that a job starts by creating a task.
+    summary = status.failure if status.action == CREATING_TASK else status.message
+    return ": ".join(filter(None, (summary, status.detail)))
 
 
 def _lacks_module(name: str) -> Finding:

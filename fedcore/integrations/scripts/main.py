@@ -14,7 +14,12 @@ from multiprocessing.connection import Client
 from pathlib import Path
 
 from fedcore.integrations.scripts import loop
-from fedcore.integrations.scripts.messages import JOB_VARIABLE, ScriptJob, ScriptReply
+from fedcore.integrations.scripts.messages import (
+    JOB_VARIABLE,
+    ScriptFailure,
+    ScriptJob,
+    ScriptReply,
+)
 from fedcore.integrations.scripts.sandbox import confine, explain_denial
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError, describe_error
 from fedcore.tasks.seeds import SeedSecret, seeded
@@ -39,20 +44,21 @@ def main() -> None:
     except BaseException as error:  # noqa: BLE001 - user code
         if not isinstance(error, SystemExit) or error.code:
             traceback.print_exc()
-            message = describe_error(error) + (explain_denial(error) if job.writable else "")
-            reply = (
-                ScriptReply.REFUSED if isinstance(error, TaskRefusedError) else ScriptReply.FAILED
-            )
-            connection.send(
-                (
-                    reply,
-                    (error.message, error.detail)
-                    if isinstance(error, TaskSetupError)
-                    else (message, str(error)),
-                )
-            )
+            connection.send((ScriptReply.FAILED, _describe_failure(error, job)))
             sys.exit(1)
     connection.send((ScriptReply.ENDED, None))
+
+
+def _describe_failure(error: BaseException, job: ScriptJob) -> ScriptFailure:
+    if isinstance(error, TaskSetupError):
+        is_refusal = isinstance(error, TaskRefusedError)
+        return ScriptFailure(error.message, error.detail, is_refusal=is_refusal)
+    message = describe_error(error)
+    if job.writable:
+        message += explain_denial(error)
+    if isinstance(error, ModuleNotFoundError):
+        return ScriptFailure(message, str(error), missing_module=error.name or "")
+    return ScriptFailure(message, str(error))
 
 
 def _end_with_worker() -> None:

@@ -56,9 +56,20 @@ class ScriptReply(Enum):
 
     DONE = auto()
     PROGRESS = auto()  # the fraction of the current epoch that is done, or None if it is unknown
-    FAILED = auto()  # the message and detail of a `TaskSetupError`
-    REFUSED = auto()  # the same of a `TaskRefusedError`
+    FAILED = auto()  # a `ScriptFailure`
     ENDED = auto()  # the script has run to its end
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptFailure:
+    """The error that has ended a script, as the message and detail of a `TaskSetupError`."""
+
+    message: str
+    detail: str
+    is_refusal: bool = False
+    """Whether it was a `TaskRefusedError`."""
+    missing_module: str | None = None
+    """For a `ModuleNotFoundError`: the module's name, or empty if the error has none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ from fedcore.integrations.scripts.messages import (
     JOB_VARIABLE,
     Description,
     ScriptCommand,
+    ScriptFailure,
     ScriptJob,
     ScriptReply,
     ScriptSnapshot,
@@ -376,9 +377,9 @@ class _Script:
             reply, value = connection.recv()
         except (EOFError, OSError):
             raise self._death() from None
-        if reply in {ScriptReply.FAILED, ScriptReply.REFUSED}:
+        if reply is ScriptReply.FAILED:
             self._close()
-            raise (TaskRefusedError if reply is ScriptReply.REFUSED else TaskSetupError)(*value)
+            raise _rebuild_error(value)
         return reply, value
 
     def _death(self) -> TaskSetupError:
@@ -391,6 +392,17 @@ class _Script:
             if code < 0
             else f"{self._name} exited with code {code}"
         )
+
+
+def _rebuild_error(failure: ScriptFailure) -> TaskSetupError:
+    """Return the error that the worker raises for a failure in the script's process."""
+    if failure.is_refusal:
+        return TaskRefusedError(failure.message, failure.detail)
+    error = TaskSetupError(failure.message, failure.detail)
+    # A site's trial looks among the causes for a module that has to be installed.
+    if failure.missing_module is not None:
+        error.__cause__ = ModuleNotFoundError(failure.detail, name=failure.missing_module)
+    return error
 
 
 def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) -> None:
