@@ -23,6 +23,7 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import Phase, Result
 from fedcore.protocol.run_files import EVENTS, REPORT, SUMMARY
+from fedcore.protocol.site_labels import site_of_label
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.html_page import Page, render
 from fedcore.reporting.model_plots import model_plots
@@ -149,8 +150,8 @@ class _SharedEvents:
             match event:
                 case RunStarted() | SpecChanged():
                     sites = {
-                        worker: name.removesuffix(f" ({worker})")
-                        for worker, name in (event.sites or {}).items()
+                        worker: site_of_label(label)
+                        for worker, label in (event.sites or {}).items()
                     }
                     sites = sites if len(set(sites.values())) > 1 else {}
                 case RoundOpened():

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.text import count, first_names, natural_order, one_line
 from fedcore.protocol.intervals import ConfidenceInterval
 from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.site_labels import site_of_label
 from fedcore.reporting.html_page import number
 from fedcore.reporting.intervals import describe_intervals
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
@@ -72,7 +73,7 @@ def _organizations(job: StudyJob, names: Iterable[str]) -> set[str]:
     organizer's own.
     """
     sites = {site.name for site in job.spec.workers.sites}
-    return {site if (site := name.partition(" ")[0]) in sites else "" for name in names}
+    return {site if site in sites else "" for site in map(site_of_label, names)}
 
 
 def _join(names: Iterable[str]) -> str:

@@ -42,6 +42,7 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import Outcome, Result
 from fedcore.protocol.run_files import worker_name
+from fedcore.protocol.site_labels import site_of_label
 from fedcore.reporting.caveats import describe_note
 from fedcore.reporting.views.explanations import SIGNAL_EXITS, upper_first
 from fedcore.spec.main_metric import leading_metric
@@ -116,7 +117,7 @@ class WorkerStatus:
     @property
     def site_name(self) -> str:
         """The name of its site, without the number that a site with several workers gives it."""
-        return self.site.partition(" ")[0]
+        return site_of_label(self.site)
 
     @property
     def is_missing(self) -> bool:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Self
 from pydantic import AfterValidator, ConfigDict, Field, model_validator
 
 from fedcore._util.files.strict_model import Model
+from fedcore.protocol.site_labels import site_label
 from fedcore.spec.field_types import Image, JobName, ObjectName, PublicKey
 from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.rules import broken_rule, broken_rules, rule, rules
@@ -269,9 +270,7 @@ class Workers(Model):
         site = self._site_of(index)
         if site is None:
             return worker or f"worker-{index}"
-        if len(site.slots) == 1:
-            return site.name
-        return f"{site.name} (worker-{index})"
+        return site_label(site.name, index, is_only_worker=len(site.slots) == 1)
 
     def _site_of(self, index: int | None) -> Site | None:
         return next((site for site in self.sites if index in site.slots), None)
