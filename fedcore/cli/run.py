@@ -217,9 +217,7 @@ def load_local_job(
         problem := _find_data_problem(job.spec.task.script.args, data_directory())
     ):
         location = draft.location(("spec", "task", "script", "args"))
-        raise InvalidJobError(
-            [Problem(location.source, location.line, "spec.task.script.args", problem)]
-        )
+        raise InvalidJobError([Problem.at(location, "spec.task.script.args", problem)])
     if not job.spec.workers.sites:
         return job
     # Sites are remote; in a local run, every worker slot is a local process.

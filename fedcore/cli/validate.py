@@ -133,9 +133,8 @@ def check_draft_and_entrypoint(
         if not file.is_file():
             location = draft.location(("spec", "task", "initialWeights"))
             problems.append(
-                Problem(
-                    location.source,
-                    location.line,
+                Problem.at(
+                    location,
                     "spec.task.initialWeights",
                     f"there is no file {file}",
                 )
@@ -157,9 +156,8 @@ def check_draft_and_entrypoint(
         if (wrong := check_strategy(spec.step_order, search_dir, launcher)) is not None:
             location = draft.location(("spec", "strategy", "entrypoint"))
             problems.append(
-                Problem(
-                    location.source,
-                    location.line,
+                Problem.at(
+                    location,
                     "spec.strategy",
                     wrong.describe(within="strategy"),
                 )
@@ -192,7 +190,7 @@ def _script_problems(draft: Draft, path: str, search_dir: Path | None) -> list[P
         find_script(path, search_dir)
     except EntrypointError as error:
         location = draft.location(("spec", "task", "script", "path"))
-        return [Problem(location.source, location.line, "spec.task.script.path", str(error))]
+        return [Problem.at(location, "spec.task.script.path", str(error))]
     return []
 
 
@@ -210,4 +208,4 @@ def _task_problems(
     if wrong.parameter is not None:
         path = ("spec", "task", "parameters", wrong.parameter)
     location = draft.location(path)
-    return [Problem(location.source, location.line, ".".join(path), wrong.message)]
+    return [Problem.at(location, ".".join(path), wrong.message)]

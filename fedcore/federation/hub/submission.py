@@ -97,7 +97,7 @@ def assign_sites(
         )
     for field, value in {"replicas": len(names), "evaluators": len(validation_sites)}.items():
         if (
-            str(draft.location(("spec", "workers", field))) == f"--set spec.workers.{field}"
+            draft.location(("spec", "workers", field)).override == f"spec.workers.{field}"
             and workers.get(field) != value
         ):
             draft.add(

@@ -170,7 +170,7 @@ def expand(
             jobs[setting] = load((*overrides, *setting))
         except InvalidJobError as error:
             for problem in error.problems:
-                is_axis = any(problem.file == f"--set {axis.path}" for axis in axes)
+                is_axis = any(problem.override == axis.path for axis in axes)
                 text = problem.describe(override_prefix="--grid ") if is_axis else str(problem)
                 problems.setdefault(text, []).append(setting)
     if problems:

@@ -31,7 +31,7 @@ class Draft:
     def add(self, path: FieldPath, message: str, location: SourceLocation | None = None) -> None:
         """Add an error."""
         location = location or self.location(path)
-        self.problems.append(Problem(location.source, location.line, show_field(path), message))
+        self.problems.append(Problem.at(location, show_field(path), message))
         self.broken.add(path)
 
 

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Self
 
 from fedcore._util.text import printable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-OVERRIDE_PREFIX = "--set "
-"""In the source of an override, before its field."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +21,13 @@ class SourceLocation:
     """None for an override, and for a file as a whole."""
     text: str | None = None
     """The scalar as written in the source."""
-    is_override: bool = False
+    override: str | None = None
+    """The field of the override that has set the value, or None if the value is from a file."""
+
+    @classmethod
+    def of_override(cls, field: str, text: str | None = None) -> Self:
+        """Return the source of a value that the override of this field has set."""
+        return cls(f"--set {field}", text=text, override=field)
 
     def __str__(self) -> str:
         return self.source if self.line is None else f"{self.source}:{self.line}"
@@ -45,11 +48,18 @@ class Problem:
     line: int | None
     field: str
     message: str
+    override: str | None = None
+    """The field of the override that has caused the error, or None if a file has."""
+
+    @classmethod
+    def at(cls, location: SourceLocation, field: str, message: str) -> Self:
+        """Return the error of a field whose value comes from this location."""
+        return cls(location.source, location.line, field, message, location.override)
 
     def __str__(self) -> str:
         location = SourceLocation(self.file, self.line)
         # The source of an override already names the field.
-        if not self.field or str(location) == OVERRIDE_PREFIX + self.field:
+        if not self.field or self.field == self.override:
             return printable(f"{location}: {self.message}")
         return printable(f"{location}: {self.field}: {self.message}")
 
@@ -58,11 +68,9 @@ class Problem:
 
         ``override_prefix`` replaces that option in front of the field of an override.
         """
-        if not self.file.startswith(OVERRIDE_PREFIX):
+        if self.override is None:
             return str(self)
-        overridden = self.file.removeprefix(OVERRIDE_PREFIX)
-        field = "" if self.field == overridden else self.field
-        return str(Problem(override_prefix + overridden, self.line, field, self.message))
+        return str(replace(self, file=override_prefix + self.override))
 
 
 class InvalidJobError(Exception):

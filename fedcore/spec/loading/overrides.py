@@ -20,19 +20,19 @@ def apply(draft: Draft, overrides: Sequence[tuple[str, str]]) -> None:
         try:
             path = parse_field(name)
         except ValueError as error:
-            draft.problems.append(Problem(f"--set {name}", None, "", str(error)))
+            draft.problems.append(Problem.at(SourceLocation.of_override(name), "", str(error)))
             continue
-        source = f"--set {show_field(path)}"
+        location = SourceLocation.of_override(show_field(path), text)
         _forget_field(draft, path)
         try:
-            value = _parse_value(draft, text, path, source)
+            value = _parse_value(draft, text, path, location)
         except InvalidJobError as error:
-            draft.add(path, error.problems[0].message, SourceLocation(source))
+            draft.add(path, error.problems[0].message, location)
             continue
-        draft.locations[path] = SourceLocation(source, text=text, is_override=True)
+        draft.locations[path] = location
         obstacle = _set_value(draft, path, value)
         if obstacle is not None:
-            draft.add(path, f"cannot be set, because {obstacle}", SourceLocation(source))
+            draft.add(path, f"cannot be set, because {obstacle}", location)
 
 
 def _forget_field(draft: Draft, path: FieldPath) -> None:
@@ -46,14 +46,14 @@ def _forget_field(draft: Draft, path: FieldPath) -> None:
     draft.problems = [problem for problem in draft.problems if problem.field not in replaced_names]
 
 
-def _parse_value(draft: Draft, text: str, path: FieldPath, source: str) -> Any:
+def _parse_value(draft: Draft, text: str, path: FieldPath, location: SourceLocation) -> Any:
     # The value of a text field needs no quotes, even if it looks like a number.
     if schema.is_text(path):
         return text
-    node = compose(text, source)
+    node = compose(text, location.source)
     if node is None:
         return None
-    return NodeReader(draft, override=source).read(node, path)
+    return NodeReader(draft, override=location.override).read(node, path)
 
 
 def _set_value(draft: Draft, path: FieldPath, value: Any) -> str | None:

@@ -108,7 +108,7 @@ def _check_is_job(draft: Draft) -> None:
     else:
         problem = f"{shown} is not supported" if name in data else "missing"
         message = f"{problem}; allowed: {allowed}"
-    raise InvalidJobError([Problem(location.source, location.line, name, message)])
+    raise InvalidJobError([Problem.at(location, name, message)])
 
 
 def _drop_unknown_fields(draft: Draft, value: Any, path: FieldPath) -> Any:

@@ -153,7 +153,7 @@ class NodeReader:
     ----------
     draft : Draft
     override : str, optional
-        The source to record instead of the draft's file and a line, such as ``--set spec.rounds``.
+        The field of the override from which the nodes come, if they are not from the draft's file.
     as_text : bool
         Read numbers, booleans and null as the text with which they are written.
     """
@@ -210,9 +210,7 @@ class NodeReader:
             # the field as broken, and its first value should still be validated.
             location = self._locate(name_node)
             message = f"duplicate field, first on line {self._draft.locations[field].line}"
-            self._draft.problems.append(
-                Problem(location.source, location.line, show_field(field), message)
-            )
+            self._draft.problems.append(Problem.at(location, show_field(field), message))
         return mapping
 
     def _read_name(self, node: yaml.Node, path: FieldPath) -> str | None:
@@ -280,7 +278,7 @@ class NodeReader:
 
     def _locate(self, node: yaml.Node, text: str | None = None) -> SourceLocation:
         if self._override is not None:
-            return SourceLocation(self._override, text=text, is_override=True)
+            return SourceLocation.of_override(self._override, text)
         return SourceLocation(self._draft.source, node.start_mark.line + 1, text)
 
 

@@ -57,7 +57,7 @@ def resolved_yaml(draft: Draft, job: FederatedJob) -> str:
         location = draft.locations.get(field)
         if location is None:
             return "  # default"
-        if location.is_override:
+        if location.override is not None:
             return "  # --set"
         return f"  # {location}"
 
