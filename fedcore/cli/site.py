@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
 
-from fedcore._util.text import count
+from fedcore._util.text import count, validation_message
 from fedcore.cli.help import CliGroup
 from fedcore.cli.hints import HintingCommand
 
@@ -89,7 +89,7 @@ def init(name: Annotated[str, typer.Argument(help="Name of the site in the job."
         try:
             Site.model_validate({"name": name, "indexes": "0", "publicKey": f"ed25519:{'A' * 43}="})
         except ValidationError as error:
-            raise ValueError(error.errors()[0]["msg"].removeprefix("Value error, ")) from None
+            raise ValueError(validation_message(error.errors()[0])) from None
         made = create_site_key(file)
         public = public_text(read_site_key(file))
     print(
@@ -552,7 +552,7 @@ def _settings(
         try:
             chosen = HubAddress(url=hub, key=hub_key) if hub_key else hubs.get(hub.rstrip("/"))
         except ValidationError as error:
-            raise ValueError(error.errors()[0]["msg"].removeprefix("Value error, ")) from None
+            raise ValueError(validation_message(error.errors()[0])) from None
         if chosen is None:
             raise ValueError(f"pass --hub-key, or list {hub} and its key under hubs in {policy}")
         if (listed := hubs.get(chosen.url)) is not None and listed.key == chosen.key:

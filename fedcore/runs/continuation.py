@@ -6,6 +6,7 @@ A run can only be continued by the same job.
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 
@@ -87,20 +88,22 @@ class RunCompleteError(RunMismatchError):
 class RunUnreadableError(RunMismatchError):
     """The job file of the run cannot be loaded.
 
-    ``problem`` is the loader's message. ``writer`` is the version of FedCore that wrote the run, or
+    ``error`` is the loader's error. ``writer`` is the version of FedCore that wrote the run, or
     empty if that is this version or unknown.
     """
 
-    def __init__(self, path: Path, problem: str, writer: str = "") -> None:
-        super().__init__(path, problem)
+    def __init__(self, path: Path, error: InvalidJobError, writer: str = "") -> None:
+        super().__init__(path, str(error))
+        self._problems = error.problems
         self.writer = writer
 
     def describe_problem(self, location: str) -> str:
         """Say why the job file at ``location`` cannot be loaded."""
         # The loader names the file that it has read, which may be a temporary copy.
-        problem = self.problem.replace(str(self.path), location)
+        file = f"{location}/{JOB}"
+        problem = "\n".join(str(replace(problem, file=file)) for problem in self._problems)
         if not self.writer:
-            return f"{location}/{JOB} is invalid, so this run cannot be resumed: {problem}"
+            return f"{file} is invalid, so this run cannot be resumed: {problem}"
         return (
             f"{location} was written by FedCore {self.writer}, and FedCore {build_version()} "
             f"cannot read its job: {problem}\nContinue it with the former, or start a new run with "
@@ -185,8 +188,8 @@ def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
         # version.
         state = _read_latest_state(path)
         if state and state["fedcore"] != build_version():
-            raise RunUnreadableError(path, str(error), writer=state["fedcore"]) from error
-        raise RunUnreadableError(path, str(error)) from error
+            raise RunUnreadableError(path, error, writer=state["fedcore"]) from error
+        raise RunUnreadableError(path, error) from error
 
     if before.metadata.name != job.metadata.name:
         raise RunMismatchError(

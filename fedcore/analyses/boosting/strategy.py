@@ -75,7 +75,8 @@ class Boosting(Strategy):
             self._min_child_weight = parameters.number("minChildWeight", 1.0, at_least=0)
             parameters.finish()
         except InvalidParameterError as error:
-            raise StrategyError(str(error).replace("spec.task.", "spec.strategy.", 1)) from None
+            message = f"spec.strategy.parameters.{error.name}: {error.explanation}"
+            raise StrategyError(message) from None
         if self._rate > 1:
             raise StrategyError("spec.strategy.parameters.learningRate must not be greater than 1")
 

@@ -50,7 +50,8 @@ class PooledAnalysis(Strategy):
             )
             parameters.finish()
         except InvalidParameterError as error:
-            raise StrategyError(str(error).replace("spec.task.", "spec.strategy.", 1)) from None
+            message = f"spec.strategy.parameters.{error.name}: {error.explanation}"
+            raise StrategyError(message) from None
         if self.ridge and (
             self.settings.standard_errors != "model" or self.settings.has_heterogeneity
         ):

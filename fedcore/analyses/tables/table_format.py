@@ -16,6 +16,7 @@ from pydantic import (
 )
 
 from fedcore._util.files.strict_model import Model
+from fedcore._util.text import validation_message
 from fedcore.tasks.errors import TableError
 
 if TYPE_CHECKING:
@@ -153,7 +154,7 @@ def read_format(table: Path, settings: Mapping[str, Any]) -> TableFormat:
         )
     except ValidationError as error:
         problems = [
-            ": ".join([*map(str, found["loc"]), found["msg"].removeprefix("Value error, ")])
+            ": ".join([*map(str, found["loc"]), validation_message(found)])
             for found in error.errors()
         ]
         raise TableError(

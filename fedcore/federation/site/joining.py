@@ -15,7 +15,7 @@ import yaml
 from pydantic import ValidationError
 
 from fedcore._util.files.sync import write_atomically
-from fedcore._util.text import count
+from fedcore._util.text import count, validation_message
 from fedcore.analyses.tables import read_table
 from fedcore.analyses.tables.table_format import find_format_file, read_format
 from fedcore.federation.invitation import Reply
@@ -248,6 +248,5 @@ def _check(policy: dict[str, Any], file: Path) -> SitePolicy:
     except ValidationError as error:
         problem = error.errors()[0]
         raise ValueError(
-            f"{'.'.join(map(str, problem['loc'])) or file}: "
-            f"{problem['msg'].removeprefix('Value error, ')}"
+            f"{'.'.join(map(str, problem['loc'])) or file}: {validation_message(problem)}"
         ) from None

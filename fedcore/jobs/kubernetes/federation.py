@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import ValidationError
 
 from fedcore._util.files.sync import write_atomically
+from fedcore._util.text import validation_message
 from fedcore.federation.invitation import Invitation, Reply
 from fedcore.jobs.kubernetes.errors import USAGE, CommandError
 from fedcore.jobs.kubernetes.sites import read_sites
@@ -76,9 +77,7 @@ def invite(
         write_atomically(file, invitation.text())
     except ValidationError as error:
         problem = error.errors()[0]
-        raise CommandError(
-            f"--{problem['loc'][0]}: {problem['msg'].removeprefix('Value error, ')}", USAGE
-        ) from None
+        raise CommandError(f"--{problem['loc'][0]}: {validation_message(problem)}", USAGE) from None
     except CertificateError as error:
         raise CommandError(f"--ca-file: {error}", USAGE) from None
     except OSError as error:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
+from fedcore._util.text import validation_message
 from fedcore.spec import Spec, Status
 from fedcore.spec.federated_site import SiteSpec, admitted
 from fedcore.spec.times import parse_time
@@ -166,5 +167,5 @@ def _describe(error: ValidationError) -> str:
         if detail["type"] == "broken_rule":
             problems += [f"{path}.{field}: {text}" for field, text in detail["ctx"]["problems"]]
         else:
-            problems.append(f"{path}: {detail['msg'].removeprefix('Value error, ')}")
+            problems.append(f"{path}: {validation_message(detail)}")
     return "; ".join(problems)
