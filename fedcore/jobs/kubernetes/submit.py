@@ -38,6 +38,7 @@ from fedcore.jobs.kubernetes.api_refusals import (
     is_invalid,
     is_name_taken,
     is_quota_exceeded,
+    with_job_name,
     without_stdin,
 )
 from fedcore.jobs.kubernetes.errors import UNREACHABLE, USAGE, CommandError
@@ -484,7 +485,7 @@ def _check_accepted(
         raise CommandError(
             (
                 f"{kept}, because the operator does not accept the new one: "
-                f"{accepted.message.replace(trial, name)}{advice}"
+                f"{with_job_name(accepted.message, trial, name)}{advice}"
             ),
             USAGE,
         )

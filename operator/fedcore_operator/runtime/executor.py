@@ -439,18 +439,18 @@ def _refuse(
     before = state.create_failures.get(key)
     if before is None or (before.attempt, before.message) != (failure.attempt, failure.message):
         result.requeue(0.0)
-        is_known = any(_cause(other) == _cause(failure) for other in state.create_failures.values())
+        is_known = any(_is_same_refusal(other, failure) for other in state.create_failures.values())
         # The event for a name that is taken is that of the Accepted condition.
         if not failure.taken and not is_known:
             result.events.append(create_failure_event(job, failure))
     state.create_failures[key] = failure
 
 
-def _cause(failure: CreateFailure) -> str:
-    """Strip the numbers from a message, so that messages about several workers and the same quota
-    compare equal.
-    """
-    return re.sub(r"\d+", "", failure.message)
+def _is_same_refusal(first: CreateFailure, second: CreateFailure) -> bool:
+    """Return whether the API server has refused two objects for the same reason."""
+    # Only its text tells one quota or webhook from another. The numbers in that text differ
+    # between workers: their indexes, and how much of a quota is used.
+    return re.sub(r"\d+", "", first.message) == re.sub(r"\d+", "", second.message)
 
 
 def _check_owner(job: Job, existing: ApiResponse) -> CreateResult:
