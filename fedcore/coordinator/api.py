@@ -32,7 +32,7 @@ from fedcore.coordinator.server.application import (
 )
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload, UploadIdentity
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.protocol.auth.keys import SITE, Challenger
+from fedcore.protocol.auth.keys import SITE, Challenger, claimed_site
 from fedcore.protocol.auth.tokens import read_token
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.errors import RpcFaultError
@@ -258,7 +258,7 @@ class Api:
         # Tell a site that a second process uses its key.
         is_contested = fault.code == FaultCode.NAME_IN_USE and hello.token.startswith(SITE)
         if is_contested and self._sites is not None:
-            _, site_name, *_ = hello.token.split("/")
+            site_name = claimed_site(hello.token)
             self._sites.contested[site_name] += 1
         worker = "" if identity is None else identity.name
         log_repeated("registration_refused", worker, reason=fault.message[:_LOGGED_CHARS])

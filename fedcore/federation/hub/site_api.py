@@ -17,7 +17,7 @@ from fedcore.federation.hub.proxy import forward
 from fedcore.federation.offers import SiteReport, sign_offers, sign_results
 from fedcore.http_server.bodies import RequestBody, send_response
 from fedcore.http_server.connection import connection_of
-from fedcore.protocol.auth.keys import Challenger
+from fedcore.protocol.auth.keys import Challenger, claimed_site
 from fedcore.protocol.auth.tokens import read_key
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
@@ -114,7 +114,7 @@ class SitePort:
                 )
 
     def _identify(self, challenger: Challenger, token: str, connection: ClientConnection) -> str:
-        name = token.partition("/")[2].partition("/")[0]
+        name = claimed_site(token)
         if not challenger.asks(token, name, self._runner.federation.keys.get(name)):
             log_repeated(
                 "site_refused",

@@ -212,6 +212,12 @@ def _parse_proof(token: str) -> _SiteProof | None:
     return _SiteProof(site, int(index), int(attempt), nonce, signature)
 
 
+def claimed_site(token: str) -> str:
+    """Return the site that a token names, unverified; empty if it is not a site's token."""
+    proof = _parse_proof(token)
+    return "" if proof is None else proof.site
+
+
 def _expiry_ms(nonce: str) -> int:
     """Return when a nonce expires, in milliseconds since 1970."""
     expiry, _, _ = nonce.partition(".")

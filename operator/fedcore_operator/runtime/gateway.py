@@ -33,7 +33,7 @@ from fedcore.federation.offers import (
     SiteReport,
     sign_offers,
 )
-from fedcore.protocol.auth.keys import Challenger
+from fedcore.protocol.auth.keys import Challenger, claimed_site
 from fedcore.protocol.auth.tokens import read_key
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
@@ -224,7 +224,7 @@ class Hub:
         """Return the jobs of the site that created this token."""
         if self.jobs.unlisted or self.sites.unlisted:
             raise RpcFaultError(FaultCode.BUSY, "the hub is starting")
-        name = token.split("/")[1] if token.count("/") else ""
+        name = claimed_site(token)
 
         @cache
         def is_proven(public_key: str | None) -> bool:
@@ -237,7 +237,7 @@ class Hub:
         ]
         offers = tuple(self._offers(name, is_proven, report))
         if not (homes or offers):
-            log_repeated("site_refused", name[:64])
+            log_repeated("site_refused", name)
             raise RpcFaultError(
                 FaultCode.UNAUTHORIZED,
                 "no site with this name and key is known here; ask the organizer",
