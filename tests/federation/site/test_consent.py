@@ -188,6 +188,30 @@ def test_a_mistake_is_shown_with_its_remedy_and_reaches_the_hub_only_through_the
     ] == [error.problem]
 
 
+@pytest.mark.parametrize(
+    ("offer", "problem"),
+    [
+        pytest.param(
+            regression("ill ~ ward"),
+            "The result could reveal individuals: a category of ward has fewer than 3",
+            id="rare category",
+        ),
+        pytest.param(
+            regression(parameters={"standardErrors": "clustered"}),
+            "The job does not work with this site's data: clustered standard errors need the "
+            "column that identifies a person",
+            id="missing setting",
+        ),
+    ],
+)
+def test_only_a_refusal_that_protects_people_is_called_a_risk(site, offer, problem):
+    site.set_policy(datasets={"stays": {"path": "stays.csv"}})
+    site.offer(offer)
+    site.steward.request_trial("study")
+    (error,) = site.look().trial.errors
+    assert error.problem.startswith(problem)
+
+
 def test_a_corrected_path_needs_no_second_approval(site):
     site.set_policy(datasets={"stays": {"path": "moved.csv"}})
     site.offer(regression())
