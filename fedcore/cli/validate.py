@@ -133,11 +133,7 @@ def check_draft_and_entrypoint(
         if not file.is_file():
             location = draft.location(("spec", "task", "initialWeights"))
             problems.append(
-                Problem.at(
-                    location,
-                    "spec.task.initialWeights",
-                    f"there is no file {file}",
-                )
+                Problem.at(location, "spec.task.initialWeights", f"there is no file {file}")
             )
         spec = spec.model_copy(
             update={"task": spec.task.model_copy(update={"initial_weights": str(file)})}
@@ -156,11 +152,7 @@ def check_draft_and_entrypoint(
         if (wrong := check_strategy(spec.step_order, search_dir, launcher)) is not None:
             location = draft.location(("spec", "strategy", "entrypoint"))
             problems.append(
-                Problem.at(
-                    location,
-                    "spec.strategy",
-                    wrong.describe(within="strategy"),
-                )
+                Problem.at(location, "spec.strategy", wrong.describe(within="strategy"))
             )
     if problems:
         raise InvalidJobError(problems)
