@@ -226,6 +226,14 @@ def test_mistakes_are_named(tmp_path, old, new, message):
 
 
 @pytest.mark.slow
+def test_a_missing_module_is_the_cause_of_the_failure(tmp_path):
+    with pytest.raises(TaskSetupError) as caught:
+        start(tmp_path, "import absent_package\n" + WALK, {"args": "0"})
+    assert isinstance(caught.value.__cause__, ModuleNotFoundError)
+    assert caught.value.__cause__.name == "absent_package"
+
+
+@pytest.mark.slow
 def test_the_seed_of_the_job_reaches_the_arguments(tmp_path):
     (tmp_path / "train.py").write_text(WALK.replace("np.zeros(2)", "np.full(2, float(index))"))
     task = load_script("train.py", tmp_path)(Context(0, 1, 7, {"args": "{seed}"}))
