@@ -203,7 +203,7 @@ def _exits(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     if snapshot.end is not None and snapshot.end.type == "Complete":
         return
     alike: dict[tuple[str, int | None], list[tuple[str, LastExit]]] = {}
-    ends = [("the coordinator", snapshot.status.coordinator.last_exit)]
+    ends = [("The coordinator", snapshot.status.coordinator.last_exit)]
     ends += [
         (f"worker-{one.index}", one.last_exit)
         for one in snapshot.status.worker_indexes
@@ -230,7 +230,7 @@ def _exits(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
             if code in EXIT_CODES
             else f", exit code {code}"
         )
-        processes = named([process for process, _ in ones]).replace("the c", "The c")
+        processes = named([process for process, _ in ones])
         when = span(max((now - newest.time).total_seconds(), 0))
         cause = "" if reason == "Deleted" else _quoted(newest.message)  # its log does not say why
         yield f"{processes} {how} ({reason}{codes}) {when} ago{cause}", explanation.do
