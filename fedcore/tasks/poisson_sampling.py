@@ -81,6 +81,7 @@ def _settle_gap(leading: int, rate: float, limit: int, source: Callable[[int], b
     """Return the gap for these leading bits of U, by drawing more bits until it is certain."""
     bits = _FLOAT_BITS
     while True:
+        # Append 64 bits. U is then between leading / 2**bits and (leading + 1) / 2**bits.
         leading = (leading << 64) + int.from_bytes(source(8))
         bits += 64
         if leading == 0:  # U may still be 0, which has no logarithm
@@ -91,6 +92,7 @@ def _settle_gap(leading: int, rate: float, limit: int, source: Callable[[int], b
         exact = decimal.Context(prec=bits + _MAX_FLOAT_DIGITS)
         rounded = decimal.Context(prec=bits)
         margin = Fraction(1, 2**bits)
+        # The gap is ln U / ln(1 - rate), so the lowest possible U gives the longest gap.
         log_miss = Fraction(rounded.ln(exact.subtract(1, decimal.Decimal(rate))))
         longest = Fraction(rounded.ln(exact.divide(leading, 2**bits))) / log_miss
         shortest = Fraction(rounded.ln(exact.divide(leading + 1, 2**bits))) / log_miss

@@ -119,7 +119,8 @@ def find_project(entrypoint: str, search_dir: Path | None = None) -> Project | N
     # A package has folders, and a module has a file. A built-in module has neither.
     paths: list[Path] = []
     for spec in specs:
-        for location in spec.submodule_search_locations or [spec.origin or ""]:
+        locations = spec.submodule_search_locations or [spec.origin]
+        for location in locations:
             if not location:
                 continue
             path = Path(location).absolute()
@@ -196,13 +197,13 @@ def distribution_paths(project: Project) -> list[Path]:
     # Add the other top-level modules of each distribution that contains the project.
     names: set[str] = set()
     for folder in metadata_folders:
-        for modules in _read_distributions(
-            folder, strict_fingerprint(folder), editable=is_editable
-        ):
+        cache_key = strict_fingerprint(folder)
+        for modules in _read_distributions(folder, cache_key, editable=is_editable):
             if project.name in modules:
                 names |= modules
     for name in names:
-        sibling = find_project(f"{name}:", search_dir)
+        entrypoint = f"{name}:"  # only the module matters, so the attribute is left out
+        sibling = find_project(entrypoint, search_dir)
         if sibling is not None:
             paths.update(sibling.paths)
     return sorted(paths)

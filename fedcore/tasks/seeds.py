@@ -118,7 +118,7 @@ def restore_secret_seed() -> bool:
     Return False, and change nothing, if there is no such block or its seed is public.
     """
     seeder = _SEEDER.get()
-    if seeder is None or not seeder.is_secret:
+    if seeder is None or not seeder.needs_secret_seed:
         return False
     seeder.seed()
     return True
@@ -172,7 +172,7 @@ class _Seeder(MetaPathFinder):
             _SEEDER.reset(token)
 
     @property
-    def is_secret(self) -> bool:
+    def needs_secret_seed(self) -> bool:
         """Whether the call needs a secret seed, given what has been imported so far."""
         if self.secret is None:
             return False
@@ -182,7 +182,7 @@ class _Seeder(MetaPathFinder):
 
     def seed(self) -> None:
         """Seed all generators: with the secret seed from the moment that the call needs it."""
-        if self._secret_seed is None and self.is_secret:
+        if self._secret_seed is None and self.needs_secret_seed:
             assert self.secret is not None
             self._secret_seed = _digest([self.secret.read(), *self._inputs])
         if self._secret_seed is None:
@@ -230,7 +230,8 @@ class _Seeder(MetaPathFinder):
             execute(module)
             if fullname == "torch":
                 self._seed_torch()
-            elif self._secret_seed is None and self.is_secret:
+            elif self._secret_seed is None and self.needs_secret_seed:
+                # The public seed was in use until this import of a noise library.
                 self.seed()
 
         spec.loader.exec_module = execute_and_seed  # type: ignore[method-assign]  # the loader was made for this one import

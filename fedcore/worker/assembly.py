@@ -53,10 +53,11 @@ def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
     # The limit for an update's norm comes with the terms of secure aggregation (`encoding`) or of a
     # simulation (`client_sums`).
     limits = welcome.encoding or welcome.client_sums
+    downloads_deltas = welcome.steps
     in_effect = {
         conflicts.SECURE_AGGREGATION: welcome.masking is not None,
         conflicts.SIMULATION: welcome.client_sums is not None,
-        conflicts.DOWNLOAD_COMPRESSION: welcome.steps,
+        conflicts.DOWNLOAD_COMPRESSION: downloads_deltas,
         conflicts.CLIP_NORM: welcome.clip_norm is not None or clips_by_itself,
         conflicts.MAX_NORM: limits is not None and limits.max_norm is not None,
         conflicts.PRIVACY: welcome.privacy is not None,
@@ -121,12 +122,13 @@ def assemble(
     if welcome.client_sums is not None:
         return _assemble_simulation(create_task, welcome, options, upload)
 
-    # 1. Lock the state directory. It has the terms under which this worker has joined before.
+    # 1. Lock the state directory. Refuse terms that contradict those stored there by an earlier
+    # process, and store the new ones.
     state_dir = open_state_dir(options, stopping)
     if options.state_dir is not None:
         keep_contract(state_dir, welcome, has_demands=options.has_demands)
 
-    # 2. Choose how updates are protected.
+    # 2. Choose how updates are protected, and prepare the gate for requests.
     if welcome.masking is None:
         protection = Protection()
     else:
@@ -136,7 +138,9 @@ def assemble(
         upload = replace(upload, codec=protection.codec)
 
     # 3. Only now may the user's code create the task, and load the data.
-    runner = runner_class(welcome)(create_task, welcome, options, state_dir, gate.rounded)
+    create_runner = runner_class(welcome)
+    round_sample_count = gate.rounded
+    runner = create_runner(create_task, welcome, options, state_dir, round_sample_count)
     client = Client(runner, upload, state_dir)
 
     def evaluate(order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:

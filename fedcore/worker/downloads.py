@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import xxhash
@@ -83,7 +82,11 @@ class ModelDownloader:
     def _apply_delta(
         self, previous: memoryview, base: Base, buffer: bytearray | None
     ) -> bytearray | None:
-        """Download the delta from the previous version and add it; None if that does not work."""
+        """Download the delta from the previous version and add it; None if that does not work.
+
+        ``base`` describes the new version. The protocol calls a delta a *step*: ``base.step`` is
+        its compression, or None if the coordinator offers no delta.
+        """
         if base.step is None:
             return None
         header_bytes = header_size(previous[:PREFIX_BYTES])
@@ -99,9 +102,11 @@ class ModelDownloader:
             delta = self._session.download(address)
         except ModelGoneError:
             return None
-        with suppress(InvalidHeaderError):
+        try:
             file = apply_step(layout, previous, memoryview(delta), base.step, buffer)
-            if xxhash.xxh3_128_hexdigest(file) == base.id:
-                return file
-        log_event("step_unusable", version=base.version)
-        return None
+        except InvalidHeaderError:
+            file = None
+        if file is None or xxhash.xxh3_128_hexdigest(file) != base.id:
+            log_event("step_unusable", version=base.version)
+            return None
+        return file

@@ -40,9 +40,9 @@ class HeartbeatThread:
         self._session = session
         self._changed = threading.Condition()
         self._activity: Activity | None = None
-        self._due_at = 0.0
+        self._first_beat_at = 0.0
         """When the activity needs its first heartbeat."""
-        self._wakes_at = math.inf
+        self._thread_wakes_at = math.inf
         """When the thread will next wake up by itself. It is notified only if that is too late,
         because waking it for every activity would slow down short rounds.
         """
@@ -61,10 +61,11 @@ class HeartbeatThread:
             delay = _FIRST_SECONDS
         with self._changed:
             self._activity = activity
-            self._due_at = time.monotonic() + delay
+            self._first_beat_at = time.monotonic() + delay
             if self._stopping:
                 activity.superseded.set()
-            if self._due_at < self._wakes_at:
+            # Waking the thread takes time, so do it only if it would oversleep.
+            if self._first_beat_at < self._thread_wakes_at:
                 self._changed.notify()
         try:
             yield activity
@@ -94,7 +95,10 @@ class HeartbeatThread:
         self._thread.join(_FIRST_SECONDS)
 
     def _run(self) -> None:
-        """Send the heartbeats of one activity after the other, until `close` is called."""
+        """Send the heartbeats of one activity after the other, until `close` is called.
+
+        After an error, wait for the end of the activity, which gets no further heartbeats.
+        """
         while (activity := self._wait_until_due()) is not None:
             try:
                 self._send_heartbeats(activity)
@@ -117,13 +121,13 @@ class HeartbeatThread:
         with self._changed:
             while not self._closed:
                 now = time.monotonic()
-                if now < self._due_at:
+                if now < self._first_beat_at:
                     # Sleep for at most `_FIRST_SECONDS`. If this activity ends meanwhile, the
                     # thread then wakes by itself in time for the next activity's first heartbeat.
-                    self._wakes_at = min(self._due_at, now + _FIRST_SECONDS)
-                    self._changed.wait(self._wakes_at - now)
+                    self._thread_wakes_at = min(self._first_beat_at, now + _FIRST_SECONDS)
+                    self._changed.wait(self._thread_wakes_at - now)
                 elif self._activity is None:
-                    self._wakes_at = math.inf
+                    self._thread_wakes_at = math.inf
                     self._changed.wait()
                 else:
                     return self._activity

@@ -57,7 +57,7 @@ def _work(
     ready = ReadinessFile(options.ready_file)
     try:
         observer = _serve_metrics(options)
-        ready.remove()
+        ready.remove()  # an earlier process may have left the file behind
         worker = WorkerLoop(options, signals, ready, observer, extensions=extensions, timer=timer)
     except WorkerExitError as error:
         return _end(options, error.status)

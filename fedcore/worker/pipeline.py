@@ -96,6 +96,7 @@ class OrderPipeline:
         self._last_update: _AnsweredOrder | None = None
         """The worker's latest update or initial weights. They are kept until the next download."""
         self._last_finish: _AnsweredOrder | None = None
+        """The answer to the order that has handed the final model to the task."""
         self._model: WeightsFile | None = None
         """The last download, whose memory is reused for the next one."""
 
@@ -145,17 +146,19 @@ class OrderPipeline:
             # The gate returns an answer if it has stored one for the same order earlier.
             if answer is not None:
                 answer = self._reuse_stored(admitted, answer, model, request)
-                is_new = False
+                has_run_task = False
             else:
+                # Secure aggregation checks the order, and hashes the model before the task
+                # overwrites it.
                 admitted = self._protection.begin(admitted, _body_of(model))
                 # 4. Run the task.
                 answer = self._run(admitted, model, request, activity)
                 # 5. Record its answer at the gate.
                 answer = self._record(admitted, answer, activity)
-                is_new = True
+                has_run_task = True
 
         is_too_late = self._stopping.is_set() or activity.superseded.is_set()
-        if answer is None or (is_new and is_too_late):
+        if answer is None or (has_run_task and is_too_late):
             self._abandon(admitted, activity)
             return
         if order.kind in _KINDS_WITH_WEIGHTS and not answer.report.declined:
@@ -243,11 +246,13 @@ class OrderPipeline:
         log_event("resubmit", round=order.round)
         if model is None:
             return stored
+        # As for a new answer, secure aggregation checks the order and binds its keys to the model.
         self._protection.begin(order, model.body)
         if stored.weights is None or self._protection.codec is None:
             return stored
 
-        # The gate stores plain weights, so they have to be encoded for the masks again.
+        # The gate stores plain weights, so they have to be encoded for the masks again. The update
+        # is their difference from the file that the task has started with.
         base = model if request is None else request.blank_reply()
         update = Update(
             ModelBytes(base.layout, stored.weights),
@@ -255,7 +260,7 @@ class OrderPipeline:
             stored.report.samples,
         )
         sealed = self._protection.codec.encode(update)
-        assert isinstance(sealed, SealedUpdate), "it has passed the same checks before"
+        assert isinstance(sealed, SealedUpdate), "the update has passed the same checks before"
         return replace(stored, sealed=sealed)
 
     # -- 4. run ------------------------------------------------------------------------------------
@@ -291,10 +296,12 @@ class OrderPipeline:
         action = describe_training(request)
         try:
             with self._timer.watching(action, order.stall_seconds, activity.superseded):
+                # The task overwrites this file with its result.
                 file = model if request is None else request.blank_reply()
                 answer = self._client.train(order, file, activity, request)
         except WorkerExitError as error:
             # Lightning's trainer turns a signal into SystemExit, which is no failure of the task.
+            # Another thread sets `_stopping` after a signal, so give that thread a moment.
             if isinstance(error.__cause__, SystemExit) and self._stopping.wait(_SIGNAL_SECONDS):
                 return None
             self._observer.task_ended("failed")

@@ -203,7 +203,8 @@ class Session:
         reply = self._last_replies.pop(self.id, None)
         if reply is not None and reply.task is not None:
             if reply.task.base is not None:
-                self._attached[reply.task.base.id, reply.attached] = reply.weights
+                download_path = reply.attached
+                self._attached[reply.task.base.id, download_path] = reply.weights
             self._ready.refresh()
             return reply.task
 
@@ -241,7 +242,7 @@ class Session:
         except HttpStatusError as error:
             if error.status in {HTTPStatus.NOT_FOUND, HTTPStatus.GONE}:
                 raise ModelGoneError from error
-            raise self._refused(error, session) from error
+            raise self._error_for_status(error, session) from error
         return into.buffer
 
     def heartbeat(self, round_number: int, done: float, *, wait: bool) -> HeartbeatReply:
@@ -283,9 +284,10 @@ class Session:
 
         # The time for which the coordinator held its response back is not part of the upload.
         seconds = max(seconds - (uploaded.waited_seconds or 0.0), 0.0)
-        # The coordinator has stored the weights, and still needs the report.
+        # An upload ID means that the coordinator has the weights, and still needs the report.
         if uploaded.upload:
             return self._submit(order.round, report, upload_id=uploaded.upload), seconds
+        # Otherwise the upload has carried the report or was refused, so its reply is final.
         result = uploaded.result or Result.REJECTED
         return SubmitReply(result=result, reason=uploaded.reason), seconds
 
@@ -305,10 +307,11 @@ class Session:
         )
 
         def attempt() -> UploadReply | None:
+            """Send the next bytes. Return None if the upload is still incomplete."""
             # After an interruption, ask with a heartbeat whether the round is still open. The
             # coordinator may have refused the upload before its end, which some proxies do not
             # report.
-            if upload.interrupted and self.heartbeat(round_number, 1.0, wait=False).superseded:
+            if upload.interrupted and self.heartbeat(round_number, done=1.0, wait=False).superseded:
                 return UploadReply(
                     result=Result.STALE, reason="the round was closed during the upload"
                 )
@@ -324,8 +327,8 @@ class Session:
             self._observer.request_ended("put_upload", "failed")
             raise WorkerExitError.invalid(str(error)) from error
         except HttpStatusError as error:
-            raise self._refused(error, session) from error
-        self._keep_next(session, reply)
+            raise self._error_for_status(error, session) from error
+        self._remember_next_task(session, reply)
         return reply
 
     def _upload_headers(self, report: UpdateReport, compression: str) -> dict[str, str]:
@@ -344,7 +347,7 @@ class Session:
         report = report.model_copy(update={"upload": upload_id})
         update = to_struct(report, defaults=False) | {"next": self._next_request().to_wire()}
         reply = self._call(SubmitReply, "fedcore.submit", round_number, update)
-        self._keep_next(session, reply)
+        self._remember_next_task(session, reply)
         return reply
 
     def _next_request(self) -> NextRequest:
@@ -357,7 +360,7 @@ class Session:
             kept=self.cached_version,
         )
 
-    def _keep_next(self, session: str, reply: NextReply) -> None:
+    def _remember_next_task(self, session: str, reply: NextReply) -> None:
         self._last_replies = {session: reply}
         if reply.weights:
             self._observer.transferred("received", len(reply.weights))
@@ -394,7 +397,10 @@ class Session:
     # -- registration ------------------------------------------------------------------------------
 
     def _register(self, stalled: str = "") -> Welcome:
-        """Register with retries, check the terms in the welcome, and make it the current one."""
+        """Register with retries, check the terms in the welcome, and make it the current one.
+
+        ``stalled`` describes the stall for which the previous process was killed, if any.
+        """
         hello = self._gate.clear_hello(self._hello(stalled))
 
         def attempt() -> Welcome:
@@ -414,7 +420,7 @@ class Session:
                 ) from fault
             raise WorkerExitError(after_fault(fault)) from fault
         except HttpStatusError as error:
-            raise self._refused(error, "") from error
+            raise self._error_for_status(error, session="") from error
         self._check_terms(welcome)
         self._welcome = welcome
         self._ready.refresh()
@@ -443,7 +449,10 @@ class Session:
             raise WorkerExitError.invalid(message) from error
 
     def _hello(self, stalled: str) -> Hello:
-        """Build the registration message from the worker's options and abilities."""
+        """Build the registration message from the worker's options and abilities.
+
+        ``stalled`` describes the stall for which the previous process was killed, or is empty.
+        """
         options = self._options
         token = self._read_token()
         # A worker keeps the index that the coordinator has assigned to it.
@@ -499,7 +508,7 @@ class Session:
                 raise self._lost(session) from fault
             raise WorkerExitError(after_fault(fault)) from fault
         except HttpStatusError as error:
-            raise self._refused(error, session) from error
+            raise self._error_for_status(error, session) from error
         self._ready.refresh()
         return answer
 
@@ -562,7 +571,9 @@ class Session:
     def _should_give_up(self, _state: RetryCallState) -> bool:
         return self._stopping.is_set() or self._silent_seconds() > self._options.unreachable_seconds
 
-    def _refused(self, error: HttpStatusError, session: str) -> SessionLostError | WorkerExitError:
+    def _error_for_status(
+        self, error: HttpStatusError, session: str
+    ) -> SessionLostError | WorkerExitError:
         """Return the exception that the worker raises for an HTTP error status."""
         if error.status == HTTPStatus.UNAUTHORIZED and session:
             return self._lost(session)

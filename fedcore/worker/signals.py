@@ -94,8 +94,9 @@ class SignalHandler:
             stop_signals = pipes.wait(timeout)
             if pipes.parent_has_ended:
                 os._exit(EXIT_KILLED)
-            # Only the first signal counts here. Ctrl-C and systemd send one to both processes, so
-            # only the watchdog can tell whether a signal was repeated.
+            # Only the first signal counts here. Ctrl-C and systemd send one to this process and
+            # one to its watchdog, which forwards it. So only the watchdog can tell whether a signal
+            # was repeated.
             if stop_signals and deadline is None:
                 deadline = time.monotonic() + self._drain_seconds
                 self.stop(stop_signals[0].name)

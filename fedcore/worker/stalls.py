@@ -55,11 +55,11 @@ class StallRecord(NamedTuple):
             seconds = max(FACTOR * self.longest, MIN_SECONDS)
         return seconds * 2.0**self.kills
 
-    def killed(self) -> StallRecord:
+    def after_kill(self) -> StallRecord:
         """Return the record after a kill."""
         return self._replace(kills=min(self.kills + 1, _MAX_KILLS))
 
-    def returned(self, seconds: float, silence: float, stall_seconds: int | None) -> StallRecord:
+    def after_call(self, seconds: float, silence: float, stall_seconds: int | None) -> StallRecord:
         """Return the record after a completed call.
 
         The call took ``seconds``, and went at most ``silence`` seconds without progress.
@@ -86,7 +86,7 @@ class _Shared(ctypes.Structure):
     _fields_ = (
         ("clock", ctypes.c_double),
         ("progress_at", ctypes.c_double),
-        ("silence", ctypes.c_double),  # the longest time without progress in the current work
+        ("longest_silence", ctypes.c_double),  # time without progress in the current work
         ("limit", ctypes.c_double),  # 0 while nothing is watched
         ("action", ctypes.c_char * 80),
         ("records", ctypes.c_char * 4000),  # as JSON
@@ -154,18 +154,19 @@ class StallTimer:
         began = shared.clock
         shared.progress_at = began
         shared.action = action.encode()
-        shared.silence = 0.0
+        shared.longest_silence = 0.0
         # The limit is set last, because it arms the watchdog.
         shared.limit = record.limit(stall_seconds)
         try:
             yield
         finally:
-            shared.limit = 0.0
-        self.progress()
+            shared.limit = 0.0  # disarm the watchdog
+        self.progress()  # the time since the last progress may be the longest silence
         # A superseded call may have been cut short, so its duration means nothing.
         if not superseded.is_set():
             seconds = round(shared.clock - began, 1)
-            self._set_record(action, record.returned(seconds, shared.silence, stall_seconds))
+            record = record.after_call(seconds, shared.longest_silence, stall_seconds)
+            self._set_record(action, record)
             self._save()
 
     def progress(self) -> None:
@@ -173,7 +174,7 @@ class StallTimer:
         shared = self._shared
         now = shared.clock
         if now != shared.progress_at:
-            shared.silence = max(shared.silence, now - shared.progress_at)
+            shared.longest_silence = max(shared.longest_silence, now - shared.progress_at)
             shared.progress_at = now
 
     def _save(self) -> None:
@@ -202,6 +203,6 @@ class StallTimer:
     def note_kill(self, stalled: str) -> None:
         """Record a kill, which doubles the limit for the action that stalled."""
         action = self._shared.action.decode()
-        self._set_record(action, self._records.get(action, StallRecord()).killed())
+        self._set_record(action, self._records.get(action, StallRecord()).after_kill())
         self._shared.limit = 0.0
         self.stalled = stalled

@@ -135,9 +135,10 @@ def _try_strategy(
     if step.notes.done is not None:
         return
 
+    # The strategy's next version is a file: a plain model to train, or a request to answer.
     request = RequestFile.read(step.version)
-    reply = step.version if request is None else request.blank_reply()
-    train_briefly(runner, welcome, epochs, reply, request)
+    file_to_overwrite = step.version if request is None else request.blank_reply()
+    train_briefly(runner, welcome, epochs, file_to_overwrite, request)
 
 
 def _create_runner(options: WorkerOptions, welcome: Welcome) -> TaskRunner:

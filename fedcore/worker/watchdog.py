@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
 
 _HANDLED = (*STOP_SIGNALS, signal.SIGCHLD)
-_TRACEBACK = signal.SIGUSR2
+_TRACEBACK_SIGNAL = signal.SIGUSR2
 _TRACEBACK_SECONDS = 0.2
 _LEAVE_SECONDS = 7.0
 """Time for a worker whose drain is overdue to tell the coordinator and exit by itself."""
@@ -50,7 +50,7 @@ def run_watched(options: WorkerOptions, work: Callable[[WorkerOptions, StallTime
     if options.state_dir is None:
         options = _with_temporary_state(options)
     stalls_file = None
-    if options.state_dir is not None:
+    if options.state_dir is not None:  # creating the temporary folder may have failed
         stalls_file = options.state_dir.absolute() / f".{options.display_name}.stalls"
     timer = StallTimer(stalls_file)
     watchdog = _Watchdog(options, timer)
@@ -87,9 +87,9 @@ class _Watchdog:
         self._kill_at: float | None = None
         """When to kill the child if it has not exited by itself. Set once it has been asked to
         stop."""
-        self._signals, self._wakeup = os.pipe()
-        os.set_blocking(self._wakeup, False)
-        signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
+        self._signal_reader, self._signal_writer = os.pipe()
+        os.set_blocking(self._signal_writer, False)
+        signal.set_wakeup_fd(self._signal_writer, warn_on_full_buffer=False)
         # The handlers do nothing, but only a signal with a handler is written to the pipe.
         for number in _HANDLED:
             signal.signal(number, lambda _number, _frame: None)
@@ -100,18 +100,18 @@ class _Watchdog:
         The child starts with `STOP_SIGNALS` blocked, until it installs its own handlers.
         """
         parent = os.getpid()
-        reading, self._lifeline = os.pipe()
+        lifeline_reader, self._lifeline = os.pipe()
         signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         self._child = os.fork()
         if self._child:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
-            os.close(reading)
+            os.close(lifeline_reader)
             return None
 
         # The child drops the watchdog's handlers and pipes.
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        for descriptor in (self._lifeline, self._signals, self._wakeup):
+        for descriptor in (self._lifeline, self._signal_reader, self._signal_writer):
             os.close(descriptor)
         # The lifeline is not enough if the task holds the GIL, so also ask the kernel to kill an
         # orphaned child.
@@ -120,34 +120,35 @@ class _Watchdog:
         # The parent may have died before the kernel got that request.
         if os.getppid() != parent:
             os._exit(EXIT_KILLED)
-        faulthandler.register(_TRACEBACK, file=2)
-        return reading
+        # Before it kills a stalled child, the watchdog has it print its stacks to stderr.
+        faulthandler.register(_TRACEBACK_SIGNAL, file=2)
+        return lifeline_reader
 
     def watch(self) -> int | None:
         """Wait for the child's end.
 
         Return the exit code, or None if it has stalled and has to be started again.
         """
-        pipes = SignalPipes(self._signals, self._options.lifeline_fd)
+        pipes = SignalPipes(self._signal_reader, self._options.lifeline_fd)
         checked_at = time.monotonic()
         # The description of the child's stall; empty as long as it has not stalled.
         stall = ""
         while (code := self._reap()) is None:
             stop_signals = pipes.wait(MAX_STEP_SECONDS / 2)
             if pipes.parent_has_ended:
-                return self._abort()
+                return self._kill_at_once()
             for number in stop_signals:
                 # `_kill_at` is set by the first signal. A second one means that the user will not
                 # wait.
                 if self._kill_at is not None:
-                    return self._abort()
+                    return self._kill_at_once()
                 self._ask_to_stop(number)
 
             # A child that was asked to stop gets until its deadline, unless it has stalled.
             now = time.monotonic()
             if self._kill_at is not None and (stall or now >= self._kill_at):
                 self._kill()
-                return self._give_up()
+                return self._report_overdue_drain()
 
             if not stall:
                 stall = self._timer.advance(now - checked_at)
@@ -162,7 +163,7 @@ class _Watchdog:
             return code
         self._timer.note_kill(stall)
         if self._kill_at is not None:
-            return self._give_up()
+            return self._report_overdue_drain()
         return None
 
     def _reap(self) -> int | None:
@@ -182,7 +183,7 @@ class _Watchdog:
         self._kill_at = time.monotonic() + self._options.drain_seconds + _LEAVE_SECONDS
         os.kill(self._child, number)
 
-    def _abort(self) -> int:
+    def _kill_at_once(self) -> int:
         self._kill()
         return EXIT_KILLED
 
@@ -193,7 +194,7 @@ class _Watchdog:
         )
         log_event("task_stalled", at="warning", message=f"{stalled}; {advice}")
         # Let the child log where it hangs.
-        os.kill(self._child, _TRACEBACK)
+        os.kill(self._child, _TRACEBACK_SIGNAL)
         time.sleep(_TRACEBACK_SECONDS)
         self._kill()
 
@@ -212,6 +213,6 @@ class _Watchdog:
             with suppress(psutil.Error):
                 process.kill()
 
-    def _give_up(self) -> int:
+    def _report_overdue_drain(self) -> int:
         write_termination(self._options.termination_file, DRAIN_OVERDUE)
         return DRAIN_OVERDUE.exit_code

@@ -152,7 +152,7 @@ class WorkerLoop:
         self._gate.check_code()
         create_task = import_entrypoint(self._options)
         if self._options.finish_only:
-            self._finish_late(create_task)
+            self._finish_late_and_exit(create_task)
 
         pipeline = OrderPipeline(
             self._join(create_task),
@@ -231,7 +231,7 @@ class WorkerLoop:
         except WeightsFormatError as error:
             raise WorkerExitError(ExitStatus(ExitReason.CRASHED, str(error))) from error
 
-    def _finish_late(self, create_task: Callable[[Context], Task]) -> NoReturn:
+    def _finish_late_and_exit(self, create_task: Callable[[Context], Task]) -> NoReturn:
         """Pass the final model of a job that has ended to the task.
 
         The organizer is not told what becomes of it.

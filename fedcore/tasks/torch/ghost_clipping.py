@@ -183,7 +183,7 @@ class SparseRows:
         self._row_of_pair = pairs % rows
         self._gradients = outputs.new_zeros(len(pairs), width)
         self._gradients.index_add_(0, pair_of_position, outputs)
-        self.stored_values = 2 * outputs.numel()
+        self.stored_values = 2 * outputs.numel()  # a float64 takes the memory of two float32
 
     def dense(self) -> Tensor:
         """Return the gradients, of shape (n, rows * p) and with the parameter's dtype."""
@@ -260,7 +260,7 @@ class LayerCalls(TorchFunctionMode):
         self._inputs: list[Tensor] = []
         self._probes: list[Tensor] = []
         """The zeros that were added to each call's output, and so have that output's gradient."""
-        self.activations = 0
+        self.activation_count = 0
         """Number of values that linear, convolutional and embedding layers put out per record."""
 
     def differentiate(
@@ -274,8 +274,9 @@ class LayerCalls(TorchFunctionMode):
         self._parameter_positions = {
             id(parameter): index for index, parameter in enumerate(parameters)
         }
-        self._zero = zero
-        self._level = _transform_level()
+        self._probe_zero = zero
+        self._own_transform_level = _transform_level()
+        # Within this block, PyTorch sends every call to `__torch_function__`.
         with self:
             loss = compute_loss()
             if self._needs_full_graph:
@@ -341,7 +342,7 @@ class LayerCalls(TorchFunctionMode):
         """Call a function of PyTorch for the model, and intercept it if it is that of a layer.
 
         PyTorch sends every call of the forward pass here. This also counts the layers' outputs in
-        ``activations``, and notes when `differentiate` must run the model again without
+        ``activation_count``, and notes when `differentiate` must run the model again without
         intercepting.
         """
         kwargs = kwargs or {}
@@ -366,7 +367,7 @@ class LayerCalls(TorchFunctionMode):
             output = self._intercept(func, inputs, weight, options)
         else:
             output = checked_func(*args, **kwargs)
-        self.activations += output.numel()
+        self.activation_count += output.numel()
         return output
 
     def _intercept(
@@ -382,7 +383,7 @@ class LayerCalls(TorchFunctionMode):
         self._inputs.append(_where_float64_works(inputs.detach()).to(dtype, copy=True))
 
         # Adding zeros changes nothing, and their gradient is that of the output.
-        probe = self._zero.to(output).expand(output.shape)
+        probe = self._probe_zero.to(output).expand(output.shape)
         self._probes.append(probe)
         return output + probe
 
@@ -421,7 +422,7 @@ class LayerCalls(TorchFunctionMode):
         return (
             torch.is_grad_enabled()
             and not torch.is_autocast_enabled(device.type)
-            and _transform_level() == self._level
+            and _transform_level() == self._own_transform_level
         )
 
 

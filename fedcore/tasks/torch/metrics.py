@@ -114,7 +114,8 @@ class BatchMetrics:
                 self._torchmetrics[name] = metric
             elif metric != "loss":  # the loss is always computed
                 self._additive[name] = self._resolve(metric)
-        # `of_record` treats the built-in AUC specially, but not another metric of that name.
+        # `of_record` treats the built-in AUC specially, but not another metric of that name. The
+        # built-in one may be given by its name or as a function.
         auc = named["roc_auc"] if "roc_auc" in self._additive else None
         self._is_built_in_auc = auc in ("roc_auc", metrics.roc_auc)
 
@@ -168,7 +169,7 @@ class BatchMetrics:
     def _of_batch(self, batch: BatchOutput) -> dict[str, Statistic]:
         """Return a batch's statistics: the additive metrics or the default one, and the loss."""
         samples, output, target = batch
-        labels = self._mark_ignored(target)
+        labels = self._with_standard_ignored_label(target)
         statistics = {}
         # If the task names no metrics, a classifier gets its accuracy.
         if self._is_default and isinstance(output, Tensor) and isinstance(labels, Tensor):
@@ -187,8 +188,8 @@ class BatchMetrics:
 
         if "loss" not in statistics:
             # A loss is a mean over the labels that it does not ignore, and NaN if there are none.
-            has_labels = isinstance(labels, Tensor) and labels.dtype == torch.int64
-            weight = int((labels != IGNORED_LABEL).sum()) if has_labels else samples
+            has_class_labels = isinstance(labels, Tensor) and labels.dtype == torch.int64
+            weight = int((labels != IGNORED_LABEL).sum()) if has_class_labels else samples
             loss_sum = float(self._loss(output, target)) * weight if weight else 0
             statistics["loss"] = metrics.ratio(loss_sum, weight)
         return statistics
@@ -254,9 +255,10 @@ class BatchMetrics:
         """Return the scores, the labels, and whether the scores are logits, if that is known."""
         if isinstance(output, Mapping) and isinstance(target, Mapping):  # as in Hugging Face
             return output["logits"], target["labels"], True
-        return output, self._mark_ignored(target), _TAKES_LOGITS.get(self._kind_of_loss)
+        labels = self._with_standard_ignored_label(target)
+        return output, labels, _TAKES_LOGITS.get(self._kind_of_loss)
 
-    def _mark_ignored(self, target: Any) -> Any:
+    def _with_standard_ignored_label(self, target: Any) -> Any:
         """Replace the label that the loss ignores with the one that `fedcore.metrics` ignores."""
         has_labels = isinstance(target, Tensor) and not target.is_floating_point()
         if not has_labels or self._ignored_label in {None, IGNORED_LABEL}:
@@ -363,7 +365,9 @@ def _mark_correct_classes(output: Tensor, target: Tensor) -> Tensor | None:
 
     best_scores, predicted = output.max(class_axis)
     is_correct = predicted.reshape(-1) == labels
-    return is_correct.float().masked_fill(best_scores.reshape(-1).isnan(), math.nan)[is_counted]
+    has_nan_score = best_scores.reshape(-1).isnan()
+    marks = is_correct.float().masked_fill(has_nan_score, math.nan)
+    return marks[is_counted]
 
 
 def _find_class_axis(output: Tensor, target: Tensor) -> int | None:

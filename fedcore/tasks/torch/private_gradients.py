@@ -47,7 +47,7 @@ _RECORDS_AT_ONCE = 1024
 class _MicrobatchGradients(NamedTuple):
     by_parameter: dict[int, Gradients]
     """The gradients of all records, by the position of the parameter."""
-    activations: int
+    activation_count: int
     """Number of layer outputs of each record."""
 
 
@@ -135,11 +135,13 @@ class RecordGradients(nn.Module):
         # Turn vmap on even if the trial below fails, because the first record must not decide how
         # the other records are treated.
         self._uses_vmap = True
-        trial = self._try_vmap(np.zeros(1, np.int64), records=None)
+        first_record = np.array([0], np.int64)
+        trial = self._try_vmap(first_record, records=None)
         if trial is None:
             return 1
         gradient_values = sum(gradients.stored_values for gradients in trial.by_parameter.values())
-        values_per_record = 1 + trial.activations + gradient_values
+        # The added 1 prevents a division by zero below.
+        values_per_record = 1 + trial.activation_count + gradient_values
         twice_expected_batch = int(2 * self._steps.sampling_rate * self._steps.samples)
         size = min(twice_expected_batch, _RECORDS_AT_ONCE, _VALUES_AT_ONCE // values_per_record)
         return max(1, size)
@@ -188,12 +190,12 @@ class RecordGradients(nn.Module):
             # Add the gradients. Records whose terms cancel too much are left out and returned, and
             # are then computed one by one.
             too_inexact = self._add_clipped(sums, indices, gradients.by_parameter)
-            for index in too_inexact.reshape(-1, 1):
-                self._add_without_vmap(sums, index, record=None)
+            for batch_of_one in too_inexact.reshape(-1, 1):
+                self._add_without_vmap(sums, batch_of_one, record=None)
         elif len(indices) > 1:
             # One record may have caused the failure, which must not affect the others.
-            for index in indices.reshape(-1, 1):
-                self._add_with_vmap(sums, index, records=None)
+            for batch_of_one in indices.reshape(-1, 1):
+                self._add_with_vmap(sums, batch_of_one, records=None)
         else:
             self._add_without_vmap(sums, indices, record=None)
 
@@ -274,11 +276,16 @@ class RecordGradients(nn.Module):
         }
 
     def _differentiate_with_vmap(self, records: Any) -> _MicrobatchGradients:
-        """Return the gradients of several records, each computed as a batch of one."""
+        """Return the gradients of several records, each computed as a batch of one.
+
+        ``vmap`` keeps the records apart, ``vjp`` provides autograd within it, and `LayerCalls` runs
+        the forward and the backward pass within that.
+        """
         detached = [parameter.detach() for parameter in self._trainable.values()]
         calls = LayerCalls(detached)
 
         def differentiate(record: Any, parameters: list[Tensor], zero: Tensor) -> Any:
+            """Return a dummy output for ``vjp``, and the record's gradients."""
             by_name = dict(zip(self._trainable, parameters, strict=True))
 
             def loss() -> Any:
@@ -286,7 +293,7 @@ class RecordGradients(nn.Module):
 
             return zero, calls.differentiate(loss, parameters, zero)
 
-        def of_record(record: Any) -> Any:
+        def gradients_of_record(record: Any) -> Any:
             # `vjp` serves only to provide autograd under vmap: its output is a dummy, and the
             # gradients are its auxiliary result. Unlike `torch.func.grad`, this way does not fill
             # unused gradients with zeros.
@@ -297,8 +304,8 @@ class RecordGradients(nn.Module):
             return gradients
 
         with torch.no_grad(), _without_vmap_fallback():
-            raw = torch.func.vmap(of_record, randomness="different")(records)
-            return _MicrobatchGradients(dict(calls.gradients(raw)), calls.activations)
+            raw = torch.func.vmap(gradients_of_record, randomness="different")(records)
+            return _MicrobatchGradients(dict(calls.gradients(raw)), calls.activation_count)
 
 
 def _max_cancellation(steps: PrivateSteps) -> float:

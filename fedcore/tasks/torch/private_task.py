@@ -193,6 +193,7 @@ class PrivateTorchTask(TorchTask):
         # has.
         batches, batches_to_load = tee(_split(indices, microbatch_size) for indices in steps)
         loaded = records.prefetch(chain.from_iterable(batches_to_load), self._loader_workers, seed)
+        # Only the optimizer may change a trainable parameter, and it steps during the yield.
         for microbatches in batches:
             with _unchanged(module, trainable=True):
                 gradients.set_gradients(islice(loaded, len(microbatches)))

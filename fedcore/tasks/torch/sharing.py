@@ -81,8 +81,9 @@ class TensorSharing:
         unsent = [name for name, tensor in tensors.items() if id(tensor) not in sent_ids]
         self.personal = [name for name in unsent if name not in fixed]
         """The names of the tensors that may change, but that ``share`` leaves out."""
-        unused = _unused_prefixes(module) if unsent else ()
-        self.frozen = [name for name in unsent if name in fixed and not name.startswith(unused)]
+        # PEFT keeps the originals of the layers that it has replaced, but does not use them.
+        replaced = _unused_prefixes(module) if unsent else ()
+        self.frozen = [name for name in unsent if name in fixed and not name.startswith(replaced)]
         """The names of the tensors that the model uses, and that must not change."""
 
     def load(self, weights: Weights, personal: Weights) -> None:

@@ -246,6 +246,7 @@ class TorchTask:
         self._schedule = schedule
         self._keeps_optimizer = keep_optimizer_state
         self._state: Weights = {} if context is None else context.state
+        """The arrays that are kept from round to round, such as the optimizer's state."""
         self._clip_norm = clip_norm
         self._proximal_mu = proximal_mu
         self._metrics = BatchMetrics(metrics, self._loss)
@@ -256,8 +257,8 @@ class TorchTask:
         self._sharing: TensorSharing
         self._frozen: FrozenTensors
 
-        self._module_is_used = False
-        self._roles: dict[str, str] = {}
+        self._has_loaded_weights = False
+        self._tensor_roles: dict[str, str] = {}
         self.trained_ahead: TrainedAhead | None = None
         """Set by a batched simulation while it calls `train`, which then returns this result."""
 
@@ -306,12 +307,12 @@ class TorchTask:
         module = self._new_module(seed)
         tensors = named_tensors(module)
         shared = {name: tensors[name] for name in TensorSharing(module, self._share).sent}
-        self._roles = tensor_roles(shared)
+        self._tensor_roles = tensor_roles(shared)
         return {name: to_array(tensor) for name, tensor in shared.items()}
 
     def roles(self) -> Mapping[str, str]:
         """Return the roles of frozen parameters and of buffers."""
-        return self._roles
+        return self._tensor_roles
 
     @property
     def accepted(self) -> Callable[[int], None] | None:
@@ -359,8 +360,9 @@ class TorchTask:
         with self._loaded(weights) as module:
             trained = self._train(for_training(module), weights, work)
             self._frozen.check()
-            if self._initial_personal:
-                self._store_personal(from_state(module, names=self._initial_personal))
+            personal_names = list(self._initial_personal)
+            if personal_names:
+                self._store_personal(from_state(module, names=personal_names))
             return trained
 
     def recipe(self) -> Recipe:
@@ -371,7 +373,7 @@ class TorchTask:
         ``unbatchable`` names an option that rules out training in a batch, if there is one.
         """
         data = self._train_data.get()
-        data_bytes = data.nbytes if self._is_sliced(data) else None
+        data_bytes = data.nbytes if self._can_slice_batches(data) else None
         shared = None if self._share == "all" else self._sent_names()
         unbatchable = ""
         if self._keeps_optimizer:
@@ -548,7 +550,7 @@ class TorchTask:
         self._initial_personal = from_state(module, names)
 
     def _unused_module(self) -> nn.Module:
-        if not self._module_is_used:
+        if not self._has_loaded_weights:
             return for_training(self._get_module())
         return for_training(self._new_module(self._seed).to(self._device))
 
@@ -575,7 +577,7 @@ class TorchTask:
         model is never held twice.
         """
         module = self._get_module()
-        self._module_is_used = True
+        self._has_loaded_weights = True
         borrowers = _borrow_memory(module, weights)
         try:
             self._sharing.load(weights, self._personal())
@@ -612,15 +614,18 @@ class TorchTask:
         torch.save(personal, temporary)
         temporary.replace(path)
 
-    def _is_sliced(self, data: Any) -> bool:
+    def _can_slice_batches(self, data: Any) -> bool:
         """Return whether batches are cut directly from tensors, without any code of the user."""
         return isinstance(data, TensorColumns) and self._collate is None
 
     def _batches(self, data: Any, batches: Iterable[Any], seed: int) -> Iterator[tuple[int, Any]]:
-        """Yield the number of samples of each batch, and the batch on the device."""
+        """Yield the number of samples of each batch, and the batch on the device.
+
+        ``batches`` has one array of indices into ``data`` for each batch.
+        """
         batches = list(batches)
         loaded: Iterable[Any]
-        if self._is_sliced(data):
+        if self._can_slice_batches(data):
             # A DataLoader would collect the samples one by one.
             loaded = map(data.__getitem__, batches)
         else:
