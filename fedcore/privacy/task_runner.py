@@ -58,7 +58,10 @@ class PrivateTaskRunner(TaskRunner):
         profile: TaskProfile,
         rounded: Callable[[int], int],
     ) -> tuple[int, int]:
-        """Open the privacy budget, and return the sample counts that may be published."""
+        """Open the privacy budget, and return the sample counts that may be published.
+
+        They count the training and the validation data. ``rounded`` is how the site rounds a count.
+        """
         plan = welcome.privacy
         assert plan is not None
         # Without a budget for metrics, the validation data is not used at all.
@@ -77,9 +80,9 @@ class PrivateTaskRunner(TaskRunner):
                     "add evaluate_records()"
                 )
             if plan.unit == "patient":
-                patients = self._number_patients("patients", profile.samples)
+                patients = self._patient_indexes("patients", profile.samples)
                 if self._eval_records:
-                    self._eval_patients = self._number_patients("eval_patients", self._eval_records)
+                    self._eval_patients = self._patient_indexes("eval_patients", self._eval_records)
         with _exit_on_accounting_error():
             self._budget = open_budget(
                 budget_options(options),
@@ -91,7 +94,7 @@ class PrivateTaskRunner(TaskRunner):
             )
         return self._budget.samples, public_count(self._eval_records, self._eval_patients)
 
-    def _number_patients(self, method: str, records: int) -> NDArray[np.intp]:
+    def _patient_indexes(self, method: str, records: int) -> NDArray[np.intp]:
         """Return each record's patient as an index from 0.
 
         ``method`` names the task's method that returns the patient IDs.
@@ -117,6 +120,7 @@ class PrivateTaskRunner(TaskRunner):
         Decline if the budget is spent.
         """
         with _exit_on_accounting_error():
+            # The task draws its noise through `steps`, which is None if the budget is spent.
             steps = self._budget.charge(order.round, ordered_epochs(order))
         if steps is None:
             return UpdateReport(base=base_id(order), samples=0, declined=BUDGET_SPENT)
@@ -128,7 +132,7 @@ class PrivateTaskRunner(TaskRunner):
             self.record_error = steps.first_error
             if self.record_error is not None:
                 log_failure("record_skipped", self.record_error, round=order.round)
-        if trained is None:
+        if trained is None:  # the task has declined
             return report
 
         # A task that has not drawn any noise may only return the model as it was.

@@ -566,6 +566,7 @@ def _parse_scalar(element: _Element) -> object:
     if element.tag == "string":
         return text
     if element.decoded is not None:  # only a <base64> element has this buffer
+        # Complete groups were decoded on arrival, so any text is a leftover.
         if text:
             raise InvalidXmlError("base64 ends within a group of four characters")
         return bytes(element.decoded)

@@ -206,7 +206,7 @@ def results(run: ComparedRun) -> dict[str, float]:
     return {label: value for label, value in values.items() if value is not None}
 
 
-def _collect(
+def _values_by_key(
     runs: Sequence[ComparedRun], read: Callable[[ComparedRun], Mapping[str, Any]]
 ) -> dict[str, list[Any]]:
     """Return the values that ``read`` finds in the runs, by key, without those that are None."""
@@ -321,7 +321,7 @@ def as_json(settings: Sequence[ComparedSetting]) -> dict[str, Any]:
     summaries = []
     for setting, name in zip(settings, headings(settings), strict=True):
         spreads = {}
-        for label, values in _collect(setting.succeeded, results).items():
+        for label, values in _values_by_key(setting.succeeded, results).items():
             spreads[label] = {
                 "mean": fmean(values),
                 "std": stdev(values) if len(values) > 1 else None,
@@ -356,7 +356,9 @@ def compare_tables(settings: Sequence[ComparedSetting]) -> list[Table]:
 
 def _result_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
     """Return a row for each of the `results`, with a cell for each setting."""
-    columns = [_collect(setting.shown, results) for setting in settings]
+    # A column maps each label to its values in a setting's shown runs: its only run, or else the
+    # runs that succeeded.
+    columns = [_values_by_key(setting.shown, results) for setting in settings]
     for setting, column in zip(settings, columns, strict=True):
         # If the job has a target that no run has reached, give it an empty list of values, which is
         # shown as "not reached" below.
@@ -378,8 +380,8 @@ def _result_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
 
 def _figure_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
     """Return a row for each of the `figures` that has a value, with a cell for each setting."""
-    of_all_runs = [_collect(setting.runs, figures) for setting in settings]
-    of_shown_runs = [_collect(setting.shown, figures) for setting in settings]
+    of_all_runs = [_values_by_key(setting.runs, figures) for setting in settings]
+    of_shown_runs = [_values_by_key(setting.shown, figures) for setting in settings]
     rows = []
     for key in of_all_runs[0]:
         if key in _NOT_AS_ROWS:
@@ -389,7 +391,8 @@ def _figure_rows(settings: Sequence[ComparedSetting]) -> list[tuple[str, ...]]:
             settings, of_all_runs, of_shown_runs, strict=True
         ):
             # The textual figures describe all runs, so that failed runs are visible. The numeric
-            # figures are means over the shown runs, which exclude the failed runs of a group.
+            # figures are means over the shown runs, which are a setting's only run, or else the
+            # runs that succeeded.
             if key in {"job", "phase", "reason"}:
                 is_counted = key == "phase" and len(setting.runs) > 1
                 cells.append(_format_words(all_values[key], counted=is_counted))

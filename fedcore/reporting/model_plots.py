@@ -105,6 +105,7 @@ def _learning_curves(history: RunHistory) -> Iterator[tuple[str, LearningCurve]]
     if not history.rounds:
         return
     # These three dictionaries are keyed by the plot's title: the metric's name without a prefix.
+    # `lines` and `bands` are then keyed by label and version. `sources` has the caption's phrases.
     lines: dict[str, dict[str, Mapping[int, float]]] = {}
     bands: dict[str, dict[str, dict[int, ConfidenceInterval]]] = {}
     sources: dict[str, list[str]] = {}
@@ -125,7 +126,7 @@ def _learning_curves(history: RunHistory) -> Iterator[tuple[str, LearningCurve]]
         if band:
             bands.setdefault(title, {})[label] = band
     # A training metric is a further line in the plot with the same title, or gets its own plot.
-    for name in main_first(history.trained, None):
+    for name in main_first(history.trained, main=None):
         lines.setdefault(name, {})["training"] = history.trained[name]
         sources.setdefault(name, []).append("as reported by the workers during training")
 
@@ -150,7 +151,7 @@ def _confidence_band(history: RunHistory, metric: str) -> dict[int, ConfidenceIn
 
 def _score_details(history: RunHistory) -> Iterator[tuple[str, ScoreDetail]]:
     """Yield the curves and confusion matrices of the last evaluation that has any."""
-    event = history.detailed
+    event = history.detailed  # the last evaluation with details
     if event is None or event.details is None:
         return
     drawable = [name for name, values in event.details.items() if values.get("kind") in _DETAILS]
@@ -158,16 +159,16 @@ def _score_details(history: RunHistory) -> Iterator[tuple[str, ScoreDetail]]:
         kind = event.details[name]["kind"]
         title, meaning = _DETAILS[kind]
         file_name = kind if kind == "confusion_matrix" else f"{kind}_curve"
-        data = "the pooled validation data"
+        dataset = "the pooled validation data"
         if is_test_metric(name, history.evaluators):
             file_name = TEST_PREFIX + file_name
             title += ", test set"
-            data = "the test set"
+            dataset = "the test set"
         model = "model"
         if history.rounds:
             title += f", round {event.version}"
             model = f"global model after round {event.version}"
-        caption = f"{meaning} The {model}, on {data}{_value_in_parentheses(event, name)}."
+        caption = f"{meaning} The {model}, on {dataset}{_value_in_parentheses(event, name)}."
         yield file_name, ScoreDetail(title, caption, event.details[name])
 
 

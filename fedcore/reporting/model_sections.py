@@ -67,7 +67,7 @@ def model_sections(
         Section(
             "Sites",
             notes=describe_missing_baselines(history),
-            lead=site_tables[:1],
+            lead=site_tables[:1],  # above the pictures; the other tables follow below
             pictures=site_pictures,
             tables=site_tables[1:],
         ),

@@ -97,7 +97,7 @@ def report_page(
     messages += describe_caveats(summary)
     if not history.rounds and summary.rounds_target != 0:
         messages.append("There are no plots, because no round was started.")
-    plots = model_plots(history, taken=_CAPTIONS)
+    plots = model_plots(history, taken=_CAPTIONS.keys())  # the file names of the other plots
     return Page(
         title=f"{summary.job}: {summary.phase}",
         heading=summary.job,
@@ -153,6 +153,7 @@ def _operations(
 
 def _facts(summary: RunSummary, history: RunHistory) -> list[tuple[str, str]]:
     """Return the run's key figures with their labels. Unknown ones are left out."""
+    # `number` formats None as an empty text, and the last line drops the facts without a text.
     facts = {
         "privacy budget spent, epsilon": number(summary.epsilon),
         "duration": span(summary.duration_s),

@@ -106,7 +106,7 @@ class SiteResults:
         for event in self._events.values():
             names.update(event.metrics)
         if main_metric is not None and main_metric not in names:
-            main_metric = main_metric.removeprefix(TEST_PREFIX)
+            main_metric = main_metric.removeprefix(TEST_PREFIX)  # sites have no test metrics
         self.metric = leading_metric(names, main_metric)
         self.metrics = main_first(names, self.metric)
         self._modes: dict[str, str] = dict(MODES)
@@ -125,11 +125,9 @@ class SiteResults:
 
         # Every model other than the federated one is a baseline.
         baseline_sites = {event.site for event in events if event.model != "federated"}
-        self._compared_sites: list[str | None] = [
-            site for site in self.sites if site in baseline_sites
-        ]
+        compared_sites = [site for site in self.sites if site in baseline_sites]
+        self._compared_sites: list[str | None] = list(compared_sites[:_MAX_SITES])
         """The sites on whose data a baseline was evaluated. None stands for all sites together."""
-        del self._compared_sites[_MAX_SITES:]
         if None in baseline_sites:
             self._compared_sites.append(None)
 
@@ -155,7 +153,7 @@ class SiteResults:
         tables = [self.comparison(), self._by_site(), self._matrix()]
         return [self._with_legend(table) for table in tables if table is not None]
 
-    def _get(self, key: _Key, metric: str) -> _Value:
+    def _value_or_suppressed(self, key: _Key, metric: str) -> _Value:
         event = self._events.get(key)
         if event is None:
             return None
@@ -167,7 +165,7 @@ class SiteResults:
         """Return a model's result on a site's data, or without a site, the mean over the sites."""
         if site is None:
             return self._mean_of_sites(model, metric)
-        return self._get(_key_at_site(model, site), metric)
+        return self._value_or_suppressed(_key_at_site(model, site), metric)
 
     def _mean_of_sites(self, model: str, metric: str) -> float | None:
         """Return the mean of a model's results, weighted by samples."""
@@ -177,7 +175,10 @@ class SiteResults:
             if not site:
                 continue
             # All models are averaged over the same sites: those at which each has a number.
-            results = [self._get(_key_at_site(other, site), metric) for other in self.models]
+            results = [
+                self._value_or_suppressed(_key_at_site(other, site), metric)
+                for other in self.models
+            ]
             if all(isinstance(result, int | float) for result in results):
                 event = self._events[_key_at_site(model, site)]
                 values.append(event.metrics[metric])
@@ -199,8 +200,9 @@ class SiteResults:
         if metric not in self._modes:  # it is unknown which direction is better
             return _MISSING
 
-        # A site sends the confidence interval of the difference, federated minus alone. The row for
-        # all sites together (`site` is None) has no interval.
+        # A site sends the confidence interval of the difference, federated minus alone, with its
+        # result of training alone. The row for all sites together (`site` is None) has no interval,
+        # only the reason why: its values are means of the sites.
         interval: Uncertainty | None = NoInterval.MEAN_OF_SITES
         if site is not None:
             differences = self._events[_key_at_site("alone", site)].differences or {}
@@ -281,12 +283,12 @@ class SiteResults:
         if self.compares_one_site and sites == self._compared_sites and self.metrics:
             return None  # the comparison has the same numbers
 
-        formatter = _CellFormatter()
+        formatter = _CellFormatter()  # it collects the cells' intervals for the note
         rows = []
         for site in sites:
             cells = []
             for metric in self.metrics:
-                value = self._get(_key_at_site("federated", site), metric)
+                value = self._value_or_suppressed(_key_at_site("federated", site), metric)
                 interval = self.interval("federated", site, metric)
                 cells.append(formatter.text(metric, value, interval))
             rows.append((self._label(site), self._samples(site), *cells))
@@ -327,7 +329,7 @@ class SiteResults:
         for model, trainer in models:
             label = model if trainer is None else f"{trainer} alone"
             keys = [(model, trainer, site) for site in self._compared_sites]
-            cells = [_text(self._get(key, self.metric)) for key in keys]
+            cells = [_text(self._value_or_suppressed(key, self.metric)) for key in keys]
             rows.append((label, *cells))
         site_names = [site or ALL_SITES for site in self._compared_sites]
         note = f"{self.metric} of each model (rows) on each site's validation data (columns)."

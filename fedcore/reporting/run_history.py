@@ -213,7 +213,7 @@ class RunHistoryBuilder:
     def __init__(self) -> None:
         """Start with an empty history. Most attributes become fields of `RunHistory`."""
         self._state = RunState()
-        self._names = SiteNames()
+        self._site_names = SiteNames()
         self._tables = Tables()
         self._rows: list[dict[str, Any]] = []
         self._entries: dict[str, dict[int, WorkerRound]] = {}
@@ -233,14 +233,14 @@ class RunHistoryBuilder:
         # incidents. This has to be asked before the state has seen the event.
         is_continuing = self._state.is_continuing(event)
         self._state.feed(event)
-        event = self._names.apply(event)
+        event = self._site_names.apply(event)  # gives its worker the name to show
         completed_rows = self._tables.feed(event)
         self._rows += (row.values for row in completed_rows if row.table == "rounds")
         if not is_continuing:
             self._note_incident(event)
         match event:
             case RunStarted():
-                self._measured_at[0] = 0.0
+                self._measured_at[0] = 0.0  # version 0, the initial model, is at 0 seconds
             case RoundOpened():
                 self._open_round(event)
             case TaskSent():
@@ -274,7 +274,8 @@ class RunHistoryBuilder:
         state = self._state
         evaluations = state.evaluations
 
-        # How a metric is computed may change during a run, so its last evaluation counts.
+        # How a metric is computed may change during a run, so its last evaluation counts. But a
+        # metric is noisy if any of its evaluations had noise.
         is_pooled: dict[str, bool] = {}
         is_from_strategy: dict[str, bool] = {}
         noisy: set[str] = set()

@@ -52,7 +52,7 @@ COUNTER_BITS = 6
 """Number of high bits of an exact element that serve as a counter. It counts the members that kept
 an infinity or NaN of the global model at this position.
 """
-_CONSTANT = 1 << (DIGIT_BITS - COUNTER_BITS)
+_NON_FINITE_DIGIT = 1 << (DIGIT_BITS - COUNTER_BITS)
 """The last digit of an element that stands for an infinity or NaN."""
 _WEIGHT_BITS = 29
 """Bits of the largest number of samples."""
@@ -111,6 +111,11 @@ class UploadSection(NamedTuple):
     first_byte: int
 
     @property
+    def is_exact(self) -> bool:
+        """Whether the tensor is exact rather than scaled."""
+        return self.scale is None
+
+    @property
     def is_integer_sum(self) -> bool:
         """Whether this is an unweighted sum of int64, such as a histogram."""
         if self.tensor.dtype != "I64":
@@ -141,7 +146,7 @@ class UploadSection(NamedTuple):
 
         Their carries may be propagated in place.
         """
-        if self.scale is None:
+        if self.is_exact:
             pack_digits(words, self.digits, out)
         else:
             pack(words, self.width, out)
@@ -175,14 +180,20 @@ class UploadFormat:
             if position in scaled_positions:
                 width: int = encoding.width
                 digits = 1
-                scale = self.scales
+                exponent_index = self.scales  # each scaled tensor has one exponent
                 self.scales += 1
             else:
                 width = DIGIT_BITS
                 digits = exact_digits(dtype_of(tensor), is_summed=layout.is_summed(tensor))
-                scale = None
+                exponent_index = None
             section = UploadSection(
-                position, tensor, width, digits, scale, self.words, self.size_bytes
+                position,
+                tensor,
+                width,
+                digits,
+                scale=exponent_index,
+                first_word=self.words,
+                first_byte=self.size_bytes,
             )
             self.sections.append(section)
             self.words += tensor.values * digits
@@ -285,14 +296,14 @@ def _exact_words(dtype: Dtype, raw: Raw, weight: int, digits: int) -> Words:
     The digits are signed, and their carries are not propagated.
     """
     if kernels is not None and dtype.kind is DtypeKind.FLOAT:
-        return kernels.exact_terms(raw, dtype.mantissa_bits, weight, digits, _CONSTANT)
+        return kernels.exact_terms(raw, dtype.mantissa_bits, weight, digits, _NON_FINITE_DIGIT)
 
     # 1. Write each value as a sign and ``magnitude << shift``.
     magnitude = dtype.magnitudes(raw).astype(np.uint64)
     if dtype.kind is DtypeKind.FLOAT:
         is_negative = raw >= raw.dtype.type(dtype.sign)
-        is_constant = dtype.not_finite(raw)
-        magnitude[is_constant] = 0
+        is_non_finite = dtype.not_finite(raw)
+        magnitude[is_non_finite] = 0
         # The shift is the stored exponent minus 1, or 0 for a subnormal number. Subtracting it from
         # the exponent field leaves the implicit bit of a normal number.
         mantissa_bits = np.uint64(dtype.mantissa_bits)
@@ -300,11 +311,11 @@ def _exact_words(dtype: Dtype, raw: Raw, weight: int, digits: int) -> Words:
         magnitude -= shift << mantissa_bits
     else:
         is_negative = raw.view(dtype.native) < 0
-        is_constant = np.zeros(raw.size, np.bool_)
+        is_non_finite = np.zeros(raw.size, np.bool_)
         shift = np.zeros(raw.size, np.uint64)
 
-    # 2. A shifted magnitude spans up to three digits. Weight each of them. The spare column takes
-    # the third one where it lies beyond the element; it is 0 there.
+    # 2. A shifted magnitude spans up to three digits. Weight each of them. The third piece may
+    # lie beyond the element, and is then 0. `words` has a spare last column to receive it.
     first_digit = (shift // DIGIT_BITS).astype(np.intp)
     bit_shift = shift & (DIGIT_BITS - 1)
     pieces = (
@@ -319,7 +330,7 @@ def _exact_words(dtype: Dtype, raw: Raw, weight: int, digits: int) -> Words:
         words[rows, first_digit + offset] = (piece & DIGIT_MASK).astype(np.int64) * factor
 
     # 3. An infinity or NaN only adds 1 to the counter in the last digit.
-    words[is_constant, digits - 1] = _CONSTANT
+    words[is_non_finite, digits - 1] = _NON_FINITE_DIGIT
     return words[:, :digits].ravel().view(np.uint64)
 
 
@@ -401,7 +412,7 @@ class SecureCodec(Codec):
                         "training diverged?"
                     )
                     return Rejected(Rejection.OUT_OF_RANGE, detail)
-            if section.scale is not None:
+            if not section.is_exact:
                 weight = 1 if layout.is_summed(tensor) else update.samples
                 exponents.append(_choose_exponent(largest_delta, weight))
 
@@ -437,8 +448,9 @@ class SecureCodec(Codec):
                 delta = dtype.subtract(new, old)
                 # An exact tensor sends values, not deltas, so only its new values must be finite. A
                 # running minimum may start at infinity, for example.
-                if section.scale is None:
-                    delta = np.where(dtype.not_finite(new), delta, np.nan_to_num(delta))
+                if section.is_exact:
+                    finite_delta = np.nan_to_num(delta)
+                    delta = np.where(dtype.not_finite(new), delta, finite_delta)
                 peak = _peak(delta)
                 squares += float(np.square(delta).sum())
             # `max` would ignore a NaN.

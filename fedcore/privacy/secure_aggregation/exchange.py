@@ -158,7 +158,7 @@ class MaskedExchange(WorkerExchange):
             return None
         match self._find_progress(current, now):
             case SumProgress.NEEDS_NEW_KEYS:
-                self._collect_again(current, now)
+                self._reopen_for_new_keys(current, now)
             case SumProgress.IS_COMPLETE:
                 self._save(current)
                 # If the uploads have used up the time, the members need more to unmask the sum.
@@ -193,14 +193,15 @@ class MaskedExchange(WorkerExchange):
 
         state.miss_deadline(current.number, len(masked.uploaded), now)
         # Members may have signed a stored sum, and sign no other in this round, so keep waiting.
-        if masked.counted:
+        is_sum_stored = bool(masked.counted)  # `_save` fixes this list
+        if is_sum_stored:
             return SumProgress.WAITS
 
         # No sum is stored yet, so give up on the members that have not answered, and start over.
         masked.unable += masked.missing
         return SumProgress.NEEDS_NEW_KEYS
 
-    def _collect_again(self, current: Round, now: float) -> None:
+    def _reopen_for_new_keys(self, current: Round, now: float) -> None:
         """Abandon the sum, and reopen the round for new keys.
 
         Workers that have already trained send them at once.
@@ -222,6 +223,8 @@ class MaskedExchange(WorkerExchange):
         masked.freeze()
         _store_metrics_in_round(current, masked)
         masked.statistics.clear()  # they are large, and the round now has their unmasked sums
+        # So far, the round has counted the workers that offered keys. If some of them have not
+        # uploaded, it ends with only a quorum.
         if len(masked.counted) < len(current.counted):
             self._outcome = Outcome.QUORUM
         current.counted = list(masked.counted)

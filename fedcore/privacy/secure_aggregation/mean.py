@@ -125,9 +125,11 @@ class MaskedMean:
         self._group_of: dict[int, int] = {}
         """The number of each worker's group, by its index."""
         for group in groups:
-            self._group_of |= dict.fromkeys(group.organisations, group.number)
+            worker_indexes = group.organisations.keys()
+            self._group_of |= dict.fromkeys(worker_indexes, group.number)
         group_numbers = sorted(set(self._group_of.values()))
-        memory = workspace.sums([count_blocks(self._format.words) for _ in group_numbers])
+        blocks_per_sum = count_blocks(self._format.words)
+        memory = workspace.sums([blocks_per_sum for _ in group_numbers])  # uninitialized arrays
         self._memory = dict(zip(group_numbers, memory, strict=True))
         self._sums: dict[int, Words] = {}
         """The sum of each group that has updates so far. It lies in the group's ``_memory``."""
@@ -218,16 +220,17 @@ class MaskedMean:
         self._exponents[group] = exponents
         members = len(self._updates_of([group]))
         for section in self._format.sections:
-            peak = self._unmask_section(group, section, masks)
+            largest_sum = self._unmask_section(group, section, masks)
             if section.scale is None:
                 continue  # `pieces` checks the exact tensors
 
             # Wrong masks leave random words, which almost surely exceed what valid terms add up to.
             is_changed = exponents[section.scale] != NO_CHANGE
             largest_term = 1 << (section.width - SCALED_HEADROOM_BITS) if is_changed else 0
-            if peak > members * largest_term:
+            if largest_sum > members * largest_term:
                 raise _invalid_sum(section)
-            if is_changed and peak < 2**_PRECISE_BITS:
+            # If even the largest sum is only a few steps, rounding has cost too much precision.
+            if is_changed and largest_sum < 2**_PRECISE_BITS:
                 self.imprecise.add(section.tensor.name)
 
     def _unmask_section(self, group: int, section: UploadSection, masks: Masks) -> int:
@@ -302,16 +305,17 @@ class MaskedMean:
         integer_sums = self._integer_sums(groups)
 
         # 2. The other exact tensors go through `ExactMean`, which gives them the same bits as
-        # without secure aggregation.
+        # without secure aggregation. It never sees single updates, so fill in its sums directly,
+        # and then tell it which updates they contain.
         exact_sections = [
             section
             for section in self._format.sections
-            if section.scale is None and section.position not in integer_sums
+            if section.is_exact and section.position not in integer_sums
         ]
         exact_mean = ExactMean(self._base, only={section.position for section in exact_sections})
         for section in exact_sections:
             for part in exact_mean.parts[section.tensor.name]:
-                self._merge_into(part, section, groups)
+                self._add_group_sums_to(part, section, groups)
         exact_mean.updates = self._updates_of(groups)
 
         # 3. The scaled tensors are sums of deltas, whose mean is added to the global model.
@@ -323,7 +327,7 @@ class MaskedMean:
             exact_mean.pieces(), integer_sums.values(), scaled_pieces, key=lambda piece: piece.index
         )
 
-    def _merge_into(self, part: Part, section: UploadSection, groups: Sequence[int]) -> None:
+    def _add_group_sums_to(self, part: Part, section: UploadSection, groups: Sequence[int]) -> None:
         """Add the unmasked sums of these groups to one part of an exact tensor."""
         dtype = dtype_of(section.tensor)
         word_range = section.word_range(part.start, part.stop - part.start)
@@ -374,7 +378,7 @@ class MaskedMean:
             divisor = 1 if self._base.layout.is_summed(section.tensor) else samples
             raw = self._base.copy_values(section.tensor, start, count)
             delta = np.zeros(count)
-            moved = np.empty_like(raw)
+            updated_raw = np.empty_like(raw)
             try:
                 with np.errstate(over="raise", invalid="ignore"):
                     # Each group has counted its deltas in steps of its own size.
@@ -384,13 +388,14 @@ class MaskedMean:
                             self._exponents[group][section.scale], section.width
                         )
                         delta += _times_power_of_two(steps / divisor, exponent)
-                    dtype.store(dtype.doubles(raw)[0] + delta, moved)
+                    base_values = dtype.doubles(raw)[0]  # a float dtype gives a single array
+                    dtype.store(base_values + delta, updated_raw)
             except FloatingPointError:
                 raise InvalidResultError(
                     f"the aggregate of tensor {section.tensor.name!r} overflows {dtype.native}"
                 ) from None
             # A value that no worker changes stays bit-identical.
-            np.copyto(raw, moved, where=delta != 0)
+            np.copyto(raw, updated_raw, where=delta != 0)
             yield MeanPiece(section.position, start, raw)
 
 
@@ -401,8 +406,12 @@ def _times_power_of_two(values: NDArray[np.float64], exponent: int) -> NDArray[n
 
 
 def _to_sum_state(dtype: Dtype, words: Words) -> SumState:
-    """Convert unmasked exact elements, given as digits of shape (values, digits)."""
-    # 1. Most blocks fit in 64-bit integers. Only the others, the wide blocks, need planes.
+    """Convert unmasked exact elements, given as digits of shape (values, digits).
+
+    A `SumState` holds the values in blocks of `BLOCK_VALUES`. A block that is too wide for 64-bit
+    integers is split into *planes*: plane p has the digits that count in units of ``2**(32 * p)``.
+    """
+    # 1. Convert the blocks that fit in 64-bit integers. `wide` has the indices of the others.
     integers, units, wide = _narrow(dtype, words)
     if not wide.size:
         empty = np.empty(0, np.int64)
@@ -421,7 +430,7 @@ def _to_sum_state(dtype: Dtype, words: Words) -> SumState:
     bias = 1 << (DIGIT_BITS - COUNTER_BITS - 1)
     counters, biased_tops = np.divmod(digits[:, -1] + bias, 2 * bias)
     digits[:, -1] = biased_tops - bias
-    constants = value_indices[counters % 2**COUNTER_BITS != 0]
+    non_finite_indices = value_indices[counters % 2**COUNTER_BITS != 0]
 
     # 4. Give all digits the sign of their number. In two's complement, a small negative number has
     # ones in all its high digits, and each would take a plane.
@@ -440,7 +449,7 @@ def _to_sum_state(dtype: Dtype, words: Words) -> SumState:
         planes=np.repeat(used + first_plane, wide.size),
         blocks=np.tile(wide, used.size),
         digits=(digits[:, used] << shift).T.reshape(-1, BLOCK_VALUES),
-        constants=constants,
+        constants=non_finite_indices,
     )
 
 
@@ -450,7 +459,8 @@ def _narrow(
     """Convert the blocks of exact elements that fit in 64 bits.
 
     Return the ``integers`` and ``units`` of a `SumState`, and the indices of the blocks that were
-    not converted. Without the kernels, and for float64, that is all of them.
+    not converted. Without the kernels, and for float64, that is all of them. Value i of a converted
+    block b is ``integers[b, i] * 2**units[b]``.
     """
     value_count, digit_count = words.shape
     blocks = count_blocks(value_count)
@@ -463,12 +473,13 @@ def _narrow(
     # The last digit has the counter of infinities, so a block that uses it is not converted.
     available_bits = DIGIT_BITS * (digit_count - 1)
     if dtype.kind is DtypeKind.FLOAT:
-        # Larger floats go to the planes, which notice a mean that overflows.
+        # Larger floats stay unconverted, because only wide blocks notice a mean that overflows.
         max_bits = min(available_bits, dtype.bias - lowest_bit(dtype))
         max_shift = max_bits
     else:
         max_bits = min(available_bits, 64)
         max_shift = 0  # sums of integers always have the unit 1
+    # The kernel fills `integers` and `shifts` in place.
     wide = kernels.narrow(words, max_shift, max_bits, integers, shifts)
     return integers, shifts + lowest_bit(dtype), wide.astype(np.int64)
 

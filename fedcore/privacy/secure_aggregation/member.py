@@ -152,7 +152,7 @@ class Binning(NamedTuple):
 
 _FINE = Binning({}, {}, 0)
 
-_PAIR = "pair"
+_PAIRWISE_MASK = "pair"
 _SELF_MASK = "own"
 _ENCRYPTION = "encryption"
 """The purposes of a member's three secrets. They are also the names of the keys in `KeyOffer`."""
@@ -279,15 +279,16 @@ class Member:
     ) -> KeyOffer:
         """Generate keys for a sum.
 
-        ``root`` must be 32 fresh random bytes. Without an update's ``exponents``, they mask only
-        metrics.
+        ``root`` must be 32 fresh random bytes. Without an update's ``exponents``, the keys mask
+        only metrics.
 
         An update that ``is_empty`` hides nothing, so its sum does not restrict later ones.
         Otherwise a job could not continue with other members after a round that has left its model
         unchanged.
         """
-        self._refuse_round(context)
-        # With a different draw, the same update could end up in the sums of two groups.
+        self._check_round_unsigned(context)
+        # The draw is the sample size and the seed, which determine the groups. With a different
+        # draw, the same update could end up in the sums of two groups.
         first_draw = self._state.draws.get(context.run, self._trust.draw)
         if first_draw != self._trust.draw:
             raise ProtocolViolationError(
@@ -322,7 +323,7 @@ class Member:
                 f"a different member list was already sent for round {cohort.context.round}",
             )
 
-        pair_shares = self._split_secret(_PAIR)
+        pair_shares = self._split_secret(_PAIRWISE_MASK)
         self_mask_shares = self._split_secret(_SELF_MASK)
         salted_exponents = self._salted_exponents
         encrypted = {}
@@ -350,8 +351,9 @@ class Member:
         history_names = name_sums(metrics)
         masked = {}
         joined_sums: dict[str, tuple[int, ...]] = {}
-        # Metrics that share a name in the history must have the same holders. The first one decides
-        # which, so start with those that have the most.
+        # Metrics that overlap, such as F1 and recall, share a name in the history. They must have
+        # the same holders, or the difference of their sums would reveal a worker's value. The first
+        # such metric fixes the holders, so start with the metrics that have the most.
         for name in sorted(metrics, key=lambda name: len(holders.get(name, ())), reverse=True):
             metric = metrics[name]
             history_name = history_names[name]
@@ -361,7 +363,8 @@ class Member:
             required = joined_sums.get(history_name) or self.required_members(context, history_name)
             if required and required != members:
                 continue
-            is_score_histogram = is_histogram(name) and not isinstance(metric, tuple)
+            is_statistic = not isinstance(metric, tuple)
+            is_score_histogram = is_histogram(name) and is_statistic
             needs_coarse_bins = is_score_histogram and self._trust.coarse
             if needs_coarse_bins and not self._are_bins_justified(name, members, binning):
                 continue
@@ -451,7 +454,7 @@ class Member:
         # 2. Derive the keys of the masks. They depend on the exponents, so that the masks cancel
         # only if all members use the same ones.
         purpose = self.cohort.mask_purpose(exponents)
-        added, subtracted = self._pairwise_keys(_PAIR, self._others, purpose)
+        added, subtracted = self._pairwise_keys(_PAIRWISE_MASK, self._others, purpose)
         self_mask_key = self._secret(_SELF_MASK).derive(purpose)
         return exponents, Masks([self_mask_key, *added], subtracted)
 
@@ -470,7 +473,7 @@ class Member:
             return sign(self._key, text.encode())  # a repeated request reveals nothing new
 
         # 1. Check the list.
-        self._refuse_round(context)
+        self._check_round_unsigned(context)
         organizations = self._count_organizations(counted)
         if organizations < self._trust.min_organizations:
             raise ProtocolViolationError(
@@ -480,14 +483,14 @@ class Member:
                     f"worker requires {self._trust.min_organizations}"
                 ),
             )
-        included = self.included(counted)
-        self._refuse_other_members(context, included)
+        included = self.included(counted)  # without any workers from outside the cohort
+        self._check_required_members(context, included)
 
         # 2. Record its members, which binds later sums from the same global model. Then check
         # again, because another job of this site may have recorded different members first.
         if not self._state.is_empty:
             self._history.add(context.base, {UPDATES: included})
-            self._refuse_other_members(context, included)
+            self._check_required_members(context, included)
 
         # 3. Persist that this round is signed, before the signature exists.
         signed_rounds = {**self._state.signed_rounds, context.run: context.round}
@@ -558,7 +561,7 @@ class Member:
         # because the other members' signatures can reach the threshold without its own.
         self.agree(counted)
 
-        pair_share = self._split_secret(_PAIR)[self._index]
+        pair_share = self._split_secret(_PAIRWISE_MASK)[self._index]
         self_mask_share = self._split_secret(_SELF_MASK)[self._index]
         shares = {self._index: _Received(pair_share, self_mask_share, exponents=())}
         for member in self._others:
@@ -575,7 +578,7 @@ class Member:
 
     # -- checks ------------------------------------------------------------------------------------
 
-    def _refuse_round(self, context: SumContext) -> None:
+    def _check_round_unsigned(self, context: SumContext) -> None:
         """Refuse a second sum for a round that may already have been unmasked."""
         latest = self._state.signed_rounds.get(context.run, 0)
         if context.round <= latest:
@@ -585,7 +588,7 @@ class Member:
             )
             raise ProtocolViolationError(Violation.SECOND_SUM, detail)
 
-    def _refuse_other_members(self, context: SumContext, members: Collection[int]) -> None:
+    def _check_required_members(self, context: SumContext, members: Collection[int]) -> None:
         """Refuse a sum of updates whose members differ from the `required_members`."""
         required = self.required_members(context)
         if not required or set(required) == set(members):
@@ -701,10 +704,10 @@ class Member:
         minimum = unmasking_threshold(len(group), organizations, self._trust.colluding)
 
         # If this worker requires certain members in a sum of updates, all must be needed to unmask
-        # it. Otherwise members that require less could unmask a smaller sum without this one.
+        # it. Otherwise, members without that requirement could unmask a sum that omits some.
         is_sum_of_updates = self._state.exponents is not None
         if is_sum_of_updates and self.required_members(cohort.context):
-            self._refuse_other_members(cohort.context, cohort.by_index)
+            self._check_required_members(cohort.context, cohort.by_index)
             minimum = max(minimum, member_count)
 
         if not minimum <= cohort.threshold <= member_count:
@@ -734,7 +737,8 @@ class Member:
         exponents = struct.unpack(f"<{exponent_count}h", content[exponents_start:])
 
         # The commitment keeps a member from announcing different exponents to different members.
-        if hashlib.sha256(content[salt_start:]).hexdigest() != member.scales:
+        commitment = member.scales  # the hash of its salt and exponents
+        if hashlib.sha256(content[salt_start:]).hexdigest() != commitment:
             return None
         if not all(NO_CHANGE <= exponent <= MAX_EXPONENT for exponent in exponents):
             return None
@@ -781,7 +785,7 @@ class Member:
         assert self._state.context is not None
         offer = KeyOffer(
             index=self._index,
-            pair=self._secret(_PAIR).public,
+            pair=self._secret(_PAIRWISE_MASK).public,
             own=self._secret(_SELF_MASK).public,
             encryption=self._secret(_ENCRYPTION).public,
             scales=hashlib.sha256(self._salted_exponents).hexdigest(),

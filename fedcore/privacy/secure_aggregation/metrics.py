@@ -94,7 +94,8 @@ def hide_statistic(
     Each mask is the SHAKE-256 of a key.
     """
     entry_bytes = KINDS[statistic.kind].entry_bytes
-    length = entry_bytes * (statistic.size + 1)  # one more entry for the flag at the end
+    # `sent_entries` may have one more entry at the end, which marks dependent observations.
+    length = entry_bytes * (statistic.size + 1)
 
     # 1. Form the sum of entry * 256**offset. Writing the magnitudes into two byte strings is much
     # faster than adding long integers one by one.
@@ -125,7 +126,8 @@ def _low_bytes(number: int, length: int) -> bytes:
 def unmask_statistic(summed: str, elements: Iterable[str]) -> Statistic | None:
     """Return the sum of the masked statistics of all holders.
 
-    Return None if its name or an element is malformed, or if the sum is out of range.
+    ``summed`` is the name from `name_statistic`, and ``elements`` has each holder's result of
+    `hide_statistic`. Return None if any of these is malformed, or if the sum is out of range.
     """
     try:
         kind, classes, _ = summed.removeprefix(STATISTIC).split("/", 2)
@@ -134,7 +136,7 @@ def unmask_statistic(summed: str, elements: Iterable[str]) -> Statistic | None:
     except ValueError:
         return None
     entry_bytes = KINDS[kind].entry_bytes
-    entry_count = empty.size + 1  # one more entry for the flag at the end
+    entry_count = empty.size + 1  # an extra last entry marks dependent observations
     length = entry_bytes * entry_count
     if any(len(term) != length for term in terms):
         return None

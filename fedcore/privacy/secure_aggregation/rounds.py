@@ -152,14 +152,15 @@ class SecureRounds(RoundProtocol):
             is_sample_full = slots >= state.sample_size
             if is_sample_full and (usable >= state.required or is_rejoining):
                 break
-            newcomers = list(available(state, current, group.organisations))
-            expected = {
-                index for index in group.organisations if is_contributing(state, current, index)
-            }
+            indexes = group.organisations.keys()
+            newcomers = list(available(state, current, indexes))  # live, but not participants yet
+            expected = {index for index in indexes if is_contributing(state, current, index)}
             expected.update(worker.index for worker in newcomers)
             sampled += newcomers
-            slots += len(group.organisations)
-            usable += len(group.members(expected, self._demands))
+            slots += len(indexes)
+            # Some workers demand certain other members, so a valid sum may not include everyone.
+            largest_valid_sum = group.members(expected, self._demands)
+            usable += len(largest_valid_sum)
         return sampled
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:  # noqa: ARG002 - the signature of the hook
@@ -339,7 +340,7 @@ class SecureRounds(RoundProtocol):
         # The round's times are from the clock of another process.
         held.round.opened_at = now
         held.round.forget_times()
-        held.sum.held = True
+        held.sum.held = True  # it is on disk, so members may sign it
         state.round = held.round
         state.exchange = MaskedExchange(state, held.sum, {}, held.outcome, self._rollbacks)
         state.enter(Stage.SUMMING, now)
@@ -349,5 +350,5 @@ class SecureRounds(RoundProtocol):
             for index, event in zip(held.sum.counted, held.updates, strict=True)
         ]
         state.emit(msg.ResumeSum(updates))
-        state.effects += held.updates
+        state.effects += held.updates  # this process logs the events of the stored updates
         return True

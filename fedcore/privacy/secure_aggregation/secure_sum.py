@@ -123,7 +123,8 @@ class GroupSum:
 
         # Find the threshold: the number of members that must cooperate to unmask the sum. If a
         # member insists on certain other members, all of them are needed.
-        needs_all = any(answer.members for answer in offers.values())
+        demanded_members = [answer.members for answer in offers.values()]
+        needs_all = any(demanded_members)
         if needs_all:
             threshold = len(members)
         else:
@@ -137,7 +138,8 @@ class GroupSum:
             for name, samples in answer.metric_weights.items():
                 holders_by_name.setdefault(name, {})[index] = samples
 
-        # A metric is added up only if enough members have it to hide each of their values.
+        # A metric is added up only if enough members have it to hide each of their values. A name
+        # with the prefix `FAILURE` has no value: it only says that the metric failed at a worker.
         metric_weights = {}
         failures = {}
         for name, holders in holders_by_name.items():
@@ -346,6 +348,7 @@ class SecureSum:
         if answer.shares is not None and may_reveal:
             self._take_revealed(part, index, answer.shares)
 
+        # `self.step` is computed from the answers so far, so this answer may have advanced it.
         if self.step is step:
             return False
         self.unable.clear()  # a member that has lost its update may still have its keys
@@ -526,6 +529,7 @@ class SecureSum:
         if self.are_enough(set(self.uploaded), required):
             if waits_for_more:
                 return SumProgress.WAITS
+            # The masks cancel only if all members of a group have used the same exponents.
             if self._members_with_other_exponents:
                 return SumProgress.NEEDS_NEW_KEYS
             return SumProgress.IS_COMPLETE

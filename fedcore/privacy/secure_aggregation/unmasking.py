@@ -44,7 +44,8 @@ def recover_masks(
     # and that of its pairwise masks if it has dropped out.
     secrets = {}
     for member in cohort.members:
-        public_key = member.own if member.index in counted else member.pair
+        self_mask_key = member.own
+        public_key = self_mask_key if member.index in counted else member.pair
         secrets[member.index] = _recover(cohort, member.index, public_key, answers)
 
     # 2. Every self-mask was added, so it must be subtracted.
@@ -56,7 +57,9 @@ def recover_masks(
     added = []
     for dropout in secrets.keys() - set(counted):
         for index in counted:
-            key = secrets[dropout].common(cohort.by_index[index].pair, purpose)
+            # Repeat the key exchange between the dropout and this member.
+            partner_public_key = cohort.by_index[index].pair
+            key = secrets[dropout].common(partner_public_key, purpose)
             if index < dropout:
                 subtracted.append(key)
             else:

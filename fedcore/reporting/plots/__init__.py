@@ -68,7 +68,7 @@ def draw_compared(histories: Mapping[str, Sequence[RunHistory]]) -> dict[str, di
     durations = {}
     round_trips = {}
     for setting, runs in histories.items():
-        curves_over_time[setting] = [_curve_in_time(run, main or "") for run in runs]
+        curves_over_time[setting] = [_curve_by_seconds(run, main or "") for run in runs]
         durations[setting] = [_round_durations(run) for run in runs]
         round_trips[setting] = list(chain.from_iterable(run.trips() for run in runs))
 
@@ -79,10 +79,13 @@ def draw_compared(histories: Mapping[str, Sequence[RunHistory]]) -> dict[str, di
                 setting: [run.curve(metric) for run in runs] for setting, runs in histories.items()
             }
             figures[f"metric_{position}"] = comparison.lines(
-                curves, style.literal(metric), "completed rounds", ""
+                curves, style.literal(metric), "completed rounds", y_label=""
             )
         figures["in_time"] = comparison.lines(
-            curves_over_time, style.literal(f"{main} over time"), "seconds since the start", ""
+            curves_over_time,
+            style.literal(f"{main} over time"),
+            "seconds since the start",
+            y_label="",
         )
         figures["round_duration"] = comparison.lines(
             durations, "Rounds", "round", "seconds", from_zero=True
@@ -91,7 +94,7 @@ def draw_compared(histories: Mapping[str, Sequence[RunHistory]]) -> dict[str, di
         return {name: picture(figure) for name, figure in figures.items() if figure is not None}
 
 
-def _curve_in_time(run: RunHistory, metric: str) -> dict[float, float]:
+def _curve_by_seconds(run: RunHistory, metric: str) -> dict[float, float]:
     return {
         run.measured_at[version]: value
         for version, value in run.curve(metric).items()

@@ -31,7 +31,7 @@ def lines(
 
     ``curves`` maps the name of each setting to the curves of its runs. A curve maps x to y.
     """
-    has_points = any(any(runs) for runs in curves.values())
+    has_points = any(points for runs in curves.values() for points in runs)
     if not has_points:
         return None
     figure, axes = style.titled_axes(title, 3.6 + _legend_inches(curves))
@@ -39,7 +39,8 @@ def lines(
         color, dash, marker = style.SERIES[position % len(style.SERIES)]
         if any(len(points) > style.FEW_ROUNDS for points in runs):
             marker = ""
-        # An empty line gives the setting one entry in the legend, however many runs it has.
+        # An empty line gives the setting one entry in the legend, however many runs it has. Its
+        # label is a placeholder, which `_legend_below` replaces with the setting's name.
         axes.plot([], [], color=color, linestyle=dash, marker=marker, label=str(position))
         for points in runs:
             axes.plot(

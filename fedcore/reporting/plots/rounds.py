@@ -88,6 +88,7 @@ def round_duration(history: RunHistory) -> Figure | None:
     numbers = [row["round"] for row in history.rounds]
     outages = [history.outages.get(number, 0.0) for number in numbers]
     for outcome, look in _OUTCOME_LOOKS.items():
+        # Rounds with another outcome get a bar of height 0.
         seconds = [_duration_if(outcome, row) for row in history.rounds]
         if any(seconds):
             style.columns(axes, numbers, seconds, on=outages, edgecolor="white", **look)
@@ -169,7 +170,8 @@ def _lanes(axes: Axes, history: RunHistory, kinds: Sequence[str]) -> None:
             markersize=7,
             clip_on=False,
         )
-        if len(counts) <= style.FEW_ROUNDS:
+        has_room_for_numbers = len(counts) <= style.FEW_ROUNDS
+        if has_room_for_numbers:
             for number, count in counts.items():
                 if count > 1:
                     axes.annotate(

@@ -95,7 +95,10 @@ def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
 
     Above the heatmap's cells is the band: a plot of the quantity's spread over all workers.
     """
-    round_numbers = sorted(set().union(*history.entries.values()))
+    rounds_with_tasks: set[int] = set()
+    for entries_by_round in history.entries.values():
+        rounds_with_tasks.update(entries_by_round.keys())
+    round_numbers = sorted(rounds_with_tasks)
     everyone = list(history.entries)
     values = _values(history, everyone, round_numbers, quantity.value)
     if not round_numbers or np.isnan(values).all():
@@ -112,10 +115,11 @@ def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
     cells_inches = _ROW_INCHES * max(len(shown), _MIN_ROWS)
     figure = style.figure(2.4 + cells_inches)
     band, cells = figure.subplots(2, 1, sharex=True, height_ratios=[1.5, cells_inches + 0.1])
-    norm = _norm(values)
+    norm = _color_scale(values)
     is_logarithmic = isinstance(norm, LogNorm)
 
     band.set_title(quantity.title)
+    # The band may use fewer values than the cells, such as only those of accepted updates.
     band_values = _values(history, everyone, round_numbers, quantity.band_value)
     _draw_band(band, band_values, round_numbers, quantity, logarithmic=is_logarithmic)
 
@@ -171,7 +175,7 @@ def _values(
     return values
 
 
-def _norm(values: npt.NDArray[np.float64]) -> Normalize:
+def _color_scale(values: npt.NDArray[np.float64]) -> Normalize:
     """Return a linear scale from 0, or a logarithmic one if the values differ a lot.
 
     A few small outliers are ignored.
@@ -233,7 +237,10 @@ def _draw_cells(
     rounds_per_column = math.ceil(len(round_numbers) / _MAX_COLUMNS)
 
     def cells_of(get_value: Callable[[WorkerRound], float | None]) -> npt.NDArray[np.float64]:
-        return _grouped(_values(history, shown, round_numbers, get_value), rounds_per_column)
+        """Return an array of shape (shown workers, columns), with NaN where there is no value."""
+        return _max_of_column_groups(
+            _values(history, shown, round_numbers, get_value), rounds_per_column
+        )
 
     values = cells_of(quantity.value)
     _, column_count = values.shape
@@ -243,13 +250,14 @@ def _draw_cells(
 
     # Paint the cells of all tasks gray, and then paint the values over them. NaN is transparent, so
     # the gray remains wherever a task has no value.
+    task_cells = cells_of(lambda _entry: 1.0)
     axes.imshow(
-        cells_of(lambda _entry: 1.0),
+        task_cells,
         aspect="auto",
         interpolation="nearest",
         extent=extent,
         cmap=mpl.colors.ListedColormap([style.PALE]),
-        norm=Normalize(0, 2),
+        norm=Normalize(0, 2),  # any range will do, because there is only one color
     )
     image = axes.imshow(
         values, aspect="auto", interpolation="nearest", extent=extent, cmap="cividis_r", norm=norm
@@ -279,7 +287,7 @@ def _draw_cells(
     return image
 
 
-def _grouped(values: npt.NDArray[np.float64], size: int) -> npt.NDArray[np.float64]:
+def _max_of_column_groups(values: npt.NDArray[np.float64], size: int) -> npt.NDArray[np.float64]:
     """Combine groups of columns into their maximum."""
     if size == 1:
         return values
