@@ -173,7 +173,9 @@ class ExactMean:
             is_selected = only is None or index in only
             if is_selected and tensor.values:
                 tensors[index] = tensor
-        accumulators = self._workspace.sums(list(map(_accumulator_blocks, tensors.values())))
+        # Each tensor gets an int64 array of shape (blocks, 64) from the workspace's memory.
+        block_counts = [_accumulator_blocks(tensor) for tensor in tensors.values()]
+        accumulators = self._workspace.sums(block_counts)
         self.parts: dict[str, list[Part]] = {}
         """The parts of each tensor that has values, by its name."""
         for (index, tensor), sums in zip(tensors.items(), accumulators, strict=True):
@@ -220,7 +222,7 @@ class ExactMean:
         wait = self._workspace.start_all(jobs)
         wait()
         self._is_incomplete = False
-        self._record(updates)
+        self._count_as_added(updates)
 
     def pieces(self, *last: UpdateFile) -> Iterator[MeanPiece]:
         """Add the last updates and yield the mean, rounded to each tensor's dtype.
@@ -264,7 +266,7 @@ class ExactMean:
                 )
             update.check_layout(self._base.layout)
 
-    def _record(self, updates: Sequence[UpdateFile]) -> None:
+    def _count_as_added(self, updates: Sequence[UpdateFile]) -> None:
         self.updates += [(update.index, update.samples) for update in updates]
 
     def _split_tensor(self, index: int, sums: Integers) -> Iterator[Part]:
@@ -315,14 +317,15 @@ class ExactMean:
         # infinity and NaN into 0. So if the mean has zeros, restore these from the global model.
         if dtype.kind is DtypeKind.FLOAT and np.count_nonzero(out) < out.size:
             base = self._base.copy_values(tensor, part.start, out.size)
-            negative_zero = dtype.sign
+            negative_zero = dtype.sign  # only the sign bit is set
             keeps_base = (out == 0) & (base == negative_zero)
+            # `constants` flags the values that were infinity or NaN in an update.
             if part.sum.constants is not None:
                 keeps_base |= part.sum.constants.ravel()[: out.size]
             np.copyto(out, base, where=keeps_base)
 
     def _pieces(self, last: Sequence[UpdateFile]) -> Iterator[MeanPiece]:
-        """Yield the mean with double buffering.
+        """Add the updates in ``last``, and yield the mean, with double buffering.
 
         Each lane computes one stripe in one half of its memory. Meanwhile the caller consumes the
         previous stripes, which are in the other halves.
@@ -337,7 +340,7 @@ class ExactMean:
                 self._write_mean(part, buffer, samples)
 
         lanes = self._workspace.buffers
-        finished: list[tuple[Raw, _Stripe]] = []
+        finished: list[tuple[Raw, _Stripe]] = []  # the previous turn's stripes, with their memory
         for turn, stripes in enumerate(_batches(self._stripes, len(lanes))):
             offset = (turn % 2) * STRIPE_BYTES
             halves = [memory[offset:] for memory in lanes]
@@ -351,7 +354,7 @@ class ExactMean:
             finished = running
         yield from _pieces_of(finished)
         self._is_incomplete = False
-        self._record(last)
+        self._count_as_added(last)
 
 
 def _accumulator_blocks(tensor: Tensor) -> int:

@@ -112,9 +112,9 @@ class ExactSum:
         self.dtype = dtype
         self._size = size
         self._sums = sums
-        if self.has_integers:
+        if self.has_accumulators:
             sums.reshape(-1)[size:] = 0  # the padding of the last block
-        self._units = np.full(blocks, NO_EXPONENT, np.int16)
+        self._unit_exponents = np.full(blocks, NO_EXPONENT, np.int16)
         """Base-2 logarithms of the units; `NO_EXPONENT` while a sum is 0 and its memory has not
         been used."""
         self._loads = np.zeros(blocks)
@@ -128,10 +128,12 @@ class ExactSum:
         shape (2, blocks).
         """
         # 1. Add the blocks that fit to the 64-bit accumulators. The others are called wide.
-        if not self.has_integers:
-            wide = np.arange(self._units.size)
+        if not self.has_accumulators:
+            wide = np.arange(self._unit_exponents.size)  # all blocks
         elif self.dtype.code == "F32" and kernels is not None:
-            wide = kernels.add(self._sums, self._units, self._loads, raw, exponents, samples)
+            wide = kernels.add(
+                self._sums, self._unit_exponents, self._loads, raw, exponents, samples
+            )
         else:
             wide = self._add_in_numpy(raw, exponents, samples)
         if not wide.size:
@@ -143,8 +145,10 @@ class ExactSum:
         # 3. Add the wide blocks to the planes. Infinity and NaN are only marked, and count as 0.
         values = _blocks_of(raw, wide)
         _, high = exponents
-        if np.any(high[wide] == NO_EXPONENT):
+        has_constants = np.any(high[wide] == NO_EXPONENT)
+        if has_constants:
             values = self._extract_constants(values, wide)
+        # A 64-bit integer is split into two float64 summands. Other dtypes give one.
         for summand in self.dtype.doubles(values):
             self._add_to_planes(wide, summand, samples)
 
@@ -155,18 +159,17 @@ class ExactSum:
         """
         # 1. Divide the accumulators. That is the result for all blocks without planes.
         if self.dtype.code == "F32" and kernels is not None:
-            kernels.mean(self._sums, self._units, out, samples)
-        elif self.has_integers:
+            kernels.mean(self._sums, self._unit_exponents, out, samples)
+        elif self.has_accumulators:
             self.dtype.store(self._quotients(samples).ravel()[: self._size], out)
         else:
-            out.fill(0)
+            out.fill(0)  # a float64 block without planes has sums of 0
         if not self._planes:
             return
 
         # 2. Overwrite the blocks that have planes with the quotients of their complete sums.
-        wide = np.flatnonzero(
-            np.any([plane.row_of_block >= 0 for plane in self._planes.values()], axis=0)
-        )
+        is_in_plane = [plane.has_blocks() for plane in self._planes.values()]  # (planes, blocks)
+        wide = np.flatnonzero(np.any(is_in_plane, axis=0))
         for start in range(0, wide.size, _BLOCKS_AT_ONCE):
             blocks = wide[start : start + _BLOCKS_AT_ONCE]
             self._move_to_planes(blocks)
@@ -175,7 +178,7 @@ class ExactSum:
             _store_blocks(out, blocks, means)
 
     @property
-    def has_integers(self) -> bool:
+    def has_accumulators(self) -> bool:
         """Whether the sums have 64-bit accumulators. Those of float64 values use only planes."""
         return len(self._sums) > 0
 
@@ -186,7 +189,7 @@ class ExactSum:
         blocks = [np.empty(0, np.int64)]
         digits = [np.empty((0, BLOCK_VALUES), np.int64)]
         for number, plane in sorted(self._planes.items()):
-            used_blocks = np.flatnonzero(plane.row_of_block >= 0)
+            used_blocks = np.flatnonzero(plane.has_blocks())
             planes.append(np.full(used_blocks.size, number))
             blocks.append(used_blocks + first_block)
             digits.append(plane.digits[plane.row_of_block[used_blocks]])
@@ -194,9 +197,10 @@ class ExactSum:
         constants = np.empty(0, np.int64)
         if self.constants is not None:
             constants = np.flatnonzero(self.constants) + first_block * BLOCK_VALUES
+        is_unused = self._unit_exponents == NO_EXPONENT
         return SumState(
             integers=self._sums,
-            units=np.where(self._units == NO_EXPONENT, 0, self._units).astype(np.int64),
+            units=np.where(is_unused, 0, self._unit_exponents).astype(np.int64),
             planes=np.concatenate(planes),
             blocks=np.concatenate(blocks),
             digits=np.concatenate(digits),
@@ -205,7 +209,7 @@ class ExactSum:
 
     def merge(self, state: SumState) -> None:
         """Add sums that were accumulated elsewhere for the same positions of the tensor."""
-        if self.has_integers:
+        if self.has_accumulators:
             self._merge_integers(state)
         for number in np.unique(state.planes):
             rows = state.planes == number
@@ -225,7 +229,7 @@ class ExactSum:
         # 2. Add the blocks that fit, shifted to that unit.
         integers = state.integers.copy()
         integers[wide] = 0
-        self._sums += integers << (low - self._units)[:, None]
+        self._sums += integers << (low - self._unit_exponents)[:, None]
 
         # 3. For the other blocks, both summands go to the planes.
         self._move_to_planes(wide)
@@ -245,7 +249,7 @@ class ExactSum:
             # Count in each block's unit. The product is exact: 24 bits of a value times 29 bits of
             # samples fit in the 53 bits of a float64.
             terms = self.dtype.doubles(values)[0]
-            terms *= samples * np.ldexp(1.0, -self._units)[:, None]
+            terms *= samples * np.ldexp(1.0, -self._unit_exponents)[:, None]
             self._sums += terms.astype(np.int64)
         else:
             self._sums += values.view(self.dtype.native).astype(np.int64) * samples
@@ -258,31 +262,32 @@ class ExactSum:
         bits. Their sums, units and loads stay as they are.
         """
         # 1. Find the unit and the bound that each block would have after the addition.
-        units = np.minimum(self._units, low)
+        unit_exponents = np.minimum(self._unit_exponents, low)
         loads = self._loads + load
-        overflows = loads * np.ldexp(1.0, -units) >= _ACCUMULATOR_LIMIT
-        units[overflows] = self._units[overflows]
+        # The accumulators count in units, so the limit applies to ``load / 2**unit_exponent``.
+        overflows = loads * np.ldexp(1.0, -unit_exponents) >= _ACCUMULATOR_LIMIT
+        unit_exponents[overflows] = self._unit_exponents[overflows]
         loads[overflows] = self._loads[overflows]
 
         # 2. Clear the memory of unused blocks, which may hold the sums of an earlier round.
-        unused = self._units == NO_EXPONENT
+        unused = self._unit_exponents == NO_EXPONENT
         self._sums[unused] = 0
 
         # 3. Where the unit has become finer, the same sum counts more units.
-        finer = np.flatnonzero((units < self._units) & ~unused)
-        self._sums[finer] <<= (self._units - units)[finer, None]
-        self._units = units
+        finer = np.flatnonzero((unit_exponents < self._unit_exponents) & ~unused)
+        self._sums[finer] <<= (self._unit_exponents - unit_exponents)[finer, None]
+        self._unit_exponents = unit_exponents
         self._loads = loads
         return np.flatnonzero(overflows)
 
     def _move_to_planes(self, blocks: NDArray[Any]) -> None:
         """Add the accumulators of these blocks to the planes, and reset them."""
-        if not self.has_integers:
+        if not self.has_accumulators:
             return
-        used = blocks[self._units[blocks] != NO_EXPONENT]
-        self._add_integers_to_planes(used, self._sums[used], self._units[used])
+        used = blocks[self._unit_exponents[blocks] != NO_EXPONENT]
+        self._add_integers_to_planes(used, self._sums[used], self._unit_exponents[used])
         self._sums[blocks] = 0
-        self._units[used] = NO_EXPONENT
+        self._unit_exponents[used] = NO_EXPONENT
         self._loads[used] = 0.0
 
     def _add_integers_to_planes(
@@ -321,7 +326,7 @@ class ExactSum:
             is_used = digits.any(axis=1)
             if not is_used.any():
                 continue
-            plane = self._planes.setdefault(plane_number, _Plane(self._units.size))
+            plane = self._planes.setdefault(plane_number, _Plane(self._unit_exponents.size))
             if is_used.all():
                 plane.add(blocks, digits)  # saves a copy
             else:
@@ -330,7 +335,7 @@ class ExactSum:
     def _constant_flags(self) -> NDArray[np.bool_]:
         """Return `constants`, which is allocated when it is first needed."""
         if self.constants is None:
-            self.constants = np.zeros((self._units.size, BLOCK_VALUES), np.bool_)
+            self.constants = np.zeros((self._unit_exponents.size, BLOCK_VALUES), np.bool_)
         return self.constants
 
     def _extract_constants(self, values: Raw, blocks: NDArray[Any]) -> Raw:
@@ -344,7 +349,7 @@ class ExactSum:
         match self.dtype.kind:
             case DtypeKind.FLOAT:
                 # The sums count in units, so the divisor must too. An unused block has no unit.
-                shifts = np.where(self._units == NO_EXPONENT, 0, -self._units)
+                shifts = np.where(self._unit_exponents == NO_EXPONENT, 0, -self._unit_exponents)
                 divisors = samples * np.ldexp(1.0, shifts)
                 return self._sums / divisors[:, None]
             case DtypeKind.INTEGER:
@@ -356,12 +361,14 @@ class ExactSum:
         """Return the means of blocks whose sums are entirely in planes, of shape (blocks, 64)."""
         # 1. Gather each sum as one long number, with its digits along the first axis. An extra
         # digit at the top takes the carries.
+        # Zero digits at the bottom are padding for `_leading_bits`.
         lowest_plane = min(self._planes) - _PADDING_DIGITS
         highest_plane = max(self._planes) + 1
         digits = np.zeros((highest_plane + 1 - lowest_plane, blocks.size, BLOCK_VALUES), np.int64)
         for number, plane in self._planes.items():
             rows = plane.row_of_block[blocks]
-            digits[number - lowest_plane] = np.where((rows < 0)[:, None], 0, plane.digits[rows])
+            is_absent = rows < 0
+            digits[number - lowest_plane] = np.where(is_absent[:, None], 0, plane.digits[rows])
 
         # 2. Split it into sign and magnitude. After carrying, only the top digit can be negative.
         unpadded = digits[_PADDING_DIGITS:]
@@ -375,7 +382,7 @@ class ExactSum:
             magnitudes = sum(
                 digit.astype(object) << (PLANE_BITS * number)
                 for number, digit in enumerate(digits, lowest_plane)
-                if number >= 0
+                if number >= 0  # an integer has no fractional digits
             )
             return _rounded_quotients(magnitudes * signs, samples)
         return self._float_quotients(digits, lowest_plane, samples) * signs
@@ -428,6 +435,10 @@ class _Plane:
         self.row_of_block = np.full(blocks, -1, np.int32)
         """The row of ``digits`` for each block, or -1 if the block has none."""
         self.digits: Integers = np.empty((0, BLOCK_VALUES), np.int64)
+
+    def has_blocks(self) -> NDArray[np.bool_]:
+        """Return for each block whether it has digits in this plane."""
+        return self.row_of_block >= 0
 
     def add(self, blocks: NDArray[Any], digits: Integers) -> None:
         """Add digits of shape (blocks, 64), and append rows for the blocks that have none yet."""
@@ -504,7 +515,8 @@ def _leading_bits(digits: Integers) -> tuple[NDArray[np.uint64], NDArray[np.int6
 
         # 2. Join two digits, shift out their leading zeros, and fill up from the third digit.
         third, second, first = words[position - 2 : position + 1]
-        shift = (PLANE_BITS - np.frexp(first.astype(np.float64))[1]).astype(np.uint64)
+        _, bit_length = np.frexp(first.astype(np.float64))
+        shift = (PLANE_BITS - bit_length).astype(np.uint64)
         head = (((first << digit_bits) | second) << shift) | (third >> (digit_bits - shift))
 
         # 3. Collect all bits below the head for the sticky bit.

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.model_file import CheckedLayout
 
 
-_SAMPLES_BITS = 20
+_SAMPLE_COUNT_BITS = 20
 """Extra bits that a sum needs for the weights. It is a constant, so that other workers' sample
 counts do not affect whether an update is refused.
 """
@@ -33,7 +33,7 @@ _BLOCK_BYTES = 8 * BLOCK_VALUES
 _DOUBLE_PLANES = 4
 """Number of planes that ordinary float64 values may need."""
 _MIN_BYTES = 2**20
-_DEFAULT_RANGE = np.array([[-87], [64]], np.int16)
+_RANGE_FOR_ZEROS = np.array([[-87], [64]], np.int16)
 """The expected range where the global model is all zeros, as in a linear model's first round:
 float32 values from 2**-64 to 2**64."""
 _SHARE_PER_UPDATE = 1 / 8
@@ -56,16 +56,20 @@ class MemoryBudget:
     def __init__(self, base: CheckedLayout) -> None:
         """Compute the planes that the global model needs, and the two limits on further ones."""
         self._layout = base.layout
-        exponents = self._block_ranges(base)
+        exponents = self._block_ranges(base)  # shape (2, blocks)
         _, highs = exponents
+        # A block of zeros has no range, so assume an ordinary one for the updates to it.
         is_zero = highs == -NO_EXPONENT
-        self._base_range = np.where(is_zero, _DEFAULT_RANGE, exponents)
+        self._base_range = np.where(is_zero, _RANGE_FOR_ZEROS, exponents)
         self._round_range = self._base_range
         """The exponent range of each block in the global model and all accepted updates."""
 
         # The planes that the global model itself needs are not counted against an update.
+        # `base.exponents` has one array of shape (2, blocks) for each tensor.
         block_counts = np.array([ranges.shape[1] for ranges in base.exponents], np.int64)
         self._tensor_ends = np.cumsum(block_counts)
+        """For each tensor, the index after its last block."""
+        # The sums of float64 values use planes however narrow their range is.
         planes_by_tensor = [
             _DOUBLE_PLANES if tensor.dtype == "F64" else 0 for tensor in base.layout.tensors
         ]
@@ -96,7 +100,7 @@ class MemoryBudget:
         # A shortcut for small models: accept the update if the limit for one update would hold even
         # if every block needed as many planes as the widest block.
         low, high = round_range
-        widest_bits = int((high - low).max(initial=0)) + _SAMPLES_BITS
+        widest_bits = int((high - low).max(initial=0)) + _SAMPLE_COUNT_BITS
         worst_case_bytes = ceil_div(widest_bits, PLANE_BITS) * self._accumulator_bytes
         if worst_case_bytes <= self._update_limit:
             return None
@@ -108,7 +112,7 @@ class MemoryBudget:
             return None
 
         # Measure this update by itself, and check each of the two limits.
-        update_planes = self._extra_planes(_union(self._base_range, exponents))
+        update_planes = self._extra_planes(_union(self._base_range, exponents))  # shape (blocks,)
         update_bytes = update_planes.sum() * _BLOCK_BYTES
         if update_bytes > self._update_limit:
             excess = _describe_excess(update_bytes, self._update_limit)
@@ -159,7 +163,7 @@ def _describe_excess(needed_bytes: int, limit_bytes: int) -> str:
 def _count_planes(exponents: Exponents) -> Exponents:
     """Return how many planes the sums of each block need."""
     low, high = exponents
-    bits = high - low + np.int16(_SAMPLES_BITS)
+    bits = high - low + np.int16(_SAMPLE_COUNT_BITS)
     return np.where(bits > _ACCUMULATOR_BITS, ceil_div(bits, PLANE_BITS), np.int16(0))
 
 

@@ -125,7 +125,8 @@ def _read_state(file: StoredFile, name: str, parts: Sequence[Part]) -> SumState:
     """Read and check the sums of the tensor that has this name and these parts."""
     dtype = parts[0].sum.dtype
     block_count = parts[-1].blocks.stop
-    integer_blocks = 0 if dtype.code == "F64" else block_count
+    integer_blocks = 0 if dtype.code == "F64" else block_count  # float64 uses only planes
+    # Each row of `digits` belongs to one block in one plane, which `blocks` and `planes` name.
     rows = len(_read_array(file, f"planes:{name}", (_ANY_SIZE,)))
     state = SumState(
         integers=_read_array(file, f"integers:{name}", (integer_blocks, BLOCK_VALUES)),

@@ -252,7 +252,7 @@ class _OptimizerRound:
         base = dtype.doubles(self._base.copy_values(tensor, piece.start, piece.raw.size))[0]
         mean = dtype.doubles(piece.raw)[0]
         mean_is_finite = not dtype.not_finite(piece.raw).any()
-        state = self._read_state(piece, state_tensor)
+        state = self._read_state(piece, state_tensor)  # shape (moments, values)
 
         with np.errstate(all="ignore"):  # step 4 detects an overflow
             # 2. Take the step. Where the global model has an infinity or NaN, the mean is kept.

@@ -155,6 +155,8 @@ class Client:
         With a strategy's ``request``, the weights come from the request, and ``file`` is the blank
         reply to fill in.
         """
+        # Roll the client's state back to its last aggregated update. The task's part is restored in
+        # place, and the codec's part is returned.
         codec_state = self._restore(order)
         # The task overwrites the global model in `file`, so keep a copy if clipping or encoding
         # needs the original.
@@ -162,6 +164,7 @@ class Client:
         base_model = ModelBytes(file.layout, base)
 
         report = self._runner.train(order, file, activity, request)
+        # Tell the coordinator if it expected a stored state and none was found.
         report = self._flag_lost_state(report)
         if report.declined:
             return Contribution(report)

@@ -36,12 +36,12 @@ def read_evaluation(
         if _is_name(str(name)) and statistic.is_valid
     }
     independent = independent and getattr(evaluated, "independent", True)
-    # With dependent samples, the count is 0, so any statistic with observations is dependent.
+    # A statistic is dependent if it has more observations than there are independent samples.
     independent_samples = evaluated.samples if independent else 0
     for name, statistic in statistics.items():
         if _has_more_observations(statistic, independent_samples):
             statistics[name] = replace(statistic, dependent=True)
-    # Pass the statistics to `keeping_samples`, if a caller has activated it.
+    # This does nothing unless a caller collects the evaluations, see `fedcore.metrics.bootstrap`.
     keep_evaluation(client, statistics)
 
     # Every entry that is not a valid statistic is read as a plain number, and may count as failed.

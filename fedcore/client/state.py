@@ -113,7 +113,11 @@ class StateStore:
     def _check_available(
         self, snapshots: list[ClientSnapshot], counted: int, *, has_state: bool
     ) -> None:
-        """Raise `WeightsFormatError` if round ``counted`` has lost its state, but not all have."""
+        """Raise `WeightsFormatError` if the needed snapshot is gone, although others exist.
+
+        ``counted`` is the last round that may include an update from this client, or 0.
+        ``has_state`` says that a snapshot was written in that round.
+        """
         # List the rounds whose state is stored here. A pending snapshot of a round after `counted`
         # is left out, because its update was never aggregated.
         rounds = [
@@ -123,7 +127,7 @@ class StateStore:
         ]
         if not rounds:
             return
-        # The run has gone back further than the committed snapshots reach.
+        # Only the latest committed snapshots are kept, and the run may have gone back further.
         was_deleted = len(rounds) >= _MAX_COMMITTED and 0 < counted < rounds[0]
         is_missing = has_state and counted not in rounds
         if was_deleted or is_missing:

@@ -41,6 +41,7 @@ def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
         The folder cannot be used, another process does not release it, or the worker was asked to
         stop meanwhile.
     """
+    # With `temporary_state`, the watchdog has set `state_dir` to a temporary folder.
     if options.state_dir is None or options.temporary_state:
         log_event(
             "state_not_kept",
@@ -55,6 +56,8 @@ def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.chmod(0o700)
+        # This waits for the lock, and gives None after the timeout or if the worker is stopping.
+        # The descriptor is never closed, so the lock lasts as long as the process.
         lock = lock_file(path.with_name(f".{path.name}.lock"), _LOCK_SECONDS, stopping)
     except OSError as error:
         message = f"--state-dir: cannot use {path}: {error.strerror}"

@@ -113,7 +113,7 @@ class TaskRunner:
         is_baseline: bool = False,
     ) -> None:
         """Create the user's task, check that it fits the job, and determine its `abilities`."""
-        self._slow = options.slow
+        self._slowdown_factor = options.slow
         self._model_file = options.model_file
         self._parameters = welcome.parameters
         self._has_strategy = welcome.methods is not None
@@ -139,13 +139,14 @@ class TaskRunner:
 
         # 2. Refuse a task that does not fit the job.
         self._check_samples(profile)
+        # The check of the privacy settings also gives the sample counts to tell the coordinator.
         samples, eval_samples = self._admit_privacy(welcome, options, profile, rounded)
         if self._trains and welcome.methods is not None:
             self._check_methods(welcome.methods)
 
         # 3. Find out what the worker can offer.
         evaluates = eval_samples > 0 and hasattr(self._task, self._EVALUATION_METHOD)
-        self._independent = evaluates and options.has_independent_rows(context)
+        self._has_independent_rows = evaluates and options.has_independent_rows(context)
         self.wants_accepted = getattr(self._task, "accepted", None) is not None
         self.abilities = Abilities(
             samples,
@@ -369,14 +370,22 @@ class TaskRunner:
             weights, extra = request.arguments()
             config = deepcopy(request.call.config)
         epochs = ordered_epochs(order)
-        slowdown = _Slowdown(self._slow, activity.superseded)
-        superseded, report = _make_callbacks(activity, slowdown)
+        slowdown = _Slowdown(self._slowdown_factor, activity.superseded)
+        is_superseded, report_done = _make_callbacks(activity, slowdown)
         work = Work(
-            epochs, order.seed, order.round, superseded, report, private, extra=extra, config=config
+            epochs,
+            order.seed,
+            order.round,
+            is_superseded,
+            report_done,
+            private,
+            extra=extra,
+            config=config,
         )
 
         began = time.monotonic()
         action = describe_training(request)
+        # If the worker has a secret for its seeds, the seed also depends on these inputs.
         inputs = [method, repr(config), epochs, weights, extra]
         with self._user_code(action), self._seeded("train", order.seed, inputs=inputs):
             try:
@@ -386,7 +395,7 @@ class TaskRunner:
                 log_event("declined", at="warning", round=order.round, method=method, reason=reason)
                 declined = Decline.permanent(reason).text
                 return None, _report(order, None, samples=0, declined=declined)
-        slowdown.wait()
+        slowdown.wait()  # pauses only if a slow machine is simulated
         seconds = time.monotonic() - began
 
         # Write the trained weights to the file, unless the task was superseded: it may then have
@@ -435,7 +444,9 @@ class TaskRunner:
     def _evaluate_task(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:  # noqa: ARG002 - for the subclass
         with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
             evaluated = self._task.evaluate(weights)  # type: ignore[attr-defined]  # ordered only from tasks that have it
-            return read_evaluation(evaluated, self._worker_index, independent=self._independent)
+            return read_evaluation(
+                evaluated, self._worker_index, independent=self._has_independent_rows
+            )
 
     def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Write the final weights to the model file, and give them to the task.

@@ -114,12 +114,12 @@ class Aggregator:
         """Create the aggregator's thread, and a pool of "lanes": threads that share a reduction."""
         self._encoding = spec.encoding
         self._groups = spec.groups
-        self._download = spec.download_compression
+        self._download_compression = spec.download_compression
         self._keeps_state = spec.aggregation.rule.keeps_state
         self._compares = spec.aggregation.compare_updates
         self._versions = versions
         self._release = release
-        self._held = held
+        self._held_sums = held
 
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
         lanes = min(os.cpu_count() or 1, _MAX_LANES)
@@ -181,7 +181,7 @@ class Aggregator:
     async def _store_in_thread(self, store: Callable[[], StoredVersion]) -> CheckpointResult:
         """Run and time a function that writes a checkpoint without aggregating updates."""
         began = time.monotonic()
-        waited_before = self._versions.waited_s
+        disk_wait_before = self._versions.waited_s
 
         def store_and_hash() -> CheckpointResult:
             stored = store()
@@ -190,7 +190,7 @@ class Aggregator:
                 stored,
                 aggregation_s=0.0,
                 checkpoint_s=time.monotonic() - began,
-                fsync_s=self._versions.waited_s - waited_before,
+                fsync_s=self._versions.waited_s - disk_wait_before,
                 sha256=sha256,
             )
 
@@ -217,8 +217,8 @@ class Aggregator:
             plan.budget.add(upload.checked)
 
         # Small updates stay queued until together they are worth a handoff to the thread. Masked
-        # (additive) updates are added at once, because `hold` needs their complete sum.
-        queued_bytes = upload.size_bytes * len(self._queue)
+        # (additive) updates are added at once, because `hold` saves their sum to disk.
+        queued_bytes = upload.size_bytes * len(self._queue)  # assumes updates of equal size
         if queued_bytes < _WORTH_A_THREAD_BYTES and not plan.codec.additive:
             return
         # Start a task to drain the queue, unless one is running, which will take this update too,
@@ -330,7 +330,7 @@ class Aggregator:
             result = await asyncio.get_running_loop().run_in_executor(self._thread, write)
             self._release_all(self._retained + queued)
             self._retained.clear()
-            self.begin(result.stored)
+            self.begin(result.stored)  # the next round
             return result
 
         return write_and_begin_next()
@@ -347,21 +347,21 @@ class Aggregator:
         precision_lost = None
         if masked is not None:
             precision_lost = self._unmask(version, masked)
-        # Add the event to the round's closing events in the checkpoint ("closed"), so that it is
-        # logged even after a crash.
+        # `precision_lost` is an event. Store it with the events that close the round ("closed") in
+        # the checkpoint, so that it is logged even after a crash.
         if precision_lost is not None:
             stored_event = [precision_lost.event, precision_lost.fields()]
             state = {**state, "closed": [stored_event, *state["closed"]]}
 
         began = time.monotonic()
-        waited_before = self._versions.waited_s
+        disk_wait_before = self._versions.waited_s
         comparisons = self._compare(last_files)
         stored, aggregated_at = self._reduce_and_commit(version, state, last_files, sync)
         return CheckpointResult(
             stored,
             aggregation_s=aggregated_at - began,
             checkpoint_s=time.monotonic() - aggregated_at,
-            fsync_s=self._versions.waited_s - waited_before,
+            fsync_s=self._versions.waited_s - disk_wait_before,
             sha256=self._hash(stored.path),
             compared=comparisons,
             precision_lost=precision_lost,
@@ -391,13 +391,15 @@ class Aggregator:
         plan = self.plan
         aggregated_at = 0.0
 
+        # `commit` calls this with functions that write to the model's file and the optimizer's.
         def write_body(write: Write, write_state: Write) -> CheckedLayout:
             nonlocal aggregated_at
             state_writer = write_state if self._keeps_state else None
             write_model = partial(plan.reducer.finish, write_state=state_writer, last=last_files)
-            if self._download is None:
+            if self._download_compression is None:
                 checked = write_model(write)
             else:
+                # Workers download deltas, so the model is rounded to what such a delta can carry.
                 checked = self._write_rounded(version, plan.base.layout, write_model, write)
             aggregated_at = time.monotonic()
             return checked
@@ -413,13 +415,15 @@ class Aggregator:
         write: Write,
     ) -> CheckedLayout:
         """Quantize the model that ``write_model`` produces, and store its delta for downloads."""
-        assert self._download is not None
+        assert self._download_compression is not None
         with self._versions.step_path(version).open("wb") as step_file:
 
             def write_step(part: memoryview) -> None:
                 step_file.write(part)
 
-            rounder = StepRounder(self.plan.base, layout, self._download, write, write_step)
+            rounder = StepRounder(
+                self.plan.base, layout, self._download_compression, write, write_step
+            )
             write_model(rounder.write)
         return rounder.finish()
 
@@ -440,19 +444,19 @@ class Aggregator:
         OSError
             The run directory cannot be written.
         """
-        assert self._held is not None
+        assert self._held_sums is not None
         if self._adding is not None:
             await self._adding
         assert self._masked is not None
         await asyncio.get_running_loop().run_in_executor(
-            self._thread, self._held.write, self._masked.dump(), state
+            self._thread, self._held_sums.write, self._masked.dump(), state
         )
 
     def resume_sum(self, updates: Sequence[tuple[int, str, int]]) -> None:
         """Continue with the stored sum, given the index, name and samples of each worker in it."""
-        assert self._held is not None
+        assert self._held_sums is not None
         assert self._masked is not None
-        self._masked.load(open_reader(self._held.words), updates)
+        self._masked.load(open_reader(self._held_sums.words), updates)
 
     def _unmask(self, version: int, masked: SecureSum) -> PrecisionLost | None:
         """Remove the masks from each group's sum. Return an event if tensors lost precision."""
@@ -471,7 +475,7 @@ class Aggregator:
 
         The fast checksum that identifies a model could be forged.
         """
-        return "" if self._held is None else hash_file(path)
+        return "" if self._held_sums is None else hash_file(path)
 
     # -- threads -----------------------------------------------------------------------------------
 

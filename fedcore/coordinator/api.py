@@ -175,22 +175,25 @@ class Api:
         self, method: str, session: str, arguments: list[Any], waiting: Waiting
     ) -> Any:
         """Carry out a call of a registered worker, and return its result."""
+        # `_ask` passes an input to the engine, and awaits the reply that has the input's ticket.
         match method, arguments:
             case "fedcore.next_task", [int() | float() as wait]:
                 return await self._ask(
                     lambda ticket: msg.RequestTask(session, ticket, float(wait)), waiting
                 )
             case "fedcore.heartbeat", [
-                int(number),
+                int(round_number),
                 int() | float() as done,
                 int() | float() as wait,
             ]:
                 return await self._ask(
-                    lambda ticket: msg.Heartbeat(session, ticket, number, float(done), float(wait)),
+                    lambda ticket: msg.Heartbeat(
+                        session, ticket, round_number, float(done), float(wait)
+                    ),
                     waiting,
                 )
-            case "fedcore.submit", [int(number), dict(update)]:
-                return await self._submit_call(session, number, update, waiting)
+            case "fedcore.submit", [int(round_number), dict(update)]:
+                return await self._submit_call(session, round_number, update, waiting)
             case "fedcore.weights", [int(version)]:
                 return self._inline_weights(session, version)
             case "fedcore.leave", [str(reason)]:
@@ -249,7 +252,7 @@ class Api:
             raise
         # Drop the pending uploads whose session is no longer valid: the new session may have
         # replaced one whose upload still waits for its report.
-        self._runtime.uploads.keep(self.authenticate)
+        self._runtime.uploads.drop_unless(is_current=self.authenticate)
         return welcome | {"resumable_uploads": True}
 
     def _record_refused_registration(
@@ -289,6 +292,7 @@ class Api:
         """
         runtime = self._runtime
         began = runtime.now()
+        # `with_answer` tells the engine that this request came together with a report.
         task = await runtime.call(
             lambda ticket: msg.RequestTask(session, ticket, request.wait_seconds, with_answer=True),
             waiting,
@@ -304,7 +308,7 @@ class Api:
         if is_served and self.authenticate(session):
             replicas = runtime.engine.spec.workers.replicas
             href, weights = self._attachments.find(task, request, replicas)
-        self.sent(len(weights))
+        self.sent(len(weights))  # only counts the bytes
         return NextReply(task=task, waited_seconds=waited_seconds, attached=href, weights=weights)
 
     def _inline_weights(self, session: str, version: int) -> bytes:
@@ -324,7 +328,7 @@ class Api:
             body = path.read_bytes()
         except FileNotFoundError:
             raise gone from None
-        self.sent(size)
+        self.sent(size)  # only counts the bytes
         return body
 
     async def weights(
@@ -385,8 +389,9 @@ class Api:
         # A resumed upload may have begun in an earlier session.
         incoming.session = session
         incoming.report = report
+        # This request begins after the bytes that earlier requests have delivered.
         incoming.offset = incoming.received
-        runtime.partial_uploads.start(incoming)
+        runtime.partial_uploads.start(incoming)  # marks a resumable upload as being received
         runtime.uploads_in_flight += 1
         return incoming
 
@@ -435,6 +440,7 @@ class Api:
             return UploadRefusal(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, reply)
 
         try:
+            # The spool provides memory or a file for the decoded body.
             file = runtime.spool.take(reply_format.decoded_bytes(size_bytes))
         except OSError as error:
             return _spool_full(error)
@@ -507,14 +513,14 @@ class Api:
         mismatch = _checksum_mismatch(incoming, sum64)
         if mismatch:
             self.discard_upload(incoming)
-            self.refused("damaged")
+            self.refused("damaged")  # only counts the refusal
             return HTTPStatus.SERVICE_UNAVAILABLE, UploadReply(result="busy", reason=mismatch)
 
         # 2. Some checks, such as that of the norm, need the whole body.
         checked = incoming.finish()
         if isinstance(checked, Rejected):
             refusal = self.discard_upload(incoming)
-            assert refusal is not None
+            assert refusal is not None, "an upload that has failed a check gets a refusal"
             return refusal.status, refusal.reply
 
         # 3. The upload waits for its report, which may come in a call of its own.
@@ -655,7 +661,7 @@ class Api:
             raise
         except BodyRefusedError:
             refusal = self.discard_upload(incoming)
-            assert refusal is not None
+            assert refusal is not None, "an upload whose write has failed gets a refusal"
             if refusal.status == HTTPStatus.SERVICE_UNAVAILABLE:
                 raise RpcFaultError(FaultCode.BUSY, refusal.reply.reason) from None
             return refusal.status, refusal.reply

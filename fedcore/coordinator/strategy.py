@@ -302,7 +302,9 @@ class StrategyAggregator(Aggregator):
         # The first model and a renewed request have no base for a delta, and a strategy's final
         # result (`done`) stays exact: workers download these in full.
         has_base = version > 0 and not order.renews_request
-        is_rounded = self._download is not None and has_base and answer.notes.done is None
+        is_rounded = (
+            self._download_compression is not None and has_base and answer.notes.done is None
+        )
 
         def write_body(write: Write, write_state: Write) -> CheckedLayout:
             checked = self._write_answer(version, answer, write, is_rounded=is_rounded)

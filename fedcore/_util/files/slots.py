@@ -39,17 +39,17 @@ class TwoSlotFile:
         """Read both files (the slots), and take the line with the higher sequence number."""
         self._paths = [path.with_name(f"{path.name}.{slot}") for slot in range(2)]
         self._sizes = [0, 0]
-        """Lengths of the files, once this object has created them."""
-        self._number = -1
+        """Length of each file, or 0 until this object has written it."""
+        self._sequence_number = -1
         """Sequence number of the latest line. Even numbers go to the first file."""
         self.line: bytes | None = None
 
         # Each intact file gives a pair of its sequence number and its line.
         entries = [entry for entry in map(_read_slot, self._paths) if entry is not None]
         if entries:
-            self._number, self.line = max(entries)
+            self._sequence_number, self.line = max(entries)
             # Sync the file with that line, because its writer may have died before syncing it.
-            with self._paths[self._number % 2].open("rb") as file:
+            with self._paths[self._sequence_number % 2].open("rb") as file:
                 sync_file(file.fileno())
             sync_directory(path.parent)
         elif any(slot_path.exists() for slot_path in self._paths):
@@ -57,14 +57,15 @@ class TwoSlotFile:
 
     def write(self, line: bytes) -> None:
         """Replace the line, and wait until it is on disk."""
-        number = self._number + 1
+        number = self._sequence_number + 1
         slot = number % 2
         path = self._paths[slot]
         entry = b"%d %s" % (number, line)
         content = entry + b"\n" + _checksum(entry)
 
         if len(content) > self._sizes[slot]:
-            # Create the file with room to spare, so that later lines do not change its length.
+            # This object has not written the file yet, or the line has outgrown it. Create it anew
+            # with room to spare, so that later lines do not change its length.
             size = 2 * len(content)
             write_atomically(path, content.ljust(size), mode=0o600)
             sync_directory(path.parent)
@@ -75,7 +76,7 @@ class TwoSlotFile:
                 file.flush()
                 sync = getattr(os, "fdatasync", sync_file)  # macOS lacks fdatasync
                 sync(file.fileno())
-        self._number = number
+        self._sequence_number = number
         self.line = line
 
 

@@ -201,9 +201,10 @@ class Quantization(Codec):
         """
         old = piece.view(update.base.layout, update.base.body)
         new = piece.view(update.base.layout, update.weights.body)
-        residual = np.zeros(1, np.float32)
+        residual = np.zeros(1, np.float32)  # without a previous residual, this 0 is broadcast
         if key in update.state:
             residual = update.state[key][piece.start : piece.start + piece.count]
+        # If the residual is mapped from a scratch file, this limits how much of it stays in memory.
         note_read(residual, residual.nbytes)
 
         with np.errstate(all="ignore"):  # the coordinator rejects what is not finite
@@ -383,7 +384,9 @@ def apply_step(
         offset += sent.nbytes
         new = piece.view(layout, memoryview(file))
         if piece.packed:
-            old = piece.find_in(before, layout).view(before, base)
+            # The previous file may store its tensors in another order.
+            old_piece = piece.find_in(target=before, source=layout)
+            old = old_piece.view(before, base)
             with np.errstate(all="ignore"):
                 new[:] = _apply_delta(old, sent, piece, kind)
         else:

@@ -136,7 +136,8 @@ class Dtype:
         first_block, offset = divmod(start, BLOCK_VALUES)
         affected = exponents[:, first_block : count_blocks(start + raw.size)]
         if self.code in {"F32", "I64"} and kernels is not None:
-            kernels.exponents(raw, BLOCK_VALUES - offset, affected)
+            room_in_first_block = BLOCK_VALUES - offset
+            kernels.exponents(raw, room_in_first_block, affected)
             return affected
 
         # 1. Find the largest magnitude of each block. The first block may begin before ``raw``.
@@ -151,12 +152,14 @@ class Dtype:
             smallest = np.minimum.reduceat(magnitudes - last_bit, block_starts) + last_bit
             low = self._leading_exponents(smallest) - self.mantissa_bits
             high = self._leading_exponents(largest) + 1
+            # A block with infinity or NaN has no upper bound. `NO_EXPONENT` stands for infinity.
             high = np.where(largest >= self.infinity, NO_EXPONENT, high)
         else:
             low = np.zeros(largest.size, np.int16)
             _, high = np.frexp(largest.astype(np.float64))
 
-        # 3. Join it with the range so far. A block of zeros widens nothing.
+        # 3. Join it with the range so far. A block of zeros gets the empty range from `NO_EXPONENT`
+        # down to its negative, which widens nothing.
         is_zero = largest == 0
         lows, highs = affected
         np.minimum(lows, np.where(is_zero, NO_EXPONENT, low), out=lows, casting="same_kind")

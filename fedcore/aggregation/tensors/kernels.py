@@ -57,16 +57,16 @@ class Kernels:
             function.restype = _C_TYPES[returns]
             return function
 
-        # Exact means. A dict has one function for each size of a value, in bytes.
+        # Exact means.
         self._add = bind("add_f32", "ptr ptr ptr ptr ptr ptr i64 f64 ptr", returns="i64")
         self._mean = bind("mean_f32", "ptr ptr ptr i64 f64")
-        self._exponents = {
+        self._exponents_by_value_bytes = {
             4: bind("exponents_f32", "ptr i64 i64 ptr ptr"),
             8: bind("exponents_i64", "ptr i64 i64 ptr ptr"),
         }
 
         # Secure aggregation.
-        self._add_elements = {
+        self._add_by_word_bytes = {
             4: bind("add_words32", "ptr ptr i64 i64"),
             5: bind("add_words40", "ptr ptr i64 i64"),
         }
@@ -115,7 +115,7 @@ class Kernels:
         them belong to the first block.
         """
         low, high = exponents
-        kernel = self._exponents[bits.itemsize]
+        kernel = self._exponents_by_value_bytes[bits.itemsize]
         kernel(_address(bits), bits.size, first_block_values, _address(low), _address(high))
 
     def add_elements(self, elements: Array, packed: Array, *, subtract: bool) -> None:
@@ -124,7 +124,7 @@ class Kernels:
         ``elements`` is uint64, of shape (n,). ``packed`` is uint8, of shape (4 n,) or (5 n,).
         """
         if elements.size:
-            kernel = self._add_elements[packed.size // elements.size]
+            kernel = self._add_by_word_bytes[packed.size // elements.size]
             kernel(_address(elements), _address(packed), elements.size, subtract)
 
     def pack_elements(self, elements: Array, packed: Array) -> None:

@@ -126,6 +126,7 @@ class Layout:
     @lru_cache(maxsize=4)
     def _parse(cls, raw: bytes) -> Layout:
         """Implement `from_header` for hashable bytes, so that the result can be cached."""
+        # The prefix states the header's length. If the prefix itself is cut off, report that.
         expected = PREFIX_BYTES
         if len(raw) >= PREFIX_BYTES:
             expected = header_size(raw)
@@ -149,7 +150,9 @@ class Layout:
                     f"tensor {_quote(tensor.name)} starts at byte {tensor.offset}, expected {end}"
                 )
             end += tensor.nbytes
-        return cls(tuple(tensors), len(raw), end, roles, tuple(entries))
+        return cls(
+            tuple(tensors), header_bytes=len(raw), data_bytes=end, roles=roles, names=tuple(entries)
+        )
 
     def replaced(self, tensors: Iterable[Tensor], names: Iterable[str] | None = None) -> Layout:
         """Return the layout of a new file with the same roles and these tensors.

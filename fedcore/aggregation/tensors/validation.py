@@ -84,7 +84,8 @@ class UpdateValidator:
     ) -> None:
         """Set the limits, and start in the state of waiting for the header."""
         self._base = base
-        # Concatenated values stay separate, so one worker's NaN harms no other.
+        # Replies of any length are concatenated instead of averaged, so one worker's NaN does not
+        # spoil the values of another.
         self._any_values = any_values or (base is not None and base.layout.any_length)
         self._size_bytes = size_bytes
         self._max_norm = None if base is None else max_norm
@@ -210,6 +211,7 @@ class UpdateValidator:
                 self._index += 1
                 self._tensor_bytes_left = tensors[self._index].nbytes
             else:  # there are bytes after the last tensor
+                # Report the announced length, unless more than that has already arrived.
                 size_bytes = max(self._received, self._size_bytes or 0)
                 self._rejected = self._wrong_length(size_bytes, self._layout)
 
@@ -247,7 +249,7 @@ class UpdateValidator:
         _, highs = dtype.include(raw, first, self._exponents[self._index])
         high = int(highs.max())
 
-        if dtype.kind is DtypeKind.BOOL and high > 1:
+        if dtype.kind is DtypeKind.BOOL and high > 1:  # some byte is 2 or more
             problem = f"has dtype bool and a byte {raw.max()}; allowed: 0 and 1"
             self._reject(Rejection.OUT_OF_RANGE, problem)
         if dtype.kind is not DtypeKind.FLOAT:
@@ -255,10 +257,10 @@ class UpdateValidator:
 
         has_non_finite = high == NO_EXPONENT
         if has_non_finite and not self._any_values:
-            self._check_constants(raw, first)
-        # The limit is never below `MAX_GROWTH_BITS`, so comparing with that first usually saves
-        # computing the limit.
-        elif high > MAX_GROWTH_BITS and high > self._find_max_exponent():
+            self._reject_unexpected_non_finite(raw, first)
+        # Reject values that have grown far beyond the global model's. The limit is never below
+        # `MAX_GROWTH_BITS`, so comparing with that first usually saves computing the limit.
+        elif high > MAX_GROWTH_BITS and high > self._exponent_limit():
             power_of_ten = int((high - 1) * math.log10(2))
             problem = (
                 f"has a value above 1e{power_of_ten}, far from the global model; has training "
@@ -268,7 +270,7 @@ class UpdateValidator:
         if self._max_norm is not None and self._rejected is None:
             self._add_squares(raw, first)
 
-    def _find_max_exponent(self) -> int:
+    def _exponent_limit(self) -> int:
         """Return the maximum exponent allowed in the current tensor; `NO_EXPONENT` allows any."""
         # A job that limits the norm needs no other guard against divergence.
         if self._base is None or self._max_norm is not None or self._any_values:
@@ -280,7 +282,7 @@ class UpdateValidator:
         _, base_highs = self._base.checked.exponents[base_index]
         return int(base_highs.max(initial=0)) + MAX_GROWTH_BITS
 
-    def _check_constants(self, raw: Raw, first: int) -> None:
+    def _reject_unexpected_non_finite(self, raw: Raw, first: int) -> None:
         """Reject infinity and NaN, except where they are constants of the model."""
         assert self._layout is not None
         dtype = self._dtypes[self._index]

@@ -61,7 +61,7 @@ class WeightsFile:
 
     def __init__(self, buffer: bytearray, layout: Layout | None = None) -> None:
         self._buffer = buffer
-        self._lent: Weights = {}
+        self._lent_views: Weights = {}
         """The views that `tensors` returned last, by which `overwrite` recognizes training in
         place."""
         self._layout = layout or _read_layout(buffer)
@@ -102,7 +102,7 @@ class WeightsFile:
         Reuse matters because fresh memory costs half a second per gigabyte, in every round. It is
         not always possible, because a task may keep the arrays that it was given.
         """
-        self._lent = {}
+        self._lent_views = {}
         try:
             # A bytearray with views on it refuses to be resized.
             self._buffer.append(self._buffer.pop())
@@ -144,24 +144,25 @@ class WeightsFile:
         blocks.
         """
         tensors = self._layout.tensors
-        if self._layout.roles or any(tensor.dtype != "F32" for tensor in tensors):
+        has_roles = bool(self._layout.roles)  # only tensors that are not trained need a role
+        if has_roles or any(tensor.dtype != "F32" for tensor in tensors):
             return self, {}
 
         # 1. Start each tensor at a new block, so that no block has values of two tensors.
         block_bytes = BLOCK_VALUES * DTYPES["F32"].size
         placed = []
         blocks = {}
-        end = 0
+        end_block = 0
         for tensor in tensors:
-            start = end
-            end += count_blocks(tensor.values)
-            placed.append(replace(tensor, offset=start * block_bytes))
+            start_block = end_block
+            end_block += count_blocks(tensor.values)
+            placed.append(replace(tensor, offset=start_block * block_bytes))
             if tensor.values:
-                blocks[tensor.name] = slice(start, end)
+                blocks[tensor.name] = slice(start_block, end_block)
 
         # 2. The header in the bytes describes one tensor, but the object's layout has the original
         # ones. So tasks still see those, while whoever parses the bytes sees a single tensor.
-        joined_tensor = Tensor("all tensors", "F32", (end * BLOCK_VALUES,), 0, 0)
+        joined_tensor = Tensor("all tensors", "F32", (end_block * BLOCK_VALUES,), 0, 0)
         stored_layout = Layout((), 0, 0).replaced([joined_tensor])
         visible_layout = replace(stored_layout, tensors=tuple(placed), names=self._layout.names)
         file = WeightsFile(bytearray(stored_layout.file_bytes), visible_layout)
@@ -185,7 +186,7 @@ class WeightsFile:
         A bfloat16 tensor becomes a float32 copy instead.
         """
         arrays = {name: self._array(self._layout.tensor(name)) for name in self._layout.names}
-        self._lent = {
+        self._lent_views = {
             tensor.name: arrays[tensor.name]
             for tensor in self._layout.tensors
             if tensor.dtype != "BF16"
@@ -212,7 +213,7 @@ class WeightsFile:
         # If the task returns the views that `tensors` gave it, the values are already in the file.
         # Either way, drop the references to those views, which have served their purpose.
         is_trained_in_place = self._are_lent_views(weights)
-        self._lent = {}
+        self._lent_views = {}
         if is_trained_in_place:
             return
         arrays = {name: np.asarray(value) for name, value in weights.items()}
@@ -229,7 +230,7 @@ class WeightsFile:
             target = self._view(tensor)
             value = arrays[tensor.name]
             if tensor.dtype == "BF16":
-                value = _as_single(value)
+                value = _as_float32(value)
             if _same_memory(value, target):
                 continue
             if np.may_share_memory(value, file_memory):
@@ -242,10 +243,10 @@ class WeightsFile:
     def _are_lent_views(self, weights: Weights) -> bool:
         """Return whether these are the very views that `tensors` has returned, for all tensors."""
         tensors = self._layout.tensors
-        if not len(weights) == len(self._lent) == len(tensors):
+        if not len(weights) == len(self._lent_views) == len(tensors):
             return False
         return all(
-            _is_unchanged_view(weights.get(tensor.name), self._lent[tensor.name], tensor)
+            _is_unchanged_view(weights.get(tensor.name), self._lent_views[tensor.name], tensor)
             for tensor in tensors
         )
 
@@ -349,6 +350,7 @@ def encode_header(weights: Weights, roles: Mapping[str, str] | None = None) -> t
         for name, value in weights.items()
     ]
     tensors.sort(key=storage_order)
+    # Start from an empty layout. `replaced` computes the offsets and lengths, which are 0 so far.
     layout = Layout((), 0, 0).replaced(tensors, names=weights)
     metadata = {}
     if roles is not None:
@@ -389,7 +391,7 @@ def _same_memory(value: Array, target: Array) -> bool:
     )
 
 
-def _as_single(values: Array) -> Array:
+def _as_float32(values: Array) -> Array:
     """Convert to float32 first, as PyTorch does on the way to bfloat16."""
     with np.errstate(over="ignore"):
         return values.astype(np.float32, copy=False)

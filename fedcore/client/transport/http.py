@@ -105,7 +105,7 @@ class Download:
     """Grows as data arrives, unless it was preallocated with the file's size."""
     received: int = 0
 
-    def take(self, response: http.client.HTTPResponse) -> int:
+    def read_from(self, response: http.client.HTTPResponse) -> int:
         """Read the next bytes; return their number."""
         if self.received == len(self.buffer):
             # Grow by an eighth, so that a large file is not copied too often.
@@ -149,7 +149,7 @@ class HttpClient:
         self._local = threading.local()
         self._lock = threading.Lock()
         self._connections: list[http.client.HTTPConnection] = []
-        self._closed = ""
+        self._close_reason = ""
         """The reason that was given to `close`; empty until then."""
         self._interruptible: http.client.HTTPConnection | None = None
         self._interrupted = False
@@ -253,9 +253,8 @@ class HttpClient:
                 f"{expected}"
             )
         try:
-            # `take` reads the next piece into the buffer, and returns a false value at the body's
-            # end.
-            while into.received < into.size and into.take(response):
+            # `read_from` returns the number of bytes read, which is 0 at the end of the body.
+            while into.received < into.size and into.read_from(response):
                 pass
             response.read()  # marks the response as done, so that the connection can be used again
         except (OSError, http.client.HTTPException) as error:
@@ -420,7 +419,7 @@ class HttpClient:
         """Cancel the requests of all threads, and refuse further ones with this reason."""
         self.disconnect()
         with self._lock:
-            self._closed = reason
+            self._close_reason = reason
             for connection in self._connections:
                 if connection.sock is not None:
                     _break_off(connection)
@@ -438,8 +437,8 @@ class HttpClient:
             # The file was readable at startup, so it is probably being replaced.
             raise TransientError(str(error)) from error
         while True:
-            if self._closed:
-                raise TransientError(self._closed)
+            if self._close_reason:
+                raise TransientError(self._close_reason)
             reused = connection.sock is not None
             try:
                 if connection.sock is None:
@@ -448,7 +447,7 @@ class HttpClient:
                 send(connection)
                 return connection.getresponse()
             except ssl.SSLCertVerificationError as error:
-                raise TransientError(self._distrust(error)) from error
+                raise TransientError(self._reload_trust_and_explain(error)) from error
             except (OSError, http.client.HTTPException) as error:
                 connection.close()
                 # The coordinator may have closed the idle connection. That is not a failure, so
@@ -467,26 +466,26 @@ class HttpClient:
 
         If it is closed and the certificates to trust have changed, replace it.
         """
-        before: http.client.HTTPConnection | None = getattr(self._local, "connection", None)
-        if before is not None and before.sock is not None:
-            return before
+        previous: http.client.HTTPConnection | None = getattr(self._local, "connection", None)
+        if previous is not None and previous.sock is not None:
+            return previous
         # The connection is closed or missing. A closed one can reconnect if its TLS context is
         # still the current one.
         context = None if self._trust is None else self._trust.context()
-        if before is not None and context is self._local.context:
-            return before
+        if previous is not None and context is self._local.context:
+            return previous
         connection = _open_connection(
             self._url.hostname or "", self._url.port, context, self._proxy
         )
         self._local.connection = connection
         self._local.context = context
         with self._lock:
-            if before is not None:
-                self._connections.remove(before)
+            if previous is not None:
+                self._connections.remove(previous)
             self._connections.append(connection)
         return connection
 
-    def _distrust(self, error: ssl.SSLCertVerificationError) -> str:
+    def _reload_trust_and_explain(self, error: ssl.SSLCertVerificationError) -> str:
         """Reload the certificates for a new connection, and return why verification has failed."""
         self.disconnect()
         assert self._trust is not None
@@ -701,11 +700,11 @@ def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> N
             if readable.poll(0):
                 if _has_answer(connection):
                     return
-                continue
+                continue  # it was only a message of TLS itself, such as a session ticket
             try:
                 count = sock.send(body.content[body.sent : body.sent + LONG_PIECE_BYTES])
                 body.sent += count
-                note_read(body.content, count)
+                note_read(body.content, count)  # limits the memory that a mapped file takes
             except _WOULD_BLOCK:
                 if not readable_or_writable.poll(timeout_ms):
                     raise TimeoutError("the coordinator has stopped reading") from None

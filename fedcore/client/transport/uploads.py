@@ -99,13 +99,13 @@ class OutgoingUpload:
         self._offset: int | None = 0
         """Number of bytes that the coordinator has received; None if that is unknown, and it has to
         be asked."""
-        self._furthest = 0
+        self._furthest_offset = 0
         """The highest offset that the coordinator has confirmed so far."""
-        self._sent = 0
+        self._total_sent_bytes = 0
         """Bytes that were written to sockets."""
-        self._stretch = 0
+        self._bytes_since_break = 0
         """Bytes that were sent since the last interruption."""
-        self._last_stretch: int | None = None
+        self._bytes_between_breaks: int | None = None
         """Bytes that were sent between the last two interruptions; None before the first
         interruption."""
 
@@ -141,7 +141,8 @@ class OutgoingUpload:
                 raise
             # The proxy may allow PUT, but not HEAD or PATCH. Then only the whole body can pass.
             may_refuse_method = error.status in {HTTPStatus.FORBIDDEN, *_UNSUPPORTED}
-            if may_refuse_method and self._limit.max_bytes is None:
+            whole_body_may_pass = self._limit.max_bytes is None  # no size has been refused yet
+            if may_refuse_method and whole_body_may_pass:
                 return self._send_plain()
             if error.status in _UNSUPPORTED:
                 raise self._blocked(error, "allow the methods HEAD and PATCH") from error
@@ -151,12 +152,12 @@ class OutgoingUpload:
         """Ask the coordinator how many bytes it has, and go on from there."""
         received = self._client.upload_offset(self._round, self._session, self._digest)
         offset = min(received, self._body.nbytes)
-        if offset <= self._furthest:
+        if offset <= self._furthest_offset:
             return self._send_from(offset, limit)
         # The failed request has made progress. Returning now resets the caller's backoff.
         log_event("upload_resumed", round=self._round, offset=offset, bytes=self._body.nbytes)
         self._offset = offset
-        self._furthest = offset
+        self._furthest_offset = offset
         return None
 
     def _send_from(self, offset: int, limit: BodyLimit) -> UploadReply | None:
@@ -167,15 +168,15 @@ class OutgoingUpload:
                 return self._send_whole({DIGEST_HEADER: self._digest})
             reply = self._send_part(range(offset, offset + size))
         except TransientError as error:
-            self._sent += error.sent_bytes
+            self._total_sent_bytes += error.sent_bytes
             # The link has broken in the middle of the request. Remember how many bytes passed since
-            # the previous break (the "stretch"), to choose the size of the next parts.
+            # the previous break, to choose the size of the next parts.
             if error.sent_bytes and not error.answered:
-                self._last_stretch = self._stretch + error.sent_bytes
-                self._stretch = 0
+                self._bytes_between_breaks = self._bytes_since_break + error.sent_bytes
+                self._bytes_since_break = 0
             raise
         except HttpStatusError as error:
-            self._sent += error.sent_bytes
+            self._total_sent_bytes += error.sent_bytes
             if not _is_too_large(error):
                 raise
             # A proxy has refused this size. Lower the limit, and give up if it cannot go lower.
@@ -185,11 +186,11 @@ class OutgoingUpload:
             return None  # the proxy may have forwarded some bytes, so the offset is unknown
 
         self._offset = offset + size
-        self._furthest = max(self._furthest, self._offset)
-        self._stretch += size
-        self._sent += size
+        self._furthest_offset = max(self._furthest_offset, self._offset)
+        self._bytes_since_break += size
+        self._total_sent_bytes += size
         is_complete = reply is not None and self._offset == self._body.nbytes
-        repeated = self._sent - self._offset
+        repeated = self._total_sent_bytes - self._offset
         if is_complete and repeated > 0:
             log_event(
                 "upload_completed", round=self._round, bytes=self._offset, repeated_bytes=repeated
@@ -201,8 +202,8 @@ class OutgoingUpload:
         if limit.max_bytes is not None:
             size = min(size, limit.max_bytes)
         # The link has broken before, see `_PARTS_PER_STRETCH`.
-        if self._last_stretch is not None:
-            stretch = max(self._last_stretch, self._stretch)
+        if self._bytes_between_breaks is not None:
+            stretch = max(self._bytes_between_breaks, self._bytes_since_break)
             size = min(size, max(stretch // _PARTS_PER_STRETCH, _MIN_PART_BYTES))
         return size
 
@@ -230,6 +231,8 @@ class OutgoingUpload:
             if self._limit.lower(self._body.nbytes):
                 raise TransientError(str(error)) from error
             raise self._blocked(error) from error
+        # A reply with an upload id means that the body waits for its report, so a damaged body can
+        # still be replaced.
         if reply.upload and reply.sum64 not in {None, checksum}:
             raise TransientError(
                 "the upload was corrupted in transit: the coordinator computed a different "

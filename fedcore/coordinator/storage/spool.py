@@ -345,7 +345,7 @@ class PendingUploads:
         if upload is not None:
             self.spool.give_back(upload.file)
 
-    def keep(self, is_current: Callable[[str], object]) -> None:
+    def drop_unless(self, is_current: Callable[[str], object]) -> None:
         """Drop the uploads of the sessions for which ``is_current`` is false."""
         for session in list(self._by_session):
             if not is_current(session):
