@@ -261,10 +261,10 @@ class Runtime:
         This runs once per iteration of the event loop, not once per input.
         """
         self._scheduled_follow_up = None
-        self.event_log.mirror()
+        self.event_log.flush_mirror()
         try:
             self._set_timer()
-            self.event_log.follow()
+            self.event_log.publish_events()
         except OSError as error:
             if self.engine.end is None:
                 self._write_failed(error)

@@ -100,21 +100,23 @@ def parse_table(path: Path, content: bytes) -> Table | None:
     if any(len(row) != len(head) for row in rows):
         return None
 
+    # The cells of some files are ready to print, so their numbers are not rounded again.
     is_preformatted = path.name in _PREFORMATTED
-    to_cell = _sentence if is_preformatted else _cell
+    to_cell = _verbatim_cell if is_preformatted else _shortened_cell
     return Table(
         _title(path),
         head=[to_cell(text) for text in head],
         rows=[[to_cell(text) for text in row] for row in rows],
+        # A single column of such cells is a list of sentences, which is laid out as text.
         words=is_preformatted and len(head) == 1,
     )
 
 
-def _sentence(text: str) -> str:
+def _verbatim_cell(text: str) -> str:
     return printable(text[:_MAX_SENTENCE])
 
 
-def _cell(text: str) -> str:
+def _shortened_cell(text: str) -> str:
     """Round a number, or shorten a text."""
     if _FLOAT.fullmatch(text):
         value = float(text)

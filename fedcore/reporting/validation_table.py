@@ -19,26 +19,28 @@ if TYPE_CHECKING:
 
 def validation_table(events: Iterable[Event]) -> Table | None:
     """Return a table with a row for each metric and a column for each site; None if it is empty."""
-    results = {
+    result_by_site = {
         printable(event.site or ""): event
         for event in events
         if isinstance(event, SiteEvaluated) and event.evaluator
     }
-    if not results:
+    if not result_by_site:
         return None
 
-    names = set()
+    metric_names = set()
     intervals = []
-    for result in results.values():
+    for result in result_by_site.values():
         for name in result.metrics:
-            names.add(name)
+            metric_names.add(name)
             intervals.append((printable(name), _interval(result, name)))
 
-    rows = [["samples", *(str(result.samples) for result in results.values())]]
-    for name in main_first(names, "roc_auc"):
-        cells = [_cell(result, name) for result in results.values()]
+    rows = [["samples", *(str(result.samples) for result in result_by_site.values())]]
+    for name in main_first(metric_names, main="roc_auc"):
+        cells = [_cell(result, name) for result in result_by_site.values()]
         rows.append([printable(name), *cells])
-    return Table("Validation", ["metric", *results], rows, note=describe_intervals(intervals))
+    return Table(
+        "Validation", ["metric", *result_by_site], rows, note=describe_intervals(intervals)
+    )
 
 
 def _cell(result: SiteEvaluated, metric: str) -> str:

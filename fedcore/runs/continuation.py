@@ -202,6 +202,7 @@ def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
             path,
             f"a run of this job with a different {' and '.join(changes)}",
             "undo the change",
+            # Lowering the number of rounds is one of the forbidden changes.
             needs_more_rounds=job.spec.rounds < before.spec.rounds,
         )
     return before
@@ -248,8 +249,8 @@ def reopen_run(run_dir: Path, continuations: int = 0) -> None:
     higher than the one in its log.
     """
     end = read_end(run_dir)
-    carried_out = count_continuations(run_dir)
-    if end is None and continuations <= carried_out:
+    logged_continuations = count_continuations(run_dir)
+    if end is None and continuations <= logged_continuations:
         return
     # `resume` numbers the starts of the coordinator. Sites compare this number, so it must not
     # decrease when the end of the log is cut off.
@@ -259,8 +260,9 @@ def reopen_run(run_dir: Path, continuations: int = 0) -> None:
     # No mode of `open` both creates a file and allows writing in the middle of it.
     descriptor = os.open(run_dir / EVENTS, os.O_RDWR | os.O_CREAT, 0o666)
     with os.fdopen(descriptor, "rb+") as file:
-        last, end_offset = _find_end(file)
-        continued = _continuation_event(end, last, resume, max(continuations, carried_out))
+        last_before_end, end_offset = _find_end(file)
+        continuations = max(continuations, logged_continuations)
+        continued = _continuation_event(end, last_before_end, resume, continuations)
         # Cut the log off where its end event begins, and write the new event there.
         file.seek(end_offset)
         file.truncate()

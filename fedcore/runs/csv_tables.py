@@ -90,7 +90,11 @@ UPDATE_COLUMNS = (
     "eval_loss",
     "epsilon",
 )
-_COUNTED = {Result.STALE: "late", Result.DUPLICATE: "duplicate", Result.REJECTED: "rejected"}
+_COUNT_COLUMN_BY_RESULT = {
+    Result.STALE: "late",
+    Result.DUPLICATE: "duplicate",
+    Result.REJECTED: "rejected",
+}
 _COUNT_COLUMNS = ("late", "duplicate", "rejected", "lost", "deadlines_missed")
 _EVAL_PREFIX = "eval_"
 _MAX_METRIC_COLUMNS = 100
@@ -188,8 +192,8 @@ class _Round:
     checkpoint: CheckpointWritten | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
 
-    def reopen(self, event: RoundOpened) -> None:
-        """Reset the updates, which are collected again, and keep the counts."""
+    def start_collecting(self, event: RoundOpened) -> None:
+        """Start with no updates, also if the round is opened again. The counts are kept."""
         self.resume = event.resume
         self.opened_at = event.time
         self.participants = event.participants
@@ -238,8 +242,9 @@ class _Round:
             trips = sorted(seconds for seconds, _worker in self.round_trips)
             values["round_trip_p50_s"] = quantile(trips, 0.5)
             values["round_trip_p95_s"] = quantile(trips, 0.95)
-            # Each round trip is a pair of its seconds and its worker.
-            values["round_trip_max_s"], values["slowest_worker"] = max(self.round_trips)
+            longest_seconds, slowest_worker = max(self.round_trips)
+            values["round_trip_max_s"] = longest_seconds
+            values["slowest_worker"] = slowest_worker
         if self.epochs:
             values["epochs_min"] = min(self.epochs.values())
             values["epochs_median"] = median(self.epochs.values())
@@ -355,11 +360,11 @@ class Tables:
         Rows are completed here only if the log lacks the end of the previous round.
         """
         if event.round in self._rounds:
-            self._rounds[event.round].reopen(event)
+            self._rounds[event.round].start_collecting(event)
             return []
         previous = self._latest
         current = _Round(event.round, event.time)
-        current.reopen(event)
+        current.start_collecting(event)
         self._rounds[event.round] = current
         self._latest = current
         if previous is None:
@@ -385,7 +390,8 @@ class Tables:
             if current is not None and event.resume == current.resume:
                 current.accept(event)
         else:
-            self._current.counts[_COUNTED[event.result]] += 1
+            # Any other update counts in the round that was opened last, whichever round it is for.
+            self._current.counts[_COUNT_COLUMN_BY_RESULT[event.result]] += 1
         # Add a column for each new metric. The number of columns is limited, so the metrics of a
         # rejected update get none.
         if event.result is not Result.REJECTED:

@@ -64,7 +64,7 @@ class EventLog:
         self._path = run_dir / EVENTS
         self._mirror = mirror
         self._lines_to_mirror = b""
-        self._events_to_follow: list[Event] = []
+        self._unpublished_events: list[Event] = []
         self._clock_offset: float | None = None
         self.watcher: Callable[[Event], None] | None = None
         self.on_round: Callable[[Mapping[str, Any]], None] | None = None
@@ -107,9 +107,9 @@ class EventLog:
         ``resume`` and ``time`` are given only for events that the previous coordinator could not
         write before it crashed.
 
-        ``more`` says that further events follow, and defers work until the caller calls `mirror`
-        and `follow`. The supervisor then wakes once for several lines, and routine per-worker
-        events reach the tables and watchers in one batch.
+        ``more`` says that further events follow, and defers work until the caller calls
+        `flush_mirror` and `publish_events`. The supervisor then wakes once for several lines, and
+        routine per-worker events reach the tables and watchers in one batch.
 
         Raises
         ------
@@ -130,24 +130,24 @@ class EventLog:
         )
         # Pass the event to the tables and the watchers, unless it may wait for the rest of its
         # batch.
-        self._events_to_follow.append(event)
+        self._unpublished_events.append(event)
         may_wait = more and is_routine
         if not may_wait:
-            self.follow()
+            self.publish_events()
 
         # Queue the line for the mirror. Only writes of up to PIPE_BUF bytes to a pipe are atomic,
         # so flush the queue first if the line would make it longer than that.
         if len(self._lines_to_mirror) + len(line) > select.PIPE_BUF:
-            self.mirror()
+            self.flush_mirror()
         self._lines_to_mirror += line
         if not more:
-            self.mirror()
+            self.flush_mirror()
 
         if not is_routine and not isinstance(event, _NOT_LOGGED):
             _log_to_stderr(event)
         return event
 
-    def follow(self) -> None:
+    def publish_events(self) -> None:
         """Pass the new events to the tables and the watchers.
 
         Raises
@@ -155,8 +155,8 @@ class EventLog:
         OSError
             A table cannot be written.
         """
-        events = self._events_to_follow
-        self._events_to_follow = []
+        events = self._unpublished_events
+        self._unpublished_events = []
         rows = self._tables.feed(*events)
         if self.watcher is not None:
             for event in events:
@@ -186,10 +186,10 @@ class EventLog:
 
     def close(self) -> None:
         """Close the files. If the disk is full, the tables are written again at the next start."""
-        self.mirror()
+        self.flush_mirror()
         try:
             with self._tables:
-                self.follow()
+                self.publish_events()
         except OSError as error:
             log_event("tables_incomplete", error=str(error))
         self._file.close()
@@ -211,7 +211,7 @@ class EventLog:
                     self._file.truncate(size - written)
             raise
 
-    def mirror(self) -> None:
+    def flush_mirror(self) -> None:
         """Flush the pending lines to the mirror."""
         lines = self._lines_to_mirror
         self._lines_to_mirror = b""

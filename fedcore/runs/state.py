@@ -145,7 +145,7 @@ class RunState:
     unbatched: dict[str, None] = field(default_factory=dict)
     """The reasons why simulated clients trained in turn."""
     traffic: Traffic = field(default_factory=Traffic)
-    _stopped: set[str] = field(default_factory=set)
+    _stopped_workers: set[str] = field(default_factory=set)
     """Workers that have not registered again since the last continuation."""
     _returned_workers: int = 0
     _is_coordinator_stopped: bool = False
@@ -153,7 +153,7 @@ class RunState:
     _active_seconds: float = 0.0
     _quorum_lost_at: float | None = None
     _opened: RoundOpened | None = None
-    _accepted: set[str] = field(default_factory=set)
+    _accepted_workers: set[str] = field(default_factory=set)
     """Workers with an accepted update in the latest round."""
 
     @classmethod
@@ -190,7 +190,7 @@ class RunState:
         """Number of worker starts that continued the run, even if they never registered."""
         replicas = 0 if self.size is None else self.size.workers
         declared = {worker_name(index) for index in range(replicas)}
-        return self._returned_workers + len(self._stopped & declared)
+        return self._returned_workers + len(self._stopped_workers & declared)
 
     @property
     def without_results(self) -> set[str]:
@@ -236,7 +236,7 @@ class RunState:
         Such a start is not a restart.
         """
         if isinstance(event, WorkerRegistered):
-            return event.worker in self._stopped
+            return event.worker in self._stopped_workers
         return isinstance(event, CoordinatorResumed) and self._is_coordinator_stopped
 
     def feed(self, event: Event) -> None:
@@ -254,9 +254,10 @@ class RunState:
                 self._close_round(event)
             case CheckpointWritten():
                 self.checkpointed = event.version
-                self.stopped_early = False
+                self.stopped_early = False  # an early stop applied to the previous checkpoint
             case VersionEvaluated():
                 self.evaluations.append(event)
+                # Model selection considers only the latest evaluation of each version.
                 self.selectable[event.version] = event
                 self.evaluated = event
             case _:
@@ -270,6 +271,7 @@ class RunState:
         match event:
             case RunStarted():
                 self.started = self.started or event
+                # `size` is the last event that gives the numbers of rounds and workers.
                 self.size = event
                 self.code = event.code
             case CodeChanged():
@@ -331,14 +333,14 @@ class RunState:
 
         if isinstance(event, RunContinued):
             # All processes that have run so far will start again.
-            self._stopped = set(self.attempts)
+            self._stopped_workers = set(self.attempts)
             self._is_coordinator_stopped = self.last is not None
         elif isinstance(event, WorkerRegistered):
-            # This is the worker's first start since the continuation. Its attempt number is
-            # ignored, because on a cluster, a continuation skips some numbers.
-            if event.worker in self._stopped:
+            if event.worker in self._stopped_workers:
+                # This is the worker's first start since the continuation. Its attempt number is
+                # ignored, because on a cluster, a continuation skips some numbers.
                 self._returned_workers += 1
-                self._stopped.remove(event.worker)
+                self._stopped_workers.remove(event.worker)
             else:
                 previous_attempt = self.attempts.get(event.worker, 1)
                 self.worker_restarts += max(event.attempt - previous_attempt, 0)
@@ -391,17 +393,17 @@ class RunState:
             and before.round not in self.with_quorum
         ):
             # The coordinator was killed before it logged the end.
-            self.with_quorum[before.round] = len(self._accepted) >= before.required
-            self.contributors |= self._accepted
+            self.with_quorum[before.round] = len(self._accepted_workers) >= before.required
+            self.contributors |= self._accepted_workers
         self._opened = event
-        self._accepted = set()
+        self._accepted_workers = set()
         self.traffic.add(event)
 
     def _receive_update(self, event: UpdateReceived) -> None:
         self.updates[_RESULT_NAMES[event.result]] += 1
         is_for_open_round = self._opened is not None and event.round == self._opened.round
         if event.result is Result.ACCEPTED and is_for_open_round:
-            self._accepted.add(event.worker)
+            self._accepted_workers.add(event.worker)
 
     def _close_round(self, event: RoundClosed) -> None:
         """Record the end of a round. Only a round that was not aborted counts as completed."""
@@ -419,11 +421,11 @@ class RunState:
             # The log lacks earlier rounds, because files were lost or restored. Assume that those
             # rounds had their quorum.
             self.with_quorum = dict.fromkeys(range(1, event.round), True) | self.with_quorum
-        self.contributors |= self._accepted
+        self.contributors |= self._accepted_workers
         if self.evaluated is not None and self.evaluated.final:
             # A round after a final evaluation means that the run was continued. That evaluation is
             # no longer a candidate for the best model.
-            self._select_from(self.selectable.keys() - {self.evaluated.version})
+            self._keep_selectable(self.selectable.keys() - {self.evaluated.version})
 
     def _count_updates(self, result: str, number: int | None) -> None:
         if number:
@@ -444,8 +446,8 @@ class RunState:
         self.evaluations = [
             evaluation for evaluation in self.evaluations if evaluation.version <= newest
         ]
-        self._select_from(version for version in self.selectable if version <= newest)
+        self._keep_selectable(version for version in self.selectable if version <= newest)
 
-    def _select_from(self, versions: Iterable[int]) -> None:
+    def _keep_selectable(self, versions: Iterable[int]) -> None:
         self.selectable = {version: self.selectable[version] for version in sorted(versions)}
         self.evaluated = self.selectable[max(self.selectable)] if self.selectable else None

@@ -392,7 +392,8 @@ def _add_sites(summary: RunSummary, state: RunState) -> None:
     """Add the sites by role, their notes, and what has not reached them yet."""
     # The evaluators have the highest indexes.
     first_evaluator = state.declared_trainers
-    evaluators = map(worker_name, range(first_evaluator, first_evaluator + state.evaluators))
+    worker_count = state.declared_trainers + state.evaluators
+    evaluators = map(worker_name, range(first_evaluator, worker_count))
     site_by_worker = state.site_names
     validating = [site_by_worker[worker] for worker in evaluators if worker in site_by_worker]
     if validating:

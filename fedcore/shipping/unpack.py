@@ -59,6 +59,8 @@ def start(
     """
     # The first process of a container ignores SIGTERM unless it has a handler.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(_EXIT_TERMINATED))
+    # This also removes the index's credentials from the environment, so that the project's code
+    # does not inherit them.
     package_index = take_index(index)
     project = into / "project"
     environment = into / "venv"
@@ -67,6 +69,7 @@ def start(
         shutil.rmtree(folder, ignore_errors=True)
 
     try:
+        # An archive has fewer than ten parts, so sorting by name puts them in order.
         archive = b"".join(part.read_bytes() for part in sorted(parts.glob("part-*")))
         unpack(archive, sha256, project)
         python = _python_with(requirements, package_index, environment)

@@ -40,7 +40,7 @@ def make_view(
     subtitle : str
         Text for the end of the live table's header, such as where the job runs.
     registered : WorkerState
-        See `LiveState`.
+        The state in which to show a worker that has registered and has no task.
     verbose, log_format, extras
         See `PlainView`, which is used with ``verbose``, for JSON, and when stderr is not a
         terminal.

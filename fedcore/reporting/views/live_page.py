@@ -101,20 +101,20 @@ class LivePage:
         self._state = LiveState.begin(
             spec.rounds, spec.workers.replicas, spec.quorum, evaluators=spec.workers.evaluators
         )
-        self._names = SiteNames()
-        self._evaluations: dict[int, Mapping[str, float]] = {}
-        self._trained: dict[int, Mapping[str, float]] = {}
+        self._site_names = SiteNames()
+        self._metrics_by_version: dict[int, Mapping[str, float]] = {}
+        self._train_metrics_by_round: dict[int, Mapping[str, float]] = {}
         self._last_evaluation: VersionEvaluated | None = None
         self._cached_charts: list[dict[str, Any]] = []
-        """Derived lazily from the above when a viewer needs it; cleared when new data arrives."""
-        self._sites: list[SiteEvaluated] = []
+        """Built from the metrics when a viewer needs them; cleared when new metrics arrive."""
+        self._site_results: list[SiteEvaluated] = []
         self._rounds: deque[RoundClosed] = deque(maxlen=_SHOWN_ROUNDS)
         self._messages: deque[tuple[str, str]] = deque(maxlen=_KEPT_MESSAGES)
         self._started: datetime | None = None
         self._finished: RunFinished | None = None
         self._content: dict[str, Any] = {}
         self._content_made_at = -math.inf
-        self._viewers: set[asyncio.Future[None]] = set()
+        self._end_waiters: set[asyncio.Future[None]] = set()
         """One future per viewer, resolved when the job ends."""
         self._event_waiters: set[asyncio.Future[None]] = set()
         """Futures that are resolved on the next event."""
@@ -131,7 +131,7 @@ class LivePage:
     def event(self, event: Event) -> None:
         """Handle a job event or a notice from the supervisor."""
         self._state.feed(event)
-        event = self._names.apply(event)
+        event = self._site_names.apply(event)  # a site's worker now has the name to show
         # Wake up the viewers that are waiting for a change.
         _resolve_all(self._event_waiters)
         # Sent tasks and accepted updates are by far the most common events, and need no further
@@ -146,14 +146,15 @@ class LivePage:
             case RoundClosed():
                 self._close_round(event)
             case VersionEvaluated():
-                self._evaluations[event.version] = event.metrics
+                self._metrics_by_version[event.version] = event.metrics
                 self._last_evaluation = event
                 self._cached_charts = []  # `content` builds them again
             case SiteEvaluated():
-                self._sites.append(event)
+                self._site_results.append(event)
             case RunFinished():
                 self._finished = event
-                _resolve_all(self._viewers.copy())
+                # `_resolve_all` empties its set, but each viewer must stay listed until it leaves.
+                _resolve_all(self._end_waiters.copy())
             case WorkerExited() | WorkerGaveUp():
                 text = f"{event.worker} has ended: {describe_exit(event)}"
                 self._messages.append((format_time(event.time), text))
@@ -170,7 +171,7 @@ class LivePage:
         if event.train_loss is not None:
             metrics.setdefault("loss", event.train_loss)
         if metrics:
-            self._trained[event.round] = metrics
+            self._train_metrics_by_round[event.round] = metrics
             self._cached_charts = []
 
     async def page(self, _request: web.Request) -> web.Response:
@@ -199,7 +200,7 @@ class LivePage:
         sent: dict[str, Any] = {}
         loop = asyncio.get_running_loop()
         job_end = loop.create_future()
-        self._viewers.add(job_end)
+        self._end_waiters.add(job_end)
         try:
             while True:
                 has_ended = self._finished is not None
@@ -229,7 +230,7 @@ class LivePage:
                 pause = max(self._content_made_at + _SEND_INTERVAL_SECONDS - loop.time(), 0)
                 await asyncio.wait([job_end], timeout=pause)
         finally:
-            self._viewers.discard(job_end)
+            self._end_waiters.discard(job_end)
 
     def _latest(self) -> dict[str, Any]:
         """Return the content shared by all viewers.
@@ -246,7 +247,7 @@ class LivePage:
 
     async def part(self) -> None:
         """Wait briefly at the end of the job until connected viewers have received the outcome."""
-        if self._viewers:
+        if self._end_waiters:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._outcome_sent.wait(), _PART_SECONDS)
 
@@ -259,7 +260,7 @@ class LivePage:
         )
         size += describe_clients(spec.simulation)
         if self._finished is None:
-            progress = [state.progress(now), *self._limits(clock), state.remaining(now)]
+            progress = [state.progress(now), *self._describe_deadlines(clock), state.remaining(now)]
             problems = list(state.problems(now))[:_SHOWN_WORKERS]
         else:
             progress = []
@@ -270,18 +271,20 @@ class LivePage:
             self._cached_charts = charts[:_SHOWN_METRICS]
         completed_rounds = [event for event in self._rounds if event.outcome is not Outcome.ABORTED]
         shown = state.shown(_SHOWN_WORKERS, now)
+        # `state.done` counts rounds, including the finished fraction of the current one.
+        done_fraction = min(state.done / max(state.rounds, 1), 1.0)
         hidden = len(state.workers) - len(shown)
         return {
             "job": self._job,
             "phase": str(self._engine.phase),
             "size": " · ".join(size),
             "round": f"Round {state.round} of {state.rounds}",
-            "done": round(min(state.done / max(state.rounds, 1), 1.0), 4),
+            "done": round(done_fraction, 4),
             "progress": [text for text in progress if text],
-            "end": self._end(),
+            "end": self._describe_end(),
             "problems": problems,
             "metrics": self._cached_charts,
-            "sites": self._comparison(),
+            "sites": self._site_table(),
             "rounds": [_round_row(event) for event in completed_rounds],
             "workers": [_worker_row(worker, now, state.completed) for worker in shown],
             "more": f"and {hidden} more" if hidden else "",
@@ -299,7 +302,7 @@ class LivePage:
         evaluators = self._engine.spec.workers.evaluators
         pooled = event.pooled or ()
         best = event.best_version
-        best_metrics = {} if best is None else self._evaluations.get(best, {})
+        best_metrics = {} if best is None else self._metrics_by_version.get(best, {})
         for name in main_first(event.metrics, main):
             notes = [metric_source(name, pooled, evaluators, event.noisy, event.server)]
             source = classify_metric(name, pooled, evaluators, event.server)
@@ -308,21 +311,21 @@ class LivePage:
             if name == main and name in best_metrics:
                 notes.append(f"best {metric_value(best_metrics[name])} in round {best}")
             marked_round = best if name in best_metrics else None
-            yield _chart(name, name, self._evaluations, " · ".join(notes), marked_round)
+            yield _chart(name, name, self._metrics_by_version, " · ".join(notes), marked_round)
 
     def _training_charts(self) -> Iterator[dict[str, Any]]:
         """Yield a chart for each metric that the workers last reported from their training."""
-        latest_metrics = next(reversed(self._trained.values()), {})
+        latest_metrics = next(reversed(self._train_metrics_by_round.values()), {})
         note = "mean of sites, during training"
         for name in main_first(latest_metrics, None):
-            yield _chart(TRAIN_PREFIX + name, name, self._trained, note, None)
+            yield _chart(TRAIN_PREFIX + name, name, self._train_metrics_by_round, note, None)
 
-    def _comparison(self) -> dict[str, Any] | None:
+    def _site_table(self) -> dict[str, Any] | None:
         """Return the first table of the results by site, once the job has ended."""
         if self._finished is None:
             return None
         final = self._last_evaluation
-        results = with_global_result(self._sites, final)
+        results = with_global_result(self._site_results, final)
         if final is None:
             tables = comparison_tables(results, None, None)
         else:
@@ -332,7 +335,7 @@ class LivePage:
         table = tables[0]
         return {"title": table.title, "note": table.note, "rows": [table.head, *table.rows]}
 
-    def _limits(self, clock: float) -> Iterator[str]:
+    def _describe_deadlines(self, clock: float) -> Iterator[str]:
         """Yield the job's upcoming deadlines."""
         engine = self._engine
         if engine.end is not None:
@@ -344,7 +347,7 @@ class LivePage:
         if engine.active_deadline is not None:
             yield active_limit(engine.active_deadline - clock)
 
-    def _end(self) -> list[str]:
+    def _describe_end(self) -> list[str]:
         """Describe how the job ended, what to do about it, and where its results are."""
         end = self._finished
         if end is None:

@@ -95,7 +95,7 @@ class WorkerStatus:
     state: WorkerState = WorkerState.IDLE
     since: datetime | None = None
     """Time at which the state began."""
-    trip_s: float | None = None
+    round_trip_s: float | None = None
     epochs: float | None = None
     epsilon: float | None = None
     late_in: int | None = None
@@ -147,15 +147,15 @@ class WorkerStatus:
             return []
         if self.evaluates_only:
             return ["only evaluates"]
-        seconds = self.trip_s
+        seconds = self.round_trip_s
         if self.state is WorkerState.TRAINING and self.since is not None:
             seconds = (now - self.since).total_seconds()
         parts = []
         if seconds is not None:
             parts.append(f"{seconds:.2f} s")
         if self.epochs is not None:
-            decimal = f"{self.epochs:.2f}"  # takes the plural even if it is 1.00
-            parts.append(f"{decimal} epochs")
+            decimal = f"{self.epochs:.2f}"
+            parts.append(f"{decimal} epochs")  # not `count`: even "1.00" takes the plural
         if self.epsilon is not None:
             parts.append(f"epsilon {self.epsilon:.2f}")
         return parts
@@ -238,7 +238,7 @@ class LiveState:
         """Update the state with the next event."""
         name = getattr(event, "worker", None)
         if name is None:
-            # The event is not about a worker. Each handler ignores the events of the other.
+            # The event is not about a worker. At most one of these two calls handles it.
             self._feed_job(event)
             self._feed_round(event)
             return
@@ -256,9 +256,9 @@ class LiveState:
                 self._participants.discard(name)
             case TaskSuperseded():
                 worker.late_in = event.round
-                worker.trip_s = event.round_trip_s
+                worker.round_trip_s = event.round_trip_s
             case WorkerTimed():
-                worker.trip_s = event.round_trip_s
+                worker.round_trip_s = event.round_trip_s
             case _:
                 self._feed_membership(event, worker)
                 _feed_process(event, worker)
@@ -269,12 +269,14 @@ class LiveState:
             case RunStarted():
                 self._name_sites(event.sites or {})
             case SiteReported():
-                self._hear_site(event)
+                self._store_site_report(event)
             case CoordinatorResumed():
                 self.status = "resumed"
             case CoordinatorExited():
-                self.status = f"coordinator ended: {_how(event)}, {_restart(event)}"
-                self.opened = None
+                self.status = (
+                    f"coordinator ended: {_describe_cause(event)}, {_describe_restart(event)}"
+                )
+                self.opened = None  # no round is open any more
             case JobStatus() | JobMessage():
                 self.status = f"{event.reason}: {event.message}"
                 if not event.round_open:
@@ -297,6 +299,7 @@ class LiveState:
                 self.quorum_lost = None
             case RoundDeadlineMissed():
                 self.deadlines_missed += 1
+            # Progress counts only during a round. Between rounds, `opened` is None.
             case RoundProgressed() if self.opened is not None and event.done:
                 # `done` is the fraction of the round's simulated clients that have finished.
                 self._trained_fraction = event.done
@@ -307,7 +310,7 @@ class LiveState:
             case RoundClosed():
                 self._close_round(event)
             case VersionEvaluated():
-                self._evaluate(event)
+                self._store_evaluation(event)
             case _:
                 pass
 
@@ -325,7 +328,7 @@ class LiveState:
             if worker.site and worker.note == _STARTING:
                 worker.note = _NOT_CONNECTED
 
-    def _hear_site(self, event: SiteReported) -> None:
+    def _store_site_report(self, event: SiteReported) -> None:
         """Store a site's note, and show its reason at those of its workers that are not there."""
         self.notes[event.site] = event.note
         for worker in self.workers.values():
@@ -344,7 +347,7 @@ class LiveState:
             case WorkerRegistered():
                 worker.is_absent = False
                 worker.attempt = event.attempt
-                worker.change(self.registered, "")
+                worker.change(state=self.registered, note="")  # IDLE, or READY on a cluster
             case WorkerLost():
                 worker.is_absent = True
                 # A worker that is already shown as lost keeps its note, which has the exact cause.
@@ -415,10 +418,14 @@ class LiveState:
 
     def _late(self, worker: WorkerStatus) -> str:
         """Explain why a worker was late, if known."""
-        if worker.trip_s is None or self._closed is None or self._closed.round != worker.late_in:
+        if (
+            worker.round_trip_s is None
+            or self._closed is None
+            or self._closed.round != worker.late_in
+        ):
             return ""
         return (
-            f": its task takes {worker.trip_s:.1f} s, and the round closed after "
+            f": its task takes {worker.round_trip_s:.1f} s, and the round closed after "
             f"{self._closed.duration_s:.1f} s"
         )
 
@@ -483,7 +490,7 @@ class LiveState:
             if worker.state is WorkerState.IN:
                 worker.state = WorkerState.IDLE
 
-    def _evaluate(self, event: VersionEvaluated) -> None:
+    def _store_evaluation(self, event: VersionEvaluated) -> None:
         """Store the latest metrics, and extend the curve of the main metric."""
         self.metrics = dict(event.metrics)
         self.metrics_version = event.version
@@ -491,7 +498,7 @@ class LiveState:
 
         # If the main metric has not changed but is missing from this evaluation, leave its curve as
         # it is, instead of switching to another metric.
-        has_same_main_metric = event.main_metric in {None, self.main_metric}
+        has_same_main_metric = event.main_metric is None or event.main_metric == self.main_metric
         lacks_main_metric = self.main_metric not in self.metrics
         if self.main_values and has_same_main_metric and lacks_main_metric:
             return
@@ -518,11 +525,11 @@ class LiveState:
             self.accepted += 1
             self._counted.add(worker.name)
             worker.state = WorkerState.IN
-            worker.trip_s = event.round_trip_s
+            worker.round_trip_s = event.round_trip_s
             worker.epochs = event.epochs or worker.epochs
         elif event.result is Result.STALE:
             worker.late_in = event.round
-            worker.trip_s = event.round_trip_s or worker.trip_s
+            worker.round_trip_s = event.round_trip_s or worker.round_trip_s
         elif event.result is Result.REJECTED:
             worker.note = f"rejected: {event.reason}"
 
@@ -582,12 +589,12 @@ def describe_exit(event: WorkerExited | WorkerGaveUp) -> str:
     """Describe how a worker's process exited, and whether it will be restarted."""
     if isinstance(event, WorkerGaveUp):
         message = f": {event.message}" if event.message else ""
-        return f"{_how(event)}, not restarted again{message}"
+        return f"{_describe_cause(event)}, not restarted again{message}"
     delay = f" in {event.in_s:.0f} s" if event.in_s else ""
-    return f"{_how(event)}, {_restart(event)}{delay}"
+    return f"{_describe_cause(event)}, {_describe_restart(event)}{delay}"
 
 
-def _how(event: ProcessExited) -> str:
+def _describe_cause(event: ProcessExited) -> str:
     """Describe how a process ended.
 
     On a cluster, there may be no exit code, or an additional reason.
@@ -607,5 +614,5 @@ def _index(worker: WorkerStatus) -> tuple[int, str]:
     return len(worker.name), worker.name
 
 
-def _restart(event: ProcessExited) -> str:
+def _describe_restart(event: ProcessExited) -> str:
     return "restarting" if event.restart is None else f"restart {event.restart} of {event.of}"

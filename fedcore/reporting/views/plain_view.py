@@ -161,9 +161,11 @@ def line(event: Mapping[str, Any], rounds: int) -> str:
     parts = [f"{local_time:%H:%M:%S}", kind]
     # Some kinds of events have a fixed selection of keys. The others show nearly all their keys.
     keys = _KEYS_BY_EVENT.get(kind) or [key for key in event if key not in _HIDDEN_KEYS]
+    has_fixed_keys = kind in _KEYS_BY_EVENT
     for key in keys:
         value = event.get(key)
-        if key == "metrics" and kind in _KEYS_BY_EVENT:
+        if key == "metrics" and has_fixed_keys:
+            # In a fixed selection, "metrics" stands for one field per evaluated or training metric.
             parts += _metric_fields(value or {}, "")
             parts += _metric_fields(event.get("train_metrics") or {}, TRAIN_PREFIX)
         elif value in (None, "", [], {}):

@@ -90,7 +90,7 @@ class Bucket:
         self._store = open_store(self.url, _REQUEST_SECONDS)
         self._retry_seconds = retry_seconds
         self._stopping = threading.Event()
-        self._transient: tuple[type[Exception], ...] = (
+        self._retried_errors: tuple[type[Exception], ...] = (
             exceptions.GenericError,
             TimeoutError,
             ConnectionError,
@@ -175,10 +175,11 @@ class Bucket:
         """
         key = f"{folder}/{secrets.token_hex(8)}"
         self.put(key, b"first")
-        outdated = self.tag(key)
+        outdated_tag = self.tag(key)
         self.put(key, b"second")
-        # Both must be refused: the ETag is outdated, and the object exists.
-        ignores_if_match = self.replace(key, b"third", outdated) is not None
+        # The store must refuse the next two writes: the first has an outdated ETag, and the second
+        # demands that the object does not exist yet.
+        ignores_if_match = self.replace(key, b"third", outdated_tag) is not None
         ignores_if_none_match = self.replace(key, b"third", None) is not None
         self.delete([key])
         if ignores_if_match or ignores_if_none_match:
@@ -189,12 +190,12 @@ class Bucket:
             )
         # The credentials have worked, so a later denial most likely means that they have just
         # expired. From now on, retry denied requests like other transient errors.
-        self._transient += _DENIED
+        self._retried_errors += _DENIED
 
     def _retry(self, request: Callable[[], Reply]) -> Reply:
         """Repeat a request after transient errors, and turn its final error into a BucketError."""
         retrying = Retrying(
-            retry=retry_if_exception_type(self._transient),
+            retry=retry_if_exception_type(self._retried_errors),
             stop=stop_after_delay(self._retry_seconds) | stop_when_event_set(self._stopping),
             wait=wait_random_exponential(0.1, max=10),
             sleep=self._pause,
@@ -203,7 +204,7 @@ class Bucket:
         )
         try:
             return retrying(request)
-        except self._transient as error:
+        except self._retried_errors as error:
             raise BucketUnavailableError(f"{self.url} is unavailable: {_describe(error)}") from None
         except _DENIED as error:
             needed = "s3:GetObject, s3:PutObject, s3:DeleteObject and s3:ListBucket"

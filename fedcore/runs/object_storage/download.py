@@ -100,7 +100,8 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
         The directory cannot be written.
     """
     # Remove the files that are generated from others, and those that the manifest does not list.
-    generated = [run_dir / MODEL, run_dir / BEST_MODEL, *(run_dir / VERSIONS).glob("*.step")]
+    version_deltas = (run_dir / VERSIONS).glob("*.step")
+    generated = [run_dir / MODEL, run_dir / BEST_MODEL, *version_deltas]
     unlisted = [run_dir / name for name in stored_files(run_dir) if name not in manifest.files]
     for path in generated + unlisted:
         path.unlink(missing_ok=True)
@@ -112,6 +113,7 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
             "from a backup"
         )
     for name in damaged:
+        # The entry of a file is the first component of its path in the run directory.
         if entry_of(name) in {SUMMARY, RESULTS}:
             (run_dir / name).unlink()
     damaged_checkpoint_urls = [url for name, url in damaged.items() if entry_of(name) == VERSIONS]
@@ -131,11 +133,13 @@ def _restore_files(bucket: Bucket, manifest: Manifest, run_dir: Path) -> dict[st
     damaged = {}
     for name, parts in sorted(manifest.files.items()):
         path = run_dir / name
+        # A local ledger may have further charges that have not reached the bucket, and keeps them.
         if _is_up_to_date(path, parts, may_be_longer=name == LEDGER):
-            pass
-        # A file with the same parts has been restored already, so link to it. This is the case for
-        # a retained version and its checkpoint.
-        elif parts and parts in restored:
+            restored[parts] = path
+            continue
+        if parts and parts in restored:
+            # A file with the same parts has been restored already, so link to it. This is the case
+            # for a retained version and its checkpoint.
             path.parent.mkdir(exist_ok=True)
             link_or_copy(restored[parts], path)
         else:

@@ -143,7 +143,7 @@ class WorkingCopy:
         self._writer = secrets.token_hex(8)
         self._tag: str | None = None
         self._serials = itertools.count(1)
-        self._checkpoints: dict[Fingerprint, tuple[ObjectPart, ...]] = {}
+        self._committed_checkpoints: dict[Fingerprint, tuple[ObjectPart, ...]] = {}
         """The parts of checkpoint files. These never change, and a retained one is a hard link, so
         a fingerprint identifies them."""
         self._lock = threading.RLock()
@@ -185,7 +185,10 @@ class WorkingCopy:
     def _become_writer(
         self, job: FederatedJob, attempt: tuple[str, int] | None, code: str | None
     ) -> tuple[Manifest, str | None]:
-        """Write a manifest that names this process as the writer, and return it with its ETag."""
+        """Write a manifest that names this process as the writer, and return it with its ETag.
+
+        On a cluster, ``attempt`` is the job's UID and the number of this coordinator's attempt.
+        """
         checked_run = None
         for _ in range(_TRIES):
             current, tag = Manifest.read(self.bucket)
@@ -230,12 +233,16 @@ class WorkingCopy:
         code: str | None,
         current: Manifest,
     ) -> None:
-        """Raise `BucketError` unless this job may use the location; see `take_over`."""
+        """Raise `BucketError` unless this job may use the location; see `take_over`.
+
+        ``attempt`` is None outside a cluster. ``code`` describes the code that this job runs, and
+        is compared only if the manifest also has such a description.
+        """
         if not current.epoch:  # no coordinator has written to it yet
             self._check_empty()
         if JOB in current.files:
             self._check_same_job(job, current)
-            self._check_nothing_is_lost(current)
+            self._check_no_checkpoints_are_lost(current)
 
         has_other_code = code and current.code and code != current.code
         if has_other_code and not _is_same_cluster_job(attempt, current):
@@ -277,7 +284,7 @@ class WorkingCopy:
             except RunMismatchError as error:
                 raise PrefixInUseError(error.describe(self.bucket.url, "prefix")) from None
 
-    def _check_nothing_is_lost(self, current: Manifest) -> None:
+    def _check_no_checkpoints_are_lost(self, current: Manifest) -> None:
         """Raise `BucketError` if restoring the run would replace the checkpoints of another one."""
         run_dir = self._run_dir
         if current.run_id and stored_files(run_dir, [VERSIONS]) and not _is_copy(run_dir, current):
@@ -302,6 +309,8 @@ class WorkingCopy:
                     "choose another prefix"
                 )
             try:
+                # Among other things, this refuses a run that has succeeded, unless the job has more
+                # rounds.
                 check_same_run(job, Path(folder))
             except RunMismatchError as error:
                 raise PrefixInUseError(error.describe(url, "prefix")) from None
@@ -343,10 +352,11 @@ class WorkingCopy:
                 identity = None
                 if entry_of(name) == VERSIONS:
                     identity = fingerprint(self._run_dir / name)
-                # This checkpoint was committed before, maybe under another name, so reuse its
-                # parts.
-                if identity in self._checkpoints:
-                    pending.setdefault(name, FileUpload(self._send, self._checkpoints[identity]))
+                # Any other file has the identity None, which is in neither of the two dicts.
+                if identity in self._committed_checkpoints:
+                    # It was committed before, maybe under another name, so reuse its parts.
+                    stored_parts = self._committed_checkpoints[identity]
+                    pending.setdefault(name, FileUpload(self._send, stored_parts))
                 elif identity in checkpoint_uploads:  # a hard link to a file of this commit
                     pending[name] = checkpoint_uploads[identity]
                 elif name not in pending:
@@ -365,9 +375,10 @@ class WorkingCopy:
             fields["published"] = before.published and files == before.files
             self._write_manifest(files=files, **fields)
 
-            # Remember the checkpoints, and delete the parts that are no longer listed.
+            # Remember the checkpoints, and delete the parts that are no longer listed. The uploads
+            # are complete, so `finish` only returns their parts again.
             if VERSIONS in scope:
-                self._checkpoints = {
+                self._committed_checkpoints = {
                     identity: upload.finish() for identity, upload in checkpoint_uploads.items()
                 }
             self._pruning.submit(self._prune, before.keys - self.manifest.keys)
@@ -463,8 +474,9 @@ class WorkingCopy:
         names = [JOB, EVENTS, ROUNDS, UPDATES, *results, BEST_MODEL, MODEL, SUMMARY]
         remaining = [name for name in names if (self._run_dir / name).is_file()]
         with self._lock:
-            # Each pass copies files until the bucket refuses one. A final pass, in which no file
-            # remains, marks the manifest as published.
+            # Each pass copies the remaining files in order. If the bucket refuses one, the next
+            # pass starts with that file and new ETags. A final pass, in which no file remains,
+            # marks the manifest as published.
             for _ in range(_TRIES):
                 # Writing the manifest fails if a successor has taken over. The ETags are read
                 # before that write, so they cannot belong to a successor's files, and the

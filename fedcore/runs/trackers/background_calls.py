@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 CALL_SECONDS = 30.0
 """Time limit of a call. While a call exceeds it, all further calls fail too."""
-FAILURES = 5
+MAX_CONSECUTIVE_FAILURES = 5
 """Number of consecutive failures after which a tracker is disabled."""
 WAITING = 64
 """Length of the queue, because short rounds may be faster than a tracker on the network."""
@@ -214,7 +214,7 @@ class _Delivery:
         self._consecutive_failures += 1
         if self._consecutive_failures == 1:  # log only the first of several consecutive failures
             log_event("tracker_failed", at="warning", tracker=self._name, error=why)
-        if self._consecutive_failures >= FAILURES and not self._is_off:
+        if self._consecutive_failures >= MAX_CONSECUTIVE_FAILURES and not self._is_off:
             self._is_off = True
             self._waiting.clear()
             self._changed.notify()

@@ -26,7 +26,7 @@ _NOT_SENT = (
 )
 _MAX_CONFIG_CHARS = 2**19
 """Limit for the configs of all rounds, so that they fit into an order."""
-_MARKUP_CHARS = 80
+_XMLRPC_CHARS_PER_CONFIG = 80
 """What XML-RPC adds to each config."""
 _TOO_LONG = (
     f"the configs of the strategy's requests have more than {_MAX_CONFIG_CHARS // 1024} KiB "
@@ -47,7 +47,12 @@ class BaselineComparison(Feature):
         """See `BaselineOrder.configs`. None once they have become too long."""
 
     def on_committed(self, saved: Mapping[str, Any]) -> None:
-        """Note the config of a strategy's request for the next round, if it has changed."""
+        """Note the config of a strategy's request for the next round, if it has changed.
+
+        ``saved`` holds the entries of the new checkpoint, which include `NOTES` only in a job with
+        a strategy. ``_configs`` maps the number of a round, as text, to its config in JSON, and is
+        None once the configs have become too long.
+        """
         if NOTES not in saved or self._configs is None:
             return
         notes = RoundNotes(**saved[NOTES])
@@ -63,7 +68,7 @@ class BaselineComparison(Feature):
         # Make a new dict, because a checkpoint may still refer to the old one.
         configs = self._configs | {str(next_round): notes.config}
         # All configs must fit into one order. None records that they have become too long.
-        total_chars = sum(len(config) + _MARKUP_CHARS for config in configs.values())
+        total_chars = sum(len(config) + _XMLRPC_CHARS_PER_CONFIG for config in configs.values())
         self._configs = configs if total_chars <= _MAX_CONFIG_CHARS else None
 
     def on_open(self, current: Round) -> None:  # noqa: ARG002 - the signature of the hook

@@ -114,14 +114,13 @@ class BaselineTrainer:
         self,
         order: TaskOrder,
         report: UpdateReport,
-        start: WeightsFile,
+        initial_model: WeightsFile,
         federated: FederatedScores,
         activity: Activity,
     ) -> UpdateReport | None:
         """Return ``report`` with the scores of all models, or with the reason why some are missing.
 
-        ``start`` is the job's initial model, and ``federated`` is the result of `evaluate_final`.
-        Return None if the activity was superseded.
+        ``federated`` is the result of `evaluate_final`. Return None if the activity was superseded.
         """
         assert order.baseline is not None
         # The tasks of the baselines keep their state in a folder of their own.
@@ -137,7 +136,7 @@ class BaselineTrainer:
         try:
             if not problem:
                 problem = self._score_models(
-                    order, model_file(start), federated.by_client, activity, folder, scores
+                    order, model_file(initial_model), federated.by_client, activity, folder, scores
                 )
         except WorkerExitError as error:
             problem = error.status.message[:MAX_REASON_CHARS]
@@ -156,7 +155,7 @@ class BaselineTrainer:
     def _score_models(
         self,
         order: TaskOrder,
-        start: WeightsFile,
+        initial_model: WeightsFile,
         federated: Mapping[int, ClientMetrics],
         activity: Activity,
         folder: Path,
@@ -179,7 +178,7 @@ class BaselineTrainer:
             # Scoring the previous client's model has loaded that client's state into every runner,
             # so restore this one's initial state.
             _load_state(runner, initial_states[index])
-            model = self._train(runner, index, order, start, activity)
+            model = self._train(runner, index, order, initial_model, activity)
             state = deepcopy(runner.state)
             scores += self._cross_evaluate("alone", index, model, state, runners, order)
 
@@ -187,7 +186,8 @@ class BaselineTrainer:
         is_simulation = self._welcome.client_sums is not None
         if not is_simulation or self._welcome.index > 0:
             return ""
-        first, *others = runners
+        # The task of the first client adds the others' data to its own, in its method `pool`.
+        first, *others = runners.keys()
         if not hasattr(runners[first].task, "pool"):
             return _CANNOT_POOL
         other_tasks = [runners[index].task for index in others]
@@ -198,7 +198,7 @@ class BaselineTrainer:
                 f"after pool(), the task has {pooled.abilities.samples} training samples instead "
                 f"of {expected}"
             )
-        model = self._train(pooled, first, order, start, activity)
+        model = self._train(pooled, first, order, initial_model, activity)
         scores += self._cross_evaluate("pooled", None, model, pooled.state, runners, order)
         return ""
 
@@ -239,13 +239,13 @@ class BaselineTrainer:
         runner: TaskRunner,
         index: int,
         order: TaskOrder,
-        start: WeightsFile,
+        initial_model: WeightsFile,
         activity: Activity,
     ) -> WeightsFile:
-        """Train a copy of ``start`` in as many rounds as the job had, with one client's seeds."""
+        """Train a copy of the model in as many rounds as the job had, with one client's seeds."""
         baseline = order.baseline
         assert baseline is not None
-        model = start.copy()
+        model = initial_model.copy()
         work = WorkOrder(epochs=baseline.epochs, deadline_seconds=0)
         configs = baseline.configs or {}
         has_strategy = self._welcome.methods is not None
@@ -260,8 +260,9 @@ class BaselineTrainer:
             seed = task_seed(self._welcome.seed, index, number)
             round_order = TaskOrder(kind=TaskKind.TRAIN, round=number, work=work, seed=seed)
             round_activity = Activity(number, superseded=activity.superseded)
-            runner.train(round_order, model, round_activity, request)
-            # A client that trains alone has no coordinator that could reject its update.
+            runner.train(round_order, model, round_activity, request)  # updates `model` in place
+            # A client that trains alone has no coordinator that could reject its update, so a task
+            # that has the method `accepted` is told at once that the update was accepted.
             if runner.wants_accepted:
                 runner.accepted(number)
             activity.done = number / baseline.rounds
@@ -286,6 +287,8 @@ class BaselineTrainer:
         for index, runner in runners.items():
             _load_state(runner, state)
             with keeping_samples() as statistics:
+                # This also puts the client's statistics, with a term for each sample, into
+                # `statistics`.
                 report = runner.evaluate(evaluation_order, model.copy())
             evaluation = ClientMetrics.of_evaluation(report)
             evaluations.append(evaluation)
@@ -300,6 +303,7 @@ class BaselineTrainer:
 
         is_simulation = self._welcome.client_sums is not None
         if is_simulation and scores:
+            # Add up the clients' statistics, and then compute the metrics from those sums.
             together = combine(metrics for metrics in evaluations if not metrics.is_empty)
             together = together._replace(metrics=together.pool().values)
             scores.append(_score(kind, trained_on, None, together))

@@ -157,11 +157,11 @@ class StackedLayers(_Layout):
         """Apply the rule for a function if its arguments suit it, or else leave it to ``vmap``."""
         channels_last = self._channels_last
         if func is functional.linear and not kwargs:
-            stacks = self._stacks(args, _LINEAR_AXES)
+            stacks = self._stacks_if_suitable(args, _LINEAR_AXES)
             if stacks:
                 return self._apply(_linear, *stacks)
         elif func is functional.cross_entropy and _is_plain_mean(kwargs):
-            stacks = self._stacks(args, _CROSS_ENTROPY_AXES)
+            stacks = self._stacks_if_suitable(args, _CROSS_ENTROPY_AXES)
             if stacks:
                 ignore_index = kwargs["ignore_index"]
                 return self._apply(_cross_entropy, *stacks, ignore_index, kwargs["label_smoothing"])
@@ -172,11 +172,12 @@ class StackedLayers(_Layout):
             and _suits_channels_last(weight=args[1])
         ):
             tensors = args[:3]  # the images, the weight and the bias
-            stacks = self._stacks(tensors, _IMAGE_AXES)
+            stacks = self._stacks_if_suitable(tensors, _IMAGE_AXES)
             if stacks:
-                return self._apply(_conv2d, *stacks, *args[3:])
+                settings = args[3:]  # the stride, the padding, the dilation and the groups
+                return self._apply(_conv2d, *stacks, *settings)
         elif channels_last and func in _POOLING and _has_mark(args[:1]):
-            stacks = self._stacks(args[:1], _IMAGE_AXES)
+            stacks = self._stacks_if_suitable(args[:1], _IMAGE_AXES)
             if stacks:
                 return self._apply(_pool, *stacks, func, args[1:], kwargs)
         return func(*args, **kwargs)
@@ -184,7 +185,7 @@ class StackedLayers(_Layout):
     def _contiguous(self, tensor: Tensor) -> Tensor:
         return tensor.contiguous() if self._channels_last else tensor
 
-    def _stacks(
+    def _stacks_if_suitable(
         self, tensors: Sequence[Tensor | None], axes: dict[int, int]
     ) -> list[Tensor | None]:
         """Return the stacks behind some tensors, with the clients along the first axis.

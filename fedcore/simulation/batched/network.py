@@ -82,9 +82,9 @@ class Network:
         self.nbytes = sum(tensor.nbytes for tensor in self.tensors.values())
         self._signature = signature
         self._hash = hash(signature)
-        self._original = self._copy(module)
+        self._pristine_module = self._copy(module)
         """A copy that never runs, from which `reset` makes the module that does."""
-        self._module = self._original
+        self._module = self._pristine_module  # until `reset`, below, replaces it by a copy
         self._tensor_locations: list[tuple[dict[str, Any], str, str]] = []
         """Where the module keeps each tensor: a table, its key there, and its name."""
         self.reset()
@@ -97,7 +97,7 @@ class Network:
 
     def reset(self) -> None:
         """Undo what forward passes have done to the module."""
-        self._module = self._copy(self._original)
+        self._module = self._copy(self._pristine_module)
         names = {id(tensor): name for name, tensor in self.tensors.items()}
         self._tensor_locations = []
         for layer in self._module.modules():
@@ -142,6 +142,8 @@ class Network:
         trace = Trace()
         saved: dict[int, Tensor] = {}
 
+        # Autograd calls this with each tensor that it saves for the backward pass. No backward pass
+        # follows, so nothing has to be returned for autograd to keep.
         def record_saved(tensor: Tensor) -> None:
             saved[tensor.data_ptr()] = tensor.detach()  # keeps its address from being reused
 
@@ -190,8 +192,8 @@ class Network:
         # vmap raises an error if PyTorch's generator is used, but does not notice those of numpy
         # and Python. So compare their states before and after.
         generators_before = python_generators()
-        all_losses = torch.func.vmap(client_loss, randomness="error")
-        losses: Tensor = all_losses(stacks, stack(batches), masks)
+        compute_all_losses = torch.func.vmap(client_loss, randomness="error")
+        losses: Tensor = compute_all_losses(stacks, stack(batches), masks)
         if python_generators() != generators_before:
             raise NotBatchableError(
                 "the module or the loss draws random numbers from numpy or Python"
@@ -259,6 +261,8 @@ class _Tracing(TorchFunctionMode):
         if func in CHECKED_INDEXING:
             self._trace.has_indexing = True
         result = func(*args, **kwargs)
+        # Reading `tensor.requires_grad` arrives here as a call too. Under vmap it is always false,
+        # so a model that has seen True here might act differently in a batch.
         sees_requires_grad = result is True and func == _REQUIRES_GRAD
         if func is Tensor.register_hook or sees_requires_grad:
             raise NotBatchableError("the forward pass registers hooks, or depends on requires_grad")

@@ -108,7 +108,9 @@ class StackedAdam:
     ) -> None:
         """Update ``values`` and ``state`` in place.
 
-        Shapes and dtypes are as in `StackedSgd.step`.
+        The float tensors have the shape (clients, ...). ``state`` holds the first and the second
+        moment, and for AMSGrad the largest second moment so far. ``steps``, which counts from 1,
+        and the schedule's ``factors`` for the learning rate have the shape (clients,).
         """
         rates = self.lr * factors
         beta1, beta2 = self.betas
@@ -127,7 +129,7 @@ class StackedAdam:
             largest = state[2]
             second_moment = torch.maximum(largest, second_moment, out=largest)
 
-        # Correct the bias of both towards their initial zeros, and take the step.
+        # Correct the bias of both moments towards their initial zeros, and take the step.
         first_correction = 1 - beta1**steps
         second_correction = _per_client(np.sqrt(1 - beta2**steps), values)
         denominator = second_moment.sqrt().div_(second_correction).add_(self.eps)

@@ -252,11 +252,11 @@ class _Describer:
             if not getattr(kind, name).__module__.startswith("torch.nn."):
                 raise NotBatchableError(f"{self._subject} customizes its state_dict")
         # Most attributes are empty tables of hooks, and describing those would only take time.
-        attributes = {
-            name: value
-            for name, value in vars(module).items()
-            if not isinstance(value, dict) or value
-        }
+        attributes = {}
+        for name, value in vars(module).items():
+            is_empty_dict = isinstance(value, dict) and not value
+            if not is_empty_dict:
+                attributes[name] = value
         parameters = attributes.pop("_parameters", {})
         buffers = attributes.pop("_buffers", {})
         # The model's own weights differ between clients, so their values are left out. The tensors

@@ -226,9 +226,9 @@ class BatchTrainer:
         if not clients:
             return
         try:
-            traces = _cached(self._traces, (kind.modules, kind.losses), dict)
+            traces = _cached(self._traces, (kind.modules, kind.losses), create=dict)
             training = BatchTraining(kind.modules, dict(kind.optimizers), recipe, weights, traces)
-            _verify(training, witness, kind, recipe)
+            _check_against_witness(training, witness, kind, recipe)
 
             # Use as few batches as the memory allows, of about the same size. The first client is
             # the largest, so its need for memory is an upper bound.
@@ -252,6 +252,7 @@ class BatchTrainer:
                     self._report_unbatched("their results in a batch were not finite", None)
                 yield results
         except Exception as error:  # noqa: BLE001 - as in `train`
+            # A forward pass may have changed the shared module, so undo that.
             kind.modules.reset()
             self._report_unbatched_by_error(error)
 
@@ -285,7 +286,8 @@ class BatchTrainer:
         factory_signature = _signature_or_none(factory)
         earlier_factory, rules = factories.get((network, factory_signature), (None, ()))
         optimizer_context: AbstractContextManager[None] = nullcontext()
-        if factory is not earlier_factory:
+        is_cached = factory is earlier_factory
+        if not is_cached:
             tensors = network.tensors
             # The factory may refer to the client's own module, so pass that module's parameters.
             if needs_own_module:
@@ -397,7 +399,9 @@ def _describe_vmap_error(error: Exception) -> str:
     return f"training them with torch.func.vmap raised {type(error).__name__}; see the worker's log"
 
 
-def _verify(training: BatchTraining, witness: Witness, kind: _Kind, recipe: Recipe) -> None:
+def _check_against_witness(
+    training: BatchTraining, witness: Witness, kind: _Kind, recipe: Recipe
+) -> None:
     """Raise an error unless a batch computes what the witness did."""
     if witness.error is not None:
         raise witness.error

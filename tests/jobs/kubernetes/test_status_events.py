@@ -321,7 +321,7 @@ def test_the_board_of_a_job_on_a_cluster():
         WorkerState.WAITING,
     ]
     assert board.workers["worker-2"].note == "ImagePullFailed: no"
-    assert board.workers["worker-1"].trip_s == 2.5
+    assert board.workers["worker-1"].round_trip_s == 2.5
     second = snapshot(
         running(
             ("CoordinatorReady", "False", "Restarting", "it starts"),

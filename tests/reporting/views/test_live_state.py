@@ -49,7 +49,11 @@ def test_a_round_from_opening_to_close(board):
     assert {worker.state for worker in board.workers.values()} == {WorkerState.TRAINING}
     accept(board, 1, 1, "worker-0")
     accept(board, 1, 1, "worker-2")
-    assert (board.accepted, board.workers["worker-0"].state, board.workers["worker-0"].trip_s) == (
+    assert (
+        board.accepted,
+        board.workers["worker-0"].state,
+        board.workers["worker-0"].round_trip_s,
+    ) == (
         2,
         WorkerState.IN,
         0.5,

@@ -49,7 +49,7 @@ def test_render_shows_round_and_workers():
     board = a_board()
     (
         board.workers["worker-0"].state,
-        board.workers["worker-0"].trip_s,
+        board.workers["worker-0"].round_trip_s,
         board.workers["worker-0"].epochs,
     ) = WorkerState.IN, 0.41, 6.0
     board.workers["worker-2"].state, board.workers["worker-2"].note = (

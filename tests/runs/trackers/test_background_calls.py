@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from fedcore.runs.trackers import RunInfo, Trackers
-from fedcore.runs.trackers.background_calls import CALL_SECONDS, FAILURES, WAITING
+from fedcore.runs.trackers.background_calls import CALL_SECONDS, MAX_CONSECUTIVE_FAILURES, WAITING
 
 LIMIT_SECONDS = 30
 RUN = RunInfo("mnist", "r1", 0, {"rounds": 3}, run_dir=None)
@@ -104,8 +104,11 @@ def test_five_failures_in_a_row_turn_it_off_and_are_said_once(capfd):
     trackers = Trackers({"one": lambda: recorder})
     tell(trackers, rounds=20)
     said = capfd.readouterr().err
-    assert trackers.errors == {"one": FAILURES}
-    assert [method for method, _ in recorder.calls] == ["start", *["round"] * FAILURES]
+    assert trackers.errors == {"one": MAX_CONSECUTIVE_FAILURES}
+    assert [method for method, _ in recorder.calls] == [
+        "start",
+        *["round"] * MAX_CONSECUTIVE_FAILURES,
+    ]
     assert (said.count("tracker_failed"), said.count("tracker_off")) == (1, 1)
 
 
@@ -191,7 +194,7 @@ def test_one_that_blocks_keeps_nobody_and_counts_when_it_takes_too_long(gate, ca
     assert trackers.errors == {"one": 1, "two": 0}
     for number in range(2, 20):
         trackers.log_round({"round": number})
-    assert trackers.errors["one"] == FAILURES
+    assert trackers.errors["one"] == MAX_CONSECUTIVE_FAILURES
     said = capfd.readouterr().err
     assert (said.count("tracker_failed"), said.count("tracker_off")) == (1, 1)
     other.wait_for(20)
