@@ -41,7 +41,7 @@ class Evaluators:
             return set()
         return state.round.pending_tests
 
-    def begin(self) -> None:
+    def request_evaluations(self) -> None:
         """Ask all evaluators to evaluate the base of the round that has just opened."""
         workers = self._state.spec.workers
         self._pending.update(range(workers.trainers, workers.replicas))

@@ -34,11 +34,11 @@ class _Reason(NamedTuple):
     plural: str
 
 
-def _that_it(predicate: str) -> _Reason:
+def _it_or_each(predicate: str) -> _Reason:
     return _Reason(f"it {predicate}", f"each {predicate}")
 
 
-def _verbatim(text: str) -> _Reason:
+def _without_plural(text: str) -> _Reason:
     return _Reason(text, text)
 
 
@@ -49,8 +49,8 @@ def _quoted(text: str) -> _Reason:
     """
     subject, _, predicate = one_line(text).partition(" ")
     if subject == "it" and predicate:
-        return _that_it(predicate)
-    return _verbatim(text)
+        return _it_or_each(predicate)
+    return _without_plural(text)
 
 
 def find_missing(state: SharedState, dispatcher: Dispatcher) -> list[Missing]:
@@ -62,7 +62,7 @@ def find_missing(state: SharedState, dispatcher: Dispatcher) -> list[Missing]:
         return []
     workers = state.spec.workers
     site_at = sites_by_slot(state.spec)
-    awaited_steps = {} if state.exchange is None else state.exchange.describe_waiting()
+    exchange_reasons = {} if state.exchange is None else state.exchange.describe_waiting()
 
     absent: dict[_Reason, list[str]] = defaultdict(list)
     busy: dict[_Reason, list[str]] = defaultdict(list)
@@ -71,13 +71,13 @@ def find_missing(state: SharedState, dispatcher: Dispatcher) -> list[Missing]:
         if site is None:
             name = state.members.names.get(index, f"worker-{index}")
         else:
-            name = workers.display_name(index, None)
+            name = workers.display_name(index, worker=None)
 
         worker = state.members.live_at(index)
         if worker is None:
             absent[_describe_absence(state, dispatcher.sessions, index, site)].append(name)
-        elif index in awaited_steps:
-            busy[_verbatim(awaited_steps[index])].append(name)
+        elif index in exchange_reasons:
+            busy[_without_plural(exchange_reasons[index])].append(name)
         elif (work := _describe_work(state, dispatcher, worker)) is not None:
             busy[work].append(name)
 
@@ -96,7 +96,7 @@ def _describe_absence(
     """Return why no live worker has this index. The most specific source of knowledge wins."""
     if site is not None:
         if site.suspended:
-            return _verbatim("its site is suspended")
+            return _without_plural("its site is suspended")
         site_report = sessions.site_reports.get(site.name)
         if site_report is not None and site_report.reason:
             return _quoted(site_report.reason)
@@ -107,10 +107,11 @@ def _describe_absence(
 
     worker = state.members.at(index)
     if worker is not None and worker.preparing:
-        return _that_it("is loading its task and data")
+        return _it_or_each("is loading its task and data")
     if worker is not None:
-        return _that_it("has stopped responding")
-    if index in state.members.attempts:
+        return _it_or_each("has stopped responding")
+    has_registered_before = index in state.members.attempts
+    if has_registered_before:
         return _Reason("it has not reconnected", "none has reconnected")
     return _Reason("it has not connected yet", "none has connected yet")
 
@@ -119,18 +120,18 @@ def _describe_departure(departure: Departure) -> _Reason:
     if departure.detail:
         return _quoted(departure.detail)
     if departure.cause == DepartureCause.LEFT:
-        return _that_it("was stopped")
+        return _it_or_each("was stopped")
     return _quoted(departure.cause)
 
 
 def _describe_work(state: SharedState, dispatcher: Dispatcher, worker: Worker) -> _Reason | None:
     """Return what a live worker owes, or None if the job is not waiting for it."""
     if dispatcher.initialization.expects(worker, 0):
-        return _that_it("is creating the initial weights")
+        return _it_or_each("is creating the initial weights")
     if state.stage in FINAL_STAGES and dispatcher.final.is_waiting_for(worker):
         if state.stage is Stage.EVALUATING:
-            return _that_it("is evaluating the final model")
-        return _that_it("is finishing with the final model")
+            return _it_or_each("is evaluating the final model")
+        return _it_or_each("is finishing with the final model")
     if state.stage is Stage.OPEN and state.round is not None:
         return _describe_round_work(state.round, worker.index)
     return None
@@ -138,13 +139,15 @@ def _describe_work(state: SharedState, dispatcher: Dispatcher, worker: Worker) -
 
 def _describe_round_work(current: Round, index: int) -> _Reason | None:
     if index in current.pending_tests:
-        return _that_it("is still evaluating")
+        return _it_or_each("is still evaluating")
     participant = current.participants.get(index)
     if participant is None or participant.answered is Answered.ACCEPTED:
         return None
     if participant.answered is Answered.DECLINED:
         assert participant.decline is not None
-        return _that_it(f"has declined this round: {participant.decline.text}")
+        return _it_or_each(f"has declined this round: {participant.decline.text}")
     if participant.answered is Answered.EXHAUSTED:
-        return _verbatim("its update has failed twice; it is asked again at the round's deadline")
-    return _that_it("is still training")
+        return _without_plural(
+            "its update has failed twice; it is asked again at the round's deadline"
+        )
+    return _it_or_each("is still training")

@@ -68,7 +68,7 @@ class Sessions:
 
         # 1. The features and the rules of membership may turn the worker away.
         features = features_for(self._features, state, request.hello.index)
-        hello = _admit(features, request.hello)
+        hello = _screen_hello(features, request.hello)
         if isinstance(hello, msg.Fault):
             return hello
         registration = state.members.register(hello, request.session, now)
@@ -78,9 +78,9 @@ class Sessions:
 
         # 2. End the session that this worker replaces, and remove the workers whose model
         #    fingerprint has now lost the vote. If the worker was restarted after a stall, record
-        #    the stall.
+        #    the stall as a departure of its previous process.
         if registration.previous_session:
-            self._release(registration.previous_session)
+            self._release_polls(registration.previous_session)
         if worker.fingerprint:
             self._remove_outvoted(worker.fingerprint, now)
         if hello.stalled:
@@ -125,13 +125,15 @@ class Sessions:
         # Give a site that has used up its tries another one if the round cannot do without it: the
         # site may have been repaired, and the round's deadline may be days away.
         is_site = worker.index in state.spec.workers.site_slots
-        is_needed = state.round_open and state.members.live_count <= state.required
+        has_spare_workers = state.members.live_count > state.required
+        is_needed = state.round_open and not has_spare_workers
         if participant.answered is Answered.EXHAUSTED and is_site and is_needed:
             participant.ask_again()
 
         # The round does not wait for a new process, which begins the task from the start and would
         # hold up the others.
-        if has_stalled or worker.registration_kind != "reconnect":
+        is_new_process = has_stalled or worker.registration_kind != "reconnect"
+        if is_new_process:
             participant.waited_for = False
 
     def _note_live(self, worker: Worker, kind: str) -> None:
@@ -162,7 +164,7 @@ class Sessions:
 
     def remove(self, worker: Worker, departure: Departure, now: float) -> None:
         """End the session of a worker."""
-        self._release(worker.session)
+        self._release_polls(worker.session)
         self._state.members.remove(worker)
         self._note_left(worker, departure, now)
 
@@ -200,7 +202,7 @@ class Sessions:
         request = self.polls.take(worker.session, PollKind.TASK)
         if request is not None:
             self._state.answer(request.ticket, RETIRE)
-        self._release(worker.session)
+        self._release_polls(worker.session)
         self._state.record(WorkerLeft(worker=worker.name, reason=RETIRED))
 
     def next_timeout(self) -> float | None:
@@ -222,11 +224,12 @@ class Sessions:
         """Mark the workers that have been silent for too long as lost."""
         state = self._state
         while (timeout := self.next_timeout()) is not None and timeout <= now:
+            # `next_timeout` has left the entry of a live worker at the top of the heap.
             _, session = heapq.heappop(self._timeouts)
             worker = state.members.find(session)
             assert isinstance(worker, Worker)
             state.members.lose(worker)
-            self._release(session)
+            self._release_polls(session)
             self.lost_at[worker.index] = now
             if state.open_round is not None:
                 state.open_round.lost += 1
@@ -238,7 +241,7 @@ class Sessions:
                 )
             )
 
-    def _release(self, session: str) -> None:
+    def _release_polls(self, session: str) -> None:
         """Answer the long polls of a session that ends."""
         self._state.trips.take_superseded(session)
         request = self.polls.take(session, PollKind.TASK)
@@ -249,7 +252,7 @@ class Sessions:
             self._state.answer(heartbeat.ticket, SUPERSEDED)
 
 
-def _admit(features: Sequence[Feature], hello: Hello) -> Hello | msg.Fault:
+def _screen_hello(features: Sequence[Feature], hello: Hello) -> Hello | msg.Fault:
     """Pass a registration through all features, and return it, or the fault that turns it away."""
     faults = []
     for feature in features:

@@ -137,7 +137,7 @@ class SharedState:
         resumed."""
         self.recent: list[dict[str, Any]] = []  # fields of the latest round_closed events
         self.members = Members(spec.workers.replicas, evaluators=spec.workers.evaluators)
-        self.given_up: dict[int, msg.GiveUpWorker] = {}
+        self.given_up: dict[int, msg.GiveUpWorker] = {}  # failed permanently, by index
         self.evictions: list[tuple[Worker, str]] = []
         """Workers to remove after the current registration, with the reasons. They have to register
         again."""
@@ -155,7 +155,7 @@ class SharedState:
         reached."""
         self.undelivered: tuple[str, ...] = ()
         """Names of the sites that were offline when the final model was delivered."""
-        self.pending_end: EndRequest | None = None
+        self.pending_end: EndRequest | None = None  # requested by `stop`
         self.end: msg.JobEnd | None = None
         self.changed = False
         """Set this when workers may have new tasks or obsolete ones. The dispatcher then answers

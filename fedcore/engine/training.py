@@ -97,7 +97,7 @@ class TrainingRounds:
         current = Round(model.version + 1, model.base, now, evaluate_base=evaluate)
         state.round = current
         if evaluate:
-            self._evaluators.begin()
+            self._evaluators.request_evaluations()
 
         sampled = self._protocol.sample(current, now)
         # The cohort summarizes the speeds of the sampled workers, for assigning their epochs.
@@ -174,7 +174,7 @@ class TrainingRounds:
         assert state.model is not None
         evaluate = current.evaluate_base and TaskKind.EVALUATE in worker.kinds
         participant.sent_at = now
-        participant.done = 0.0
+        participant.done = 0.0  # the fraction of the task
         self._unresponsive.discard(worker.index)
         self._set_grace(worker, participant)
         state.trips.start(worker, current.number, now)
@@ -196,6 +196,8 @@ class TrainingRounds:
             ),
             seed=task_seed(state.spec.seed, worker.index, current.number),
             evaluate=evaluate,
+            # The last round that included this worker's update. Without an entry, the worker is to
+            # assume that all its earlier updates were included.
             counted=state.counted.get(worker.index, state.model.version),
         )
 
@@ -236,6 +238,7 @@ class TrainingRounds:
         if current is None or not current.is_for(round_number, base):
             return Result.STALE
 
+        # The round protocol may decide by its own rules. None leaves it to the rules below.
         verdict = self._protocol.judge(worker, kind)
         if verdict is not None:
             return verdict
@@ -351,7 +354,7 @@ class TrainingRounds:
                 self._abandon(ending, now)
                 return None
 
-        outcome = self._collect(now)
+        outcome = self._decide_outcome(now)
         if outcome is None:
             return None
         next_step = self._protocol.conclude(self._round, outcome)
@@ -374,7 +377,7 @@ class TrainingRounds:
         self._state.record(self._summarize(Outcome.ABORTED, stragglers=0, now=now))
         self._state.enter(Stage.BETWEEN)
 
-    def _collect(self, now: float) -> Outcome | None:
+    def _decide_outcome(self, now: float) -> Outcome | None:
         """Return the round's outcome, or None while it needs more updates."""
         state = self._state
         current = self._round
@@ -392,8 +395,8 @@ class TrainingRounds:
             current.quorum_at = None
             current.grace_at = None
 
-        # A missed deadline does not end the round. Participants that have failed in the round may
-        # try again.
+        # A missed deadline does not end the round: `miss_deadline` sets the next one. Participants
+        # that have failed in the round may try again.
         if state.is_overdue(now):
             current.deadlines_missed += 1
             state.miss_deadline(current.number, usable, now)
@@ -424,6 +427,7 @@ class TrainingRounds:
             waited = now - (current.first_accepted_at or now)
             state.record(QuorumReached(round=current.number, wait_s=rounded(waited)))
         grace = grace_seconds(state.spec.quorum, current.quorum_at - current.opened_at)
+        # `grace_at` is when the grace period ends, at the latest at the round's deadline.
         current.grace_at = min(current.quorum_at + grace, state.deadline or now)
 
         # Workers that cannot be given less work get a long grace, which lasts until the round's
@@ -433,7 +437,10 @@ class TrainingRounds:
         outcome = closing_outcome(
             current, state.members.live(), now, allows_long_grace=allows_long_grace
         )
-        if outcome is None or now < self._evaluators.awaited_until:
+        if outcome is None:
+            return None
+        is_waiting_for_evaluators = now < self._evaluators.awaited_until
+        if is_waiting_for_evaluators:
             return None
 
         # Mark the workers that have not answered by the deadline as unresponsive, so that a hung
@@ -450,10 +457,11 @@ class TrainingRounds:
         current = self._round
 
         # 1. Pool the evaluations of the model from which the round started. That sets
-        #    `early_success` if training should have stopped at that model.
-        evaluations = self._evaluate_base()
+        #    `early_success` if training should have stopped at that model. The round is then
+        #    not needed.
+        evaluation_events = self._evaluate_base()
         if state.early_success is not None:
-            state.effects += evaluations
+            state.effects += evaluation_events
             self._abort(now)
             return
 
@@ -475,7 +483,7 @@ class TrainingRounds:
             if participant.answered is not Answered.ACCEPTED
         ]
         round_closed = self._summarize(conclusion.outcome, len(stragglers), now)
-        self._closing_events = [*evaluations, round_closed]
+        self._closing_events = [*evaluation_events, round_closed]
         state.closed = current
 
         # 4. Save the events with the model, so that a crash cannot keep one without the other.

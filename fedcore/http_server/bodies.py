@@ -127,11 +127,10 @@ class RequestBody:
         try:
             async with asyncio.timeout(self._budget.seconds):
                 chunk, _ = await self._request.content.readchunk()
-        except (OSError, RuntimeError) as error:
+        except (OSError, RuntimeError) as error:  # OSError includes TimeoutError
             # aiohttp raises RuntimeError if the connection closed before the route began.
-            # The "salvaged" bytes are those that had arrived unread when the connection was lost.
             if self._connection.is_lost:
-                return self._connection.take_salvaged()
+                return self._connection.take_unread_at_close()
             if isinstance(error, TimeoutError):
                 self._connection.report_refusal("stalled")
                 raise StalledError(
@@ -139,7 +138,7 @@ class RequestBody:
                 ) from None
             raise
         self._budget.spend(clock() - began)
-        return chunk or self._connection.take_salvaged()
+        return chunk or self._connection.take_unread_at_close()
 
 
 async def write_body(response: web.StreamResponse, data: bytes | memoryview) -> None:

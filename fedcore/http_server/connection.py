@@ -138,6 +138,8 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
             loop=asyncio.get_running_loop(),
             access_log=None,  # type: ignore[arg-type]  # it would hold the console's secret
             auto_decompress=False,
+            # Reading stops at `head_bytes`, so aiohttp notices a field that is too long only if its
+            # own limit is lower.
             max_field_size=limits.head_bytes - 1024,
             lingering_time=limits.linger_seconds,
         )
@@ -162,11 +164,13 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         # Reading.
         self._readable_bytes = limits.head_bytes
         """How much more may be read from the client."""
-        self._salvaged = b""
+        self._unread_at_close = b""
 
         # The tasks to cancel if the client disconnects.
         self._aiohttp_task: asyncio.Task[None] | None = None
+        """The task in which aiohttp reads the requests of this connection."""
         self._watched_task: asyncio.Task[Any] | None = None
+        """The task of a route, while it is in the context `watched`."""
 
     # -- for routes --------------------------------------------------------------------------------
 
@@ -216,10 +220,10 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         if was_paused and self.transport is not None:
             self.transport.resume_reading()
 
-    def take_salvaged(self) -> bytes:
+    def take_unread_at_close(self) -> bytes:
         """Return, once, the bytes of a body that were still unread when the connection closed."""
-        salvaged = self._salvaged
-        self._salvaged = b""
+        salvaged = self._unread_at_close
+        self._unread_at_close = b""
         return salvaged
 
     def shut_down(self) -> None:
@@ -246,7 +250,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
                 self._is_arriving = True
                 if first_byte != _TLS_HANDSHAKE:
                     self.lacks_tls = True
-                    tls = None
+                    tls = None  # go on in plain text, to send the refusal
             await self._loop.connect_accepted_socket(lambda: self, self._socket, ssl=tls)
             await self._lost.wait()
         except ssl.SSLError:
@@ -420,7 +424,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         """
         with suppress(RuntimeError):  # the route is waiting for data, so there is none
             while chunk := request.content.read_nowait():
-                self._salvaged += chunk
+                self._unread_at_close += chunk
 
     def _stop_lingering(self) -> None:
         """End aiohttp's task, which would go on waiting for the rest of a refused body."""

@@ -95,7 +95,8 @@ class HttpServer:
         self._is_accepting = False
         self._connections: dict[ClientConnection, asyncio.Task[None]] = {}
         self._strangers: Strangers[ClientConnection] = Strangers(self._limits.anonymous_bytes)
-        self._requests: set[asyncio.Task[Any]] = set()
+        """The connections whose clients have not authenticated."""
+        self._request_tasks: set[asyncio.Task[Any]] = set()
 
         application = web.Application(middlewares=[self._handle_request, *middlewares])
         application.on_response_prepare.append(self._finish_headers)
@@ -146,8 +147,8 @@ class HttpServer:
         for connection in self._connections:
             connection.abort()
         await asyncio.gather(*self._connections.values(), return_exceptions=True)
-        while self._requests:
-            _, stuck = await asyncio.wait(self._requests, timeout=_CLEAN_UP_SECONDS)
+        while self._request_tasks:
+            _, stuck = await asyncio.wait(self._request_tasks, timeout=_CLEAN_UP_SECONDS)
             for task in stuck:
                 task.cancel("the server is closing")
         await self._runner.cleanup()
@@ -229,8 +230,8 @@ class HttpServer:
         connection.begin_request(request)
         task = asyncio.current_task()
         assert task is not None
-        self._requests.add(task)
-        task.add_done_callback(self._requests.discard)
+        self._request_tasks.add(task)
+        task.add_done_callback(self._request_tasks.discard)
         try:
             _check_framing(request)
             return await handler(request)

@@ -84,6 +84,7 @@ def paired_difference(first: Statistic, second: Statistic) -> Uncertainty:
     ----------
     Efron and Tibshirani, An Introduction to the Bootstrap, 1993, chapter 13.
     """
+    # Resampling assumes independent samples, and those of the same person are not independent.
     if first.dependent or second.dependent:
         return NoInterval.DEPENDENT
     if not (first.terms and second.terms):
@@ -99,18 +100,20 @@ def paired_difference(first: Statistic, second: Statistic) -> Uncertainty:
     if samples < MIN_SAMPLES:
         return NoInterval.TOO_FEW
 
-    # Draw the samples with replacement, and evaluate both models on the same draws.
-    first_value = _make_resampler(first, first_terms)
-    second_value = _make_resampler(second, second_terms)
+    # Draw the samples with replacement, and evaluate both models on the same draws. `draws` says
+    # how often each sample is drawn.
+    evaluate_first = _make_resampler(first, first_terms)
+    evaluate_second = _make_resampler(second, second_terms)
     generator = np.random.default_rng(0)
     differences = np.empty(RESAMPLES)
     for resample in range(RESAMPLES):
         draws = np.bincount(generator.integers(samples, size=samples), minlength=samples)
-        differences[resample] = first_value(draws) - second_value(draws)
+        differences[resample] = evaluate_first(draws) - evaluate_second(draws)
 
     if np.isnan(differences).sum() > _MAX_UNDEFINED:
         return NoInterval.TOO_FEW
     low, high = np.nanquantile(differences, [0.025, 0.975]).tolist()
+    # An interval without width would claim a certainty that the samples cannot give.
     if low < high:
         return ConfidenceInterval(low=low, high=high, method="paired bootstrap")
     return NoInterval.TOO_FEW
@@ -125,7 +128,11 @@ def _join_batches(batches: tuple[SampleTerms, ...]) -> SampleTerms:
 
 
 def _make_resampler(statistic: Statistic, terms: SampleTerms) -> Resampler:
-    """Return the metric as a function of how often each sample is drawn."""
+    """Return the metric as a function of how often each sample is drawn.
+
+    ``terms`` has arrays of shape (samples, k): sample i adds ``values[i, j]`` to the statistic's
+    entry ``indexes[i, j]``. The draws have the shape (samples,).
+    """
     # A mean needs no new statistic: the first column of the terms holds each sample's value.
     if statistic.kind in MEANS:
         return lambda draws: float(draws @ terms.values[:, 0]) / len(draws)
@@ -135,7 +142,8 @@ def _make_resampler(statistic: Statistic, terms: SampleTerms) -> Resampler:
         if shortcut is not None:
             return shortcut
 
-    # For all others, add up the drawn terms to a new statistic.
+    # For all others, add up the drawn terms to a new statistic. `indexes` lists the entries that
+    # occur, and `positions` has the place of each term in that list.
     indexes, positions = np.unique(terms.indexes.ravel(), return_inverse=True)
 
     def resampled_value(draws: NDArray[np.intp]) -> float:
@@ -143,6 +151,7 @@ def _make_resampler(statistic: Statistic, terms: SampleTerms) -> Resampler:
         sums = np.bincount(positions, weights=drawn_terms.ravel())
         nonzero = sums.nonzero()
         if kind.is_real:
+            # Real entries are stored in fixed point, with the scale `ONE`.
             values = [int(number * ONE) for number in sums[nonzero].tolist()]
         else:
             values = sums[nonzero].astype(int).tolist()

@@ -70,6 +70,7 @@ def calibration(
         return FAILED
 
     # Compare the probability of one class per sample with whether that class is the true one.
+    # `logits` has the shape (samples, classes), or only the column of class 1 if there are two.
     is_binary = logits.shape[1] == 1
     judged_class = 1 if is_binary else logits.argmax(1)
     is_positive = labels == judged_class
@@ -78,7 +79,7 @@ def calibration(
     # such as 0.3 into the next bin.
     if from_logits:
         probabilities = sigmoid(logits.max(1))
-    elif scores.ndim == 1:
+    elif scores.ndim == 1:  # only the probability of class 1 was given
         probabilities = scores.astype(np.float64)
     elif is_binary:
         probabilities = scores[:, 1].astype(np.float64)

@@ -295,6 +295,7 @@ def _count_by_class(
     indexes = np.concatenate([tp_index[~is_wrong], fp_index[is_wrong], fn_index[is_wrong]])
 
     def sample_terms() -> tuple[ArrayLike, ArrayLike]:
+        """Return each sample's three entries, and whether it adds 1 to them; both (samples, 3)."""
         return (
             np.column_stack([tp_index, fp_index, fn_index]),
             np.column_stack([~is_wrong, is_wrong, is_wrong]),

@@ -85,8 +85,9 @@ def _plan_merging(statistic: Statistic, bins: int) -> _Merging:
         starts = list(range(0, CALIBRATION_BINS, width))
         return _Merging(entries_per_bin=SUMS_PER_BIN, fine_bins=CALIBRATION_BINS, starts=starts)
 
-    # The other histograms count logits. Of these, only those of the AUC and the average precision
-    # have classes. Each of their bins has two entries: its negatives and its positives.
+    # The other histograms count logits. A ranking histogram (for the AUC or the average precision)
+    # is the only one that states a number of classes. Each of its bins has two entries: the
+    # negatives and the positives.
     edges = recalibration.coarse_edges(bins)
     is_ranking_histogram = statistic.classes > 0
     if is_ranking_histogram:

@@ -74,8 +74,8 @@ def _flatten_predictions(truth: NDArray[Any], predicted: NDArray[Any]) -> NDArra
 
     # One prediction for each label.
     if scores.shape == label_shape:
-        is_matrix = truth.ndim == len(label_shape) == 2
-        if is_matrix and scores.dtype.kind == "f":
+        has_several_columns = truth.ndim == 2 and len(label_shape) == 2
+        if has_several_columns and scores.dtype.kind == "f":
             raise MetricInputError(
                 f"targets of shape {label_shape} are one-hot or multilabel; pass class labels, or "
                 "one column at a time"

@@ -123,24 +123,24 @@ class ClientMetrics(NamedTuple):
     def pool(self) -> PooledMetrics:
         """Turn each statistic into a value. Other metrics keep their means."""
         texts = self.statistics or {}
-        pooled = {}
+        from_statistics = {}
         details = {}
-        resolution = {}
+        error_bounds = {}
         for name, text in texts.items():
             statistic = Statistic.from_text(text)
             value = statistic.value()
             if value is not None:
-                pooled[name] = value
+                from_statistics[name] = value
                 compute_error_bound = KINDS[statistic.kind].resolution
                 if compute_error_bound is not None:
-                    resolution[name] = compute_error_bound(statistic.entries, statistic.classes)
+                    error_bounds[name] = compute_error_bound(statistic.entries, statistic.classes)
             detail = statistic.detail()
             if detail is not None:
                 details[name] = detail
 
         means = {name: value for name, value in self.metrics.items() if name not in texts}
-        values = dict(sorted((means | pooled).items()))
-        return PooledMetrics(values, sorted(pooled), details, resolution)
+        values = dict(sorted((means | from_statistics).items()))
+        return PooledMetrics(values, sorted(from_statistics), details, error_bounds)
 
 
 class PooledMetrics(NamedTuple):

@@ -232,20 +232,22 @@ def _curve(kind: str, entries: Entries, classes: int) -> dict[str, Any] | None:
     histogram = _read_histograms(entries, classes)[0]
     if classes > 2 or not histogram.has_both_labels:
         return None
+    # The highest scores come first, so these sums count the samples down to each bin.
     false_positives = np.cumsum(histogram.negatives)
     true_positives = np.cumsum(histogram.positives)
     fpr = false_positives / false_positives[-1]
     tpr = true_positives / true_positives[-1]
 
     # Choose thresholds that are evenly spaced along the ROC curve, where fpr + tpr rises to 2.
-    thresholds = np.unique(np.searchsorted(fpr + tpr, np.linspace(0, 2, _CURVE_POINTS)))
+    # Each is given by the index of the last bin that counts as positive.
+    last_bins = np.unique(np.searchsorted(fpr + tpr, np.linspace(0, 2, _CURVE_POINTS)))
     if kind == "roc":
-        x = np.append(0, fpr[thresholds])
-        y = np.append(0, tpr[thresholds])
+        x = np.append(0, fpr[last_bins])
+        y = np.append(0, tpr[last_bins])
     else:
         precisions = true_positives / (true_positives + false_positives)
-        x = tpr[thresholds]
-        y = precisions[thresholds]
+        x = tpr[last_bins]
+        y = precisions[last_bins]
     return {"kind": kind, "x": x.round(4).tolist(), "y": y.round(4).tolist()}
 
 
@@ -338,7 +340,8 @@ def _precision_area(histogram: _Histogram) -> float:
 
 def _precision_area_resolution(histogram: _Histogram) -> float:
     """Bound the error of the average precision that the unknown order within bins causes."""
-    # Only bins with positives add to the average precision.
+    # The arrays have an element for each bin, highest scores first. Only bins with positives add to
+    # the average precision.
     has_positives = histogram.positives > 0
     positives = histogram.positives[has_positives]
     negatives = histogram.negatives[has_positives]

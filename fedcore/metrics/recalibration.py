@@ -80,9 +80,11 @@ def recalibrate(sums: NDArray[np.float64], *, estimate_slope: bool) -> Recalibra
     `ValueError` if there is no finite estimate, or if the bins are too wide to determine it.
     """
     moments = sums[:POSITIVES].reshape(BINS, MOMENTS)
+    label_sums = sums[POSITIVES:]  # the number of positives, and the sum of their logits
     is_occupied = moments[:, 0] > 0
+    # For each occupied bin: the number of its logits, their sum, and the sum of their squares.
     counts, totals, squares = moments[is_occupied].T
-    if not 0 < sums[POSITIVES] < counts.sum():
+    if not 0 < label_sums[0] < counts.sum():
         raise ArithmeticError("only one class")
     means = totals / counts
     spreads = np.sqrt(np.maximum(squares / counts - means**2, 0))
@@ -92,7 +94,7 @@ def recalibrate(sums: NDArray[np.float64], *, estimate_slope: bool) -> Recalibra
         skew = np.sqrt(upper_share / (1 - upper_share))
         logits = np.append(means - spreads * skew, means + spreads / skew)
         weights = np.append(counts * (1 - upper_share), counts * upper_share)
-        return _fit(logits, weights, sums[POSITIVES:], estimate_slope=estimate_slope)
+        return _fit(logits, weights, label_sums, estimate_slope=estimate_slope)
 
     # The distribution within the bins is unknown. Assume that it is symmetric, and see how much the
     # estimate moves if it is skewed outwards. Skew one tail at a time, since errors can cancel.
@@ -116,7 +118,8 @@ def _fit(
 ) -> Recalibration:
     """Maximize the likelihood by Newton's method, and return the slope or else the intercept.
 
-    ``label_sums`` are the number of positives and the sum of their logits.
+    ``logits`` and ``weights`` have the shape (points,), and a weight is the number of samples at a
+    point. ``label_sums`` are the number of positives and the sum of their logits.
     """
     if estimate_slope and np.ptp(logits) < _MIN_LOGIT_RANGE:
         raise ArithmeticError("the logits hardly vary")
@@ -137,7 +140,8 @@ def _fit(
         # 1. The Newton step.
         risks = sigmoid(design @ coefficients + offset)
         variances = weights * risks * (1 - risks)
-        covariance = np.linalg.inv(design.T * variances @ design)
+        information = (design.T * variances) @ design  # of shape (parameters, parameters)
+        covariance = np.linalg.inv(information)
         gradient = observed - design.T @ (weights * risks)
         step = covariance @ gradient
 

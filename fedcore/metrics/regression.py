@@ -109,7 +109,8 @@ def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
         return FAILED
 
     def sample_terms() -> tuple[ArrayLike, ArrayLike]:
-        # The value needs only the first four sums.
+        # The value needs only the entries 0 to 3 of `_R2Sums`. Each sample has a row with what it
+        # adds to them: the squared errors, the samples, the targets and the squared targets.
         return range(4), np.column_stack([errors**2, np.ones_like(truth), truth, truth**2])
 
     return with_terms(from_numbers("r2", *sums), sample_terms, truth)

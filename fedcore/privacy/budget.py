@@ -130,9 +130,9 @@ class PrivacyBudget:
         self._records = samples
         self._patients = patients
         self.samples = public_count(samples, patients)
-        """The sample count that the worker reports. The sampling rate and the noise are derived
-        from it, not from the exact count."""
-        # Use the published count, because epsilon reveals the sampling rate.
+        """The number of records or patients, rounded down so that it can be published."""
+        # The site may round that number further. Derive the sampling rate from the result, not from
+        # the exact count, because epsilon reveals the sampling rate.
         reported = rounded(self.samples)
         self._batch_size = min(batch_size, reported, _MAX_BATCH_SIZE)
         self._sampling_rate = self._batch_size / reported
@@ -148,7 +148,7 @@ class PrivacyBudget:
         # Choose the noise with which the rest of the budget lasts for all rounds. `slots` is the
         # number of the job's workers that share this ledger.
         steps = options.slots * plan.rounds * self._count_steps(plan.epochs)
-        reserve = self._remaining_reserve([])
+        reserve = self._remaining_reserve(charges=[])
         self._noise = calibrate_noise(self._sampling_rate, steps, plan.epsilon, plan.delta, reserve)
 
         with open_ledger(self._path) as ledger:
@@ -179,7 +179,7 @@ class PrivacyBudget:
             steps=steps,
         )
         with open_ledger(self._path) as ledger:
-            if not self._try_to_spend(ledger.charges, entry):
+            if not self._approve_charge(ledger.charges, entry):
                 return None
             ledger.charge(entry)
         return PrivateSteps(
@@ -223,6 +223,8 @@ class PrivacyBudget:
             if rounds < 1:
                 return _recall_metrics(evaluations, version, model)
 
+            # `_metrics_noise` would spend the whole reserve. This evaluation may spend the share
+            # rounds / (slots * plan.rounds) of it, and the cost goes with 1 / noise^2.
             noise = self._metrics_noise * math.sqrt(self._options.slots * plan.rounds / rounds)
             bounds = {metric.name: (metric.min, metric.max) for metric in plan.metrics}
             metrics = noisy_metrics(values, patients, bounds, noise)
@@ -234,7 +236,7 @@ class PrivacyBudget:
                 model=model,
                 metrics=metrics,
             )
-            if not self._try_to_spend(ledger.charges, entry):
+            if not self._approve_charge(ledger.charges, entry):
                 return {}
             ledger.charge(entry)
         self._warn_of_missing(values, metrics)
@@ -273,10 +275,10 @@ class PrivacyBudget:
             **more,
         )
 
-    def _try_to_spend(self, charges: list[Charge], entry: Charge) -> bool:
+    def _approve_charge(self, charges: list[Charge], entry: Charge) -> bool:
         """Return whether one more charge fits into the job's budget and the ceiling.
 
-        If so, count it in `epsilon`.
+        If so, count it in `epsilon`. The caller has to write it to the ledger.
         """
         charges = [*charges, entry]
         job_epsilon = self._charged_to_job(charges)

@@ -48,7 +48,7 @@ A sum of n terms is off by less than n^2 * 2^-53 clipping norms, so this covers 
 of a million terms each. That leaves another 2^-14 clipping norms for each sum, which ghost clipping
 uses for terms that cancel within a gradient.
 """
-_WIDTH = 0.875
+_MAX_V = 0.875
 """Half the width of the rectangle that the sampler draws from. It must be at least sqrt(2 / e) =
 0.858."""
 _BLOCK = 8192
@@ -184,12 +184,13 @@ def rounded_gaussian(
 
 def _try_candidates(candidates: int, scale: float, source: RandomBytes) -> NDArray[np.float64]:
     """Draw pairs (u, v), and return ``round(scale * v / u)`` for those that are accepted."""
-    # 1. Draw the first 53 bits of u in (0, 1), and of v in (-0.875, 0.875) with its sign.
+    # 1. Draw the first 53 bits of u in (0, 1), and of v in (-0.875, 0.875) with its sign. Each has
+    # a signed 64-bit word: u takes the low bits, and v the high bits, which include the sign.
     words = np.frombuffer(source(16 * candidates), "<i8").reshape(2, candidates)
     u_bits = words[0] & (2**53 - 1)
     v_bits = words[1] >> 11
     u = np.maximum(u_bits * 2.0**-53, 2.0**-53)
-    z = v_bits * (_WIDTH * 2.0**-52) / u
+    z = v_bits * (_MAX_V * 2.0**-52) / u
 
     # 2. In floating point, test whether z^2 <= -4 ln u, and round.
     excess = z * z + 4 * np.log(u)
@@ -228,9 +229,10 @@ def _resolve(u_bits: int, v_bits: int, scale: float, source: RandomBytes) -> int
         if not u_bits:
             continue  # v / u is still unbounded
 
-        # 2. Compute z = v / u at its corners, where z has its extremes.
+        # 2. Compute z = v / u at its corners, where z has its extremes. The range of v is
+        # 2 * _MAX_V times as wide as that of u, and both have the same number of bits.
         corners = [
-            Fraction(2 * _WIDTH) * Fraction(v, u)
+            Fraction(2 * _MAX_V) * Fraction(v, u)
             for v, u in itertools.product((v_bits, v_bits + 1), (u_bits, u_bits + 1))
         ]
         squares = [z * z for z in corners]
@@ -239,6 +241,7 @@ def _resolve(u_bits: int, v_bits: int, scale: float, source: RandomBytes) -> int
         # this many digits, its error is far below the width of u's interval.
         context = decimal.Context(prec=bits // 3 + 10)
         limit = -4 * Fraction(context.ln(context.divide(u_bits, 2**bits)))
+        # -4 ln u varies by at most 4 / u_bits over the interval. Twice that also covers the error.
         margin = Fraction(8, u_bits)
 
         # 4. Reject if all points fail the test. Accept if all pass it and round to one integer.

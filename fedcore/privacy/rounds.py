@@ -72,20 +72,23 @@ class PrivateRounds(Feature):
         state = self.state
         trainers = state.spec.workers.trainers
         declines = current.declined_for(DeclineCause.BUDGET_SPENT)
-        spent = {index for index in declines if index < trainers}
-        if not spent:
+        # The workers from the index `trainers` on only evaluate, so they are no part of a quorum.
+        without_budget = {index for index in declines if index < trainers}
+        if not without_budget:
             return None
-        with_budget = set(range(trainers)) - spent - self._find_lost_for_good(current)
+        with_budget = set(range(trainers)) - without_budget - self._find_lost_for_good(current)
         if self._protocol.count_usable(with_budget) >= state.required:
             return None
 
-        names = first_names([state.members.names[index] for index in sorted(spent)], _MAX_NAMES)
+        names = first_names(
+            [state.members.names[index] for index in sorted(without_budget)], _MAX_NAMES
+        )
         message = (
             f"round {current.number} would exceed the privacy budget of {names}, and needs "
             f"{state.required} of {count(trainers, 'worker')}"
         )
         # If the budget went into repeating this round, the real cause is what made it fail.
-        failure = state.failures.repeated_by(spent)
+        failure = state.failures.repeated_by(without_budget)
         if failure is not None:
             cause = failure.describe(state.failures.count_workers(failure), trainers)
             return EndRequest(failure.reason, f"{cause}; {message}")

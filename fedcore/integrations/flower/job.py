@@ -237,17 +237,17 @@ def _derive_fields(settings: ServerSettings, nodes: int) -> dict[str, Any]:
     Colons separate the parts of a path, because the names of parameters have dots.
     """
     is_stock = settings.is_stock
-    # Any other strategy selects the nodes itself, and may ask all of them.
-    train, evaluate = settings.sample_sizes(nodes) if is_stock else (nodes, nodes)
+    # A strategy other than stock FedAvg selects the nodes itself, and may ask all of them.
+    train_size, evaluate_size = settings.sample_sizes(nodes) if is_stock else (nodes, nodes)
     strategy_class = "StockFedAvg" if is_stock else "AnyStrategy"
-    rounds_per_app_round = 2 if evaluate else 1  # an evaluation is a round of its own
+    rounds_per_app_round = 2 if evaluate_size else 1  # an evaluation is a round of its own
     round_timeout = min(settings.timeout_seconds or _WEEK_SECONDS, _WEEK_SECONDS)
     fields = {
         "task:entrypoint": "fedcore.integrations.flower.task:client_app",
         "task:disclosure": "aggregate" if is_stock else "detailed",
         "strategy:entrypoint": f"fedcore.integrations.flower.strategy:{strategy_class}",
         "strategy:parameters:settings": settings.summarize(nodes, needs_each_reply=not is_stock),
-        "strategy:methods": ["train", "evaluate"] if evaluate else ["train"],
+        "strategy:methods": ["train", "evaluate"] if evaluate_size else ["train"],
         "strategy:timeoutSeconds": _WEEK_SECONDS,  # Flower does not limit the time of a ServerApp
         "rounds": settings.rounds * rounds_per_app_round,
         "workers:replicas": nodes,
@@ -257,8 +257,8 @@ def _derive_fields(settings: ServerSettings, nodes: int) -> dict[str, Any]:
     }
     # These task parameters tell the nodes what the strategy expects of them: how many evaluate,
     # whether a node provides the initial arrays, and which metric weights a reply.
-    if 0 < evaluate < nodes:
-        fields[f"task:parameters:{EVALUATING_NODES}"] = str(evaluate)
+    if 0 < evaluate_size < nodes:
+        fields[f"task:parameters:{EVALUATING_NODES}"] = str(evaluate_size)
     if settings.node_initializes:
         fields[f"task:parameters:{INITIAL_ARRAYS}"] = "node"
     if settings.weight_key is not None and settings.weight_key not in DEFAULT_WEIGHT_KEYS:
@@ -266,8 +266,8 @@ def _derive_fields(settings: ServerSettings, nodes: int) -> dict[str, Any]:
     if not is_stock:
         # The app weights the updates itself, so no count is out of proportion.
         fields["workers:maxSamples"] = MAX_SAMPLES
-    if train < nodes:
-        fields["quorum:workersPerRound"] = train
+    if train_size < nodes:
+        fields["quorum:workersPerRound"] = train_size
     return fields
 
 
@@ -287,7 +287,8 @@ def _print_notes(
         )
     if settings.metrics_functions and (simulated or _is_secure(spec)):
         _note(settings.hidden_replies_note)
-    if spec["rounds"] > settings.rounds:
+    has_more_rounds_than_app = spec["rounds"] > settings.rounds
+    if has_more_rounds_than_app:
         _note(
             "evaluation by the nodes is a round of its own, so the app's "
             f"{count(settings.rounds, 'round takes', 'rounds take')} up to {spec['rounds']}"

@@ -165,7 +165,8 @@ class FlowerNode:
                 metrics = numeric_metrics(_metrics(reply.content))
         framed = frame_reply(encode_packed(answers, packer.blobs))
 
-        # The strategy reads the replies itself. The samples and the loss are only for the report.
+        # The strategy reads the replies itself. The samples and the loss are only for the report,
+        # and come from the last reply that is not an error.
         samples = metrics.get("num-examples", metrics.get("num_examples", 1))
         if not 1 <= samples <= MAX_SAMPLES:
             samples = 1

@@ -44,14 +44,16 @@ def to_weights(record: ArrayRecord) -> Weights:
     weights = {}
     for name, array in record.items():
         if array.data:
-            decoded = _decode(array)
+            decoded = _from_flower_array(array)
             weights[name] = _as_bytes(array.data) if decoded is None else decoded
     return weights
 
 
 def to_record(weights: Weights) -> ArrayRecord:
     """Return a record with these arrays, of any shape and dtype."""
-    return ArrayRecord({name: _encode(np.asarray(array)) for name, array in weights.items()})
+    return ArrayRecord(
+        {name: _to_flower_array(np.asarray(array)) for name, array in weights.items()}
+    )
 
 
 # Flower keeps an array in numpy's file format. For a small model, writing and parsing its header
@@ -67,17 +69,17 @@ def _header(dtype: str, shape: tuple[int, ...]) -> bytes:
     return header.getvalue()
 
 
-def _encode(array: NDArray[Any]) -> Array:
+def _to_flower_array(array: NDArray[Any]) -> Array:
     dtype = array.dtype.name
     data = _header(dtype, array.shape) + array.tobytes()
     return Array(dtype, array.shape, _NUMPY, data)
 
 
-def _decode(array: Array) -> NDArray[Any] | None:
+def _from_flower_array(array: Array) -> NDArray[Any] | None:
     """Return Flower's array as numpy's, or None if it is not an array of numbers."""
     with suppress(TypeError, ValueError, EOFError):
-        # If the data has the header that `_encode` writes, view it without a copy. Otherwise, let
-        # Flower decode it.
+        # If the data has the header that `_to_flower_array` writes, view it without a copy.
+        # Otherwise, let Flower decode it.
         if array.stype == _NUMPY and array.dtype in _DTYPES:
             header = _header(array.dtype, array.shape)
             if array.data.startswith(header):
@@ -115,7 +117,7 @@ class RecordPacker:
         self._references: dict[bytes, dict[str, str]] = {}
         """What stands for the data that the receiver has or will get."""
         for name, array in (model or {}).items():
-            if _decode(array) is not None:
+            if _from_flower_array(array) is not None:
                 self._references[array.data] = {"model": name}
 
     def pack(self, content: RecordDict, *, by_name: bool = False) -> list[Any]:
@@ -165,13 +167,14 @@ def unpack_records(packed: list[Any], blobs: Weights, model: Weights) -> RecordD
         if not isinstance(value, dict):
             return value
         if "array" in value:
-            return _encode(model[value["array"]])
+            return _to_flower_array(model[value["array"]])
         if "data" in value:
             data = unpack(value["data"])
             return Array(value["dtype"], tuple(value["shape"]), value["stype"], data)
         if "blob" in value:
             return blobs[value["blob"]].tobytes()
-        return _encode(model[value["model"]]).data
+        # The remaining form is {"model": NAME}: only the bytes of an array of the model.
+        return _to_flower_array(model[value["model"]]).data
 
     records = {}
     for name, kind, values in packed:

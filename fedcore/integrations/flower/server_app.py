@@ -239,7 +239,8 @@ class ServerRun:
         # Read the arguments by name, however the app has passed them.
         call = inspect.signature(start).bind(strategy, *arguments, **keywords)
         call.apply_defaults()
-        by_name = call.arguments | call.kwargs  # an overriding method may take ``**kwargs``
+        # If an overriding method takes ``**kwargs``, only `call.kwargs` has those by their names.
+        by_name = call.arguments | call.kwargs
         if not isinstance(by_name.get("num_rounds"), int):
             self.refuse(f"{type(strategy).__name__}.start() needs the argument num_rounds")
         self.announce(strategy, by_name["num_rounds"], by_name.get("timeout"))
@@ -254,7 +255,7 @@ class ServerRun:
         try:
             result = start(*call.args, **call.kwargs)
         finally:
-            del strategy.aggregate_evaluate  # the method of its class applies again
+            del strategy.aggregate_evaluate  # remove the wrapper, which hides the class's method
             self.is_in_strategy = False
 
         if not isinstance(getattr(result, "arrays", None), ArrayRecord):

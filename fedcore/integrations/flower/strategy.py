@@ -123,13 +123,14 @@ class StockFedAvg(_ServerAppStrategy):
         """
         event = self._begin(weights, {})
         assert isinstance(event, Exchange)
-        return self._state(to_weights(_model(event)), history=[])
+        return self._state(to_weights(_model_arrays(event)), history=[])
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Ask for the app's next training or evaluation."""
         self._replay_app_up_to(state)
         exchange = self._exchange
-        # FedAvg sends the same to all nodes. Its arrays are the model, which they download anyway.
+        # FedAvg sends the same to all nodes. Its arrays are the model, which they download anyway,
+        # so only the names of the arrays are packed.
         packer = RecordPacker()
         message = _pack(exchange.messages[0], packer, by_name=True)
         config = {
@@ -155,9 +156,11 @@ class StockFedAvg(_ServerAppStrategy):
             model,
             extra=packer.blobs,
             config=config,
+            # The form of a reply: each node returns its number of examples.
             reply={"samples": np.zeros(1, np.int64)},
             reduce="sum",
-            # The job's sample has the size for training. If more nodes evaluate, all are asked.
+            # `partial` lets the round ask only the job's sample, which has the size for training.
+            # If more nodes evaluate, all are asked.
             partial=evaluate_size <= train_size,
         )
 
@@ -179,9 +182,9 @@ class StockFedAvg(_ServerAppStrategy):
             samples = int(replies["samples"][0])
         # A report is a number of samples and the metrics. The history keeps the reports, so that
         # the app can be replayed after a restart.
-        pooled_report = (samples, self._restore_names(replies.metrics))
+        pooled_report = (samples, self._with_app_metric_names(replies.metrics))
         node_reports = self._node_reports(replies)
-        event = self._answer(model, pooled_report, node_reports)
+        event = self._continue_app(model, pooled_report, node_reports)
         if isinstance(event, Finished):
             return Done(model, evaluate=False)
         return self._state(model, [*state["history"], (pooled_report, node_reports)])
@@ -189,7 +192,7 @@ class StockFedAvg(_ServerAppStrategy):
     def _state(self, model: Weights, history: list[Any]) -> dict[str, Any]:
         return {"model": model, "history": history, "tested": self.run.server_evaluations}
 
-    def _restore_names(self, reported: Mapping[str, float]) -> dict[str, float]:
+    def _with_app_metric_names(self, reported: Mapping[str, float]) -> dict[str, float]:
         """Return metrics under the names that the ClientApp has given them."""
         if self._exchange.method == "train":
             return restore_training(reported)
@@ -208,7 +211,7 @@ class StockFedAvg(_ServerAppStrategy):
         # A node that is outside the sample of an evaluation, or has no examples, answers without
         # metrics.
         return [
-            (samples, self._restore_names(metrics))
+            (samples, self._with_app_metric_names(metrics))
             for samples, metrics in reports
             if metrics or method == "train"
         ]
@@ -219,9 +222,9 @@ class StockFedAvg(_ServerAppStrategy):
             return
         self._begin(state["model"], state["tested"])
         for pooled_report, node_reports in state["history"]:
-            self._answer(state["model"], pooled_report, node_reports)
+            self._continue_app(state["model"], pooled_report, node_reports)
 
-    def _answer(
+    def _continue_app(
         self, model: Weights, pooled_report: _Report, node_reports: Sequence[_Report]
     ) -> Exchange | Finished:
         """Continue the app with the result of its exchange, as the reply of one node."""
@@ -296,9 +299,9 @@ class AnyStrategy(_ServerAppStrategy):
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Send the app's messages. Arrays that several of them have are sent once."""
-        self._require_run(state)
+        self._adopt_run_or_fail(state)
         exchange = self._exchange
-        record = _model(exchange)
+        record = _model_arrays(exchange)
         model = to_weights(record)
         # A global model must be finite. Other arrays travel as blobs, like the rest of a message.
         if not all(np.isfinite(array).all() for array in model.values()):
@@ -307,12 +310,13 @@ class AnyStrategy(_ServerAppStrategy):
         packer = RecordPacker(record)
         messages: dict[int, list[Any]] = {}
         for message in exchange.messages:
-            messages.setdefault(_index(message), []).append(_pack(message, packer))
+            messages.setdefault(_worker_index(message), []).append(_pack(message, packer))
         return Request(
             exchange.method,
             model,
             extra=packer.blobs,
             config={"messages": json.dumps(messages)},
+            # The form of a reply: each node returns bytes, of any length.
             reply={"replies": np.zeros(0, np.uint8)},
             reduce="concat",
             clients=list(messages),
@@ -321,11 +325,11 @@ class AnyStrategy(_ServerAppStrategy):
 
     def update(self, state: Any, replies: Replies) -> Any:
         """Give the app each reply, in the order of the nodes."""
-        self._require_run(state)
+        self._adopt_run_or_fail(state)
         event = self._advance(self._unpack(replies))
         return self._state(event)
 
-    def _require_run(self, state: Any) -> None:
+    def _adopt_run_or_fail(self, state: Any) -> None:
         if not self._adopt_current_run(state["exchanges"]):
             raise FlowerAppError(
                 "a Flower strategy other than stock FedAvg cannot resume after a restart; start a "
@@ -339,7 +343,9 @@ class AnyStrategy(_ServerAppStrategy):
         for index in replies.clients or ():
             encoded, rest = split_first_reply(rest)
             answers, blobs = decode_packed(encoded)
-            sent = [message for message in self._exchange.messages if _index(message) == index]
+            sent = [
+                message for message in self._exchange.messages if _worker_index(message) == index
+            ]
             for message, answer in zip(sent, answers, strict=True):
                 if "content" in answer:
                     body = unpack_records(answer["content"], blobs, model={})
@@ -361,13 +367,13 @@ def _uses_message_api(fedavg: Any) -> bool:
     return hasattr(fedavg, "weighted_by_key")
 
 
-def _model(exchange: Exchange) -> ArrayRecord:
+def _model_arrays(exchange: Exchange) -> ArrayRecord:
     """Return the first arrays of the first message, which count as the global model."""
     array_records = exchange.messages[0].content.array_records
     return next(iter(array_records.values()), ArrayRecord())
 
 
-def _index(message: Message) -> int:
+def _worker_index(message: Message) -> int:
     """Return the index of the worker that a message is for."""
     return int(message.metadata.dst_node_id) - FIRST_NODE_ID
 

@@ -119,9 +119,10 @@ class ClippedSum:
             )
         norm = math.sqrt(squares)
         if not math.isfinite(norm):
-            return
+            return  # such a delta cannot be clipped, so it counts as zero
 
-        # 2. Clip the delta and count it in units. The conversion to int64 rounds towards zero.
+        # 2. Clip the delta and express it in multiples of `_unit`, as the total is. The conversion
+        # to int64 rounds towards zero.
         factor = self._clip / max(norm, self._clip) / self._unit
         position = 0
         for tensor, start, count in self._chunks:

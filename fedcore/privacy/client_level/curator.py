@@ -155,7 +155,7 @@ class Curator:
                 at=datetime.now(UTC),
                 job=self._job,
                 run=self._run_id,
-                index=0,
+                index=0,  # a charge needs a worker index, but this one is for all clients
                 round=round_number,
                 unit="client",
             )
@@ -200,10 +200,12 @@ class NoisyMean(ClippedSum):
         position = 0  # in the sum, which has only the trained tensors
         for index, tensor in enumerate(layout.tensors):
             for start in range(0, tensor.values, CHUNK_VALUES):
+                # `raw` holds the bits of these values in the tensor's dtype, of shape (count,).
                 raw = self._base.copy_values(
                     tensor, start, min(CHUNK_VALUES, tensor.values - start)
                 )
                 if is_trained(layout, tensor):
+                    # `self.values` returns the matching part of the sum of clipped deltas.
                     change = add_noise(
                         self.values(position, raw.size),
                         self._clip,

@@ -99,7 +99,7 @@ class SecureAggregationClient(Protection):
         self._max_epochs = welcome.masking.max_epochs
         self._job_seed = welcome.seed
         self._index = welcome.index
-        self._code = code
+        self._code_checksum = code
         self._approved_rollback = options.approve_rollback if options.has_demands else None
         """The value of ``--approve-rollback``; None if the worker follows any rollback."""
         self._needs_coarse_bins = (
@@ -127,8 +127,8 @@ class SecureAggregationClient(Protection):
         try:
             key = read_site_key(options.site_key or _create_identity(folder))
             roster = None if options.roster is None else _read_roster(options.roster)
-            self._state = TwoSlotFile(folder / "masked-sums")
-            state = MemberState.model_validate_json(self._state.line or "{}")
+            self._state_file = TwoSlotFile(folder / "masked-sums")
+            state = MemberState.model_validate_json(self._state_file.line or "{}")
         except (OSError, ValueError) as error:
             raise WorkerExitError.invalid(str(error)) from error
         self._history = _open_history(options, welcome, folder)
@@ -227,7 +227,7 @@ class SecureAggregationClient(Protection):
         # Tell the coordinator if this worker joins a sum of updates only with certain members.
         members = () if update is None else self._member.required_members(context)
         answer = SumAnswer(
-            offer=offer.model_copy(update={"code": self._code}),
+            offer=offer.model_copy(update={"code": self._code_checksum}),
             members=members,
             coarse=self._needs_coarse_bins or None,  # a message has True or None, never False
         )
@@ -364,18 +364,18 @@ class SecureAggregationClient(Protection):
 
     def _compare_code(self, cohort: SumCohort) -> None:
         """Log a warning, once per member, if its task's code differs from this worker's."""
-        if not self._code:
+        if not self._code_checksum:
             return
         differing = {
             (member.index, member.code)
             for member in cohort.members
-            if member.code not in {"", self._code}
+            if member.code not in {"", self._code_checksum}
         }
         unreported = differing - self._logged_code_differences
         if unreported:
             self._logged_code_differences |= unreported
             workers = ",".join(str(index) for index, _ in sorted(unreported))
-            log_event("code_differs", at="warning", workers=workers, own=self._code)
+            log_event("code_differs", at="warning", workers=workers, own=self._code_checksum)
 
     def _track_sum_members(self, order: SumOrder) -> None:
         """Remember the members of this sum, and compare them with those of the previous sum.
@@ -400,7 +400,7 @@ class SecureAggregationClient(Protection):
             )
 
     def _save(self, state: MemberState) -> None:
-        self._state.write(state.model_dump_json().encode())
+        self._state_file.write(state.model_dump_json().encode())
 
 
 def _round_of_sum(order: TaskOrder) -> int:
@@ -436,19 +436,21 @@ def _decide_trust(
         sites = {}
     else:
         workers = len(roster)
+        # A slot that has a placeholder instead of a key is not a site's.
         sites = {index: key for index, key in roster.items() if key not in {ORGANIZER, NOBODY}}
     required = decide_members(options.members, sites, workers, terms.per_round)
     if required.problem:
         raise WorkerExitError.invalid(required.problem, PublicCause.POLICY)
-    # The default of --colluding does not apply to a worker that trusts the coordinator.
+    # The default of --colluding does not apply to a worker without demands of its own, which trusts
+    # the coordinator.
     colluding = options.colluding if options.has_demands else 0
     return Trust(
-        workers,
-        max(options.minimum_cohort, terms.minimum_cohort),
-        max(colluding, terms.colluding),
-        roster,
-        (terms.per_round, welcome.seed),
-        required.everyone,
+        workers=workers,
+        minimum_cohort=max(options.minimum_cohort, terms.minimum_cohort),
+        colluding=max(colluding, terms.colluding),
+        roster=roster,
+        draw=(terms.per_round, welcome.seed),
+        all_members=required.everyone,
         coarse=coarse,
     )
 
@@ -479,6 +481,7 @@ def _name_metrics(
     Both are keyed by their names in an offer. A value that is too large to be masked counts as
     failed.
     """
+    # If the metrics are not acceptable, go on with only the training loss.
     problem = find_problem(report)
     if problem:
         log_event("metric_dropped", at="warning", name="all", why=problem)
