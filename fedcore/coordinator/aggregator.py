@@ -112,7 +112,7 @@ class Aggregator:
         begin_mean: Callable[..., Mean] | None = None,
     ) -> None:
         """Create the aggregator's thread, and a pool of "lanes": threads that share a reduction."""
-        self._encoding = spec.encoding
+        self._masking_encoding = spec.encoding
         self._groups = spec.groups
         self._download_compression = spec.download_compression
         self._keeps_state = spec.aggregation.rule.keeps_state
@@ -430,10 +430,10 @@ class Aggregator:
     # -- secure aggregation ------------------------------------------------------------------------
 
     def _begin_masked_mean(self, base: BaseVersion, workspace: Workspace) -> MaskedMean:
-        assert self._encoding is not None
+        assert self._masking_encoding is not None
         assert self._stored is not None
         groups = self._groups(self._stored.version + 1)
-        self._masked = MaskedMean(base, self._encoding, groups, workspace)
+        self._masked = MaskedMean(base, self._masking_encoding, groups, workspace)
         return self._masked
 
     async def hold(self, state: Mapping[str, Any]) -> None:

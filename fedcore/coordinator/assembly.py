@@ -105,13 +105,13 @@ def _select_features(
     if spec.evaluation.baselines:
         features.append(BaselineComparison(state))
 
-    # Only a job with real clients needs the checks of samples and client states here. A simulation
-    # makes them in its workers, and has a curator if it has client-level privacy.
+    # Only a job with real clients needs the checks of samples and client states here, because a
+    # simulation makes these checks in its workers.
     if spec.simulation is None:
         features += [SampleLimits(state), ClientStates(state)]
         if weights_by_samples(spec):
             features.append(SampleRatio(state))
-    elif curator is None:
+    elif curator is None:  # a simulation without client-level privacy
         features.append(SimulatedRounds(state))
     else:
         features.append(SecretlySampledRounds(state, curator))

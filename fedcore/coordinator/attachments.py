@@ -32,7 +32,7 @@ class Attachments:
 
     def __init__(self, versions: CheckpointStore) -> None:
         self._versions = versions
-        self._model = (-1, "")
+        self._cached_model = (-1, "")
         """Version and checksum of the cached model. The version alone is not enough, because a
         strategy's request may be renewed."""
         self._files: dict[str, bytes | None] = {}
@@ -52,22 +52,22 @@ class Attachments:
             return _NOTHING
 
         # The cache holds the files of one model only, so a new model empties it.
-        if (base.version, base.id) != self._model:
-            self._model = (base.version, base.id)
+        if (base.version, base.id) != self._cached_model:
+            self._cached_model = (base.version, base.id)
             self._files = {}
-        # A worker that has the previous model needs only the delta.
-        is_step = base.step is not None and request.kept == base.version - 1
-        href = base.href + STEP_SUFFIX if is_step else base.href
+        # A worker that has the previous model needs only the delta, if one is offered (`step`).
+        is_delta = base.step is not None and request.kept == base.version - 1
+        href = base.href + STEP_SUFFIX if is_delta else base.href
         if href not in self._files:
             max_bytes = min(MAX_ATTACHED_BYTES, _ALL_WORKERS_BYTES // workers)
-            self._files[href] = _read(self._path(base.version, is_step=is_step), max_bytes)
+            self._files[href] = _read(self._path(base.version, is_delta=is_delta), max_bytes)
         content = self._files[href]
         if content is None:
             return _NOTHING
         return href, content
 
-    def _path(self, version: int, *, is_step: bool) -> Path:
-        if is_step:
+    def _path(self, version: int, *, is_delta: bool) -> Path:
+        if is_delta:
             return self._versions.step_path(version)
         return self._versions.find(version)
 

@@ -185,7 +185,7 @@ class RunOpener:
         )
         engine.restore_end(JobEnd(end.phase, EndReason(end.reason), end.message, exit_code=0))
         self._storage.commit_start()
-        counters = self._observe(engine, event_log)
+        counters = self._attach_view_and_counters(engine, event_log)
         return OpenedRun(self._make_runtime(engine, versions, event_log, counters, trackers))
 
     # -- a run that begins or continues ------------------------------------------------------------
@@ -200,7 +200,7 @@ class RunOpener:
         initial = self._open_start_file() if resumed is None else None
 
         # 2. Open the event log, and find out what has happened so far.
-        reopen_run(self._run_dir, self._continuations)
+        reopen_run(self._run_dir, self._continuations)  # removes an earlier end from the log
         event_log = EventLog(self._run_dir, self._options.events_fd)
         write_atomically(self._run_dir / JOB, dump_job(self._job))
         past = RunState.of(event_log.past())
@@ -236,7 +236,7 @@ class RunOpener:
             rollbacks=recovery.rollbacks,
             curator=curator,
         )
-        counters = self._observe(engine, event_log)
+        counters = self._attach_view_and_counters(engine, event_log)
 
         # 5. Log the start and any damage, and make that durable before a worker is served.
         if past.started is None:
@@ -324,7 +324,7 @@ class RunOpener:
 
     # -- both --------------------------------------------------------------------------------------
 
-    def _observe(self, engine: Engine, event_log: EventLog) -> Counters:
+    def _attach_view_and_counters(self, engine: Engine, event_log: EventLog) -> Counters:
         """Give the view and new counters the past events, and subscribe both to future ones."""
         self._view.open(engine, self._input, event_log)
         counters = Counters(event_log.past())

@@ -132,15 +132,15 @@ class Runtime:
         self.spool = spool
         self.uploads = PendingUploads(spool)
         self.partial_uploads = PartialUploads(spool)
-        self.aggregator = aggregator(engine.spec, versions, self._release, held, begin_mean)
+        self.aggregator = aggregator(engine.spec, versions, self._release_upload, held, begin_mean)
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
         """The calls that wait for a reply from the engine, by ticket."""
-        self._tickets = 0
+        self._last_ticket = 0
         self._timer: asyncio.TimerHandle | None = None
         self._scheduled_follow_up: asyncio.Handle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._opened_at: dict[int, datetime] = {}
-        """When the last round was opened, by its number."""
+        """At most one entry: the number of the latest round, and when it was opened."""
         # After a restart, take that time from the log. Each event replaces the one before it.
         for event in event_log.past(RoundOpened):
             if isinstance(event, RoundOpened):
@@ -150,7 +150,7 @@ class Runtime:
         self._end_committed: asyncio.Future[None] | None = None
         self._round_trips: dict[str, _RoundTrip] = {}
         self._start_file: Upload | None = None
-        self._broken = False
+        self._ended_by_bug = False
         """Whether a bug has ended the job, so that the engine must get no more inputs."""
         self._end_recorded = False
 
@@ -165,12 +165,12 @@ class Runtime:
 
     def handle(self, event: msg.Input) -> None:
         """Give the engine an input, and carry out its effects."""
-        if self._broken:
+        if self._ended_by_bug:
             return
         try:
             effects = self.engine.handle(event, self.now())
         except Exception as error:  # noqa: BLE001 - a bug ends the job, because it would happen again after a restart
-            self._break(error)
+            self._end_because_of_bug(error)
             return
         self.carry_out(effects)
 
@@ -179,27 +179,28 @@ class Runtime:
     ) -> msg.Reply:
         """Give the engine an input that expects a reply, and wait for that reply.
 
-        ``make_input`` builds the input from a new ticket.
+        ``make_input`` builds the input from a new ticket. ``waiting`` returns a context that is
+        entered whenever the call has to wait, for example to notice a client that disconnects.
         """
-        self._tickets += 1
-        ticket = self._tickets
-        call: asyncio.Future[msg.Reply] = asyncio.get_running_loop().create_future()
-        self._calls[ticket] = call
+        self._last_ticket += 1
+        ticket = self._last_ticket
+        reply: asyncio.Future[msg.Reply] = asyncio.get_running_loop().create_future()
+        self._calls[ticket] = reply
         try:
             self.handle(make_input(ticket))
-            # After a bug has ended the job (`_broken`), the engine will never answer.
-            if self._broken and not call.done():
-                call.set_result(msg.Fault(FaultCode.FINISHED, str(EndReason.INTERNAL_ERROR)))
-            if not call.done():
+            # After a bug has ended the job, the engine will never answer.
+            if self._ended_by_bug and not reply.done():
+                reply.set_result(msg.Fault(FaultCode.FINISHED, str(EndReason.INTERNAL_ERROR)))
+            if not reply.done():
                 with waiting():
-                    await call
+                    await reply
         finally:
             self._calls.pop(ticket, None)
         # No worker may learn of the end of the job while a crash could still undo it.
         if self._end_committed is not None and not self._end_committed.done():
             with waiting():
                 await asyncio.shield(self._end_committed)
-        return call.result()
+        return reply.result()
 
     def stop(self) -> None:
         """Wait for the checkpoint that is being written, and close all files."""
@@ -224,7 +225,7 @@ class Runtime:
 
         Keep a timer that fires earlier: its tick will set the next one.
         """
-        deadline = None if self._broken else self.engine.next_deadline()
+        deadline = None if self._ended_by_bug else self.engine.next_deadline()
         if self._timer is not None:
             if deadline is not None and self._timer.when() <= deadline:
                 return
@@ -245,12 +246,12 @@ class Runtime:
         If one fails, the job ends, but the remaining answers are still sent.
         """
         for effect in effects:
-            if self._broken and not isinstance(effect, msg.Answer):
+            if self._ended_by_bug and not isinstance(effect, msg.Answer):
                 continue
             try:
                 self._apply(effect)
             except Exception as error:  # noqa: BLE001 - as in `handle`
-                self._break(error)
+                self._end_because_of_bug(error)
         # Schedule one `_follow_up` for all inputs in this iteration of the event loop.
         if self._scheduled_follow_up is None:
             self._scheduled_follow_up = asyncio.get_running_loop().call_soon(self._follow_up)
@@ -269,7 +270,7 @@ class Runtime:
             if self.engine.end is None:
                 self._write_failed(error)
         except Exception as error:  # noqa: BLE001 - as in `handle`
-            self._break(error)
+            self._end_because_of_bug(error)
 
     def _apply(self, effect: msg.Effect) -> None:
         """Carry out one effect of the engine."""
@@ -296,7 +297,7 @@ class Runtime:
                 assert upload is not None
                 self.aggregator.add(upload, worker, samples, index)
             case msg.PersistSum(state):
-                self._background(self._hold({**state, "code": self._code}))
+                self._run_in_background(self._persist_sum({**state, "code": self._code}))
             case msg.ResumeSum(updates):
                 self.aggregator.resume_sum(updates)
             case msg.ForgetUpdates():
@@ -307,14 +308,15 @@ class Runtime:
                     self.spool.give_back(upload.file)
             case msg.AdoptInitial(upload_id, checkpoint):
                 upload = self.uploads.take(upload_id)
-                self._commit_in_background(self._adopt(upload, self._with_run(checkpoint)))
+                state = self._with_run_identity(checkpoint)
+                self._commit_in_background(self._store_initial_model(upload, state))
             case msg.RenewRequest(checkpoint):
                 assert isinstance(self.aggregator, StrategyAggregator)
-                state = self._with_run(checkpoint)
+                state = self._with_run_identity(checkpoint)
                 renewing = self.aggregator.renew_request(state, self.event_log.sync)
                 self._commit_in_background(renewing)
             case msg.AggregateRound(version, checkpoint, masked):
-                state = self._with_run(checkpoint)
+                state = self._with_run_identity(checkpoint)
                 finishing = self.aggregator.finish(version, state, self.event_log.sync, masked)
                 self._commit_in_background(finishing)
 
@@ -329,12 +331,14 @@ class Runtime:
         self._result_writer.write(end)
         self._end_committed = self._commit_end()
 
-    def _background(self, work: Coroutine[Any, Any, None]) -> None:
+    def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _adopt(self, upload: Upload | None, state: Mapping[str, Any]) -> CheckpointResult:
+    async def _store_initial_model(
+        self, upload: Upload | None, state: Mapping[str, Any]
+    ) -> CheckpointResult:
         """Store version 0, from the start file if the job has one, or else from an upload."""
         if self._start_file is None:
             return await self.aggregator.adopt(upload, state)
@@ -342,7 +346,7 @@ class Runtime:
         # A worker's upload then contributes only the roles and the order of its tensors.
         if upload is not None:
             layout = merge_layouts(source.checked.layout, upload.checked.layout)
-            self._release(upload)
+            self._release_upload(upload)
             source = await self._with_layout(source, layout)
         return await self.aggregator.adopt(source, state)
 
@@ -353,11 +357,11 @@ class Runtime:
             return source
         empty = replace(source, file=self.spool.take(layout.file_bytes))
         copy = await asyncio.to_thread(copy_with_layout, source, layout, empty)
-        self._release(source)
+        self._release_upload(source)
         return copy
 
     def _commit_in_background(self, writing: Awaitable[CheckpointResult]) -> None:
-        self._background(self._report_commit(writing))
+        self._run_in_background(self._report_commit(writing))
 
     async def _report_commit(self, writing: Awaitable[CheckpointResult]) -> None:
         """Wait until a checkpoint is written, and tell the engine how that went."""
@@ -374,9 +378,9 @@ class Runtime:
                 msg.CommitFailed(str(error)[:_MAX_MESSAGE_CHARS], EndReason.STRATEGY_FAILED)
             )
         except Exception as error:  # noqa: BLE001 - as in `handle`
-            self._break(error)
+            self._end_because_of_bug(error)
 
-    async def _hold(self, state: Mapping[str, Any]) -> None:
+    async def _persist_sum(self, state: Mapping[str, Any]) -> None:
         try:
             await self.aggregator.hold(state)
         except BucketError:
@@ -384,11 +388,11 @@ class Runtime:
         except OSError as error:
             self._write_failed(error)
         except Exception as error:  # noqa: BLE001 - as in `handle`
-            self._break(error)
+            self._end_because_of_bug(error)
         else:
             self.handle(msg.SumIsDurable())
 
-    def _release(self, upload: Upload) -> None:
+    def _release_upload(self, upload: Upload) -> None:
         # The start file is the user's, and not part of the spool.
         if upload is self._start_file and isinstance(upload.file, SpoolFile):
             os.close(upload.file.descriptor)
@@ -399,7 +403,7 @@ class Runtime:
         self.spool.make_room()
         self.handle(msg.CommitFailed(str(error)))
 
-    def _with_run(self, checkpoint: Mapping[str, Any]) -> dict[str, Any]:
+    def _with_run_identity(self, checkpoint: Mapping[str, Any]) -> dict[str, Any]:
         """Return the engine's state with what identifies the run, the process and the code."""
         return {
             **checkpoint,
@@ -439,7 +443,7 @@ class Runtime:
             self._track_update(event)
         event = self._with_measurements(event)
         try:
-            logged = self.event_log.append(event, more=not self._broken)
+            logged = self.event_log.append(event, more=not self._ended_by_bug)
         except OSError as error:
             # The engine is told later, because its current effects are still being carried out.
             if self.engine.end is None:
@@ -476,12 +480,12 @@ class Runtime:
         exit_code = EXIT_CODE[EndReason.INTERNAL_ERROR] if end is None else end.exit_code
         self.done.set_result(exit_code)
 
-    def _break(self, error: Exception) -> None:
+    def _end_because_of_bug(self, error: Exception) -> None:
         """End the job because of a bug, without the help of the engine."""
         log_failure("internal_error", error)
-        if self._broken:
+        if self._ended_by_bug:
             return
-        self._broken = True
+        self._ended_by_bug = True
         try:
             # An end that is in the log already stays the end of the job.
             if not self._end_recorded:

@@ -129,7 +129,7 @@ class Coordinator:
         """Open the run and serve it. Return the exit code, or None if the job has not ended."""
         self._stopped = self._watch_signals()
         with self._writing_run_directory():
-            name_process(self._options.run_dir)
+            name_process(self._options.run_dir)  # writes the PID into the lock file
             opened = open_run(self.trackers)
         self._runtime = opened.runtime
         try:
@@ -144,6 +144,7 @@ class Coordinator:
                 )
             return None
         finally:
+            # Stop any retries of the storage first, because the runtime waits for its last write.
             self._storage.interrupt()
             self._runtime.stop()
 
@@ -172,15 +173,15 @@ class Coordinator:
             job_input = self._job_file.current
             self._apply_changes(JobInput(job_input.job), job_input)
             watcher = asyncio.create_task(self._watch_files(server))
-            ticker = asyncio.create_task(status.tick())
+            liveness_ticker = asyncio.create_task(status.tick())
 
             has_ended = await self._wait_for_end()
             tracker_seconds = END_SECONDS if has_ended else INTERRUPTED_SECONDS
             await asyncio.to_thread(self.trackers.close, tracker_seconds)
             if has_ended:
-                await self._linger()
+                await self._serve_outcome()
             watcher.cancel()
-            ticker.cancel()
+            liveness_ticker.cancel()
         finally:
             await server.close()
             await monitor.close()
@@ -298,7 +299,7 @@ class Coordinator:
 
     # -- after the end -----------------------------------------------------------------------------
 
-    async def _linger(self) -> None:
+    async def _serve_outcome(self) -> None:
         """Keep serving until viewers, sites and Prometheus have the outcome, or until a signal."""
         await self._view.part()
         await self._wait_for_sites(self._options.results_seconds)

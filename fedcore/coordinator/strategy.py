@@ -203,7 +203,7 @@ class StrategyAggregator(Aggregator):
         self._process = process
         self._results = results
         self._seed_secret = seed_secret
-        self._aggregate = io.BytesIO()
+        self._aggregate_buffer = io.BytesIO()
         """Buffer for the aggregate. It is reused, because allocating fresh memory in each round is
         slow."""
 
@@ -236,7 +236,7 @@ class StrategyAggregator(Aggregator):
         return result
 
     def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any]) -> StoredVersion:
-        files = [] if file is None else [_read(file)]
+        files = [] if file is None else [_read_into_memory(file)]
         return self._step(0, state, files, sync=[])
 
     def _reduce_and_commit(
@@ -249,31 +249,34 @@ class StrategyAggregator(Aggregator):
         """Write the reducer's result to memory, and commit what the strategy makes of it."""
         assert self._stored is not None
         plan = self.plan
-        # `_aggregate` is a buffer that every round reuses. `_append` fills it from its start.
-        self._aggregate.seek(0)
+        # Every round reuses the buffer, and overwrites it from its start.
+        self._aggregate_buffer.seek(0)
         if plan.concatenates:
             # Nothing is added up, so the blank reply stands in for the aggregate.
-            self._append(_read(plan.base))
+            self._append_to_aggregate(_read_into_memory(plan.base))
         else:
-            plan.reducer.finish(self._append, last=last_files)
+            plan.reducer.finish(self._append_to_aggregate, last=last_files)
         aggregated_at = time.monotonic()
 
         replies = []
         if plan.keeps_replies:
             replies = sorted(self._retained_files() + last_files, key=lambda reply: reply.index)
         # Release both views afterwards, or the buffer could not grow in a later round.
-        with self._aggregate.getbuffer() as buffer, buffer[: self._aggregate.tell()] as aggregate:
+        with (
+            self._aggregate_buffer.getbuffer() as buffer,
+            buffer[: self._aggregate_buffer.tell()] as aggregate,
+        ):
             files: list[Path | memoryview] = [
                 self._stored.path,
                 self._stored.optimizer_path,
                 aggregate,
             ]
-            files += [_read(reply) for reply in replies]
+            files += [_read_into_memory(reply) for reply in replies]
             stored = self._step(version, state, files, [sync])
         return stored, aggregated_at
 
-    def _append(self, piece: memoryview) -> None:
-        self._aggregate.write(piece)
+    def _append_to_aggregate(self, piece: memoryview) -> None:
+        self._aggregate_buffer.write(piece)
 
     def _step(
         self,
@@ -342,9 +345,9 @@ class StrategyAggregator(Aggregator):
 
         Its small values would be lost without notice.
         """
-        if self._encoding is None:
+        if self._masking_encoding is None:
             return
-        sections = UploadFormat(request.reply_layout, self._encoding).sections
+        sections = UploadFormat(request.reply_layout, self._masking_encoding).sections
         # Find the summed tensors that would be rounded: those whose section has a scale.
         rounded_names = []
         for section in sections:
@@ -383,8 +386,9 @@ def _parse_answer(header: Mapping[str, Any], files: Sequence[bytearray]) -> _Ste
     model = memoryview(model_bytes)
     request = RequestFile.read(WeightsFile(model_bytes))
 
-    # The updates of a plain model are added to that model, so its values have to be scanned. The
-    # replies to a request are added to a blank reply instead, so a request needs no scan.
+    # Any values are allowed. A plain model is still scanned, because the updates are added to it,
+    # and the exact sum needs the exponents of its values. The replies to a request are added to a
+    # blank reply instead, so a request needs no such scan.
     if request is None:
         checked = check_file(memory_reader(model), model.nbytes, any_values=True)
     else:
@@ -419,7 +423,7 @@ def _write_model(
     return checked
 
 
-def _read(file: StoredFile) -> memoryview:
+def _read_into_memory(file: StoredFile) -> memoryview:
     body = memoryview(bytearray(file.checked.layout.file_bytes))
     read_exactly(file.readinto_at, 0, body)
     return body

@@ -80,7 +80,7 @@ class MetricsState:
     model_bytes: int | None = None
     closed: RoundClosed | None = None
     """The last round that was closed and not aborted."""
-    closes: int = 0
+    closed_rounds: int = 0
     """Number of closed rounds."""
     evaluated: VersionEvaluated | None = None
     """The last evaluation."""
@@ -98,17 +98,17 @@ class MetricsState:
         """Update the state with an event, and return its increments."""
         match event:
             case RoundOpened():
-                return self._open_round(event)
+                return self._on_round_opened(event)
             case TaskSent():
-                return self._send_task(event)
+                return self._on_task_sent(event)
             case UpdateReceived():
-                return self._receive_update(event)
+                return self._on_update_received(event)
             case TaskSuperseded():
                 return (self._observe_round_trip(event.worker, event.round_trip_s, "superseded"),)
             case RoundClosed():
-                return self._close_round(event)
+                return self._on_round_closed(event)
             case CheckpointWritten():
-                return self._write_checkpoint(event)
+                return self._on_checkpoint_written(event)
             case _:
                 self._update_state(event)
                 return _count_occurrence(event)
@@ -119,11 +119,11 @@ class MetricsState:
             case RunStarted():
                 self.started_at = self.started_at or event.time.timestamp()
             case CoordinatorResumed():
-                self._resume(event)
+                self._on_resumed(event)
             case WorkerLeft():
                 self.workers.pop(event.worker, None)
             case VersionEvaluated():
-                self._evaluate(event)
+                self._on_evaluated(event)
             case UpdateCompared() if event.worker in self.workers:
                 self.workers[event.worker].compared = event
             case QuorumLost():
@@ -134,12 +134,12 @@ class MetricsState:
                 self.finished_at = event.time.timestamp()
                 self.final_bytes = (event.bytes_sent or 0, event.bytes_received or 0)
 
-    def _evaluate(self, event: VersionEvaluated) -> None:
+    def _on_evaluated(self, event: VersionEvaluated) -> None:
         self.evaluated = event
         if event.best_version == event.version:
             self.best_value = event.metrics.get(event.main_metric or "")
 
-    def _resume(self, event: CoordinatorResumed) -> None:
+    def _on_resumed(self, event: CoordinatorResumed) -> None:
         self._opened_here = False
         self._longest_train_s = None
         for worker in self.workers.values():  # the round is opened again and needs new updates
@@ -149,7 +149,7 @@ class MetricsState:
     def _worker(self, name: str) -> WorkerHistory:
         return self.workers.setdefault(name, WorkerHistory())
 
-    def _open_round(self, event: RoundOpened) -> list[Increment]:
+    def _on_round_opened(self, event: RoundOpened) -> list[Increment]:
         opened_at = event.time.timestamp()
         added = []
         # The overhead of the previous round is its time beyond the slowest training. It is unknown
@@ -162,7 +162,7 @@ class MetricsState:
         self._longest_train_s = None
         return added
 
-    def _send_task(self, event: TaskSent) -> list[Increment]:
+    def _on_task_sent(self, event: TaskSent) -> list[Increment]:
         worker = self._worker(event.worker)
         added = [Increment(m.ASSIGNED_EPOCHS, value=event.epochs)]
         # A task that is sent again within a round is no adjustment.
@@ -174,7 +174,7 @@ class MetricsState:
         worker.task_round = event.round
         return added
 
-    def _receive_update(self, event: UpdateReceived) -> list[Increment]:
+    def _on_update_received(self, event: UpdateReceived) -> list[Increment]:
         """Note a received update in the state, and return the increments for its result."""
         result = event.result
         added = [Increment(m.UPDATES, (result,))]
@@ -195,18 +195,18 @@ class MetricsState:
         self._worker(worker).round_trip_s = seconds
         return Increment(m.ROUND_TRIP, (result,), seconds)
 
-    def _close_round(self, event: RoundClosed) -> list[Increment]:
+    def _on_round_closed(self, event: RoundClosed) -> list[Increment]:
         added = [Increment(m.ROUNDS_ENDED, (event.outcome,))]
         if event.quorum_wait_s is not None:
             added.append(Increment(m.QUORUM_WAIT, value=event.quorum_wait_s))
         if event.outcome is not Outcome.ABORTED:
             self.closed = event
-            self.closes += 1
+            self.closed_rounds += 1
             added.append(Increment(m.ROUND_DURATION, (event.outcome,), event.duration_s))
             added.append(Increment(m.STRAGGLERS, value=event.stragglers))
         return added
 
-    def _write_checkpoint(self, event: CheckpointWritten) -> list[Increment]:
+    def _on_checkpoint_written(self, event: CheckpointWritten) -> list[Increment]:
         self.checkpoint_at = event.time.timestamp()
         self.model_bytes = event.bytes
         added = [Increment(m.CHECKPOINT, value=event.duration_s)]

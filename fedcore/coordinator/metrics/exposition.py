@@ -74,7 +74,7 @@ class MetricsPage:
         """Handle a scrape."""
         began = time.monotonic()
         scrapes = self._runtime.scrapes
-        scrapes.begun()
+        scrapes.begun()  # records that somebody scrapes this job
         is_final = self._runtime.engine.end is not None
         snapshot = self.snapshot()
         encode, content_type = _encoder(request.headers.get("Accept", ""))
@@ -86,8 +86,8 @@ class MetricsPage:
         response = await send_response(request, body, content_type, headers=headers)
         # Report the scrape, because a job that has ended waits until its final values are fetched.
         if request.method == "GET":  # a HEAD has fetched no values
-            spare_seconds = seconds_to_spare(request.headers, time.monotonic() - began)
-            scrapes.answered(final=is_final, spare_seconds=spare_seconds)
+            timeout_left = seconds_to_spare(request.headers, time.monotonic() - began)
+            scrapes.answered(final=is_final, spare_seconds=timeout_left)
         return response
 
     def snapshot(self) -> Collector:
@@ -123,7 +123,7 @@ class MetricsPage:
         readings, counts = read_workers(engine, history, runtime.now(), time.time())
         yield from counts
         # Choose the workers that get their own series. The choice is kept for a round.
-        selected = self._selection.among(spec.metrics.per_worker, readings, history.closes)
+        selected = self._selection.among(spec.metrics.per_worker, readings, history.closed_rounds)
         yield from worker_series(readings, selected)
 
 

@@ -76,15 +76,15 @@ class WorkerSelection:
         self._chosen_at: int | None = None
 
     def among(
-        self, policy: Policy, workers: Sequence[WorkerReading], closes: int
+        self, policy: Policy, workers: Sequence[WorkerReading], closed_rounds: int
     ) -> Collection[str]:
-        """Return the names of the workers that get series, after ``closes`` closed rounds."""
+        """Return the names of the workers that get series. The choice is kept for a round."""
         if policy != "auto" or len(workers) <= _MAX_ALL:
             self._chosen_at = None
             return choose(policy, workers)
-        if self._chosen_at != closes:
+        if self._chosen_at != closed_rounds:
             self._names = choose(policy, workers)
-            self._chosen_at = closes
+            self._chosen_at = closed_rounds
         return self._names
 
 

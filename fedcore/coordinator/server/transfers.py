@@ -59,7 +59,7 @@ _HEARD_SECONDS = 1.0
 _JSON = "application/json"
 _BINARY = "application/octet-stream"
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
-_CODES = {
+_METRIC_CODES = {
     200: "ok",
     201: "ok",
     204: "ok",
@@ -96,11 +96,11 @@ class TransferEndpoint:
 
     def __init__(self, app: Application, limits: Limits) -> None:
         self._app = app
-        self._uploads = FairSemaphore(limits.upload_slots, limits.queue_seconds)
-        self._downloads = FairSemaphore(limits.download_slots, limits.queue_seconds)
-        self._uploading: dict[str, ClientConnection] = {}
+        self._upload_slots = FairSemaphore(limits.upload_slots, limits.queue_seconds)
+        self._download_slots = FairSemaphore(limits.download_slots, limits.queue_seconds)
+        self._newest_connections: dict[str, ClientConnection] = {}
         """For each worker, the connection of its newest upload, which may still wait for a slot."""
-        self._receiving: dict[str, asyncio.Event] = {}
+        self._request_ended: dict[str, asyncio.Event] = {}
         """For each worker, an event that is set when its current upload request ends."""
 
     def routes(self) -> list[web.RouteDef]:
@@ -121,14 +121,14 @@ class TransferEndpoint:
     async def _upload(self, request: web.Request) -> web.StreamResponse:
         """Receive an update, or a part of a resumable one."""
         caller = self._identify(request)
-        with self._counted("put_upload") as counted:
+        with self._counting_response("put_upload") as counted:
             status, reply = await self._take_upload(request, caller)
             counted.status = status
-        if status == HTTPStatus.NO_CONTENT:  # the upload is incomplete
+        if status == HTTPStatus.NO_CONTENT:  # the upload is incomplete, and `bytes` is its offset
             return _offset_response(reply.bytes)
 
         # The worker may ask for its next task in the same request. That is a long poll, which has
-        # no slot and is not timed.
+        # no slot and is not timed. `watched` cancels the poll if the worker disconnects.
         if reply.result == "accepted" and NEXT_HEADER in request.headers:
             next_request = NextRequest.parse(header_text(request, NEXT_HEADER))
             next_reply = await self._app.next_task(
@@ -185,25 +185,25 @@ class TransferEndpoint:
         two slots.
         """
         worker = caller.worker
-        older = self._uploading.get(worker)
+        older = self._newest_connections.get(worker)
         if older is not None:
             older.shut_down()
-            self._app.replaced(worker)
-        self._uploading[worker] = caller.connection
+            self._app.replaced(worker)  # records that the earlier upload was aborted
+        self._newest_connections[worker] = caller.connection
         try:
-            async with self._uploads.taken(worker):
+            async with self._upload_slots.taken(worker):
                 # This upload may itself have been replaced while it waited.
-                if self._uploading.get(worker) is not caller.connection:
+                if self._newest_connections.get(worker) is not caller.connection:
                     raise IncompleteBodyError("the worker has started a newer upload")
                 # This event lets `_find_offset` wait until the request has ended.
-                self._receiving[worker] = asyncio.Event()
+                self._request_ended[worker] = asyncio.Event()
                 try:
                     yield
                 finally:
-                    self._receiving.pop(worker).set()
+                    self._request_ended.pop(worker).set()
         finally:
-            if self._uploading.get(worker) is caller.connection:
-                del self._uploading[worker]
+            if self._newest_connections.get(worker) is caller.connection:
+                del self._newest_connections[worker]
 
     async def _receive(self, body: RequestBody, sink: _BodySink) -> None:
         """Receive a body. If that fails, pause or discard its upload."""
@@ -227,10 +227,10 @@ class TransferEndpoint:
         That request is ended first, so that the offset cannot change afterwards.
         """
         caller = self._identify(request)
-        older = self._uploading.pop(caller.worker, None)
+        older = self._newest_connections.pop(caller.worker, None)
         if older is not None:
             older.shut_down()
-        older_ended = self._receiving.get(caller.worker)
+        older_ended = self._request_ended.get(caller.worker)
         if older_ended is not None:
             await older_ended.wait()
         round_number = int(request.match_info["round"])
@@ -243,10 +243,10 @@ class TransferEndpoint:
         """Send a global model, or a byte range of it."""
         caller = self._identify(request)
         version = int(request.match_info["version"])
-        is_step = request.path.endswith(STEP_SUFFIX)
-        with self._counted("get_weights"):
-            async with self._downloads.taken(caller.worker):
-                model = await self._app.weights(caller.session, version, step=is_step)
+        is_delta = request.path.endswith(STEP_SUFFIX)
+        with self._counting_response("get_weights"):
+            async with self._download_slots.taken(caller.worker):
+                model = await self._app.weights(caller.session, version, step=is_delta)
                 if isinstance(model, UploadRefusal):
                     _refuse(model)
                 try:
@@ -332,7 +332,7 @@ class TransferEndpoint:
             reporter.cancel()
 
     @contextmanager
-    def _counted(self, method: str) -> Iterator[_CountedStatus]:
+    def _counting_response(self, method: str) -> Iterator[_CountedStatus]:
         """Count the response to a request, and its duration.
 
         Interruptions, and refusals with a reason, are counted by the server.
@@ -347,14 +347,14 @@ class TransferEndpoint:
             yield counted
         except HttpError as refusal:
             if not refusal.reason:
-                count(_CODES.get(refusal.status, "bad_request"))
+                count(_METRIC_CODES.get(refusal.status, "bad_request"))
             raise
         except (BodyInterruptedError, ConnectionError):
-            raise
+            raise  # the server counts interruptions
         except Exception:
             count("error")
             raise
-        count(_CODES.get(counted.status, "error"))
+        count(_METRIC_CODES.get(counted.status, "error"))
 
 
 class _BodySink:

@@ -44,7 +44,9 @@ _WITHOUT_SESSION = SITE_CALLS | {"fedcore.challenge"}
 _LONG_POLLS = frozenset({"fedcore.next_task", "fedcore.heartbeat"})
 _FAULTS = {413: FaultCode.TOO_LARGE, 503: FaultCode.BUSY}
 """The fault that stands for an HTTP status; any other status is a bad request."""
-_CODES = {int(fault): fault.name.lower() for fault in FaultCode if fault.name.lower() in RPC_CODES}
+_METRIC_CODES = {
+    int(fault): fault.name.lower() for fault in FaultCode if fault.name.lower() in RPC_CODES
+}
 """Values of the metrics' label ``code`` by fault."""
 
 
@@ -55,7 +57,7 @@ class RpcEndpoint:
         self._app = app
         self._limits = limits
         self._submits = FairSemaphore(limits.inline_slots, limits.queue_seconds)
-        self._answers = FairSemaphore(limits.inline_slots, limits.queue_seconds)
+        self._response_slots = FairSemaphore(limits.inline_slots, limits.queue_seconds)
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes. Some XML-RPC clients know no other path than ``/``."""
@@ -80,19 +82,22 @@ class RpcEndpoint:
             ) from None
 
     async def _answer(self, request: web.Request, slots: AsyncExitStack) -> web.StreamResponse:
-        """Read and execute a call, send its value or fault, and count it."""
+        """Read and execute a call, send its value or fault, and count it.
+
+        Any slot that a call with weights takes is added to ``slots``, which the caller releases.
+        """
         began = time.monotonic()
         poll = _LongPoll(connection_of(request))
         call = await self._receive(request, slots)
 
         def count(code: str) -> None:
-            handling_seconds = time.monotonic() - began - poll.seconds
+            handling_seconds = time.monotonic() - began - poll.waited_seconds
             self._app.answered(method_label(call.method), code, handling_seconds)
 
         try:
             value = await self._execute(request, call, slots, poll)
         except RpcFaultError as fault:
-            code = _CODES.get(fault.code, "error")
+            code = _METRIC_CODES.get(fault.code, "error")
             body = encode_fault(fault.code, fault.message)
         except HttpError:
             raise  # the server counts refusals
@@ -132,7 +137,7 @@ class RpcEndpoint:
                 # 2. Without a valid credential so far, read only the first bytes of the body, which
                 #    have to contain one.
                 if has_credential:
-                    connection.authenticate()
+                    connection.authenticate()  # it is no longer closed to make room for others
                     parser.feed(bytes(await body.read(limits.early_bytes)))
                 else:
                     has_credential = await self._read_anonymously(body, parser, connection)
@@ -142,6 +147,7 @@ class RpcEndpoint:
                 if needs_slot and parser.method:
                     _require_submit(parser.method, body.length)
                     if has_credential:
+                        # The credential may have arrived only in this pass of the loop.
                         connection.authenticate()
                         await self._take_submit_slot(parser, bearer, slots)
                         needs_slot = False
@@ -164,7 +170,8 @@ class RpcEndpoint:
         allowed_bytes = self._limits.early_bytes - body.received
         parser.feed(bytes(await body.read(allowed_bytes)))
         # A small call takes too little memory to matter, and is checked when it is complete.
-        if body.received > SMALL_BODY_BYTES and self._check_early(parser.credential(), body):
+        is_large = body.received > SMALL_BODY_BYTES
+        if is_large and self._check_credential(parser.credential(), body):
             return True
         connection.reserve_memory(body.received)
         return False
@@ -177,7 +184,7 @@ class RpcEndpoint:
         worker = self._app.authenticate(session)
         await slots.enter_async_context(self._submits.taken(worker))
 
-    def _check_early(self, credential: Credential | None, body: RequestBody) -> bool:
+    def _check_credential(self, credential: Credential | None, body: RequestBody) -> bool:
         """Return whether the credential has arrived and is valid.
 
         Raise if it is invalid, or if too much was read without one.
@@ -217,7 +224,11 @@ class RpcEndpoint:
         # slots that limit the number of such responses.
         if call.method == "fedcore.weights":
             session = params[0]
-            await slots.enter_async_context(self._answers.taken(self._app.authenticate(session)))
+            worker = self._app.authenticate(session)
+            await slots.enter_async_context(self._response_slots.taken(worker))
+
+        # Both contexts cancel a waiting call if its client disconnects. `poll.waiting` also
+        # measures the wait, so that it does not count as handling time.
         waiting = poll.waiting if _is_long_poll(call.method, params) else connection.watched
         value = await self._app.rpc(call.method, params, waiting)
         # The application has not raised, so it has accepted the site's credential.
@@ -277,7 +288,7 @@ class _LongPoll:
 
     def __init__(self, connection: ClientConnection) -> None:
         self._connection = connection
-        self.seconds = 0.0
+        self.waited_seconds = 0.0
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
@@ -286,7 +297,7 @@ class _LongPoll:
             with self._connection.watched():
                 yield
         finally:
-            self.seconds += time.monotonic() - since
+            self.waited_seconds += time.monotonic() - since
 
 
 def _is_long_poll(method: str, params: list[Any]) -> bool:

@@ -47,15 +47,15 @@ class BucketStorage(RunStorage):
         """Prepare the working copy. Only a job with a supervisor has a ``job_input.uid``."""
         # The termination message tells the supervisor that the job has ended, so it is held back
         # until the results are in the bucket.
-        self._held_back = options.run_dir / ".termination.json"
-        termination_file = None if options.termination_file is None else self._held_back
+        self._held_termination_file = options.run_dir / ".termination.json"
+        termination_file = None if options.termination_file is None else self._held_termination_file
         super().__init__(options.run_dir, termination_file)
         self._supervisor_file = options.termination_file
         self._input = job_input
         self._code = job_input.code if job_input.uid else None
         """The code that the prefix is reserved for. A local run may continue with any code."""
         self._attempt = (job_input.uid, options.attempt) if job_input.uid else None
-        self._copy = WorkingCopy(Bucket(url, options.bucket_retry_seconds), options.run_dir)
+        self._working_copy = WorkingCopy(Bucket(url, options.bucket_retry_seconds), options.run_dir)
         self._loop = asyncio.get_running_loop()
         self._error: BucketError | None = None
         self._failed = asyncio.Event()
@@ -65,10 +65,10 @@ class BucketStorage(RunStorage):
 
     def open(self) -> None:
         """Take over the run, and restore the run directory."""
-        self._held_back.unlink(missing_ok=True)
+        self._held_termination_file.unlink(missing_ok=True)
         with self._committing():
-            self._copy.take_over(self._input.job, self._attempt, self._code)
-        manifest = self._copy.manifest
+            self._working_copy.take_over(self._input.job, self._attempt, self._code)
+        manifest = self._working_copy.manifest
         uid = self._input.uid
         # The UID identifies the supervisor's job. The same job keeps the stored count of requests
         # to continue the run, and a new job on an existing run adds one.
@@ -78,22 +78,24 @@ class BucketStorage(RunStorage):
             self.earlier_continuations = count_continuations(self._run_dir) + 1
         log_event(
             "bucket_opened",
-            url=self._copy.bucket.url,
+            url=self._working_copy.bucket.url,
             epoch=manifest.epoch,
             restored=bool(manifest.run_id),
         )
 
     def describe(self, error: RunMismatchError) -> str:
         """Return the message with the bucket's URL."""
-        return error.describe(self._copy.bucket.url, "prefix")
+        return error.describe(self._working_copy.bucket.url, "prefix")
 
     def checkpoints(self, keep: int) -> CheckpointStore:
         """Return a store that commits each global model."""
-        return _CommittedCheckpoints(self._run_dir / VERSIONS, keep, self._copy, self._committing)
+        return _CommittedCheckpoints(
+            self._run_dir / VERSIONS, keep, self._working_copy, self._committing
+        )
 
     def held_sums(self) -> HeldSums:
         """Return a store that commits each sum."""
-        return _CommittedSums(self._run_dir / SUM, self._copy, self._committing)
+        return _CommittedSums(self._run_dir / SUM, self._working_copy, self._committing)
 
     def commit_start(self) -> None:
         """Commit the whole run directory."""
@@ -104,21 +106,25 @@ class BucketStorage(RunStorage):
         """Commit the whole run directory, and then publish the results."""
         # A process that has not started the run only repeats an earlier end. If the results are
         # still unpublished, it has to publish the restored files, so none of them may be damaged.
-        publishes_restored_run = not self._started and not self._copy.manifest.published
-        if publishes_restored_run and self._copy.damaged:
+        publishes_restored_run = not self._started and not self._working_copy.manifest.published
+        if publishes_restored_run and self._working_copy.damaged:
             raise BucketError(
-                f"{self._copy.damaged[0]} is missing or damaged, so the results cannot be "
+                f"{self._working_copy.damaged[0]} is missing or damaged, so the results cannot be "
                 "written; restore it from a backup"
             )
         committed: asyncio.Future[None] = self._loop.create_future()
 
         async def end() -> None:
-            with suppress(BucketError):  # `watch` reports the failure
+            try:
                 # Commit if this process has run the job, or if the results are still unpublished.
-                if self._started or not self._copy.manifest.published:
+                if self._started or not self._working_copy.manifest.published:
                     await asyncio.to_thread(self._commit_all)
                 committed.set_result(None)
                 await asyncio.to_thread(self._publish)
+            except BucketError:
+                # `watch` reports the failure. If the commit has failed, `committed` never resolves,
+                # so no worker learns of the end.
+                pass
 
         self._ending = self._loop.create_task(end())
         return committed
@@ -138,19 +144,19 @@ class BucketStorage(RunStorage):
 
     def interrupt(self) -> None:
         """Stop retrying."""
-        self._copy.bucket.stop_retrying()
+        self._working_copy.bucket.stop_retrying()
 
     def close(self) -> None:
         """Commit the last events of an interrupted run, and raise a failed commit's error."""
         if self._started and self._ending is None:
             self._commit_events()
-        self._copy.close()
+        self._working_copy.close()
         if self._error is not None:
             raise self._error
 
     def _commit_all(self) -> None:
         with self._committing():
-            self._copy.commit(
+            self._working_copy.commit(
                 STORED,
                 uid=self._input.uid,
                 code=self._code,
@@ -165,22 +171,22 @@ class BucketStorage(RunStorage):
         """
         with suppress(BucketError), self._committing():
             try:
-                self._copy.commit(())
+                self._working_copy.commit(())
             except (BucketUnavailableError, OSError) as error:
                 log_event("events_not_committed", at="warning", error=str(error))
 
     def _publish(self) -> None:
         """Publish the results, and only then hand the termination message to the supervisor."""
-        if not self._copy.manifest.published:
+        if not self._working_copy.manifest.published:
             with self._committing():
-                self._copy.publish()
+                self._working_copy.publish()
         if self._supervisor_file is None:
             return
         try:
-            message = json.loads(self._held_back.read_bytes())
-            message["artifact"] = f"{self._copy.bucket.url}/{MODEL}"
+            message = json.loads(self._held_termination_file.read_bytes())
+            message["artifact"] = f"{self._working_copy.bucket.url}/{MODEL}"
             self._supervisor_file.write_text(json.dumps(message), encoding="utf-8")
-            self._held_back.unlink()
+            self._held_termination_file.unlink()
         except (OSError, ValueError) as error:
             log_event("termination_message_failed", error=str(error))
 
@@ -199,7 +205,7 @@ class BucketStorage(RunStorage):
             raise
         except OSError as error:
             unavailable = BucketUnavailableError(
-                f"{self._run_dir} cannot mirror {self._copy.bucket.url}: {error}"
+                f"{self._run_dir} cannot mirror {self._working_copy.bucket.url}: {error}"
             )
             self._fail(unavailable)
             raise unavailable from error
@@ -218,7 +224,7 @@ class _CommittedCheckpoints(CheckpointStore):
         committing: Callable[[], AbstractContextManager[None]],
     ) -> None:
         super().__init__(folder, keep)
-        self._copy = copy
+        self._working_copy = copy
         self._committing = committing
 
     def commit(
@@ -229,7 +235,7 @@ class _CommittedCheckpoints(CheckpointStore):
         sync_also: Sequence[Callable[[], None]] = (),
     ) -> StoredVersion:
         """Write a version, upload its weights meanwhile, and commit it."""
-        upload = self._copy.begin_upload()
+        upload = self._working_copy.begin_upload()
 
         def write_and_upload(write: Write, write_state: Write) -> CheckedLayout:
             def write_both(piece: memoryview) -> None:
@@ -241,7 +247,9 @@ class _CommittedCheckpoints(CheckpointStore):
 
         stored = super().commit(version, write_and_upload, state, sync_also)
         with self._committing():
-            self._copy.commit((VERSIONS, RESULTS), {f"{VERSIONS}/{stored.path.name}": upload})
+            self._working_copy.commit(
+                (VERSIONS, RESULTS), {f"{VERSIONS}/{stored.path.name}": upload}
+            )
         return stored
 
 
@@ -253,11 +261,11 @@ class _CommittedSums(HeldSums):
         committing: Callable[[], AbstractContextManager[None]],
     ) -> None:
         super().__init__(folder)
-        self._copy = copy
+        self._working_copy = copy
         self._committing = committing
 
     def write(self, pieces: Iterable[memoryview], state: Mapping[str, Any]) -> None:
         """Replace the stored sum, and commit it."""
         super().write(pieces, state)
         with self._committing():
-            self._copy.commit((SUM,))
+            self._working_copy.commit((SUM,))

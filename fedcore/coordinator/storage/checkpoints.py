@@ -107,13 +107,13 @@ class CheckpointStore:
         """Create the folder. Existing checkpoints are read only by `newest`."""
         self._folder = folder
         self._keep = keep
-        self._syncing = ThreadPoolExecutor(3, thread_name_prefix="sync")
+        self._sync_threads = ThreadPoolExecutor(3, thread_name_prefix="sync")
         self._retained: set[int] = set()
         """The versions that the newest checkpoint retains."""
         self._checksums: dict[str, str] = {}
         """Checksums of the newest checkpoint's weights and of the versions that it retains, by
         version."""
-        self._newest = _NO_VERSION
+        self._resumed_version = _NO_VERSION
         self.damage: list[Damage] = []
         """The damaged versions that `newest` has found."""
         self.waited_s = 0.0
@@ -122,7 +122,7 @@ class CheckpointStore:
 
     def close(self) -> None:
         """Stop the threads."""
-        self._syncing.shutdown()
+        self._sync_threads.shutdown()
 
     def path(self, version: int) -> Path:
         """Return the path of a version's weights."""
@@ -168,7 +168,8 @@ class CheckpointStore:
                 loaded = self._load(number)
             if isinstance(loaded, StoredVersion):
                 self._resume_from(loaded)
-                self._clean_up(max(numbers))  # damaged versions stay until `set_aside`
+                # Remove only unfinished versions. Damaged ones stay until `set_aside`.
+                self._remove_leftovers(after=max(numbers))
                 return loaded
             self.damage.append(loaded)
         if self.damage:
@@ -177,11 +178,12 @@ class CheckpointStore:
                 "deleted. Restore the files from a backup, or use another run directory to start "
                 "from round 1"
             )
-        self._clean_up(_NO_VERSION)
+        self._remove_leftovers(after=_NO_VERSION)
         return None
 
     def _resume_from(self, stored: StoredVersion) -> None:
-        self._newest = stored.version
+        """Take over the retained versions of a checkpoint, and add damaged ones to `damage`."""
+        self._resumed_version = stored.version
         self._retained = set(stored.state.get("retained", ()))
         self._checksums = dict(stored.state["retained_bases"])
         self._check_retained()
@@ -198,22 +200,23 @@ class CheckpointStore:
 
     def set_aside(self) -> None:
         """Move the files of damaged versions to a folder where they can be examined."""
-        for number, _ in self.damage:
+        for number, _problem in self.damage:
             (self._folder / _DAMAGED).mkdir(exist_ok=True)
             self._checksums.pop(str(number), None)
             # Sorting by suffix puts the JSON file first, so that a crash leaves no JSON file
             # without its weights.
             paths = sorted(self._folder.glob(f"{number:06d}.*"), key=lambda path: path.suffix)
             # A version up to the newest intact one may also have a link in `retained`, which is
-            # moved too. For a later version, `_clean_up` removes that link.
-            if number <= self._newest:
+            # moved too. For a later version, `_remove_leftovers` removes that link.
+            if number <= self._resumed_version:
                 paths.append(self._retained_path(number))
             for path in paths:
-                with suppress(FileNotFoundError):
+                with suppress(FileNotFoundError):  # the damage may be that the file is missing
                     path.replace(self._folder / _DAMAGED / path.name)
-                    path.unlink()  # renaming does nothing if both are links to the same file
+                    # Renaming does nothing if source and target are links to the same file.
+                    path.unlink(missing_ok=True)
         self.damage = []
-        self._clean_up(self._newest)
+        self._remove_leftovers(after=self._resumed_version)
 
     def commit(
         self,
@@ -257,7 +260,8 @@ class CheckpointStore:
         """Do the work of `commit`, which cleans up if this fails."""
         # 1. Link the versions that this checkpoint retains, before any of them is pruned.
         retained = set(state.get("retained", ()))
-        if self._link_retained(version, retained):
+        has_new_links = self._link_retained(version, retained)
+        if has_new_links:
             sync_also = [*sync_also, partial(sync_directory, self._folder / RETAINED)]
         checksums = {
             number: checksum
@@ -301,8 +305,8 @@ class CheckpointStore:
         sync_also: Sequence[Callable[[], None]],
     ) -> StoredVersion:
         """Write and sync the files of a version under their temporary names."""
-        model = _SyncedFile(self._part_path(version, ".safetensors"), self._syncing)
-        optimizer = _SyncedFile(self._part_path(version, ".optimizer"), self._syncing)
+        model = _SyncedFile(self._part_path(version, ".safetensors"), self._sync_threads)
+        optimizer = _SyncedFile(self._part_path(version, ".optimizer"), self._sync_threads)
         # Create the weights before the JSON file: a temporary JSON file on its own would look like
         # a commit whose renames were interrupted. The optimizer's file is created only if the
         # algorithm writes to it.
@@ -313,8 +317,8 @@ class CheckpointStore:
             self._part_path(version, ".json").open("wb", buffering=0) as state_file,
         ):
             checked = write_body(model.write, optimizer.write)
-            model.wait()
-            optimizer.wait()
+            model.wait_for_syncs()
+            optimizer.wait_for_syncs()
 
             # The JSON file has the checksums of the others.
             checksum = model.digest.hexdigest()
@@ -330,7 +334,8 @@ class CheckpointStore:
             optimizer_layout = None
             if optimizer.exists:
                 full_state["optimizer"] = optimizer.digest.hexdigest()
-                optimizer_layout = _check_state(optimizer.descriptor, is_strategy=NOTES in state)
+                is_strategy = NOTES in state
+                optimizer_layout = _check_state(optimizer.descriptor, is_strategy=is_strategy)
                 descriptors.append(optimizer.descriptor)
             _write_all(state_file.fileno(), memoryview(dump_checked(full_state)))
             descriptors.append(state_file.fileno())
@@ -388,15 +393,16 @@ class CheckpointStore:
             if size_bytes != state["size_bytes"]:
                 problem = f"{path} has {size_bytes} bytes instead of {state['size_bytes']}"
                 return Damage(number, problem)
-            checked = _load_file(path, state["base"])
-            optimizer = None
+            checksum = state["base"]
+            checked = _load_file(path, checksum)
+            optimizer_layout = None
             if "optimizer" in state:
-                optimizer = _load_file(path.with_suffix(".optimizer"), state["optimizer"])
+                optimizer_layout = _load_file(path.with_suffix(".optimizer"), state["optimizer"])
         except FileNotFoundError as error:
             return Damage(number, f"{error.filename} is missing")
         except ValueError as error:
             return Damage(number, str(error))
-        return StoredVersion(number, path, state["base"], size_bytes, checked, state, optimizer)
+        return StoredVersion(number, path, checksum, size_bytes, checked, state, optimizer_layout)
 
     def _remove_unfinished(self, version: int) -> None:
         """Delete a partly written version, to leave room for the last events and the summary."""
@@ -411,12 +417,12 @@ class CheckpointStore:
             with suppress(OSError):
                 unfinished.unlink(missing_ok=True)
 
-    def _clean_up(self, newest: int) -> None:
-        """Remove temporary files, and the files of all versions after ``newest``."""
+    def _remove_leftovers(self, *, after: int) -> None:
+        """Remove temporary files, and the files of all versions later than ``after``."""
         for path in self._folder.iterdir():
-            if path.suffix == ".tmp" or (path.stem.isdigit() and int(path.stem) > newest):
+            if path.suffix == ".tmp" or (path.stem.isdigit() and int(path.stem) > after):
                 path.unlink()
-        self._remove_retained(lambda number: number > newest)
+        self._remove_retained(lambda number: number > after)
 
     def _remove_retained(self, is_obsolete: Callable[[int], bool]) -> None:
         for path in (self._folder / RETAINED).glob("[0-9]*.safetensors"):
@@ -438,7 +444,7 @@ class CheckpointStore:
     def _sync(self, *calls: Callable[[], None]) -> None:
         """Run the calls concurrently, so that the disk can batch them."""
         began = time.monotonic()
-        others = [self._syncing.submit(call) for call in calls[1:]]
+        others = [self._sync_threads.submit(call) for call in calls[1:]]
         try:
             calls[0]()
         finally:
@@ -457,7 +463,7 @@ class _SyncedFile:
         self._file: io.FileIO | None = None
         self.size_bytes = 0
         self.digest = xxhash.xxh3_128()
-        self._syncing = syncing
+        self._sync_threads = syncing
         self._pending: list[Future[None]] = []
         self._synced_bytes = 0
 
@@ -484,10 +490,10 @@ class _SyncedFile:
         self.digest.update(piece)  # while it is in the cache
         _write_all(self.descriptor, piece)
         if self.size_bytes - self._synced_bytes >= _SYNC_BYTES:
-            self._pending.append(self._syncing.submit(sync_data, self.descriptor))
+            self._pending.append(self._sync_threads.submit(sync_data, self.descriptor))
             self._synced_bytes = self.size_bytes
 
-    def wait(self) -> None:
+    def wait_for_syncs(self) -> None:
         """Wait for the syncs that were started.
 
         Raises
@@ -504,7 +510,7 @@ class _SyncedFile:
         """Close the file, once no sync uses its descriptor."""
         # Syncs are still pending only after another error, which is more informative than theirs.
         with suppress(OSError):
-            self.wait()
+            self.wait_for_syncs()
         if self._file is not None:
             self._file.close()
 

@@ -103,14 +103,15 @@ def recover(
     # 4. If the job's code has changed, the new code has to create the initial weights again if no
     #    round has closed yet, and to repeat a strategy's pending request.
     has_code_changed = state.get("code") != code
-    has_request = NOTES in state and state[NOTES]["done"] is None
+    has_strategy = NOTES in state
+    has_pending_request = has_strategy and state[NOTES]["done"] is None
     return Recovery(
         events,
         rollbacks,
         evaluations,
         held,
         starts_over=has_code_changed and version == 0,
-        is_request_outdated=has_code_changed and has_request,
+        is_request_outdated=has_code_changed and has_pending_request,
     )
 
 

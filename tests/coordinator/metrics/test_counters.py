@@ -202,7 +202,7 @@ def test_resumed_coordinator_knows_what_was_and_counts_nothing_of_it():
 def test_aborted_round_leaves_the_last_closed_one_standing():
     history = MetricsState()
     added(history, closed(1), closed(2, outcome="aborted"))
-    assert (history.closed.round, history.closes) == (1, 1)
+    assert (history.closed.round, history.closed_rounds) == (1, 1)
 
 
 def test_quorum_that_is_regained_and_worker_that_leaves_are_forgotten():

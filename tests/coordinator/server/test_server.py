@@ -717,8 +717,8 @@ def test_uploads_that_wait_for_a_slot_are_not_read(serve):
         first.send(bytes(600_000))
         running.until(lambda: running.app.pieces)
         waiting.request("PUT", "/v1/uploads/3", bytes(60_000), **put(OTHERS[0]))
-        running.until(lambda: OTHERS[0] in running.transfers._uploading)
-        connection = running.transfers._uploading[OTHERS[0]]
+        running.until(lambda: OTHERS[0] in running.transfers._newest_connections)
+        connection = running.transfers._newest_connections[OTHERS[0]]
         running.until(lambda: not connection.transport.is_reading())
         assert connection._exchange.request.content.total_bytes < Limits().head_bytes
         first.send(bytes(400_000))
@@ -747,7 +747,7 @@ def test_newer_upload_of_a_session_breaks_off_the_older(serve):
             client.send(bytes(600_000))
             running.until(lambda: len(running.app.pieces) == number)  # noqa: B023 - called at once
             # A moment for two, until the older one has let go.
-            assert running.transfers._uploads._free >= 6
+            assert running.transfers._upload_slots._free >= 6
         other = stack.enter_context(running.connect())
         other.request("PUT", "/v1/uploads/3", b"body", **put(OTHERS[0]))
         assert other.answer()[0] == 201
@@ -763,7 +763,7 @@ def test_upload_that_waits_is_given_up_for_a_newer_one(serve):
         first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
         first.send(bytes(600_000))
         running.until(lambda: running.app.pieces)
-        uploading = running.transfers._uploading
+        uploading = running.transfers._newest_connections
         for client, body in ((older, b"old"), (newer, b"newer")):
             before = uploading.get(OTHERS[0])
             client.request("PUT", "/v1/uploads/3", body, **put(OTHERS[0]))
