@@ -106,7 +106,7 @@ class Dispatcher:
             case msg.ReportSite():
                 self.sessions.note_site(event)
             case msg.ModelCommitted():
-                self._take_model(event)
+                self._on_model_committed(event)
             case msg.SumIsDurable():
                 if state.exchange is not None:
                     state.exchange.on_durable()
@@ -133,7 +133,7 @@ class Dispatcher:
         # Apply the consequences of the input first, so that a deadline that passed while the input
         # was queued does not make its worker late.
         self._propagate_change(now)
-        self.sessions.lose_silent(now)
+        self.sessions.mark_silent_workers_lost(now)
         self._answer_expired_polls(now)
 
         while state.stage is not Stage.ENDED:
@@ -196,6 +196,7 @@ class Dispatcher:
         polls = self.sessions.polls
         if not state.changed:
             return
+        # While a global model is being written, the end waits, so that its round is not lost.
         if state.pending_end is not None and state.stage is not Stage.CLOSING:
             self._end(state.pending_end, now)
         state.changed = False
@@ -204,12 +205,12 @@ class Dispatcher:
         for session, call in polls.waiting(PollKind.HEARTBEAT):
             worker = state.members.find(session)
             if isinstance(worker, msg.Fault) or not self._keeps_task(worker, call.round):
-                polls.take(session, PollKind.HEARTBEAT)
+                polls.take(session, PollKind.HEARTBEAT)  # removes the poll
                 state.answer(call.ticket, SUPERSEDED)
 
         # Send orders to the workers that are waiting for a task.
         for worker in state.members.live():
-            self._serve(worker, now)
+            self._answer_task_poll(worker, now)
 
     def _answer_expired_polls(self, now: float) -> None:
         for kind, call in self.sessions.polls.take_expired(now):
@@ -218,16 +219,21 @@ class Dispatcher:
             else:
                 self._state.answer(call.ticket, self._continue_reply(now))
 
-    def _take_model(self, committed: msg.ModelCommitted) -> None:
+    def _on_model_committed(self, committed: msg.ModelCommitted) -> None:
         """Make a model that is on disk the current global model."""
         state = self._state
         if state.stage is Stage.ENDED:
             return
         # Offer a delta (the difference from the previous model) only if this process has closed the
         # round itself: a crash may have damaged the deltas of earlier processes.
-        delta = None if state.closed is None else state.spec.download_compression
+        has_closed_round = state.closed is not None
+        delta_encoding = state.spec.download_compression if has_closed_round else None
         state.model = GlobalModel(
-            committed.version, committed.base, committed.size_bytes, committed.sha256, delta
+            committed.version,
+            committed.base,
+            committed.size_bytes,
+            committed.sha256,
+            delta_encoding,
         )
         self.training.record_closed()
         state.record(
@@ -262,7 +268,7 @@ class Dispatcher:
         replaced = self.sessions.polls.hold(request.session, PollKind.TASK, call)
         if replaced is not None:
             state.answer(replaced.ticket, WAIT)
-        self._serve(worker, now)
+        self._answer_task_poll(worker, now)
 
     def _record_abandoned_task(self, worker: Worker, now: float) -> None:
         """Record the round trip of a task that the worker was told to abandon, if there is one."""
@@ -282,7 +288,7 @@ class Dispatcher:
             )
         )
 
-    def _serve(self, worker: Worker, now: float) -> None:
+    def _answer_task_poll(self, worker: Worker, now: float) -> None:
         """Answer a worker's request for a task, if it has made one and there is an order for it."""
         state = self._state
         call = self.sessions.polls.get(worker.session, PollKind.TASK)
@@ -291,23 +297,26 @@ class Dispatcher:
         # `with_answer` means that the worker has asked for a task in the same request as its
         # report. Do not attach a `finish` order to that response: if the response were lost, the
         # worker would resend its evaluation, which would pass for the answer to `finish`.
-        if call.with_answer and state.stage is Stage.FINISHING and worker.index in self.final.owing:
+        if call.with_answer and self._has_yet_to_finish(worker):
             order = WAIT
         else:
-            next_order = self._send_order(worker, now)
+            next_order = self._issue_order(worker, now)
             if next_order is None:
                 return
             order = self._extend_order(worker, next_order)
-        self.sessions.polls.take(worker.session, PollKind.TASK)
+        self.sessions.polls.take(worker.session, PollKind.TASK)  # removes the poll
         state.answer(call.ticket, order)
 
-    def _send_order(self, worker: Worker, now: float) -> TaskOrder | None:
+    def _has_yet_to_finish(self, worker: Worker) -> bool:
+        return self._state.stage is Stage.FINISHING and worker.index in self.final.owing
+
+    def _issue_order(self, worker: Worker, now: float) -> TaskOrder | None:
         """Return the current stage's order for a worker, which then counts as sent, or None."""
         state = self._state
         if state.end is not None:
             self._stopped_sessions.add(worker.session)
             return TaskOrder(kind=TaskKind.STOP, reason=str(state.end.reason))
-        if worker.preparing:
+        if worker.preparing:  # it is still loading its data
             return None
         match state.stage:
             case Stage.INIT:
@@ -335,11 +344,12 @@ class Dispatcher:
     def _heartbeat(self, heartbeat: msg.Heartbeat, now: float) -> None:
         """Note a worker's progress, and tell the worker at once if its task is no longer needed."""
         state = self._state
-        if state.members.retired(heartbeat.session) is not None:
+        is_removed_by_scaling = state.members.retired(heartbeat.session) is not None
+        if is_removed_by_scaling:
             state.answer(heartbeat.ticket, SUPERSEDED)
             return
         worker = self.sessions.hear_from(heartbeat.session, now, heartbeat.ticket)
-        if worker is None:
+        if worker is None:  # `hear_from` has answered the call with a fault
             return
         if not self._keeps_task(worker, heartbeat.round):
             state.answer(heartbeat.ticket, SUPERSEDED)
@@ -436,6 +446,7 @@ class Dispatcher:
         state.enter(Stage.ENDED)
         state.end = end
         state.emit(end)
+        # Wait for the workers at most as long as it takes for a silent one to count as lost.
         self._shutdown_deadline = now + silence_seconds(state.spec.workers.replicas)
 
     def _shut_down_if_due(self, now: float) -> None:

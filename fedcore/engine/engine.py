@@ -252,14 +252,14 @@ class Engine:
         self.state.update_quorum(now)
         ending = self._check_limits(now)
         if ending is not None:
-            self.state.stop(self._name_missing(ending))
+            self.state.stop(self._with_missing_workers(ending))
         elif self.stage is Stage.BETWEEN:
             self._begin_next(now)
         else:
             self.dispatcher.advance(now)
 
     def _begin_next(self, now: float) -> None:
-        """Begin whatever produces the next global model, or wait for the workers to do so."""
+        """Begin whatever produces the next global model, or wait until enough workers are live."""
         state = self.state
         # There is no global model yet. If the weights come from a file, a worker only has to
         # describe their tensors, and the job can also start without that description.
@@ -276,7 +276,7 @@ class Engine:
         elif self.members.live_count >= self.required:
             self._open_round(now)
         elif state.armed_at is None:
-            # Too few workers are live to open the round, but its deadline starts to run.
+            # Too few workers are live to open the round, but its time limit starts now.
             state.armed_at = now
         elif state.is_overdue(now):
             state.miss_deadline(self.version + 1, accepted=0, now=now)
@@ -337,10 +337,11 @@ class Engine:
         """Record the metrics of the final model: those of each worker, then the pooled ones."""
         state = self.state
         final = self.dispatcher.final
-        version = self.current_round
+        version = self.current_round  # round N has produced version N
         for index, evaluation in sorted(final.evaluations.items()):
             # A process that simulates clients is not a site.
-            if not evaluation.clients:
+            is_simulated = bool(evaluation.clients)
+            if not is_simulated:
                 self._record_site_evaluation(index, evaluation)
 
         # The evaluators (workers that do not train) supply the test metrics, and the other workers
@@ -410,7 +411,7 @@ class Engine:
     def _is_out_of_time(self, now: float) -> bool:
         return self.active_deadline is not None and now >= self.active_deadline
 
-    def _name_missing(self, ending: EndRequest) -> EndRequest:
+    def _with_missing_workers(self, ending: EndRequest) -> EndRequest:
         """Add the missing workers to the message of a timeout.
 
         Only a job with sites needs this, because the organizer cannot read their logs.
@@ -531,6 +532,7 @@ class Engine:
         self.dispatcher.sessions.lost_at = dict.fromkeys(saved.attempts, now)
         state.expect_rejoin(now)
         if lost_seconds > 0:
+            # The quorum stays lost for want of workers, and the time without it keeps adding up.
             state.quorum = QuorumMet(short=True, since=now, carried=lost_seconds)
 
         for feature in self.dispatcher.features:

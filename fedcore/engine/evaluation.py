@@ -79,27 +79,29 @@ def summarize_evaluation(
     names = _MetricNames(has_evaluators=bool(state.spec.workers.evaluators))
 
     # 1. Pool the validations and the tests separately, each in the order of the workers' indexes,
-    #    so that the result is reproducible.
+    #    so that the result is reproducible. `combine` averages the workers' values and adds up
+    #    their statistics; `pool` then turns each statistic into a value.
     validation = combine(validations[index] for index in sorted(validations))
     test = combine(tests[index] for index in sorted(tests))
-    validated = validation.pool()
-    tested = test.pool()
+    pooled_validation = validation.pool()
+    pooled_test = test.pool()
     server_metrics = names.rename_server_metrics(
-        state.server_metrics, taken={*validated.values, *validation.failed}
+        state.server_metrics, taken={*pooled_validation.values, *validation.failed}
     )
 
-    # 2. Find out how far each value can be trusted.
+    # 2. Find out how far each value can be trusted: its confidence interval, the number of samples
+    #    behind it if it covers only some of them, and whether it has noise.
     intervals = names.merge(
-        validation.find_intervals(validated.values, noisy=state.has_noisy_metrics),
-        test.find_intervals(tested.values),
+        validation.find_intervals(pooled_validation.values, noisy=state.has_noisy_metrics),
+        test.find_intervals(pooled_test.values),
     )
     metric_samples = names.merge(
-        find_partial(validations.values(), validated.values, validated.pooled),
-        find_partial(tests.values(), tested.values, tested.pooled),
+        find_partial(validations.values(), pooled_validation.values, pooled_validation.pooled),
+        find_partial(tests.values(), pooled_test.values, pooled_test.pooled),
     )
     noisy = []
     if state.has_noisy_metrics:
-        noisy = names.merge_names(validated.values, test=())
+        noisy = names.merge_names(pooled_validation.values, test=())
 
     # 3. Mark the metrics that reveal one site. A masked sum always has several organizations.
     unmasked = validations if state.spec.masking is None else {}
@@ -116,16 +118,16 @@ def summarize_evaluation(
         final=state.stage is Stage.EVALUATING or None,
         clients=validation.clients or None,
         test_samples=test.samples or None,
-        metrics=names.merge(validated.values, tested.values) | server_metrics,
+        metrics=names.merge(pooled_validation.values, pooled_test.values) | server_metrics,
         intervals=intervals or None,
         server=list(server_metrics) or None,
         metric_samples=metric_samples or None,
         single_site=single_site or None,
         failed=names.merge_names(validation.failed, test.failed) or None,
         noisy=noisy or None,
-        pooled=names.merge_names(validated.pooled, tested.pooled) or None,
-        details=names.merge(validated.details, tested.details) or None,
-        resolution=names.merge(validated.resolution, tested.resolution) or None,
+        pooled=names.merge_names(pooled_validation.pooled, pooled_test.pooled) or None,
+        details=names.merge(pooled_validation.details, pooled_test.details) or None,
+        resolution=names.merge(pooled_validation.resolution, pooled_test.resolution) or None,
     )
     # Remember the evaluation in the state, and let the features add to the event.
     return note_evaluation(state, features, event)

@@ -86,4 +86,4 @@ class EvaluationJob(Engine):
     def _describe_timeout(self, owing: set[int], now: float) -> EndRequest:
         reason = EndReason.DEADLINE_EXCEEDED if self._is_out_of_time(now) else EndReason.QUORUM_LOST
         message = f"{self._list_names(owing)} did not evaluate the model in time"
-        return self._name_missing(EndRequest(reason, message))
+        return self._with_missing_workers(EndRequest(reason, message))

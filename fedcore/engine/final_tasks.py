@@ -54,8 +54,8 @@ class FinalTasks:
         self._features = features
         self._kind = TaskKind.EVALUATE
         self._unanswered: set[int] = set()
-        self._ordered: set[int] = set()
-        self._offers: dict[int, SumAnswer] = {}
+        self._order_sent_to: set[int] = set()
+        self._deferred_offers: dict[int, SumAnswer] = {}
         """What the workers that defer their metrics have sent instead, by index."""
         self.evaluations: dict[int, ClientMetrics] = {}
         """Metrics that workers have reported in the clear, by index."""
@@ -72,12 +72,12 @@ class FinalTasks:
         state.exchange = None
         stage = Stage.EVALUATING if kind is TaskKind.EVALUATE else Stage.FINISHING
         state.enter(stage, now)
-        state.set_quorum(QuorumMet(), now)
+        state.set_quorum(QuorumMet(), now)  # these stages need no quorum, so it counts as met
 
         self._kind = kind
         self._unanswered = set(indexes)
-        self._ordered = set()
-        self._offers = {}
+        self._order_sent_to = set()
+        self._deferred_offers = {}
         self.evaluations = {}
         self.combined = {}
         self._unfinished = {}
@@ -85,26 +85,28 @@ class FinalTasks:
             feature.on_final(kind)
 
     @property
-    def _pending(self) -> Collection[int]:
+    def _pending_workers(self) -> Collection[int]:
         """The workers that have yet to answer the task or, once it has begun, the exchange."""
         exchange = self._state.exchange
         return self._unanswered if exchange is None else exchange.members
 
     @property
-    def _awaited(self) -> list[int]:
+    def _awaited_workers(self) -> list[int]:
         """The pending workers, except those removed by scaling down or by suspending their site."""
         state = self._state
         removed = {
             index for index in suspended_slots(state.spec) if state.members.live_at(index) is None
         }
         replicas = state.spec.workers.replicas
-        return [index for index in self._pending if index < replicas and index not in removed]
+        return [
+            index for index in self._pending_workers if index < replicas and index not in removed
+        ]
 
     @property
     def owing(self) -> set[int]:
         """The workers that still owe an answer, except those known not to support the task."""
         owing = set()
-        for index in self._awaited:
+        for index in self._awaited_workers:
             worker = self._state.members.at(index)
             if worker is None or worker.preparing or self._kind in worker.kinds:
                 owing.add(index)
@@ -113,20 +115,21 @@ class FinalTasks:
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
         """Return the order for a worker that asks for a task, or None if it has nothing to do."""
         state = self._state
-        if worker.index not in self._pending:
+        if worker.index not in self._pending_workers:
             return None
         if state.exchange is not None:
             return state.exchange.order_for(worker.index)
         if self._kind not in worker.kinds or state.model is None:
             return None
-        self._ordered.add(worker.index)
+        self._order_sent_to.add(worker.index)
+        last_counted_round = state.counted.get(worker.index, state.model.version)
         return TaskOrder(
             kind=self._kind,
             round=state.model.version,
             base=state.model.to_wire(),
             work=WorkOrder(epochs=0, deadline_seconds=state.remaining_seconds(now)),
             evaluate=self._kind is TaskKind.EVALUATE,
-            counted=state.counted.get(worker.index, state.model.version),
+            counted=last_counted_round,
         )
 
     def is_for(self, version: int, base: str | None = None) -> bool:
@@ -139,9 +142,9 @@ class FinalTasks:
     def expects(self, worker: Worker) -> bool:
         """Return whether an answer from this worker belongs to the current stage."""
         # A worker that has not been ordered to finish yet may still be answering the evaluation.
-        if self._kind is TaskKind.FINISH and worker.index not in self._ordered:
+        if self._kind is TaskKind.FINISH and worker.index not in self._order_sent_to:
             return False
-        return worker.index in self._pending
+        return worker.index in self._pending_workers
 
     def is_waiting_for(self, worker: Worker) -> bool:
         """Return whether a live worker has yet to carry out the task of this stage."""
@@ -155,8 +158,9 @@ class FinalTasks:
         content = submission.content
         # An answer is accepted only for the current model, and only until the exchange that sums
         # the deferred metrics has begun.
-        is_open = self.is_for(state.current_round, content.base) and state.exchange is None
-        if not is_open or not self.expects(worker):
+        is_for_current_model = self.is_for(state.current_round, content.base)
+        has_exchange_begun = state.exchange is not None
+        if not is_for_current_model or has_exchange_begun or not self.expects(worker):
             return NO_LONGER_NEEDED
 
         # There is no second attempt, not even after an invalid report.
@@ -178,7 +182,7 @@ class FinalTasks:
     def _take_evaluation(self, worker: Worker, submission: SubmitUpdate) -> None:
         # An evaluator is never a member of an exchange.
         if isinstance(submission.kind, DeferredResult) and worker.trains:
-            self._offers[worker.index] = submission.kind.offer
+            self._deferred_offers[worker.index] = submission.kind.offer
             return
         evaluation = evaluation_of(self._state.spec, worker, submission.content)
         if evaluation is not None:
@@ -195,18 +199,19 @@ class FinalTasks:
         if index in state.given_up:
             return -math.inf
         # After a restart of the coordinator, every worker gets time to register again.
-        return max(state.rejoin_until, self._returns_by(index))
+        return max(state.rejoin_until, self._return_deadline(index))
 
-    def _returns_by(self, index: int) -> float:
+    def _return_deadline(self, index: int) -> float:
         """Return until when it is worth waiting for an absent worker; ``-inf`` if it is not."""
+        # If no worker has registered with a `finish` method, there is nothing to wait for.
         if self._kind is TaskKind.FINISH and not self._sessions.can_finish:
             return -math.inf
 
         worker = self._state.members.at(index)
-        # A worker that is still loading its data is awaited until it would count as lost.
+        # A worker that is still loading its data is awaited as long as it sends signs of life.
         loaded_by = -math.inf
         if worker is not None and worker.preparing:
-            loaded_by = worker.silent_at
+            loaded_by = worker.silent_at  # when it counts as lost, unless it is heard from
 
         # Also allow time for a restart in two cases: every worker should get the final model, and a
         # stalled worker is known to be restarting.
@@ -226,7 +231,7 @@ class FinalTasks:
         """Return the times at which the stage stops waiting for each absent worker."""
         if self._state.stage not in FINAL_STAGES:
             return []
-        deadlines = map(self._awaited_until, self._awaited)
+        deadlines = map(self._awaited_until, self._awaited_workers)
         return [deadline for deadline in deadlines if math.isfinite(deadline)]
 
     def advance(self, now: float, *, hurry: bool) -> bool:
@@ -236,7 +241,7 @@ class FinalTasks:
         """
         state = self._state
         has_time = not hurry and not state.is_overdue(now)
-        if has_time and any(now < self._awaited_until(index) for index in self._awaited):
+        if has_time and any(now < self._awaited_until(index) for index in self._awaited_workers):
             return False
         if self._kind is TaskKind.FINISH:
             self._record_unfinished(now)
@@ -244,9 +249,9 @@ class FinalTasks:
 
         # Workers that have deferred their metrics have sent offers instead. The protocol sums those
         # metrics in an exchange, for which the stage restarts with a new deadline.
-        if self._offers:
-            state.exchange = self._protocol.combine_evaluations(self._offers)
-            self._offers = {}
+        if self._deferred_offers:
+            state.exchange = self._protocol.combine_evaluations(self._deferred_offers)
+            self._deferred_offers = {}
             if state.exchange is not None:
                 state.enter(Stage.EVALUATING, now)
                 return False
@@ -258,9 +263,12 @@ class FinalTasks:
         """Record each worker whose ``finish`` task has failed or got no answer."""
         state = self._state
         members = state.members
+        # A missing answer is a failure only if the task has a `finish` method.
         if self._sessions.can_finish:
-            waited = now - (state.armed_at or now)
-            for index in members.names.keys() & self._awaited:
+            stage_began_at = state.armed_at or now
+            waited = now - stage_began_at
+            ever_registered = members.names.keys()
+            for index in ever_registered & self._awaited_workers:
                 worker = members.live_at(index)
                 if worker is None:
                     self._unfinished[index] = "the worker was lost"

@@ -39,12 +39,13 @@ def note_departure(state: SharedState, worker: Worker, departure: Departure) -> 
 def note_failure(state: SharedState, worker: Worker, failure: Failure) -> None:
     """Record a failure, and end the job if too many workers have failed in the same way."""
     state.failures.add(worker.index, failure)
-    if state.end is not None or _has_updates(state):
+    if state.end is not None or _has_valid_update_in_round(state):
         return
     # A task that succeeded in an earlier round may succeed again after a restart. A rejected
     # update gets no such benefit of the doubt, because a retry starts from the same weights and
     # seed.
-    if failure.reason is EndReason.TASK_FAILED and state.version:
+    has_closed_round = bool(state.version)
+    if failure.reason is EndReason.TASK_FAILED and has_closed_round:
         return
 
     trainers = state.spec.workers.trainers
@@ -57,7 +58,7 @@ def note_failure(state: SharedState, worker: Worker, failure: Failure) -> None:
         state.stop(EndRequest(failure.reason, failure.describe(affected, trainers)))
 
 
-def _has_updates(state: SharedState) -> bool:
+def _has_valid_update_in_round(state: SharedState) -> bool:
     """Return whether the open round has a valid update, which shows that the task can work."""
     if state.exchange is not None:
         return state.exchange.has_updates

@@ -348,11 +348,12 @@ class Members:
 
         # A worker that asks for no particular index may take over the index of a lost worker with
         # another name, whatever their attempt numbers.
-        is_holder_lost = holder is not None and not holder.live and holder.name != hello.name
-        if hello.index is None and is_holder_lost:
+        can_take_over = holder is not None and not holder.live and holder.name != hello.name
+        if hello.index is None and can_take_over:
             return None
 
         # A worker that has lost its index to another name must restart to get it back.
+        # `displaced` has the last attempt of each such worker, by index and name.
         displaced_attempt = self.displaced.get(index, {}).get(hello.name, 0)
         if hello.attempt <= displaced_attempt:
             message = f'"{self.names[index]}" has replaced "{hello.name}" at index {index}'

@@ -220,7 +220,7 @@ class Sessions:
                 return timeout
         return None
 
-    def lose_silent(self, now: float) -> None:
+    def mark_silent_workers_lost(self, now: float) -> None:
         """Mark the workers that have been silent for too long as lost."""
         state = self._state
         while (timeout := self.next_timeout()) is not None and timeout <= now:

@@ -93,8 +93,8 @@ class ModelSelection(Feature):
         has_result = value is not None or selection.metric in failed_metrics
         if has_result and event.version > selection.last_version:
             selection.last_version = event.version
-            # Count the evaluation as one without improvement. `_compare` resets the count if the
-            # metric has improved enough.
+            # Count the evaluation as one without improvement (`stalled`). `_compare` resets that
+            # count if the metric has improved enough.
             selection.stalled += 1
             if value is not None:
                 self._compare(event.version, value, coverage)
@@ -137,7 +137,7 @@ class ModelSelection(Feature):
         partial_samples = event.metric_samples or {}
         return Coverage(partial_samples.get(metric, evaluated), evaluated)
 
-    def _size(self, coverage: Coverage) -> float:
+    def _coverage_size(self, coverage: Coverage) -> float:
         """Return the number by which coverages are compared: usually the samples behind a value."""
         spec = self.state.spec
         if spec.simulation is None:
@@ -150,7 +150,7 @@ class ModelSelection(Feature):
         return coverage.samples
 
     def _is_narrower(self, coverage: Coverage, other: Coverage) -> bool:
-        return self._size(coverage) < _COMPARABLE * self._size(other)
+        return self._coverage_size(coverage) < _COMPARABLE * self._coverage_size(other)
 
     def _gain(self, value: float, other: float) -> float:
         """Return by how much ``value`` is better than ``other``."""
@@ -159,7 +159,9 @@ class ModelSelection(Feature):
     def _compare(self, version: int, value: float, coverage: Coverage) -> None:
         """Update the best model and the count for patience with a new value of the main metric."""
         selection = self.selection
-        selection.widest_coverage = max(selection.widest_coverage, coverage, key=self._size)
+        selection.widest_coverage = max(
+            selection.widest_coverage, coverage, key=self._coverage_size
+        )
 
         # If the best value so far came from much less data than the new value, the two are not
         # comparable, so the best value is forgotten.

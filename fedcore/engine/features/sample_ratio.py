@@ -61,12 +61,15 @@ class SampleRatio(Feature):
         """Refuse a claim that is out of proportion, or let it wait while others are missing."""
         members = self.state.members
         index = members.find_index(hello)
+        # There is nothing to judge without a claim, or without an index: `Members` turns a worker
+        # away if it has no index for it.
         if isinstance(index, Fault) or hello.samples_unknown:
             return hello
         if not self._is_excessive(index, hello.samples):
             return hello
 
-        # Record even a suspect claim, because the other workers are judged against it.
+        # Record even a suspect claim, because the other workers are judged against it. But do not
+        # overwrite the claim of a live worker at this index.
         if members.live_at(index) is None:
             self._claims[index] = hello.samples
 

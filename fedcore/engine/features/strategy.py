@@ -43,17 +43,17 @@ class StrategyRounds(Feature):
         super().__init__(state)
         state.needs_initial_weights = False  # the strategy can create them
         self._notes = RoundNotes()
-        self._clients = 0
+        self._simulated_replies = 0
         """Number of simulated clients that have contributed to the open round."""
         self._left_out = 0
         """Number of simulated clients that were left out of it."""
-        self._samples: dict[str, dict[str, int]] = {}
+        self._first_sample_counts: dict[str, dict[str, int]] = {}
         """The sample count of each reply, by method and worker index, from the first round that
         needed all replies."""
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore the sample counts, and apply the notes of the checkpoint."""
-        self._samples = saved.get("strategy_samples", {})
+        self._first_sample_counts = saved.get("strategy_samples", {})
         self.on_committed(saved)
 
     def on_committed(self, saved: Mapping[str, Any]) -> None:
@@ -61,7 +61,7 @@ class StrategyRounds(Feature):
         state = self.state
         notes = RoundNotes(**saved[NOTES])
         self._notes = notes
-        state.is_model = notes.evaluate
+        state.is_model = notes.evaluate  # a version may also hold other data, such as statistics
         state.server_metrics = notes.metrics
         # The remaining notes describe the next round. If the request is outdated, they are skipped,
         # because the strategy will replace the request before that round opens.
@@ -69,6 +69,7 @@ class StrategyRounds(Feature):
             return
 
         trainers = state.spec.workers.trainers
+        # `needed` lists the workers that must all reply; with None, the job's quorum applies.
         state.needed = range(trainers) if notes.needs_all else notes.clients
         if notes.done is not None:
             state.early_success = EndRequest(EndReason.COMPLETED, notes.done)
@@ -84,13 +85,13 @@ class StrategyRounds(Feature):
 
     def on_open(self, current: Round) -> None:  # noqa: ARG002 - the signature of the hook
         """Reset the counts."""
-        self._clients = 0
+        self._simulated_replies = 0
         self._left_out = 0
 
     def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:  # noqa: ARG002 - as above
         """Count the simulated clients behind an update."""
         if task is TaskKind.TRAIN:
-            self._clients += content.clients
+            self._simulated_replies += content.clients
             self._left_out += content.clients_rejected + content.clients_spent
 
     def check_open(self, current: Round) -> EndRequest | None:
@@ -159,7 +160,7 @@ class StrategyRounds(Feature):
         else:
             counts = {_ALL_CLIENTS: current.samples}
         # The first round that calls this method stores its counts for the later ones.
-        first_counts = self._samples.setdefault(method, counts)
+        first_counts = self._first_sample_counts.setdefault(method, counts)
 
         for key, samples in counts.items():
             earlier = first_counts.get(key)
@@ -198,7 +199,7 @@ class StrategyRounds(Feature):
         order = asdict(self.state.spec.step_order)
         if self.state.round is not None:
             order |= self._describe_replies(self.state.round)
-        return {ORDER: order, "strategy_samples": self._samples}
+        return {ORDER: order, "strategy_samples": self._first_sample_counts}
 
     def _describe_replies(self, current: Round) -> dict[str, Any]:
         """Return the fields of a `StepOrder` that summarize a round's replies."""
@@ -209,9 +210,9 @@ class StrategyRounds(Feature):
         else:
             # The workers are only processes, and report nothing about single clients.
             clients = []
-            reply_count = self._clients
+            reply_count = self._simulated_replies
         results = [current.results[index] for index in clients]
-        # With secure aggregation, the results have only the means of their groups.
+        # With secure aggregation, a worker's result has only the mean metrics of its group.
         client_metrics = []
         if spec.masking is None:
             client_metrics = [result.values_or_nan for result in results]
