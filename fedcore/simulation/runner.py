@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Context, Task
 
 
-_KEPT_BYTES = 256 * 2**20
+_CLIENT_CACHE_BYTES = 256 * 2**20
 """Memory budget for caching tasks, in case their clients are sampled again."""
 _GARBAGE_BYTES = 64 * 2**20
 """Growth beyond that budget that triggers the garbage collector. Only it can free an evicted task
@@ -122,23 +122,23 @@ class SimulatedClients:
         self._workspace = Workspace()
         self._clients: OrderedDict[int, Client] = OrderedDict()
         """The cache of clients, least recently used first."""
-        self._empty: set[int] = set()
+        self._empty_clients: set[int] = set()
         """The clients that have no training samples."""
-        self._refused: set[int] = set()
+        self._refused_clients: set[int] = set()
         """The clients that have more samples than the job allows."""
         self._fingerprint: str | None = None
         self._trained_round: int | None = None
         # With client-level privacy, no event may mention a single client. Rejected clients are then
         # counted in a private file, which `fedcore run` reads after the run.
-        self._rejections = None
+        self._rejection_recorder = None
         has_client_privacy = sums.clip is not None
         if has_client_privacy:
-            self._rejections = RejectionRecorder(self._folder, welcome.index)
-        self._batching = Batching(welcome.seed, self._rejections) if sums.batched else None
+            self._rejection_recorder = RejectionRecorder(self._folder, welcome.index)
+        self._batching = Batching(welcome.seed, self._rejection_recorder) if sums.batched else None
         # Two thresholds for the resident memory (RSS) of this process limit the cache of clients;
         # see `_make_room`.
         self._process = psutil.Process()
-        self._evict_above_rss = self._process.memory_info().rss + _KEPT_BYTES
+        self._evict_above_rss = self._process.memory_info().rss + _CLIENT_CACHE_BYTES
         self._collect_garbage_above_rss = self._evict_above_rss + _GARBAGE_BYTES
         # This creates clients until one of them can take part, and leaves that one in the cache.
         self.abilities = self._find_abilities()
@@ -226,6 +226,7 @@ class SimulatedClients:
         results: _RoundResults,
     ) -> bool:
         """Train one client, and pass its result on. Return False if the round was superseded."""
+        # Training overwrites this copy of the global model.
         file = results.copy_model()
         seed = task_seed(self._welcome.seed, index, order.round)
         client_order = order.model_copy(update={"seed": seed})
@@ -241,14 +242,14 @@ class SimulatedClients:
             max_samples = self._sums.max_samples or MAX_SAMPLES
         else:
             max_samples = client.abilities.samples
-        results.take(_ClientResult(index, file, contribution, max_samples))
+        results.add_result(_ClientResult(index, file, contribution, max_samples))
         return True
 
     def _reject(self, order: TaskOrder, index: int, problem: str) -> None:
         """Record that a client's update is not in the sum, and roll its state back."""
         log_event("update_rejected", at="warning", round=order.round, client=index, reason=problem)
-        if self._rejections is not None:
-            self._rejections.record_rejection(index, problem)
+        if self._rejection_recorder is not None:
+            self._rejection_recorder.record_rejection(index, problem)
         StateStore(self._folder / f"client-{index}").discard_after(order.round - 1)
 
     def _report_round(
@@ -259,7 +260,7 @@ class SimulatedClients:
         evaluation: dict[str, Any],
     ) -> UpdateReport:
         """Return the worker's report: the clients' combined metrics, and how many took no part."""
-        empty = len(self._empty.intersection(sampled))
+        empty = len(self._empty_clients.intersection(sampled))
         fields = {
             "clients_empty": empty,
             "clients_spent": results.spent,
@@ -267,12 +268,12 @@ class SimulatedClients:
             **evaluation,
             "epsilon": max(results.epsilons, default=None),
         }
-        report = _combine(order, results.reports).model_copy(update=fields)
+        report = _merge_reports(order, results.reports).model_copy(update=fields)
         return report if self._batching is None else self._batching.complete(report)
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file`` on the validation data of the clients."""
-        return _combine(order, self.evaluate_each(order, file).values())
+        return _merge_reports(order, self.evaluate_each(order, file).values())
 
     def evaluate_each(self, order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
         """Return the evaluation of each client, by index."""
@@ -286,7 +287,7 @@ class SimulatedClients:
         if failed:
             first = f"client {failed[0]}: {reports[failed[0]].declined}"
             reason = f"{count(len(failed), 'client')} failed; the first was {first}"
-        combined = _combine(order, reports.values())
+        combined = _merge_reports(order, reports.values())
         return combined.model_copy(update={"declined": reason[:MAX_REASON_CHARS]})
 
     def _call_clients(
@@ -327,7 +328,7 @@ class SimulatedClients:
         A client that is not in the cache is created, which may evict another one.
         """
         for index in indexes:
-            if index in self._empty or index in self._refused:
+            if index in self._empty_clients or index in self._refused_clients:
                 continue
             if index not in self._clients:
                 self._make_room()
@@ -350,10 +351,11 @@ class SimulatedClients:
         try:
             runner = runner_class(welcome)(self._create_task, welcome, options, folder)
         except EmptyClientError:
-            self._empty.add(index)
+            self._empty_clients.add(index)
             return
         client = Client(runner, self._upload, folder)
         if self._batching is not None:
+            # This refuses a task that is no `TorchTask`. The first call also creates the trainer.
             self._batching.check(client)
 
         samples = max(client.abilities.samples, client.abilities.eval_samples)
@@ -366,9 +368,11 @@ class SimulatedClients:
     def _refuse(self, index: int, samples: int) -> None:
         limit = "spec.workers.maxSamples"
         log_event("client_refused", at="warning", client=index, samples=samples, limit=limit)
-        if self._rejections is not None:
-            self._rejections.record_rejection(index, f"its {samples} samples exceed {limit}")
-        self._refused.add(index)
+        if self._rejection_recorder is not None:
+            self._rejection_recorder.record_rejection(
+                index, f"its {samples} samples exceed {limit}"
+            )
+        self._refused_clients.add(index)
 
     def _check_fingerprint(self, fingerprint: str) -> None:
         """Raise `WorkerExitError` unless a client has the same frozen weights as earlier ones."""
@@ -427,7 +431,7 @@ class _RoundResults:
         buffer = self._free_buffers.pop() if self._free_buffers else None
         return self._sum.file.copy(buffer)
 
-    def take(self, result: _ClientResult) -> None:
+    def add_result(self, result: _ClientResult) -> None:
         """Put a client's result into the current group."""
         report = result.contribution.report
         if report.declined == BUDGET_SPENT:
@@ -471,26 +475,27 @@ class _RunningSum:
         # Adding a small model is several times faster if its tensors are joined into one. That is
         # not possible with a codec or with clipping, which need the separate tensors.
         file = base
-        self._blocks: dict[str, slice] = {}
-        if not upload.needs_base and not sums.clip:
-            file, self._blocks = base.joined()
+        self._blocks_by_tensor: dict[str, slice] = {}
+        has_codec_or_clipping = upload.needs_base or sums.clip
+        if not has_codec_or_clipping:
+            file, self._blocks_by_tensor = base.joined()
         self.file = file
         """The global model to train from."""
         checked = check_file(memory_reader(file.body), len(file.body), any_values=True)
         if isinstance(checked, Rejected):
             raise WeightsFormatError(f"cannot use the downloaded weights: {checked.detail}")
         self._base = BaseVersion(checked, memory_reader(file.body), memory=file.body)
-        self._mean: ExactMean | ClippedSum
-        self._budget: MemoryBudget | None = None
+        self._accumulator: ExactMean | ClippedSum
+        self._memory_budget: MemoryBudget | None = None
         # Only client-level privacy sets ``clip``, and needs a sum of clipped deltas instead of a
         # mean.
         if sums.clip is None:
-            self._mean = ExactMean(self._base, workspace)
-            self._budget = MemoryBudget(checked)
+            self._accumulator = ExactMean(self._base, workspace)
+            self._memory_budget = MemoryBudget(checked)
         else:
             # With a memory budget, one client's update could cause another's to be rejected. A
             # clipped sum does not need one.
-            self._mean = ClippedSum(self._base, sums.clip)
+            self._accumulator = ClippedSum(self._base, sums.clip)
 
     def accept(self, index: int, contribution: Contribution, max_samples: int) -> str | None:
         """Queue a client's update for `add_accepted`, or return why it is rejected."""
@@ -513,19 +518,19 @@ class _RunningSum:
         # Apply the limits on the update's samples, and on the memory that adding it needs.
         if not 1 <= report.samples <= max_samples:
             return f"{report.samples} samples; allowed: 1 to {max_samples}"
-        if self._budget is not None:
-            refusal = self._budget.refusal(checked)
+        if self._memory_budget is not None:
+            refusal = self._memory_budget.refusal(checked)
             if refusal is not None:
                 return refusal
-            self._budget.add(checked)
+            self._memory_budget.add(checked)
 
-        checked = self._clip_again(checked, body)
+        checked = self._clip_after_decoding(checked, body)
         reader = memory_reader(body)
         update = UpdateFile(checked, reader, f"client-{index}", report.samples, index, memory=body)
         self._accepted.append(update)
         return None
 
-    def _clip_again(self, checked: CheckedLayout, body: memoryview) -> CheckedLayout:
+    def _clip_after_decoding(self, checked: CheckedLayout, body: memoryview) -> CheckedLayout:
         """Clip a decoded update in place, because quantization can lengthen a delta.
 
         Return the description of its values afterwards.
@@ -544,15 +549,15 @@ class _RunningSum:
     def add_accepted(self) -> None:
         """Add the accepted updates, in one pass over the sums."""
         if self._accepted:
-            self._mean.add(*self._accepted)
+            self._accumulator.add(*self._accepted)
             self._accepted.clear()
 
     def encode(self) -> memoryview:
         """Return the body of the upload."""
-        if isinstance(self._mean, ClippedSum):
-            return self._mean.encode()
+        if isinstance(self._accumulator, ClippedSum):
+            return self._accumulator.encode()
         body = bytearray()
-        write_partial_sum(self._mean, body.extend, self._blocks)
+        write_partial_sum(self._accumulator, body.extend, self._blocks_by_tensor)
         return memoryview(body)
 
 
@@ -569,14 +574,15 @@ def _naming_client(index: int) -> Iterator[None]:
 def _decline_for_all(order: TaskOrder, problems: dict[int, str]) -> UpdateReport:
     """Return the report for a request that needs the answers of all clients, but lacks some."""
     listed = "; ".join(f"client {index}: {problem}" for index, problem in problems.items())
-    return _combine(order, []).model_copy(update={"declined": Decline.permanent(listed).text})
+    return _merge_reports(order, []).model_copy(update={"declined": Decline.permanent(listed).text})
 
 
-def _combine(order: TaskOrder, reports: Collection[UpdateReport]) -> UpdateReport:
+def _merge_reports(order: TaskOrder, reports: Collection[UpdateReport]) -> UpdateReport:
     """Return one report for several clients.
 
     Each mean is weighted by the samples of the clients that reported it.
     """
+    # Each evaluation counts as one client, so that their sum says how many clients evaluated.
     evaluations = (
         ClientMetrics.of_evaluation(report)._replace(clients=1)
         for report in reports

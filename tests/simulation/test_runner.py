@@ -57,7 +57,7 @@ def test_without_memory_to_spare_only_one_task_is_alive(monkeypatch, tmp_path, c
             steps.append(("train", self.index, len(alive)))
             return super().train(weights, work)
 
-    monkeypatch.setattr(runner, "_KEPT_BYTES", -(2**60))
+    monkeypatch.setattr(runner, "_CLIENT_CACHE_BYTES", -(2**60))
     monkeypatch.setattr(runner, "_GARBAGE_BYTES", -(2**60) if cyclic else 2**61)
     gc.disable()
     try:
@@ -82,7 +82,7 @@ def test_evicted_tasks_that_refer_to_themselves_stay_within_the_budget(monkeypat
             self.numbers = np.ones(4 * MIB, np.uint8)
             resident.append(process.memory_info().rss)
 
-    monkeypatch.setattr(runner, "_KEPT_BYTES", 16 * MIB)
+    monkeypatch.setattr(runner, "_CLIENT_CACHE_BYTES", 16 * MIB)
     monkeypatch.setattr(runner, "_GARBAGE_BYTES", 16 * MIB)
     keep_freed_memory()  # as every worker does
     gc.disable()

@@ -54,15 +54,17 @@ class _Progress:
         work = client.work
         self.recipe = recipe
         self._round = work.round
-        self._indices = Batches(recipe.samples, recipe.batch_size, work.epochs, work.seed)
-        self._batches = recipe.load(self._indices, work.seed)
+        self._batch_plan = Batches(recipe.samples, recipe.batch_size, work.epochs, work.seed)
+        self._batches = recipe.load(self._batch_plan, work.seed)
         self.generators = ClientGenerators(work.seed, recipe.device)
-        self._initial_loss = loss_signature(recipe) if has_code_between_steps(recipe) else None
+        self._initial_loss_signature = None
         """The signature of the loss, if the user's code could change it between steps."""
+        if has_code_between_steps(recipe):
+            self._initial_loss_signature = loss_signature(recipe)
         self._steps_done = 0
         self.samples_done = 0
         self.batch: Any = None
-        self.count = 0
+        self.batch_samples = 0
         """Number of samples in the next batch; 0 after the last."""
         self.shapes: Hashable = None
         """The shapes of the next batch; None after the last."""
@@ -71,27 +73,29 @@ class _Progress:
     def advance(self) -> None:
         """Count the current batch as trained, and load the next."""
         self._steps_done += 1
-        self.samples_done += self.count
+        self.samples_done += self.batch_samples
         self._load_batch()
 
     def _load_batch(self) -> None:
         if self.recipe.data_bytes is None:  # a dataset may augment its samples at random
             with self.generators.active():
-                self.count, self.batch = next(self._batches, (0, None))
+                self.batch_samples, self.batch = next(self._batches, (0, None))
         else:
-            self.count, self.batch = next(self._batches, (0, None))
-        if not self.count:
+            self.batch_samples, self.batch = next(self._batches, (0, None))
+        if not self.batch_samples:
             self.shapes = None
             return
         self.shapes = shapes(self.batch)
-        if self._initial_loss is not None and loss_signature(self.recipe) != self._initial_loss:
+        if self._initial_loss_signature is None:
+            return
+        if loss_signature(self.recipe) != self._initial_loss_signature:
             raise NotBatchableError(CHANGED)
 
     def learning_rate_factor(self) -> float:
         """Return the factor that the client's schedule gives for the next step."""
         if self.recipe.schedule is None:
             return 1.0
-        rounds_done = self._round - 1 + self._steps_done / len(self._indices)
+        rounds_done = self._round - 1 + self._steps_done / len(self._batch_plan)
         return self.recipe.schedule(rounds_done)
 
 
@@ -161,23 +165,31 @@ class BatchTraining:
         self._traces = traces
         self._check_global_model()
 
-        self._global = {
+        # The global model is indexed by the keys of the ``state_dict``. A tied tensor has several
+        # keys, and the first of them is its name.
+        self._global_tensors = {
             name: self._to_tensor(key, weights[key])
             for key, name in network.names.items()
             if key in weights
         }
         # Tensors that are not sent start as they are in the module.
         tensors = network.tensors
-        self._start = {name: tensor.detach() for name, tensor in tensors.items()} | self._global
-        self._trainable = [name for name, tensor in tensors.items() if tensor.requires_grad]
-        self._stacked = [name for name, tensor in tensors.items() if not is_frozen(tensor)]
+        module_tensors = {name: tensor.detach() for name, tensor in tensors.items()}
+        self._initial_tensors = module_tensors | self._global_tensors
+        self._trainable_names = [name for name, tensor in tensors.items() if tensor.requires_grad]
+        self._stacked_names = [name for name, tensor in tensors.items() if not is_frozen(tensor)]
         """Names of the tensors of which each client has its own copy."""
-        self._frozen = {
-            name: tensor for name, tensor in self._start.items() if name not in self._stacked
+        self._frozen_tensors = {
+            name: tensor
+            for name, tensor in self._initial_tensors.items()
+            if name not in self._stacked_names
         }
-        self._is_contiguous = all(self._start[name].is_contiguous() for name in self._stacked)
+        self._is_contiguous = all(
+            self._initial_tensors[name].is_contiguous() for name in self._stacked_names
+        )
         """Whether the rows of the stacks have the module's memory layout, on which dropout masks
         depend."""
+        # All clients share the frozen tensors, so `_check_unchanged` refuses any further write.
         self._initial_frozen_writes = self._count_frozen_writes()
 
     def _check_global_model(self) -> None:
@@ -195,10 +207,17 @@ class BatchTraining:
     def reproduces(self, step: Step) -> bool:
         """Return whether a batch of one client gives the loss and gradients of a step in turn."""
         trace = self._trace(step.batch, shapes(step.batch))
-        stacks = {name: step.tensors[name].unsqueeze(0).contiguous() for name in self._stacked}
+        stacks = {
+            name: step.tensors[name].unsqueeze(0).contiguous() for name in self._stacked_names
+        }
         leaves = {name: stacks[name].requires_grad_() for name in self._rules}
         losses = self._network.losses(
-            self._recipe.objective, stacks, self._frozen, [step.batch], trace, [step.generators]
+            self._recipe.objective,
+            stacks,
+            self._frozen_tensors,
+            [step.batch],
+            trace,
+            [step.generators],
         )
         self._check_unchanged()
         stacked_gradients = _differentiate(losses, leaves)
@@ -209,13 +228,13 @@ class BatchTraining:
     def client_bytes(self, step: Step, samples: int) -> int:
         """Estimate from a step the memory that a client with up to ``samples`` needs in a batch."""
         tensor_bytes = 0
-        for name in self._stacked:
+        for name in self._stacked_names:
             copies = 1
-            if name in self._trainable:
+            if name in self._trainable_names:
                 copies += 1  # the gradient
             if name in self._rules:
                 copies += self._rules[name].slots
-            tensor_bytes += copies * self._start[name].nbytes
+            tensor_bytes += copies * self._initial_tensors[name].nbytes
         # The step may have had a smaller batch than the largest one.
         trace = self._trace(step.batch, shapes(step.batch))
         largest_batch = min(samples, self._recipe.batch_size)
@@ -241,8 +260,8 @@ class BatchTraining:
         """Give each client a copy of the global model, its personal tensors and a new optimizer."""
         size = len(clients)
         tensors = {}
-        for name in self._stacked:
-            repeated = self._start[name].expand(size, *self._start[name].shape)
+        for name in self._stacked_names:
+            repeated = self._initial_tensors[name].expand(size, *self._initial_tensors[name].shape)
             tensors[name] = repeated.clone(memory_format=torch.contiguous_format)
         for row, client in enumerate(clients):
             for key, array in client.recipe.personal.items():
@@ -259,10 +278,12 @@ class BatchTraining:
         """Split the trained stacks into each client's result; None if that is not finite."""
         # Add up each client's loss and parameters: that sum is finite only if all of them are.
         totals = stacks.loss_sums
-        for name in self._trainable:
+        for name in self._trainable_names:
             totals = totals + stacks.tensors[name].reshape(len(clients), -1).sum(1)
         is_finite = totals.isfinite().tolist()
 
+        # Each array has the shape (clients, ...). The stacks are by name, but a result is by the
+        # keys of the ``state_dict``, of which a tied tensor has several.
         names = self._network.names
         arrays = {name: values.cpu().numpy() for name, values in stacks.tensors.items()}
         shared_arrays = {key: arrays[names[key]] for key in self._weights if names[key] in arrays}
@@ -302,29 +323,37 @@ class BatchTraining:
         selection.write(stacks.tensors.values(), tensors.values())
 
         # Add the losses, weighted by the number of samples, and load the next batches.
+        batch_samples = clients[0].batch_samples  # the same for all of these clients
         loss_sums = selection.read(stacks.loss_sums)
-        loss_sums.add_(losses.float() * clients[0].count)  # their batches have the same size
+        loss_sums.add_(losses.float() * batch_samples)
         selection.write([stacks.loss_sums], [loss_sums])
         for client in clients:
             client.advance()
 
     def _gradients(self, clients: list[_Progress], tensors: Tensors) -> tuple[Tensor, Tensors]:
-        """Return the clients' losses, and the stacked gradients of the parameters that they use."""
-        leaves = {name: tensors[name].detach().requires_grad_() for name in self._trainable}
+        """Return the clients' losses, and the stacked gradients of the parameters that they use.
+
+        The losses have the shape (clients,). ``tensors`` and the gradients have the shapes
+        (clients, ...), with a row for each client.
+        """
+        # Autograd differentiates by these leaves, which share the memory of the parameters.
+        leaves = {name: tensors[name].detach().requires_grad_() for name in self._trainable_names}
         stacks = tensors | leaves
         objective = self._recipe.objective
         first = clients[0]
-        if len(clients) == 1 and self._is_contiguous:  # faster without vmap
+        # A single client is faster without vmap. Its row must then have the module's memory layout,
+        # because dropout masks depend on the layout.
+        if len(clients) == 1 and self._is_contiguous:
             with first.generators.active():
                 unstacked = {name: values.squeeze(0) for name, values in stacks.items()}
-                loss = self._network.loss(objective, unstacked | self._frozen, first.batch)
+                loss = self._network.loss(objective, unstacked | self._frozen_tensors, first.batch)
                 losses = loss.unsqueeze(0)
         else:
             batches = [client.batch for client in clients]
             generators = [client.generators for client in clients]
             trace = self._trace(first.batch, first.shapes)
             losses = self._network.losses(
-                objective, stacks, self._frozen, batches, trace, generators
+                objective, stacks, self._frozen_tensors, batches, trace, generators
             )
         gradients = _differentiate(losses, leaves)
         return losses.detach(), gradients
@@ -334,8 +363,9 @@ class BatchTraining:
         mu = self._recipe.proximal_mu
         if not mu:
             return
-        for name in gradients.keys() & self._global.keys():
-            gradients[name] = gradients[name].add(tensors[name] - self._global[name], alpha=mu)
+        for name in gradients.keys() & self._global_tensors.keys():
+            center = self._global_tensors[name]
+            gradients[name] = gradients[name].add(tensors[name] - center, alpha=mu)
 
     def _clip(self, gradients: Tensors) -> None:
         """Limit the norm of each client's gradient, taken over all parameters together."""
@@ -356,18 +386,20 @@ class BatchTraining:
             if len(self._traces) >= _MAX_TRACES:
                 self._traces.clear()
             # Copies, because the forward pass may change its tensors and its batch.
-            tensors = {
-                name: self._start[name].clone().requires_grad_(name in self._trainable)
-                for name in self._stacked
-            }
+            tensors = {}
+            for name in self._stacked_names:
+                is_trainable = name in self._trainable_names
+                tensors[name] = self._initial_tensors[name].clone().requires_grad_(is_trainable)
             objective = self._recipe.objective
-            trace = self._network.trace(objective, tensors | self._frozen, clone_batch(batch))
+            trace = self._network.trace(
+                objective, tensors | self._frozen_tensors, clone_batch(batch)
+            )
             self._check_unchanged()
             self._traces[batch_shapes] = trace
         return self._traces[batch_shapes]
 
     def _count_frozen_writes(self) -> int:
-        return sum(tensor._version for tensor in self._frozen.values())  # noqa: SLF001 - counts the changes in place
+        return sum(tensor._version for tensor in self._frozen_tensors.values())  # noqa: SLF001 - counts the changes in place
 
     def _check_unchanged(self) -> None:
         self._network.check_unchanged()
@@ -395,11 +427,11 @@ def _differentiate(losses: Tensor, leaves: Tensors) -> Tensors:
 
 def _next_steps(clients: Sequence[_Progress], batch_size: int) -> list[list[int]]:
     """Return the rows of the clients that take a step now, grouped by the shapes of the batches."""
-    rows = [row for row, client in enumerate(clients) if client.count == batch_size]
+    rows = [row for row, client in enumerate(clients) if client.batch_samples == batch_size]
     if not rows:  # short batches wait until no client has a full one
-        rows = [row for row, client in enumerate(clients) if client.count]
+        rows = [row for row, client in enumerate(clients) if client.batch_samples]
     groups: dict[Hashable, list[int]] = {}
     for row in rows:
         client = clients[row]
-        groups.setdefault((client.count, client.shapes), []).append(row)
+        groups.setdefault((client.batch_samples, client.shapes), []).append(row)
     return list(groups.values())
